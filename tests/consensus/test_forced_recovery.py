@@ -19,13 +19,14 @@ from tests.waiting import until
 
 
 async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
-    members = Cluster(3)
+    members = Cluster(size=3)
     folders = {name: tmp_path / name for name in members.addresses}
 
     async def boot(name):
         return await members.boot(name, storage_dir=str(folders[name]))
 
     try:
+        # Three members commit 20 values and stop.
         for name in members.addresses:
             await boot(name)
         leader = await members.elected()
@@ -39,6 +40,7 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
         shutil.move(folders["n3"], tmp_path / "away")  # n3 returns later with this old journal
         shutil.rmtree(folders["n2"])
 
+        # n1 founds a new cluster from its journal, and the empty n2 gets the state from it.
         assert force_new_cluster_on_n1(members, folders["n1"]) == "new"
         await boot("n1")
         await boot("n2")
@@ -49,6 +51,7 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
         assert members.machines["n2"].values == members.machines["n1"].values
         members.nodes["n2"].set_cluster_id("new")  # normally done by the state machine
 
+        # n3 is refused with its old journal, and joins once it starts empty.
         shutil.move(tmp_path / "away", folders["n3"])
         fatal_errors = []
         node = await boot("n3")
@@ -78,7 +81,7 @@ def force_new_cluster_on_n1(nodes, folder):
 
 
 def test_a_journal_in_use_is_left_alone(tmp_path):
-    members = Cluster(3)
+    members = Cluster(size=3)
     with (tmp_path / "lock").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(ConsensusError, match="in use by another process"):
@@ -86,7 +89,7 @@ def test_a_journal_in_use_is_left_alone(tmp_path):
 
 
 async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
-    members = Cluster(3, storage_dir=str(tmp_path / "n1"))
+    members = Cluster(size=3, storage_dir=str(tmp_path / "n1"))
     node = await members.boot("n1")
     try:
         node.set_cluster_id("new")

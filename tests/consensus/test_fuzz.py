@@ -119,19 +119,17 @@ def test_memory_for_an_unknown_client_is_bounded():
     assert len(link._buffer) < 20_000  # one announced frame and one read
 
 
-def test_an_invalid_frame_is_reported_and_the_link_targets_accept_empty_input():
-    with pytest.raises(AssertionError):
-        expect_no_error_after_an_invalid_frame()
-    unidentified_peer(b"")
-    frames(b"")
-
-
-def expect_no_error_after_an_invalid_frame():
+def test_an_invalid_frame_is_reported():
     owner = Owner()
     link, _ = linked(owner)
     link.data_received(framed(encode_hello(HELLO)))
     link.data_received(framed(b"\xc1"))  # never valid in msgpack
-    assert owner.events == []
+    assert owner.events != []
+
+
+def test_the_link_targets_accept_empty_input():
+    unidentified_peer(b"")
+    frames(b"")
 
 
 def test_the_fuzz_command_exits_with_status_2_if_atheris_is_missing():

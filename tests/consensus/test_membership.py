@@ -70,7 +70,7 @@ class GrowingCluster(Cluster):
         node = await self.boot(name)
         await until(lambda: name in node._links.addresses.moved and node.status().leader)
 
-    def check(self, name, peers):
+    def peers_warnings(self, name, peers):
         """Return the warnings from comparing `peers` with the members in the journal of `name`."""
         return check_peers(name, peers, str(self.folder / name))
 
@@ -124,7 +124,7 @@ async def test_removed_nodes_exit_even_if_they_were_down(three_members):
         with pytest.raises(ConsensusError, match="was removed from the cluster"):
             await three_members.boot(name)
         with pytest.raises(ConsensusError, match="was removed from the cluster"):
-            three_members.check(name, three_members.addresses)
+            three_members.peers_warnings(name, three_members.addresses)
     assert await leader.confirm_leadership() == term
 
 
@@ -133,9 +133,11 @@ async def test_settings_that_list_a_removed_member_give_a_warning(three_members,
     three_members.addresses["n4"] = f"127.0.0.1:{free_port()}"
     await leader.change_members(leader.plan_add("n4", three_members.addresses["n4"]))
     await leader.change_members(leader.plan_remove("n4"))
+    # Wait until every journal records the removal.
     await until(
         lambda: all(
-            three_members.check(name, three_members.addresses) for name in three_members.nodes
+            three_members.peers_warnings(name, three_members.addresses)
+            for name in three_members.nodes
         )
     )
     await three_members.stop_all()
@@ -144,22 +146,25 @@ async def test_settings_that_list_a_removed_member_give_a_warning(three_members,
     assert caplog.text.count("lists nodes that are not members: n4") == 3  # once per node
 
 
-async def test_the_check_reads_the_members_of_a_running_node(three_members):
+async def test_check_peers_compares_the_settings_with_the_journal_of_a_running_node(three_members):
+    # Correct settings give no warning, and neither does n4, which has no journal.
     assert (
-        three_members.check("n1", three_members.addresses)
-        == three_members.check("n4", three_members.addresses)
+        three_members.peers_warnings("n1", three_members.addresses)
+        == three_members.peers_warnings("n4", three_members.addresses)
         == []
     )
-    lacks, moved = three_members.check(
+    # A missing member and a wrong address give one warning each.
+    lacks, moved = three_members.peers_warnings(
         "n1", {"n1": three_members.addresses["n1"], "n2": "elsewhere:1"}
     )
     assert "lacks members: n3" in lacks
     assert f"is elsewhere:1, but n2 was last at {three_members.addresses['n2']}" in moved
+    # Another node's journal is an error, and an unreadable one only a warning.
     with pytest.raises(ConsensusError, match="belongs to node 'n1', not 'n2'"):
         check_peers("n2", three_members.addresses, str(three_members.folder / "n1"))
     (three_members.folder / "n4").mkdir()
     (three_members.folder / "n4" / "journal.sqlite").write_text("not a journal")
-    assert "was not compared" in three_members.check("n4", three_members.addresses)[0]
+    assert "was not compared" in three_members.peers_warnings("n4", three_members.addresses)[0]
 
 
 @pytest.mark.parametrize("moved", [("n2", "n3"), ("n1", "n2", "n3")])
@@ -168,6 +173,7 @@ async def test_all_nodes_get_new_addresses_after_moves(three_members, moved):
     for revision, name in enumerate(moved, 1):
         await three_members.move(name, revision)
         old_moves[name] = (three_members.addresses[name], revision)
+    # Edited settings override the addresses of the earlier moves.
     await three_members.stop_all()
     three_members.addresses = {name: f"127.0.0.1:{free_port()}" for name in three_members.addresses}
     await three_members.start_all("n1", "n2", "n3")

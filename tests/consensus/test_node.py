@@ -34,7 +34,7 @@ from tests.waiting import until
 
 
 async def test_one_member_alone_leads_and_applies():
-    async with cluster(1) as nodes:
+    async with cluster(size=1) as nodes:
         leader = await nodes.elected()
         assert await leader.propose(b"a") == 1
         assert await leader.propose(b"b") == 2
@@ -100,7 +100,7 @@ async def test_a_leadership_is_transferred_to_a_caught_up_follower():
 
 
 async def test_a_port_that_is_taken_is_an_error_at_once():
-    created = Cluster(1)
+    created = Cluster(size=1)
     await created.boot("n1")
     try:
         with pytest.raises(ConsensusError, match=created.addresses["n1"]):
@@ -334,21 +334,21 @@ async def test_proposals_resume_after_a_failed_transfer():
     ],
 )
 async def test_library_result_codes_map_to_errors(reason, outcome):
-    node = ConsensusNode(Cluster(1).config("n1"), Register(), rng=random.Random(1))
+    node = ConsensusNode(Cluster(size=1).config("n1"), Register(), rng=random.Random(1))
     future = asyncio.get_running_loop().create_future()
     node._resolve(future, None, reason)
     assert isinstance(future.exception(), outcome)
 
 
 async def test_a_transfer_without_a_peer_fails_at_once():
-    async with cluster(1) as nodes:
+    async with cluster(size=1) as nodes:
         leader = await nodes.elected()
         with pytest.raises(TransferFailed):
             await leader.transfer_leadership()
 
 
 async def test_listeners_are_notified_of_leadership_and_applied_steps():
-    created = Cluster(1)
+    created = Cluster(size=1)
     leadership_changes, applied = [], []
     node = ConsensusNode(created.config("n1"), Register(), rng=random.Random(3))
     node.on_leadership = lambda is_leader, term: leadership_changes.append((is_leader, term))
@@ -366,7 +366,7 @@ async def test_listeners_are_notified_of_leadership_and_applied_steps():
 
 
 async def test_a_listener_that_raises_stops_nothing(caplog):
-    async with cluster(1) as nodes:
+    async with cluster(size=1) as nodes:
         leader = await nodes.elected()
 
         def raising(_index):
@@ -379,7 +379,7 @@ async def test_a_listener_that_raises_stops_nothing(caplog):
 
 
 async def test_a_fatal_error_is_reported_once():
-    async with cluster(1) as nodes:
+    async with cluster(size=1) as nodes:
         leader = await nodes.elected()
         fatal_errors = []
         leader.on_fatal = fatal_errors.append
@@ -392,7 +392,7 @@ async def test_a_fatal_error_is_reported_once():
 
 
 async def test_a_member_waiting_for_peers_reports_quarantine():
-    created = Cluster(3)
+    created = Cluster(size=3)
     await created.boot("n1")
     try:
         await asyncio.sleep(0.3)
@@ -404,7 +404,7 @@ async def test_a_member_waiting_for_peers_reports_quarantine():
 
 
 async def test_the_bootstrap_setting_starts_a_cluster_without_the_third_member():
-    created = Cluster(3)
+    created = Cluster(size=3)
     try:
         await created.boot("n1", bootstrap=True)
         await created.boot("n2")

@@ -10,7 +10,7 @@ from tests.consensus.cluster import cluster
 
 
 async def test_a_single_voter_commits_without_waiting_for_a_tick():
-    async with cluster(1) as nodes:
+    async with cluster(size=1) as nodes:
         leader = await nodes.elected()
         leader._timer.cancel()  # no more ticks
         async with asyncio.timeout(30):

@@ -4,6 +4,9 @@
 `Harness` on the same `SimDisk` is a restart, and `Harness("durable")` omits the patch. Logs are
 shown as (index, term) and start with the placeholder (1, 0). `next_node_idx` is the response to an
 append.
+
+`follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
+n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
 """
 
 import pytest
@@ -163,6 +166,7 @@ def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
     members = Membership(1, {"n1": "n1:1", "n2": "n2:1"}, learner="n2")
     harness.raft.set_members(members, members)
     harness.sent()
+    # The term on disk at the moment of each early send.
     stored_terms = []
     harness.raft.send_early = lambda outbox: stored_terms.extend(
         disk.term_and_vote[0] for _ in outbox
@@ -230,6 +234,7 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
             serialized=(data, is_first, is_last),
             stamp=1,
         )
+    # Step until the snapshot is acknowledged. No earlier step starts with it on disk.
     for _ in range(20):
         harness.now += 0.03
         before = disk.snapshot
@@ -425,6 +430,7 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     harness = Harness(disk=disk)
     term = harness.lead()
     before = harness.log()
+    # While the disk is full, n1 sends nothing and refuses proposals.
     disk.is_full = True
     harness.propose(b"late")
     harness.advance(0.3)
@@ -438,6 +444,7 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     harness.advance(0.7)
     assert harness.sent() == []
     assert harness.results == []  # the outcome is still unknown
+    # With room again, it recovers and has lost no entry.
     disk.is_full = False
     harness.advance(0.6)
     assert confirmed == [None]  # None: leadership was not confirmed
@@ -555,7 +562,7 @@ def test_nothing_is_persisted_without_a_storage_directory():
 
 
 async def test_a_single_node_recovers_its_state(tmp_path):
-    async with cluster(1, storage_dir=str(tmp_path)) as nodes:
+    async with cluster(size=1, storage_dir=str(tmp_path)) as nodes:
         node = await nodes.elected()
         node.set_cluster_id("c1")  # synced in the next step
         for number in range(3):
@@ -569,7 +576,7 @@ async def test_a_single_node_recovers_its_state(tmp_path):
 
 
 async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_path):
-    async with cluster(1, storage_dir=str(tmp_path)) as nodes:
+    async with cluster(size=1, storage_dir=str(tmp_path)) as nodes:
         node = await nodes.elected()
         database = node._raft.engine.log._disk._db
         database.execute("pragma query_only = on")  # writes now fail, as on a full disk
@@ -589,4 +596,4 @@ async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_pat
 async def test_an_unusable_directory_fails_at_construction(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConsensusError, match="cannot be used"):
-        await Cluster(1, storage_dir=str(tmp_path / "file")).boot("n1")
+        await Cluster(size=1, storage_dir=str(tmp_path / "file")).boot("n1")

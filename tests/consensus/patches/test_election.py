@@ -5,6 +5,9 @@ passed to `Harness` are left out, to show the defect that each patch corrects. A
 after 0.45 s without a majority, and the election timeout is 0.5 to 1 s. In a pre-vote, a node asks
 whether it would win before it raises its term. A probe round confirms that a majority still follows
 the leader.
+
+`follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
+n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
 """
 
 import pytest
@@ -16,7 +19,9 @@ from tests.consensus.harness import Harness, entry
 # step-down
 
 
-@pytest.mark.parametrize(("without", "is_leader"), [((), False), (("step-down",), True)])
+@pytest.mark.parametrize(
+    ("without", "is_leader"), [((), False), (("step-down",), True)], ids=["patched", "unpatched"]
+)
 def test_an_isolated_leader_steps_down_in_time_only_with_the_patch(without, is_leader):
     harness = Harness(*without)
     harness.lead()
@@ -24,7 +29,9 @@ def test_an_isolated_leader_steps_down_in_time_only_with_the_patch(without, is_l
     assert harness.engine.is_leader is is_leader
 
 
-@pytest.mark.parametrize(("without", "expected"), [((), [3]), (("step-down",), [])])
+@pytest.mark.parametrize(
+    ("without", "expected"), [((), [3]), (("step-down",), [])], ids=["patched", "unpatched"]
+)
 def test_a_stale_leader_is_sent_the_higher_term_only_with_the_patch(without, expected):
     harness = Harness(*without)
     harness.follow(term=3, leader="n3")
@@ -33,7 +40,9 @@ def test_a_stale_leader_is_sent_the_higher_term_only_with_the_patch(without, exp
     assert [m["term"] for m in harness.sent("n2", "higher_term")] == expected
 
 
-@pytest.mark.parametrize(("without", "is_leader"), [((), False), (("step-down",), True)])
+@pytest.mark.parametrize(
+    ("without", "is_leader"), [((), False), (("step-down",), True)], ids=["patched", "unpatched"]
+)
 def test_a_leader_steps_down_on_a_higher_term_only_with_the_patch(without, is_leader):
     harness = Harness(*without)
     term = harness.lead()
@@ -51,7 +60,9 @@ def test_a_higher_term_message_with_the_current_term_changes_nothing():
 # pre-vote
 
 
-@pytest.mark.parametrize(("without", "term_rises"), [((), False), (("pre-vote",), True)])
+@pytest.mark.parametrize(
+    ("without", "term_rises"), [((), False), (("pre-vote",), True)], ids=["patched", "unpatched"]
+)
 def test_an_unelectable_node_keeps_its_term_only_with_the_patch(without, term_rises):
     harness = Harness(*without)
     harness.follow(term=1)
@@ -68,8 +79,8 @@ def test_only_pre_votes_of_the_current_round_make_a_candidate():
     harness.receive("n2", "pre_vote_ok", term=request["term"], round=request["round"] - 1)
     harness.advance(0.03)
     assert harness.engine.term == 1
-    request = harness.sent("n2", "pre_vote")[-1:] or [request]  # a newer round may have started
-    harness.receive("n2", "pre_vote_ok", term=2, round=request[0]["round"])
+    latest_request = [request, *harness.sent("n2", "pre_vote")][-1]  # a new round may have started
+    harness.receive("n2", "pre_vote_ok", term=2, round=latest_request["round"])
     harness.advance(0.03)
     assert harness.engine.term == 2
     assert len(harness.sent("n3", "request_vote")) == 1
@@ -124,7 +135,9 @@ def test_a_stale_pre_vote_is_answered_with_the_current_term():
     assert replies_to_n3(harness) == [("higher_term", 5)]
 
 
-@pytest.mark.parametrize(("without", "term"), [((), 1), (("pre-vote",), 2)])
+@pytest.mark.parametrize(
+    ("without", "term"), [((), 1), (("pre-vote",), 2)], ids=["patched", "unpatched"]
+)
 def test_only_the_patch_keeps_a_vote_request_from_raising_the_term_under_a_live_leader(
     without, term
 ):
@@ -143,6 +156,7 @@ def test_a_transfer_target_gets_votes_despite_a_live_leader():
 
 
 def test_a_transfer_target_skips_the_pre_vote():
+    """A leader transfers its leadership by sending `timeout_now` to the target."""
     harness = Harness()
     harness.follow(term=1, leader="n2")
     harness.sent()
@@ -217,6 +231,7 @@ def test_requests_during_a_round_share_the_next():
     harness.step()
     assert harness.sent("n2", "probe") == []
     harness.receive("n2", "probe_ack", id=probe["id"], term=term)
+    # Each early caller got the term, and no late caller has a result yet.
     assert first == [[term]] * 10
     assert late == [[]] * 10
     harness.advance(PACE_S)
@@ -239,6 +254,7 @@ def test_rounds_are_paced_only_under_load():
         assert harness.raft.probe.due_s(harness.now) is None, "the response triggers the next step"
         harness.receive("n2", "probe_ack", id=probe["id"], term=term)
         assert results == [[term]] * callers
+    # The last round was busy, so this request waits for PACE_S.
     first_results = request_confirmation(harness)
     due_s = harness.raft.probe.due_s(harness.now)
     assert due_s == pytest.approx(PACE_S, rel=0.1)
@@ -256,29 +272,32 @@ def test_rounds_are_paced_only_under_load():
 
 
 def test_an_urgent_request_or_a_full_round_ends_the_batching_delay():
-    """The second argument of `confirm` is the time until which a caller can wait for others."""
+    """A patient caller passes `by_s`, the time until which it can wait for others to join."""
     harness = Harness()
     term = harness.lead()
     probe = harness.raft.probe
     patient_results = []
-    harness.raft.confirm(patient_results.append, harness.now + 0.01)
+    # A patient caller alone starts no round.
+    harness.raft.confirm(patient_results.append, by_s=harness.now + 0.01)
     harness.step()
     assert harness.sent("n2", "probe") == []
     assert probe.due_s(harness.now) == pytest.approx(0.01, rel=0.1)
+    # An urgent caller starts one for both.
     urgent_results = request_confirmation(harness)
     harness.step()
     (request,) = harness.sent("n2", "probe")
     harness.receive("n2", "probe_ack", id=request["id"], term=term)
     assert urgent_results == patient_results == [term]
+    # Patient callers are delayed until they fill a round.
     for already_waiting in range(FULL_ROUND_CALLERS):
         assert (probe.due_s(harness.now) or 0.0) > 0.0 or not already_waiting
-        harness.raft.confirm(patient_results.append, harness.now + 0.01)
+        harness.raft.confirm(patient_results.append, by_s=harness.now + 0.01)
     assert probe.due_s(harness.now) == 0.0
     harness.step()
     (request,) = harness.sent("n2", "probe")
     harness.receive("n2", "probe_ack", id=request["id"], term=term)
     assert patient_results == [term] * (FULL_ROUND_CALLERS + 1)
-    harness.raft.confirm(patient_results.append, harness.now + 0.01)
+    harness.raft.confirm(patient_results.append, by_s=harness.now + 0.01)
     harness.now += 0.01
     harness.step()
     assert len(harness.sent("n2", "probe")) == 1, "the round starts at the caller's deadline"

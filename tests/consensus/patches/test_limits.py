@@ -5,6 +5,9 @@ passed to `Harness` are left out, to show the defect that each patch corrects. A
 placeholder and a leader appends a no-op, so the first proposal has index 3. `harness.results` holds
 (position of the value, result code) for each finished proposal, and `raft.fatal` is the reason why
 the node must exit.
+
+`follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
+n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
 """
 
 import pytest
@@ -27,7 +30,9 @@ from tests.consensus.snapshots import encode_snapshot
 # journal-floor: the log never becomes empty.
 
 
-@pytest.mark.parametrize(("without", "is_fatal"), [((), False), (("journal-floor",), True)])
+@pytest.mark.parametrize(
+    ("without", "is_fatal"), [((), False), (("journal-floor",), True)], ids=["patched", "unpatched"]
+)
 @pytest.mark.parametrize("cut", ["deleteEntriesTo", "deleteEntriesFrom"])
 def test_truncating_past_the_end_is_harmless_only_with_the_patch(without, is_fatal, cut):
     harness = Harness(*without)
@@ -96,7 +101,9 @@ def test_without_total_apply_one_entry_stops_the_node_and_it_says_so():
 # bounded: entries, proposals, batches and the log have size limits.
 
 
-@pytest.mark.parametrize(("without", "refused"), [((), True), (("bounded",), False)])
+@pytest.mark.parametrize(
+    ("without", "refused"), [((), True), (("bounded",), False)], ids=["patched", "unpatched"]
+)
 def test_a_payload_above_the_limit_is_refused_only_with_the_patch(without, refused):
     harness = Harness(*without)
     harness.lead()
@@ -108,20 +115,24 @@ def test_a_payload_above_the_limit_is_refused_only_with_the_patch(without, refus
         harness.propose(b"x" * (ENTRY_BYTES_MAX + 1))
 
 
-@pytest.mark.parametrize(("without", "refused"), [((), True), (("bounded",), False)])
+@pytest.mark.parametrize(
+    ("without", "refused"), [((), True), (("bounded",), False)], ids=["patched", "unpatched"]
+)
 def test_one_proposal_too_many_is_refused_only_with_the_patch(without, refused):
     harness = Harness(*without)
     harness.lead()
-    # The last argument counts pending proposals; the limit is 20,000.
-    harness.raft.propose(b"x", print, 19_999)
+    # The limit is 20,000 pending proposals. `print` stands in for a callback.
+    harness.raft.propose(b"x", print, in_flight=19_999)
     if refused:
         with pytest.raises(Overloaded):
-            harness.raft.propose(b"x", print, 20_000)
+            harness.raft.propose(b"x", print, in_flight=20_000)
     else:
-        harness.raft.propose(b"x", print, 20_000)
+        harness.raft.propose(b"x", print, in_flight=20_000)
 
 
-@pytest.mark.parametrize(("without", "refused"), [((), True), (("bounded",), False)])
+@pytest.mark.parametrize(
+    ("without", "refused"), [((), True), (("bounded",), False)], ids=["patched", "unpatched"]
+)
 def test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch(without, refused):
     harness = Harness(*without)
     harness.lead()
@@ -145,7 +156,9 @@ def test_the_largest_entries_are_never_split():
     assert not any("transmission" in m for m in appends)  # PySyncObj's field for a split entry
 
 
-@pytest.mark.parametrize(("without", "sent"), [((), False), (("bounded",), True)])
+@pytest.mark.parametrize(
+    ("without", "sent"), [((), False), (("bounded",), True)], ids=["patched", "unpatched"]
+)
 def test_a_peer_that_does_not_read_is_sent_nothing_more_only_with_the_patch(without, sent):
     harness = Harness(*without)
     harness.lead()
@@ -180,7 +193,7 @@ def leader_with_lagging_follower(*without, entries):
     return harness
 
 
-@pytest.mark.parametrize("without", [(), ("bounded",)])
+@pytest.mark.parametrize("without", [(), ("bounded",)], ids=["patched", "unpatched"])
 def test_a_backlog_is_sent_in_batches_only_with_the_patch(without):
     total = 2 * APPENDS_PER_STEP_MAX * APPEND_ENTRIES_MAX + 1
     harness = leader_with_lagging_follower(*without, entries=total)
@@ -236,6 +249,7 @@ def test_proposals_of_two_terms_at_one_index_each_get_their_own_result():
     harness.acknowledge("n2")
     harness.step()
     assert harness.machine.values == ["x", "d"]  # "x" is the entry of n3
+    # "a", "b" and "c" were discarded, and "d" became the second value.
     assert harness.results == [*[(None, DISCARDED)] * 3, (2, SUCCESS)]
 
 
@@ -246,15 +260,17 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
     harness.step()
     harness.engine.enter_term(term + 1, None)
     harness.win_election()
-    harness.acknowledge("n2", 3)  # the proposal of the earlier term
+    harness.acknowledge("n2", index=3)  # the proposal of the earlier term
     harness.step()
     assert (harness.engine.commit_index, harness.results) == (2, [])
-    harness.acknowledge("n2", 4)  # this term's no-op
+    harness.acknowledge("n2", index=4)  # this term's no-op
     harness.step()
     assert (harness.engine.commit_index, harness.results) == (4, [(1, SUCCESS)])
 
 
-@pytest.mark.parametrize(("without", "appended"), [((), False), (("once",), True)])
+@pytest.mark.parametrize(
+    ("without", "appended"), [((), False), (("once",), True)], ids=["patched", "unpatched"]
+)
 def test_forwarded_commands_are_dropped_only_with_the_patch(without, appended):
     harness = Harness(*without)
     harness.lead()
@@ -271,7 +287,7 @@ def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(witho
     term = harness.lead()
     harness.propose()
     harness.step()
-    send_snapshot(harness, snapshot(8, term + 1), term=term + 1)
+    send_snapshot(harness, snapshot(index=8, term=term + 1), term=term + 1)
     harness.step()
     assert harness.engine.applied_index == 8
     assert harness.results == expected
@@ -284,7 +300,7 @@ def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(witho
     ("without", "members"),
     [((), {""}), (("membership-gate",), {"", "n4"})],
 )
-def test_no_entry_changes_the_members_only_with_the_patch(without, members):
+def test_only_the_patch_keeps_a_library_entry_from_changing_the_members(without, members):
     """The entry is PySyncObj's "add n4". The library's node list holds only a placeholder, ""."""
     harness = Harness(*without)
     harness.follow(

@@ -7,6 +7,9 @@ with a leader, or when all members are fresh and found a cluster (`proceed` list
 
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. `next_node_idx`
 is the acknowledgement of an append.
+
+`follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
+n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
 """
 
 import logging

@@ -32,7 +32,7 @@ def campaign(harness):
 
 
 def test_two_of_four_votes_elect_no_leader():
-    harness = with_members(Harness("pre-vote"), 4)
+    harness = with_members(Harness("pre-vote"), count=4)
     term = campaign(harness)
     harness.receive("n2", "response_vote", term=term)
     assert not harness.engine.is_leader
@@ -41,7 +41,7 @@ def test_two_of_four_votes_elect_no_leader():
 
 
 def test_a_learners_vote_elects_no_leader():
-    harness = with_members(Harness("pre-vote"), 4, learner="n4")
+    harness = with_members(Harness("pre-vote"), count=4, learner="n4")
     term = campaign(harness)
     harness.receive("n4", "response_vote", term=term)
     assert not harness.engine.is_leader
@@ -50,7 +50,7 @@ def test_a_learners_vote_elects_no_leader():
 
 
 def test_votes_of_two_elections_do_not_add_up():
-    harness = with_members(Harness("pre-vote"), 5)
+    harness = with_members(Harness("pre-vote"), count=5)
     harness.receive("n2", "response_vote", term=campaign(harness))
     term = campaign(harness)
     harness.receive("n3", "response_vote", term=term)
@@ -68,7 +68,7 @@ def test_a_recovery_election_needs_every_vote():
 
 
 def test_a_learners_acknowledgement_commits_nothing():
-    harness = with_members(Harness(), 4, learner="n4")
+    harness = with_members(Harness(), count=4, learner="n4")
     harness.win_election()
     harness.acknowledge("n4")
     harness.step()

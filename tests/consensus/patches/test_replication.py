@@ -5,6 +5,9 @@ passed to `Harness` are left out, to show the defect that each patch corrects. L
 (index, term). They start with the placeholder (1, 0), and a leader appends a no-op, so the first
 proposal has index 3. `next_node_idx` is the response to an append, and names the next index that
 the follower needs. A snapshot travels in the field `serialized`, as (chunk, is_first, is_last).
+
+`follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
+n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
 """
 
 import itertools
@@ -71,7 +74,9 @@ def test_a_conflict_below_the_commit_index_is_fatal():
     assert "conflicts below the commit index" in harness.raft.fatal
 
 
-@pytest.mark.parametrize(("without", "expected"), [((), 9), (("prefix-match",), 5)])
+@pytest.mark.parametrize(
+    ("without", "expected"), [((), 9), (("prefix-match",), 5)], ids=["patched", "unpatched"]
+)
 def test_only_the_patch_keeps_a_partial_acknowledgement_from_lowering_the_next_index(
     without, expected
 ):
@@ -81,7 +86,7 @@ def test_only_the_patch_keeps_a_partial_acknowledgement_from_lowering_the_next_i
         harness.propose()
     harness.step()
     assert harness.engine.next_index[Member("n2")] == 9  # entries 3 to 8 were sent
-    harness.acknowledge("n2", 4)
+    harness.acknowledge("n2", index=4)
     assert harness.match("n2") == 4
     assert harness.engine.next_index[Member("n2")] == expected
 
@@ -89,18 +94,22 @@ def test_only_the_patch_keeps_a_partial_acknowledgement_from_lowering_the_next_i
 # ack-term: acknowledgements count only in their term, and votes only once.
 
 
-@pytest.mark.parametrize(("without", "commit"), [((), 2), (("ack-term",), 3)])
+@pytest.mark.parametrize(
+    ("without", "commit"), [((), 2), (("ack-term",), 3)], ids=["patched", "unpatched"]
+)
 def test_an_acknowledgement_of_another_term_commits_nothing_only_with_the_patch(without, commit):
     harness = Harness(*without)
     term = harness.lead()
     harness.propose()
     harness.step()
-    harness.acknowledge("n3", 3, term=term + 7)
+    harness.acknowledge("n3", index=3, term=term + 7)
     harness.step()
     assert harness.engine.commit_index == commit
 
 
-@pytest.mark.parametrize(("without", "is_leader"), [((), False), (("ack-term",), True)])
+@pytest.mark.parametrize(
+    ("without", "is_leader"), [((), False), (("ack-term",), True)], ids=["patched", "unpatched"]
+)
 def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, is_leader):
     names = [f"n{number}" for number in range(1, 6)]
     raft = RaftMember(
@@ -114,6 +123,7 @@ def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, is_lea
         raft.link_opened(peer)
     raft.engine.set_election_deadline(0.0)
     raft.step()
+    # Of five members, n1 needs the votes of two others.
     vote = {"type": "response_vote", "term": raft.engine.term, "stamp": raft.engine.term}
     raft.receive("n2", vote)
     raft.receive("n2", vote)
@@ -190,7 +200,9 @@ def snapshot(index, term, values='["snapshot"]'):
     return encode_snapshot((entry(index - 1, term), entry(index, term)), values.encode())
 
 
-@pytest.mark.parametrize(("without", "commit"), [((), 1), (("snapshot-cap",), 5)])
+@pytest.mark.parametrize(
+    ("without", "commit"), [((), 1), (("snapshot-cap",), 5)], ids=["patched", "unpatched"]
+)
 def test_a_snapshot_that_is_not_installed_yet_commits_nothing_only_with_the_patch(without, commit):
     harness = uncommitted_tail(*without)
     harness.receive("n3", "append_entries", term=2, commit_index=9, serialized=None, stamp=2)
@@ -203,7 +215,7 @@ def test_a_snapshot_that_is_not_installed_yet_commits_nothing_only_with_the_patc
 def test_an_installed_snapshot_replaces_state_and_log_and_is_acknowledged():
     harness = uncommitted_tail()
     harness.sent()
-    send_snapshot(harness, snapshot(8, 2))
+    send_snapshot(harness, snapshot(index=8, term=2))
     assert harness.machine.values == ["snapshot"]
     assert harness.log() == [(7, 2), (8, 2)]
     assert (harness.engine.commit_index, harness.engine.applied_index) == (8, 8)
@@ -211,11 +223,13 @@ def test_an_installed_snapshot_replaces_state_and_log_and_is_acknowledged():
     assert ack["next_node_idx"] == 9
 
 
-@pytest.mark.parametrize(("without", "acks"), [((), 0), (("snapshot-cap",), 1)])
+@pytest.mark.parametrize(
+    ("without", "acks"), [((), 0), (("snapshot-cap",), 1)], ids=["patched", "unpatched"]
+)
 def test_only_the_patch_keeps_a_corrupt_snapshot_from_being_acknowledged(without, acks):
     harness = uncommitted_tail(*without)
     harness.sent()
-    encoded = bytearray(snapshot(8, 2))
+    encoded = bytearray(snapshot(index=8, term=2))
     encoded[-1] ^= 1
     send_snapshot(harness, bytes(encoded), commit=1)
     assert harness.machine.values == []
@@ -226,7 +240,7 @@ def test_only_the_patch_keeps_a_corrupt_snapshot_from_being_acknowledged(without
 def test_a_snapshot_the_machine_cannot_restore_is_never_acknowledged(caplog):
     harness = uncommitted_tail()
     harness.sent()
-    send_snapshot(harness, snapshot(8, 2, "not json"))
+    send_snapshot(harness, snapshot(index=8, term=2, values="not json"))
     assert [record.getMessage() for record in caplog.records] == [
         "snapshot_refused why='not restored'"
     ]
@@ -237,7 +251,7 @@ def test_a_snapshot_the_machine_cannot_restore_is_never_acknowledged(caplog):
 
 def test_a_snapshot_of_existing_entries_keeps_later_ones(caplog):
     harness = acknowledged_follower()
-    send_snapshot(harness, snapshot(4, 1), term=1)
+    send_snapshot(harness, snapshot(index=4, term=1), term=1)
     assert caplog.records == []  # no error is logged
     assert harness.log()[-1] == (5, 1)  # acknowledged, and so possibly committed
     assert harness.engine.commit_index == 4
@@ -249,7 +263,7 @@ def test_a_snapshot_of_existing_entries_keeps_later_ones(caplog):
 
 def test_a_snapshot_replaces_entries_that_have_its_index_but_another_term():
     harness = uncommitted_tail()
-    send_snapshot(harness, snapshot(4, 2))
+    send_snapshot(harness, snapshot(index=4, term=2))
     harness.step()
     assert harness.machine.values == ["snapshot"]
     assert harness.log() == [(3, 2), (4, 2)]
@@ -257,7 +271,7 @@ def test_a_snapshot_replaces_entries_that_have_its_index_but_another_term():
 
 def test_without_snapshot_cap_a_redundant_snapshot_drops_acknowledged_entries():
     harness = acknowledged_follower("snapshot-cap")
-    send_snapshot(harness, snapshot(4, 1), term=1)
+    send_snapshot(harness, snapshot(index=4, term=1), term=1)
     assert harness.log()[-1] == (4, 1)
 
 
@@ -279,7 +293,7 @@ def test_a_leader_sends_a_bounded_number_of_snapshot_chunks_in_one_step():
     harness.step()
     assert [error for _, error in harness.results] == [SUCCESS] * 12
     compact(harness)
-    harness.acknowledge("n3", 1, reset=True, success=False)  # n3 has nothing
+    harness.acknowledge("n3", index=1, reset=True, success=False)  # n3 has nothing
     chunks_by_step = []
     for _ in range(30):
         harness.now += 0.03
@@ -293,8 +307,8 @@ def test_a_leader_sends_a_bounded_number_of_snapshot_chunks_in_one_step():
     assert content[: len(harness.raft.snapshots._encoded)] == harness.raft.snapshots._encoded
 
 
-@pytest.mark.parametrize(("without", "limit"), [((), 1), (("snapshot-cap",), 100)])
-def test_only_the_patch_prevents_a_busy_loop_while_a_snapshot_is_pending(without, limit):
+@pytest.mark.parametrize("without", [(), ("snapshot-cap",)], ids=["patched", "unpatched"])
+def test_only_the_patch_prevents_a_busy_loop_while_a_snapshot_is_pending(without):
     harness = Harness(*without, compaction_min_entries=4)
     harness.lead()
     for _ in range(12):
@@ -303,12 +317,13 @@ def test_only_the_patch_prevents_a_busy_loop_while_a_snapshot_is_pending(without
     harness.acknowledge("n2")
     compact(harness)
     harness.raft.snapshots._encoded = None  # as while the first one is being made
-    harness.acknowledge("n3", 1, reset=True, success=False)
+    harness.acknowledge("n3", index=1, reset=True, success=False)
     harness.engine.replicate()
     empty = [m for m in harness.sent("n3", "append_entries") if "serialized" in m]
-    assert len(empty) >= 1
-    # One empty message with the patch, and more than 100 without.
-    assert (len(empty) <= limit) is (limit == 1)
+    if without:
+        assert len(empty) > 100
+    else:
+        assert len(empty) == 1
 
 
 def commit_and_compact(harness, count, *, rounds=4):
@@ -320,17 +335,21 @@ def commit_and_compact(harness, count, *, rounds=4):
         harness.acknowledge("n2")
 
 
-@pytest.mark.parametrize(("without", "keeps_entries"), [((), True), (("snapshot-cap",), False)])
+@pytest.mark.parametrize(
+    ("without", "keeps_entries"),
+    [((), True), (("snapshot-cap",), False)],
+    ids=["patched", "unpatched"],
+)
 def test_a_slow_receiver_can_continue_from_its_snapshot(without, keeps_entries):
     harness = Harness(*without, compaction_min_entries=10)
     harness.lead()
-    commit_and_compact(harness, 15)
+    commit_and_compact(harness, count=15)
     snapshots, member = harness.raft.snapshots, Member("n3")
     first_snapshot_index = snapshots.index
     snapshots.chunk_bytes = 8
     _, is_first, _ = snapshots.getTransmissionData(member)  # starts the transfer
     assert is_first
-    commit_and_compact(harness, 15)
+    commit_and_compact(harness, count=15)
     assert snapshots.index > first_snapshot_index  # a newer snapshot was made meanwhile
     # The log must still continue the snapshot that is being sent.
     assert (harness.engine.first_index == first_snapshot_index - 1) is keeps_entries
@@ -339,11 +358,11 @@ def test_a_slow_receiver_can_continue_from_its_snapshot(without, keeps_entries):
 def test_a_slow_receiver_does_not_make_the_log_grow_unbounded():
     harness = Harness(compaction_min_entries=10)
     harness.lead()
-    commit_and_compact(harness, 15)
+    commit_and_compact(harness, count=15)
     harness.raft.snapshots.chunk_bytes = 8
     harness.raft.snapshots.getTransmissionData(Member("n3"))
     for _ in range(20):
-        commit_and_compact(harness, 15)
+        commit_and_compact(harness, count=15)
         # Four times the compaction size, plus two batches.
         assert len(harness.engine.log) <= 4 * 10 + 2 * 15
 
@@ -351,12 +370,12 @@ def test_a_slow_receiver_does_not_make_the_log_grow_unbounded():
 def test_all_chunks_sent_to_a_receiver_belong_to_one_snapshot():
     harness = Harness(compaction_min_entries=10)
     harness.lead()
-    commit_and_compact(harness, 15)
+    commit_and_compact(harness, count=15)
     snapshots, member = harness.raft.snapshots, Member("n3")
     snapshots.chunk_bytes = 8
     encoded = snapshots._encoded
     parts = [snapshots.getTransmissionData(member)]
-    commit_and_compact(harness, 15)
+    commit_and_compact(harness, count=15)
     while not parts[-1][2]:  # until is_last
         parts.append(snapshots.getTransmissionData(member))
     assert b"".join(data for data, _, _ in parts) == encoded

@@ -91,7 +91,7 @@ def commit(harness, *values):
 
 
 def test_the_log_is_truncated_only_after_the_last_slice():
-    harness = leader_creating_snapshot(12)
+    harness = leader_creating_snapshot(count=12)
     store = harness.raft.snapshots
     assert store.is_creating
     while store.is_creating:
@@ -105,7 +105,7 @@ def test_the_log_is_truncated_only_after_the_last_slice():
 
 
 def test_no_further_slice_runs_before_the_interval_has_passed():
-    harness = leader_creating_snapshot(12)
+    harness = leader_creating_snapshot(count=12)
     parts_before = harness.machine.written
     for _ in range(20):
         harness.step()  # no time goes by
@@ -113,7 +113,7 @@ def test_no_further_slice_runs_before_the_interval_has_passed():
 
 
 def test_a_snapshot_holds_the_state_at_its_start():
-    harness = leader_creating_snapshot(12)
+    harness = leader_creating_snapshot(count=12)
     store = harness.raft.snapshots
     begun_at = harness.engine.applied_index
     values = [value.encode() for value in harness.machine.values]
@@ -141,7 +141,7 @@ def test_an_oversized_log_is_compacted_only_once():
 
 
 def test_the_log_after_a_sent_snapshot_is_kept_until_the_receiver_acknowledges_it():
-    harness = leader_creating_snapshot(12)
+    harness = leader_creating_snapshot(count=12)
     store, peer = harness.raft.snapshots, Member("n3")
     while store.is_creating:
         run_one_slice(harness)
@@ -159,7 +159,7 @@ def test_the_log_after_a_sent_snapshot_is_kept_until_the_receiver_acknowledges_i
 
 
 def test_a_deposed_leader_keeps_no_log_for_receivers():
-    harness = leader_creating_snapshot(12)
+    harness = leader_creating_snapshot(count=12)
     store = harness.raft.snapshots
     while store.is_creating:
         run_one_slice(harness)
@@ -373,6 +373,7 @@ def test_steps_in_one_loop_iteration_share_the_apply_budget():
         harness.step()
         applied = len(machine.values)
         harness.step()
+        # A second step in the same iteration applies nothing, unless it ends the backlog.
         assert len(machine.values) == applied or not harness.engine.is_behind
         for callback in scheduled_callbacks:  # the next iteration of the event loop
             callback()

@@ -76,7 +76,8 @@ def journal_after_crash(folder, commits=6):
     with journal(folder) as (file, _):
         for number in range(commits):
             batch = Batch(
-                entries=entries(1 + 3 * number, 3), term_and_vote=(number + 1, f"v{number}")
+                entries=entries(first=1 + 3 * number, count=3),
+                term_and_vote=(number + 1, f"v{number}"),
             )
             file.commit(batch)
         return copy_as_if_killed(folder, folder.with_name("crashed"))
@@ -99,30 +100,37 @@ def test_a_new_journal_is_empty_and_then_returns_its_commits(tmp_path):
     folder = tmp_path / "not" / "there"
     with journal(folder) as (file, recovered):
         assert recovered == RecoveredState()
-        file.commit(Batch(entries=entries(1, 5), term_and_vote=(3, "n2"), notes={"nonce": "a"}))
+        file.commit(
+            Batch(entries=entries(first=1, count=5), term_and_vote=(3, "n2"), notes={"nonce": "a"})
+        )
         file.commit(
             Batch(
                 delete_from=4,
-                entries=entries(4, 1, term=3),
+                entries=entries(first=4, count=1, term=3),
                 delete_before=2,
                 term_and_vote=(4, None),
             )
         )
     with journal(folder) as (_, recovered):
         assert (recovered.term, recovered.vote, recovered.notes) == (4, None, {"nonce": "a"})
-        assert list(recovered.entries) == [*entries(2, 2), *entries(4, 1, term=3)]
+        assert list(recovered.entries) == [
+            *entries(first=2, count=2),
+            *entries(first=4, count=1, term=3),
+        ]
 
 
 def test_commits_survive_a_kill(tmp_path):
     crashed = journal_after_crash(tmp_path / "a")
     with journal(crashed) as (_, recovered):
         assert (recovered.term, recovered.vote) == (6, "v5")
-        assert list(recovered.entries) == entries(1, 18)
+        assert list(recovered.entries) == entries(first=1, count=18)
 
 
 def test_a_snapshot_is_current_from_its_last_chunk_on(tmp_path):
     with journal(tmp_path) as (file, _):
-        file.commit(Batch(entries=entries(1, 1), chunks={(9, 0): b"one", (9, 1): b"two"}))
+        file.commit(
+            Batch(entries=entries(first=1, count=1), chunks={(9, 0): b"one", (9, 1): b"two"})
+        )
         file.commit(Batch(chunks={(9, 2): b"three"}, snapshot=(9, 3)))
         file.commit(Batch(chunks={(20, 0): b"half"}))
     with journal(tmp_path) as (file, recovered):
@@ -240,7 +248,7 @@ def test_a_torn_wal_recovers_only_complete_steps(fast_dir):
             steps, rest = divmod(len(recovered.entries), 3)
             assert rest == 0
             assert recovered.term == steps
-            assert list(recovered.entries) == entries(1, 3 * steps)
+            assert list(recovered.entries) == entries(first=1, count=3 * steps)
             recovered_step_counts.add(steps)
     assert recovered_step_counts == set(range(7))  # every prefix of the six steps occurred
 
@@ -273,7 +281,7 @@ def test_a_half_created_file_is_ignored(tmp_path):
 @pytest.mark.parametrize("length", [0, 50, 100, 4096, 12_000])
 def test_a_truncated_file_is_refused_with_advice(tmp_path, length):
     with journal(tmp_path) as (file, _):
-        file.commit(Batch(entries=entries(1, 200, size=200), term_and_vote=(1, None)))
+        file.commit(Batch(entries=entries(first=1, count=200, size=200), term_and_vote=(1, None)))
     path = tmp_path / FILE_NAME
     path.write_bytes(path.read_bytes()[:length])
     message = open_error(tmp_path)
@@ -284,7 +292,11 @@ def test_a_truncated_file_is_refused_with_advice(tmp_path, length):
 def test_flipped_bytes_are_detected_or_harmless(fast_dir):
     with journal(fast_dir / "a") as (file, recovered):
         file.commit(
-            Batch(entries=entries(1, 60, size=300), term_and_vote=(1, "n2"), notes={"nonce": "a"})
+            Batch(
+                entries=entries(first=1, count=60, size=300),
+                term_and_vote=(1, "n2"),
+                notes={"nonce": "a"},
+            )
         )
     with journal(fast_dir / "a") as (_, recovered):
         original = recovered
@@ -356,7 +368,9 @@ def execute_sql(folder, *statements):
 )
 def test_a_changed_row_is_refused(tmp_path, statement, expected):
     with journal(tmp_path) as (file, _):
-        file.commit(Batch(entries=entries(1, 5), term_and_vote=(7, "n2"), notes={"nonce": "a"}))
+        file.commit(
+            Batch(entries=entries(first=1, count=5), term_and_vote=(7, "n2"), notes={"nonce": "a"})
+        )
         file.commit(Batch(chunks={(3, 0): b"one", (3, 1): b"two"}, snapshot=(3, 2)))
     execute_sql(tmp_path, statement)
     assert expected in open_error(tmp_path)
@@ -410,10 +424,10 @@ def test_a_path_that_is_not_a_directory_is_refused(tmp_path):
 
 def test_a_commit_on_a_full_disk_is_atomic_and_retryable(tmp_path):
     with journal(tmp_path) as (file, _):
-        file.commit(Batch(entries=entries(1, 3), term_and_vote=(1, None)))
+        file.commit(Batch(entries=entries(first=1, count=3), term_and_vote=(1, None)))
         (pages,) = file._db.execute("pragma page_count").fetchone()
         file._db.execute(f"pragma max_page_count = {pages + 2}")
-        large = Batch(entries=entries(4, 300, size=500), term_and_vote=(2, "n2"))
+        large = Batch(entries=entries(first=4, count=300, size=500), term_and_vote=(2, "n2"))
         for _ in range(2):
             with pytest.raises(DiskUnwritable, match="full"):
                 file.commit(large)
@@ -429,9 +443,9 @@ def test_a_commit_on_a_read_only_disk_is_atomic_and_retryable(tmp_path):
     with journal(tmp_path) as (file, _):
         file._db.execute("pragma query_only = on")
         with pytest.raises(DiskUnwritable, match="readonly"):
-            file.commit(Batch(entries=entries(1, 3), term_and_vote=(1, None)))
+            file.commit(Batch(entries=entries(first=1, count=3), term_and_vote=(1, None)))
         file._db.execute("pragma query_only = off")
-        file.commit(Batch(entries=entries(1, 3), term_and_vote=(1, None)))
+        file.commit(Batch(entries=entries(first=1, count=3), term_and_vote=(1, None)))
     with journal(tmp_path) as (_, recovered):
         assert recovered.term == 1
 
@@ -466,25 +480,27 @@ def test_a_full_filesystem_loses_no_accepted_commit(tmp_path):
         written = 0
         with pytest.raises(DiskUnwritable):  # noqa: PT012 - which commit is refused is not known
             for number in range(200):
-                file.commit(Batch(entries=entries(1 + 10 * number, 10, size=400)))
+                file.commit(Batch(entries=entries(first=1 + 10 * number, count=10, size=400)))
                 written += 10
         assert written > 100
         with pytest.raises(DiskUnwritable):
-            file.commit(Batch(entries=entries(1 + written, 10, size=400)))
+            file.commit(Batch(entries=entries(first=1 + written, count=10, size=400)))
         with journal(copy_as_if_killed(folder, tmp_path / "killed")) as (_, recovered):
-            assert list(recovered.entries) == entries(1, written, size=400)
+            assert list(recovered.entries) == entries(first=1, count=written, size=400)
+        # With no space at all, opening is refused with advice.
         file.close()
         with contextlib.suppress(OSError), (folder / "filler").open("wb") as filler:
             while filler.write(bytes(4096)):
                 filler.flush()
         with pytest.raises(JournalRefused, match=r"cannot be written.*free disk space"):
             open_and_load(folder)
+        # With more space, the journal opens with every accepted commit, and takes new ones.
         subprocess.run(
             ["/bin/mount", "-o", "remount,size=4000k", str(folder)], check=True, timeout=10
         )
         with journal(folder) as (file, recovered):
             assert len(recovered.entries) == written
-            file.commit(Batch(entries=entries(1 + written, 10, size=400)))
+            file.commit(Batch(entries=entries(first=1 + written, count=10, size=400)))
         with journal(folder) as (_, recovered):
             assert len(recovered.entries) == written + 10
 
@@ -494,7 +510,7 @@ def test_freed_pages_are_reused(fast_dir):
         for turn in range(20):
             first = 1 + 2000 * turn
             for at in range(first, first + 2000, 100):
-                file.commit(Batch(entries=entries(at, 100, size=100)))
+                file.commit(Batch(entries=entries(first=at, count=100, size=100)))
             file.commit(Batch(delete_before=first + 1990))
         wal = (fast_dir / f"{FILE_NAME}-wal").stat().st_size
     # Five megabytes were written, a quarter of a megabyte at a time.
@@ -514,5 +530,6 @@ def test_every_connection_flushes_the_drive_cache(tmp_path, monkeypatch):
 
     monkeypatch.setattr(sqlite3, "connect", functools.partial(sqlite3.connect, factory=Recording))
     with journal(tmp_path / "data") as (file, _):
-        file.commit(Batch(entries=entries(1, 1)))
+        file.commit(Batch(entries=entries(first=1, count=1)))
+    # Each pair is synchronous=FULL and fullfsync=ON.
     assert pragmas == [[2, 1], [2, 1]]  # one connection creates the file, one uses it

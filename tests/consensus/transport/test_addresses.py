@@ -78,6 +78,7 @@ def test_only_the_moved_process_can_edit_its_address_and_peers_need_the_same_edi
     )
     replaced.claim_own_address()
     successor.claim_own_address()
+    # Only the process that ran at the moved address announces e:5.
     assert (replaced.moved, successor.moved) == ({}, {"n1": (7, "e:5")})
     # A peer accepts e:5 only if its own settings say so and it knows no newer move.
     for table, revision, expected in ((edited, 7, "e:5"), (TABLE, 7, "d:4"), (edited, 8, "d:4")):
@@ -125,7 +126,15 @@ def test_received_moves_are_validated(message):
 
 def test_a_hello_with_every_move_fits_the_handshake():
     moved = {f"{number:063}": (1 << 61, "h" * 261) for number in range(MOVED_MAX)}
-    hello = Hello("n" * 63, "m" * 63, "c" * 36, "u" * 512, "a" * 261, moved, (1, 2))
+    hello = Hello(
+        name="n" * 63,
+        to="m" * 63,
+        cluster_id="c" * 36,
+        api_url="u" * 512,
+        address="a" * 261,
+        moved=moved,
+        formats=(1, 2),
+    )
     encoded = encode_hello(hello)
     assert len(encoded) < 16 << 10  # the size limit of a hello
     assert decode_hello(encoded) == hello
@@ -157,13 +166,21 @@ def test_a_member_reads_the_format_in_force_or_is_refused_with_advice():
     """`formats` is the (oldest, newest) log format that a peer reads. 0 in force means none yet."""
 
     def check(formats, in_force):
-        return check_formats(Hello("n2", "n1", None, "", formats=formats), in_force)
+        return check_formats(
+            Hello(name="n2", to="n1", cluster_id=None, api_url="", formats=formats), in_force
+        )
 
-    assert check((1, 1), 0) is check((1, 2), 2) is check((2, 3), 2) is check((5, 6), 0) is None
-    assert "reads formats 1 to 1, and this cluster uses 2: n2 needs a newer version" in str(
-        check((1, 1), 2)
+    assert (
+        check(formats=(1, 1), in_force=0)
+        is check(formats=(1, 2), in_force=2)
+        is check(formats=(2, 3), in_force=2)
+        is check(formats=(5, 6), in_force=0)
+        is None
     )
-    assert "n2 needs an older version" in str(check((3, 4), 2))
+    assert "reads formats 1 to 1, and this cluster uses 2: n2 needs a newer version" in str(
+        check(formats=(1, 1), in_force=2)
+    )
+    assert "n2 needs an older version" in str(check(formats=(3, 4), in_force=2))
 
 
 # Real nodes.
@@ -235,16 +252,16 @@ async def continuous_writes(node):
 async def test_a_member_is_replaced_at_a_new_address_under_load_without_a_failed_write(replaced):
     async with movable_cluster() as nodes:
         await make_leader(nodes, "n2")
-        async with continuous_writes(nodes.nodes["n2"]) as written:
-            await until(lambda: written[0] > 50)
+        async with continuous_writes(nodes.nodes["n2"]) as write_count:
+            await until(lambda: write_count[0] > 50)
             await nodes.kill(replaced)
             address = nodes.move(replaced)
             for node in nodes.nodes.values():  # as the replicated state machine would
-                node.set_address(replaced, address, 7)
+                node.set_address(replaced, address, revision=7)
             await nodes.boot(replaced)
             await until(lambda: nodes.nodes[replaced].status().role == "follower")
-            at = written[0]
-            await until(lambda: written[0] > at + 50)
+            at = write_count[0]
+            await until(lambda: write_count[0] > at + 50)
         total = nodes.machines["n2"].values
         await until(lambda: nodes.machines[replaced].values == total)
         peers = {peer.name: peer for peer in nodes.nodes["n2"].status().peers}
@@ -253,7 +270,7 @@ async def test_a_member_is_replaced_at_a_new_address_under_load_without_a_failed
 
 
 async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_address(tmp_path):
-    created = MovableCluster(3)
+    created = MovableCluster(size=3)
     try:
         for name in created.addresses:
             await created.boot(name, storage_dir=str(tmp_path / name))
@@ -262,7 +279,7 @@ async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_addr
         await created.kill("n1")
         address = created.move("n1")
         for node in created.nodes.values():
-            node.set_address("n1", address, 7)
+            node.set_address("n1", address, revision=7)
         await created.boot("n1", storage_dir=str(tmp_path / "n1-anew"))
         await until(lambda: created.nodes["n1"].status().role == "follower")
         await created.nodes["n2"].propose(b"after")
@@ -285,7 +302,7 @@ async def test_a_node_with_an_old_table_learns_from_a_peer_where_a_member_is():
         await nodes.kill("n1")
         address = nodes.move("n1")
         for node in nodes.nodes.values():
-            node.set_address("n1", address, 7)
+            node.set_address("n1", address, revision=7)
         await nodes.boot("n1")
         await until(lambda: nodes.nodes["n1"].status().role == "follower")
         await nodes.kill("n3")
@@ -299,7 +316,7 @@ async def test_an_already_linked_node_is_notified_of_a_move():
     async with movable_cluster() as nodes:
         await nodes.kill("n1")
         address = nodes.move("n1")
-        nodes.nodes["n2"].set_address("n1", address, 7)
+        nodes.nodes["n2"].set_address("n1", address, revision=7)
         await until(lambda: nodes.nodes["n3"]._links.addresses.lookup("n1") == address)
         await nodes.boot("n1")
         await until(lambda: "n1" in nodes.nodes["n3"]._links.up)
@@ -310,7 +327,7 @@ async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
     async with movable_cluster() as nodes:
         await make_leader(nodes, "n2")
         address = nodes.move("n3")
-        nodes.nodes["n2"].set_address("n3", address, 7)
+        nodes.nodes["n2"].set_address("n3", address, revision=7)
         await until(lambda: "n3" not in nodes.nodes["n1"]._links.up)
         old_node = nodes.nodes["n3"]
         await until(lambda: not old_node.status().has_quorum)
@@ -333,7 +350,7 @@ async def test_without_the_membership_patch_the_old_process_of_a_moved_member_st
 
     async with movable_cluster(node_class=Ungated) as nodes:
         await make_leader(nodes, "n2")
-        nodes.nodes["n2"].set_address("n3", nodes.move("n3"), 7)
+        nodes.nodes["n2"].set_address("n3", nodes.move("n3"), revision=7)
         await asyncio.sleep(0.7)
         assert nodes.nodes["n3"].status().has_quorum
 
@@ -341,7 +358,7 @@ async def test_without_the_membership_patch_the_old_process_of_a_moved_member_st
 async def test_an_unregistered_address_is_rejected_with_advice():
     async with lone_member() as nodes:
         reader, writer = await connect(nodes)
-        hello = Hello("n2", "n1", None, "", address="127.0.0.1:9")
+        hello = Hello(name="n2", to="n1", cluster_id=None, api_url="", address="127.0.0.1:9")
         writer.write(framed(encode_hello(hello)))
         reply = decode_hello(await read_frame(reader))
         assert isinstance(reply, Rejection)
@@ -353,7 +370,9 @@ async def test_a_hello_can_announce_its_own_move():
     async with lone_member() as nodes:
         reader, writer = await connect(nodes)
         moved = {"n2": (3, "127.0.0.1:9")}
-        hello = Hello("n2", "n1", None, "", address="127.0.0.1:9", moved=moved)
+        hello = Hello(
+            name="n2", to="n1", cluster_id=None, api_url="", address="127.0.0.1:9", moved=moved
+        )
         writer.write(framed(encode_hello(hello)))
         reply = decode_hello(await read_frame(reader))
         assert isinstance(reply, Hello)
@@ -365,9 +384,9 @@ async def test_a_hello_can_announce_its_own_move():
 
 
 async def test_the_journal_stores_member_moves(tmp_path):
-    created = Cluster(3, storage_dir=str(tmp_path / "n1"))
+    created = Cluster(size=3, storage_dir=str(tmp_path / "n1"))
     await created.boot("n1")
-    created.nodes["n1"].set_address("n3", "127.0.0.1:9", 7)
+    created.nodes["n1"].set_address("n3", "127.0.0.1:9", revision=7)
     await until(lambda: created.nodes["n1"]._raft.engine.log.notes.get("moved"))
     await asyncio.sleep(0.1)
     await created.kill("n1")
@@ -378,7 +397,7 @@ async def test_the_journal_stores_member_moves(tmp_path):
 
 
 async def test_the_listen_address_may_differ_from_the_advertised_one():
-    created = Cluster(2)
+    created = Cluster(size=2)
     port = created.addresses["n1"].rpartition(":")[2]
     created.addresses["n1"] = f"localhost:{port}"
     try:

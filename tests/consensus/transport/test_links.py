@@ -40,7 +40,7 @@ MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 @contextlib.asynccontextmanager
 async def lone_member(node_class=ConsensusNode, **settings):
     """n1 of three, the others played by the test."""
-    created = Cluster(3, node_class=node_class, **settings)
+    created = Cluster(size=3, node_class=node_class, **settings)
     try:
         await created.boot("n1")
         yield created
@@ -70,10 +70,14 @@ async def read_until_closed(reader, timeout_s=5.0):
             return b""
 
 
-async def as_member(nodes, name="n2", to="n1", cluster_id=None):
+async def connect_as_member(nodes, name="n2", to="n1", cluster_id=None):
     """A connection that introduced itself as this member."""
     reader, writer = await connect(nodes)
-    writer.write(framed(encode_hello(Hello(name, to, cluster_id, f"http://{name}"))))
+    writer.write(
+        framed(
+            encode_hello(Hello(name=name, to=to, cluster_id=cluster_id, api_url=f"http://{name}"))
+        )
+    )
     return reader, writer
 
 
@@ -135,8 +139,8 @@ async def test_an_unknown_client_that_sends_nothing_is_closed_in_time():
 async def test_the_oldest_unknown_client_is_evicted_so_members_can_connect():
     async with lone_member() as nodes:
         outsiders = [await connect(nodes) for _ in range(9)]  # one more than the limit
-        assert await read_until_closed(outsiders[0][0], 1.0) == b""
-        reader, writer = await as_member(nodes)
+        assert await read_until_closed(outsiders[0][0], timeout_s=1.0) == b""
+        reader, writer = await connect_as_member(nodes)
         assert decode_hello(await read_frame(reader)).name == "n1"
         for _, outsider in [*outsiders, (reader, writer)]:
             outsider.close()
@@ -144,9 +148,13 @@ async def test_the_oldest_unknown_client_is_evicted_so_members_can_connect():
 
 async def test_a_member_is_greeted_and_counts_as_connected():
     async with lone_member() as nodes:
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         assert decode_hello(await read_frame(reader)) == Hello(
-            "n1", "n2", None, "http://n1.example", address=nodes.addresses["n1"]
+            name="n1",
+            to="n2",
+            cluster_id=None,
+            api_url="http://n1.example",
+            address=nodes.addresses["n1"],
         )
         node = nodes.nodes["n1"]
         (peer,) = [p for p in node.status().peers if p.name == "n2"]
@@ -158,11 +166,11 @@ async def test_a_member_is_greeted_and_counts_as_connected():
 
 async def test_a_newer_connection_of_a_member_replaces_the_older():
     async with lone_member() as nodes:
-        old_reader, old_writer = await as_member(nodes)
+        old_reader, old_writer = await connect_as_member(nodes)
         await read_frame(old_reader)
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
-        await read_until_closed(old_reader, 1.0)
+        await read_until_closed(old_reader, timeout_s=1.0)
         assert any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         old_writer.close()
         writer.close()
@@ -170,7 +178,7 @@ async def test_a_newer_connection_of_a_member_replaces_the_older():
 
 async def test_one_malformed_message_ends_the_link_of_a_member():
     async with lone_member() as nodes:
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
         writer.write(framed(pack({"type": "append_entries", "term": "x"})))
         await read_until_closed(reader)
@@ -180,7 +188,7 @@ async def test_one_malformed_message_ends_the_link_of_a_member():
 
 async def test_a_frame_above_the_limit_ends_the_link_before_it_is_read():
     async with lone_member() as nodes:
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
         writer.write(struct.pack("<I", (8 << 20) + 1))  # announces one byte too many
         await read_until_closed(reader)
@@ -195,20 +203,20 @@ async def test_a_failing_message_closes_only_its_link(caplog):
             raise ZeroDivisionError
 
         links._on_message = raising
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
         writer.write(framed(pack({"type": "admitted"})))
         await read_until_closed(reader)
         assert any(r.message.startswith("message_failed") for r in caplog.records)
         writer.close()
-        new_reader, writer = await as_member(nodes)
+        new_reader, writer = await connect_as_member(nodes)
         assert decode_hello(await read_frame(new_reader)).name == "n1"
         writer.close()
 
 
 async def test_a_member_that_does_not_read_is_congested_and_then_loses_its_link():
     async with lone_member() as nodes:
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
         writer.transport.pause_reading()
         links = nodes.nodes["n1"]._links
@@ -235,7 +243,7 @@ def node_class_without_patches(*left_out):
 
 async def is_connected_after_silence(node_class, wait_s):
     async with lone_member(node_class=node_class) as nodes:
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
         await asyncio.sleep(wait_s)
         is_connected = any(peer.connected for peer in nodes.nodes["n1"].status().peers)
@@ -243,15 +251,14 @@ async def is_connected_after_silence(node_class, wait_s):
         return is_connected
 
 
-async def test_a_silent_link_is_dead_after_a_second_only_with_own_links():
-    """`own-links` is the name of the `LinkKeepalive` patch."""
+async def test_a_silent_link_is_dead_after_a_second_only_with_the_keepalive_patch():
     assert not await is_connected_after_silence(ConsensusNode, 1.4)
     assert await is_connected_after_silence(node_class_without_patches(LinkKeepalive), 1.4)
 
 
 async def test_an_idle_link_carries_pings():
     async with lone_member() as nodes:
-        reader, writer = await as_member(nodes)
+        reader, writer = await connect_as_member(nodes)
         await read_frame(reader)
         kinds = [unpack(await read_frame(reader))["type"] for _ in range(8)]
         assert "ping" in kinds
@@ -259,14 +266,13 @@ async def test_an_idle_link_carries_pings():
 
 
 async def reply_to_hello(nodes, **hello):
-    reader, writer = await as_member(nodes, **hello)
+    reader, writer = await connect_as_member(nodes, **hello)
     reply = decode_hello(await read_frame(reader))
     writer.close()
     return reply
 
 
-async def test_another_cluster_is_refused_with_advice_only_with_closed_port():
-    """`closed-port` is the name of the `PeerAuthentication` patch."""
+async def test_another_cluster_is_refused_with_advice_only_with_the_authentication_patch():
     async with lone_member() as nodes:
         nodes.nodes["n1"].set_cluster_id("mine")
         reply = await reply_to_hello(nodes, cluster_id="other")
@@ -281,7 +287,7 @@ async def test_another_cluster_is_refused_with_advice_only_with_closed_port():
 
 async def test_a_link_to_another_cluster_closes_once_the_own_id_is_known():
     async with lone_member() as nodes:
-        reader, writer = await as_member(nodes, cluster_id="other")
+        reader, writer = await connect_as_member(nodes, cluster_id="other")
         await read_frame(reader)
         nodes.nodes["n1"].set_cluster_id("mine")
         await read_until_closed(reader)
@@ -291,9 +297,9 @@ async def test_a_link_to_another_cluster_closes_once_the_own_id_is_known():
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello("n2", "n3", None, ""), "this is n1, not n3"),
-        (Hello("n9", "n1", None, ""), "n9 is not a configured peer"),
-        (Hello("n1", "n1", None, ""), "n1 is not a configured peer"),
+        (Hello(name="n2", to="n3", cluster_id=None, api_url=""), "this is n1, not n3"),
+        (Hello(name="n9", to="n1", cluster_id=None, api_url=""), "n9 is not a configured peer"),
+        (Hello(name="n1", to="n1", cluster_id=None, api_url=""), "n1 is not a configured peer"),
     ],
     ids=["meant for another", "unknown", "itself"],
 )
@@ -305,13 +311,19 @@ def test_an_invalid_hello_is_rejected(hello, reason):
 
 @pytest.mark.parametrize("field", ["name", "to", "api_url", "address"])
 def test_a_hello_cannot_inject_newlines_into_headers_or_logs(field):
-    fields = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), field: "http://n2\r\nX-Evil: 1"}
+    fields = {
+        **unpack(encode_hello(Hello(name="n2", to="n1", cluster_id=None, api_url=""))),
+        field: "http://n2\r\nX-Evil: 1",
+    }
     with pytest.raises(Malformed):
         decode_hello(pack(fields))
 
 
 def test_a_hello_of_another_format_is_rejected_with_both_versions():
-    fields = {**unpack(encode_hello(Hello("n2", "n1", None, ""))), "format": 99}
+    fields = {
+        **unpack(encode_hello(Hello(name="n2", to="n1", cluster_id=None, api_url=""))),
+        "format": 99,
+    }
     reply = decode_hello(pack(fields))
     assert reply == Rejection("format 99 is not supported; expected 1")
 
@@ -325,7 +337,7 @@ async def test_a_plaintext_port_off_loopback_is_refused_at_the_start(address):
 
 
 async def test_insecure_allows_a_port_off_loopback():
-    created = Cluster(1, insecure=True)
+    created = Cluster(size=1, insecure=True)
     (_, port) = split_address_lenient(created.addresses["n1"])
     created.addresses["n1"] = f"0.0.0.0:{port}"
     try:

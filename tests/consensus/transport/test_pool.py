@@ -1,9 +1,9 @@
 """Link pools on loopback: changing members, dialling in both directions, and DNS faults.
 
 A `LinkPool` keeps one connection (link) to each other Raft member, and `pool.up` holds the open
-ones. `pools.start("a", "ab")` starts member a with the member list a and b. The number passed to
-`set_members` is the list's revision. The hello, the first message on a link, states the newest
-message set that a node reads: 1 for released versions, and 2 for this one.
+ones. `pools.start("a", "ab")` starts member a with the member list a and b. The hello, the first
+message on a link, states the newest message set that a node reads: 1 for released versions, and 2
+for this one. `supports` says whether a peer is connected and reads that set.
 """
 
 import asyncio
@@ -65,12 +65,14 @@ async def pools(monkeypatch):
 
 async def test_a_node_is_accepted_only_while_it_is_a_member(pools, caplog):
     a, b = await pools.start("a", "a"), await pools.start("b", "ab")
+    # a refuses b, which is not on its list.
     await until(lambda: "b is not a configured peer of a" in caplog.text)
-    assert not a.supports("b", 1)  # `supports` is false without a link
-    a.set_members(pools.members("ab"), 5)
-    await until(lambda: a.supports("b", 2) and b.supports("a", 2))
-    b.set_members(pools.members("ab"), 5)
-    a.set_members(pools.members("a"), 6)
+    assert not a.supports("b", messages=1)  # `supports` is false without a link
+    # Adding b opens the link, and removing it closes the link again.
+    a.set_members(pools.members("ab"), revision=5)
+    await until(lambda: a.supports("b", messages=2) and b.supports("a", messages=2))
+    b.set_members(pools.members("ab"), revision=5)
+    a.set_members(pools.members("a"), revision=6)
     await asyncio.sleep(0.2)
     await until(lambda: not b.up)
     assert (a.up, a.api_urls) == ({}, {})
@@ -81,18 +83,20 @@ async def test_a_lagging_member_learns_of_a_new_one_from_its_peer(pools, was_con
     a, b = await pools.start("a", "ab"), await pools.start("b", "ab")
     if was_connected:
         await until(lambda: a.up and b.up)
-    a.set_members(pools.members("abc"), 5)
+    a.set_members(pools.members("abc"), revision=5)
     await pools.start("c", "ac")
+    # b was never given the list with c, but learns it from a.
     await until(lambda: set(b.up) == {"a", "c"})
-    b.set_members(pools.members("ab"), 6)
+    # A newer list overrides what b learned.
+    b.set_members(pools.members("ab"), revision=6)
     assert set(b.up) == {"a"}
 
 
 async def test_a_member_that_is_added_again_does_not_inherit_a_move(pools):
     a = await pools.start("a", "ab")
     a.learn_moves({"b": (3, "old.test:1")})  # b got a new address at revision 3
-    a.set_members(pools.members("a"), 5)
-    a.set_members(pools.members("ab"), 6)
+    a.set_members(pools.members("a"), revision=5)
+    a.set_members(pools.members("ab"), revision=6)
     assert a.addresses.lookup("b") == pools.members("b")["b"]
 
 
@@ -103,7 +107,7 @@ async def test_one_correct_dns_record_is_enough_for_a_link(pools, stale):
     await until(lambda: a.up and b.up)
 
 
-@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("order", [1, -1], ids=["a first", "b first"])
 async def test_both_ends_keep_the_same_link_when_they_dial_at_once(pools, order):
     pools.dns.records.clear()  # so that only the test dials
     a, b = await pools.start("a", "ab"), await pools.start("b", "ab")
@@ -131,7 +135,7 @@ async def test_a_link_returns_while_dns_does_not_respond(pools):
 
 
 def test_a_hello_of_a_released_version_implies_message_set_1():
-    fields = unpack(encode_hello(Hello("a", "b", None, "")))
+    fields = unpack(encode_hello(Hello(name="a", to="b", cluster_id=None, api_url="")))
     del fields["messages"], fields["members"]
     assert decode_hello(pack(fields)).messages == 1
 
@@ -149,12 +153,15 @@ def test_a_hello_of_a_released_version_implies_message_set_1():
 )
 def test_a_hello_with_an_invalid_field_is_malformed(field):
     with pytest.raises(Malformed):
-        decode_hello(pack(unpack(encode_hello(Hello("a", "b", None, ""))) | field))
+        decode_hello(
+            pack(unpack(encode_hello(Hello(name="a", to="b", cluster_id=None, api_url=""))) | field)
+        )
 
 
 async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_message(
     pools, monkeypatch
 ):
+    """The link stays open for REMOVAL_LINGER_S, so that b can read that it was removed."""
     monkeypatch.setattr("coordinator.consensus.transport.pool.REMOVAL_LINGER_S", 60.0)
     a, b = await pools.start("a", "ab"), await pools.start("b", "ab")
     await asyncio.sleep(0.2)  # until both have dialled
@@ -163,7 +170,7 @@ async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_messag
     b.handlers["members"] = lambda _peer, message: received.append(message["members"])
     link.transport.pause_reading()
     a.send({"b": [pack({"type": "members", "members": "last"})]})
-    a.set_members(pools.members("a"), 2)
+    a.set_members(pools.members("a"), revision=2)
     for _ in range(3):
         await asyncio.sleep(0.01)
         link.write([pack({"type": "ping"})])

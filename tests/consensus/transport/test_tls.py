@@ -137,7 +137,9 @@ def test_a_cluster_under_tls_commits_large_and_small_entries(run, certs):
 async def test_a_member_with_its_certificate_is_greeted(certs):
     async with lone_member(certs) as nodes:
         reader, writer = await connect_with(nodes, client_context(certs, "n2"))
-        writer.write(framed(encode_hello(Hello("n2", "n1", None, "http://n2"))))
+        writer.write(
+            framed(encode_hello(Hello(name="n2", to="n1", cluster_id=None, api_url="http://n2")))
+        )
         assert decode_hello(await read_frame(reader)).name == "n1"
         assert any(peer.connected for peer in nodes.nodes["n1"].status().peers)
         writer.close()
@@ -147,7 +149,7 @@ async def test_a_member_with_its_certificate_is_greeted(certs):
 @pytest.mark.parametrize(
     "message",
     [
-        framed(encode_hello(Hello("n2", "n1", None, ""))),
+        framed(encode_hello(Hello(name="n2", to="n1", cluster_id=None, api_url=""))),
         b"\x16\x03\x01\x00\x04abcd",
         b"\x16\x03\x01\xff\xff" + b"a" * 70_000,
         b"GET / HTTP/1.1\r\n\r\n",
@@ -184,7 +186,7 @@ async def reply_to_hello(nodes, context, hello):
 async def test_nothing_is_decoded_from_a_peer_without_a_members_certificate(
     certs, foreign, decoded
 ):
-    hello = Hello("n2", "n1", None, "")
+    hello = Hello(name="n2", to="n1", cluster_id=None, api_url="")
     async with lone_member(certs) as nodes:
         assert await reply_to_hello(nodes, client_context(certs), hello) == b""
         assert await reply_to_hello(nodes, client_context(foreign, "n2"), hello) == b""
@@ -198,7 +200,7 @@ async def test_nothing_is_decoded_from_a_peer_without_a_members_certificate(
 async def test_a_member_cannot_impersonate_another(certs):
     async with lone_member(certs) as nodes:
         reader, writer = await connect_with(nodes, client_context(certs, "n2"))
-        writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
+        writer.write(framed(encode_hello(Hello(name="n3", to="n1", cluster_id=None, api_url=""))))
         reply = decode_hello(await read_frame(reader))
         assert reply == Rejection("the certificate does not match the name in the hello")
         assert not any(peer.connected for peer in nodes.nodes["n1"].status().peers)
@@ -282,16 +284,16 @@ async def test_an_unknown_client_that_never_ends_its_handshake_is_closed_in_time
 async def test_the_oldest_unfinished_handshake_is_evicted_so_members_can_connect(certs):
     async with lone_member(certs) as nodes:
         outsiders = [await connect(nodes) for _ in range(9)]  # one more than the limit
-        assert await read_until_closed(outsiders[0][0], 1.0) == b""
+        assert await read_until_closed(outsiders[0][0], timeout_s=1.0) == b""
         reader, writer = await connect_with(nodes, client_context(certs, "n2"))
-        writer.write(framed(encode_hello(Hello("n2", "n1", None, ""))))
+        writer.write(framed(encode_hello(Hello(name="n2", to="n1", cluster_id=None, api_url=""))))
         assert decode_hello(await read_frame(reader)).name == "n1"
         for _, outsider in [*outsiders, (reader, writer)]:
             outsider.close()
 
 
 async def test_a_port_off_loopback_needs_no_insecure_setting_under_tls(certs):
-    nodes = TlsCluster(certs, 1)
+    nodes = TlsCluster(certs, size=1)
     nodes.addresses["n1"] = nodes.addresses["n1"].replace("127.0.0.1", "0.0.0.0")
     await nodes.boot("n1")
     await nodes.elected()
@@ -326,7 +328,7 @@ async def presented_serial(nodes):
 async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(certs):
     async with lone_member(certs) as nodes:
         reader, writer = await connect_with(nodes, client_context(certs, "n3"))
-        writer.write(framed(encode_hello(Hello("n3", "n1", None, ""))))
+        writer.write(framed(encode_hello(Hello(name="n3", to="n1", cluster_id=None, api_url=""))))
         await read_frame(reader)
 
         async def keep_link_alive():
@@ -366,7 +368,7 @@ async def test_a_half_renewed_certificate_is_not_used_until_complete(certs, capl
 async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
     """Rotate the CA bundle and then the certificates. Links work at every stage."""
     own = (certs / "ca.pem").read_bytes()
-    nodes = TlsCluster(certs, 2)
+    nodes = TlsCluster(certs, size=2)
 
     async def try_to_commit():
         # The leader steps down if the link takes longer to return than its fallback timeout.

@@ -28,7 +28,7 @@ def small_batches(monkeypatch):
 
 def leave_for_restart(state):
     """Make e1 leave for an announced restart, with the command that the leader would plan."""
-    b.applied(state, b.leaving("e1", 30))
+    b.applied(state, b.leaving("e1", back_within_s=30))
     namespace = b.namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     fleet, record = build_fleet(namespace, soft, 0.0), namespace.executors["e1"]
@@ -49,8 +49,12 @@ def run_steps(state, steps=20):
 
 
 def test_only_a_large_reservation_is_batched():
-    assert not b.namespace_of(leave_for_restart(b.fleet(2, 8))).reservations["e1"].is_batched
-    state = leave_for_restart(b.fleet(2, 24))
+    assert (
+        not b.namespace_of(leave_for_restart(b.fleet(executors=2, shards=8)))
+        .reservations["e1"]
+        .is_batched
+    )
+    state = leave_for_restart(b.fleet(executors=2, shards=24))
     assert b.namespace_of(state).reserved_count == 2  # only the first batch
     state = run_steps(state)
     assert b.namespace_of(state).reserved("e1").keys() == E1_KEYS
@@ -61,7 +65,7 @@ def test_only_a_large_reservation_is_batched():
 
 @pytest.mark.parametrize("steps", range(4))
 def test_the_successor_gets_every_shard_whenever_it_joins(steps):
-    state = run_steps(leave_for_restart(b.fleet(2, 24)), steps)
+    state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)), steps)
     first_new_epoch = state.next_epoch
     b.applied(state, b.join("e1", "e1-2"))
     assert state.next_epoch <= first_new_epoch + 2  # the join grants one batch at most
@@ -73,14 +77,14 @@ def test_the_successor_gets_every_shard_whenever_it_joins(steps):
 @pytest.mark.parametrize("steps", range(4))
 @pytest.mark.parametrize("command", [b.evict("e1"), b.drain("e1"), b.end_reservation("e1")])
 def test_cancelling_reassigns_every_shard(steps, command):
-    state = run_steps(leave_for_restart(b.fleet(2, 24)), steps)
+    state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)), steps)
     b.applied(state, command)
     assert not b.namespace_of(state).placeable  # no shard is released for placement yet
     assert set(b.owners(run_steps(state)).values()) == {"e2"}
 
 
 def test_parked_shards_and_shards_pinned_elsewhere_are_not_returned():
-    state = b.fleet(2, 24)
+    state = b.fleet(executors=2, shards=24)
     for command in (b.pin("8", "e2"), b.pin("6", "e1")):
         b.applied(state, command)
     state = run_steps(leave_for_restart(state))
@@ -92,7 +96,7 @@ def test_parked_shards_and_shards_pinned_elsewhere_are_not_returned():
 
 
 def test_nothing_is_returned_during_a_claim_window():
-    state = run_steps(leave_for_restart(b.fleet(2, 24)))
+    state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)))
     b.applied(state, b.join("e1", "e1-2"))
     b.applied(
         state, c.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0)

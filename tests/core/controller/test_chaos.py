@@ -67,6 +67,7 @@ def inject_fault(world: World, rng: random.Random) -> None:
         case 9:
             change_policy(world, rng)
         case 10 if world.controller is not None and name in world.namespace.executors:
+            # An eviction. The leader first blocks the incarnation's renewals.
             record = world.namespace.executors[name]
             leases = world.soft.leases
             leases.close(name, record.incarnation)
@@ -169,7 +170,7 @@ def end_faults(world: World) -> None:
 def run_chaos(seed: int) -> World:
     rng = random.Random(seed)
     policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3)))
-    world = World(3 + seed % 4, len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
+    world = World(executors=3 + seed % 4, shards=len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
     world.run(7)
     world.loss_rng = rng if seed % 3 == 0 else None  # loses commands and outcomes
     for _ in range(round(FAULTS_S / 1.5)):  # a fault is followed by 1.5 s on average
@@ -181,9 +182,9 @@ def run_chaos(seed: int) -> World:
     return world
 
 
-@pytest.mark.parametrize("part", range(4))
-def test_the_fleet_converges_after_any_faults_and_then_stays_idle(part: int) -> None:
-    for seed in range(part, SEEDS, 4):
+@pytest.mark.parametrize("first_seed", range(4))
+def test_the_fleet_converges_after_any_faults_and_then_stays_idle(first_seed: int) -> None:
+    for seed in range(first_seed, SEEDS, 4):
         world = run_chaos(seed)
         # Two of the longest leases with their 1 % clock margin, plus 15 s for handoff timeouts,
         # retry delays and a heartbeat.

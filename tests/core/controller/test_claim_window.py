@@ -7,6 +7,10 @@ the window closes. `validate_heartbeat` returns None if the lease can be renewed
 
 `World` runs the real controller against simulated executors (`members`) in virtual time, and checks
 at every tick that no shard runs twice. `applied` applies a command and asserts that it succeeds.
+
+`lose_cluster` replaces the cluster with an empty one. `run_until` returns the elapsed time, and
+fails after `within_s`. `runs(key)` lists the executors that run a shard. The *soft state* is what
+the leader keeps in memory only.
 """
 
 import random
@@ -62,16 +66,16 @@ from tests.core.controller_world import (
 
 LEASE_S = Policy().lease_ttl_s
 WINDOW_S = LEASE_S * 1.01  # one lease, plus 1 % for clock error
-OFF = quick_policy(mode=BalancerMode.OFF)
+NO_BALANCING = quick_policy(mode=BalancerMode.OFF)
 NOW = 1000.0
 
 
-# A fleet and a cluster that forgot it.
+# A running fleet whose cluster loses its state.
 
 
 def running_world(executors: int = 4, shards: int = 16, **options: object) -> World:
-    world = World(executors, shards, policy=OFF, **options)  # type: ignore[arg-type]
-    world.run_until(World.is_settled, 20)
+    world = World(executors, shards, policy=NO_BALANCING, **options)  # type: ignore[arg-type]
+    world.run_until(World.is_settled, within_s=20)
     return world.run(3)
 
 
@@ -82,10 +86,8 @@ def is_recovered(world: World) -> bool:
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_a_fleet_with_valid_leases_continues_without_a_stop(kind: NamespaceKind) -> None:
     world = running_world(kind=kind)
-    before, epochs = (
-        world.owners,
-        {key: record.epoch for key, record in world.namespace.shards.items()},
-    )
+    before = world.owners
+    epochs = {key: record.epoch for key, record in world.namespace.shards.items()}
     world.lose_cluster(back_after_s=2)
     for _ in range(round(WINDOW_S * 2 / 0.1)):
         world.tick()
@@ -102,7 +104,7 @@ def test_a_fleet_with_expired_leases_gets_its_shards_back(kind: NamespaceKind) -
     before = world.owners
     world.lose_cluster(back_after_s=3 * LEASE_S)
     assert not any(world.runs(key) for key in before)
-    took_s = world.run_until(is_recovered, 20)
+    took_s = world.run_until(is_recovered, within_s=20)
     assert took_s == pytest.approx(WINDOW_S, abs=0.5)
     assert world.owners == before
     # Each shard was assigned once, late in the window.
@@ -119,7 +121,7 @@ def test_shards_of_unreachable_executors_wait_for_their_leases() -> None:
     world.run(WINDOW_S - 0.5)
     assert {owner for owner in world.owners.values() if owner} == {"e3", "e4"}
     assert not any("e1" in world.runs(key) for key in before)
-    world.run_until(is_recovered, 10)
+    world.run_until(is_recovered, within_s=10)
     unmoved = {key: owner for key, owner in before.items() if owner in {"e3", "e4"}}
     assert {key: world.owners[key] for key in unmoved} == unmoved
 
@@ -128,7 +130,7 @@ def test_a_late_executor_loses_its_shards_and_rejoins() -> None:
     world = running_world()
     world.members["e1"].is_cut_off = True
     world.lose_cluster(back_after_s=1)
-    world.run_until(World.is_settled, 30)
+    world.run_until(World.is_settled, within_s=30)
     world.members["e1"].is_cut_off = False
     world.run(5)
     # It rejoined as a second incarnation.
@@ -158,7 +160,7 @@ def test_a_new_leader_restarts_the_window_and_collects_claims_again() -> None:
     world.elect()
     world.run(WINDOW_S - 0.5)
     assert not any(world.owners.values())
-    world.run_until(World.is_settled, 3)
+    world.run_until(World.is_settled, within_s=3)
     assert world.owners == before
 
 
@@ -175,19 +177,24 @@ def test_a_leader_stall_extends_the_window() -> None:
     assert world.namespace.info.window is None
 
 
-def test_unknown_outcomes_lose_no_shard() -> None:
+def test_shards_return_to_their_owners_although_commands_and_outcomes_get_lost() -> None:
     world = running_world()
     before = world.owners
     world.loss_rng = random.Random(1)
     world.lose_cluster(back_after_s=3 * LEASE_S)
-    world.run_until(is_recovered, 30)
+    world.run_until(is_recovered, within_s=30)
     assert world.owners == before
 
 
 def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
     loads = {str(number): 1.0 + 9.0 * (number < 4) for number in range(16)}
-    world = World(4, 16, policy=quick_policy(mode=BalancerMode.OFF), load=lambda key: loads[key])
-    world.run_until(World.is_settled, 20)
+    world = World(
+        executors=4,
+        shards=16,
+        policy=quick_policy(mode=BalancerMode.OFF),
+        load=lambda key: loads[key],
+    )
+    world.run_until(World.is_settled, within_s=20)
     applied(world.state, set_policy(quick_policy(mode=BalancerMode.ON)))
     before = world.owners
     world.lose_cluster()
@@ -198,8 +205,11 @@ def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
 
 
 def test_the_claim_window_and_initial_hold_overlap() -> None:
-    world = World(2, 4, policy=replace(OFF, initial_hold_s=5.0), is_recovering=True)
-    took_s = world.run_until(World.is_settled, 20)
+    """The initial hold waits 5 s for more executors. It does not add to the window's length."""
+    world = World(
+        executors=2, shards=4, policy=replace(NO_BALANCING, initial_hold_s=5.0), is_recovering=True
+    )
+    took_s = world.run_until(World.is_settled, within_s=20)
     assert took_s == pytest.approx(WINDOW_S, abs=0.5)
     assert world.max_steps_per_tick < 6  # no busy loop
 
@@ -223,7 +233,10 @@ def build_heartbeat(executor: str = "e1", **changes: object) -> Heartbeat:
 
 def shard_reports(**epochs: int) -> dict[str, ReportedShard]:
     """Reports by key: `s0=7` is shard "0" at epoch 7. The key "nowhere" names no shard."""
-    return {key.removeprefix("s"): ReportedShard(epoch, None) for key, epoch in epochs.items()}
+    return {
+        key.removeprefix("s"): ReportedShard(epoch=epoch, load=None)
+        for key, epoch in epochs.items()
+    }
 
 
 def recovering_state(shards: int = 3, *, kind: NamespaceKind = NamespaceKind.FIXED) -> ClusterState:
@@ -288,14 +301,17 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
         soft.validate_heartbeat(namespace_of(state), build_heartbeat(joining=True, lease_s=60.0))
         is None
     )
+    # A survivor's longer lease must be committed first, and extends the window.
     heartbeat = build_heartbeat(shards={}, lease_s=60.0)
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is RequiredAction.CLAIM
     applied(state, replace(claim("e1"), lease_s=60.0))
     assert window_s(state) == 60.0
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    # A shorter one does not shorten it again.
     applied(state, replace(claim("e2"), lease_s=30.0))
     assert window_s(state) == 60.0
-    assert window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
+    assert window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)  # plus 1 %
+    # After the window, reported leases no longer matter.
     close_window(state)
     assert soft.validate_heartbeat(namespace_of(state), replace(heartbeat, lease_s=90.0)) is None
 
@@ -363,7 +379,7 @@ def test_a_heartbeat_is_acknowledged_although_its_rejected_claims_exceed_the_rep
 
 
 def test_claims_beyond_the_shard_limit_do_not_block_others() -> None:
-    state = recovering_state(0, kind=NamespaceKind.OPEN)
+    state = recovering_state(shards=0, kind=NamespaceKind.OPEN)
     applied(state, set_policy(Policy(max_shards=1)))
     soft = new_soft_state(state)
     heartbeat = build_heartbeat(shards=shard_reports(a=7, b=7))
@@ -390,6 +406,7 @@ def test_an_impossibly_high_epoch_is_refused_only_during_the_window() -> None:
 
 
 def test_a_waiting_successor_claims_nothing_and_gets_a_response() -> None:
+    """A successor is a restarted executor's new incarnation. It waits for the old one's lease."""
     state = recovering_state()
     soft = new_soft_state(state)
     adopt(state, soft, build_heartbeat(shards=shard_reports(s0=7)))
@@ -456,13 +473,16 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
         assert soft.record_heartbeat(
             namespace_of(state), build_heartbeat(name, received_at=NOW + 5, last_held={"0": 7})
         )
+    # Nothing happens before the window ends.
     assert controller.step(state, NOW + WINDOW_S - 0.1, AT_MS).commands == ()
+    # Then the claims are proposed, repeatedly until their outcome is known.
     end = NOW + WINDOW_S + 0.01
     (command,) = controller.step(state, end, AT_MS).commands
     assert isinstance(command, c.AdoptClaims)
     controller.record_outcome(command, None, state, end)  # the outcome is unknown
     assert controller.step(state, end, AT_MS).commands == (command,)
     controller.record_outcome(command, state.apply(command), state, end)
+    # Only then does the window close.
     (last,) = controller.step(state, end, AT_MS).commands
     assert isinstance(last, c.CloseWindow)
     controller.record_outcome(last, state.apply(last), state, end)
@@ -473,14 +493,15 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
 
 
 def test_reopening_the_window_restarts_its_timer() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
     assert window_ends_at(namespace_of(state), soft, NOW) is None
-    reopened = empty(1, is_recovering=True)
+    # The leader first sees the new window at NOW + 50.
+    reopened = empty(shards=1, is_recovering=True)
     assert window_ends_at(namespace_of(reopened), soft, NOW + 50) == pytest.approx(
         NOW + 50 + WINDOW_S
     )
-    soft.claims.add_pause(2)
+    soft.claims.add_pause(2)  # a leader stall of 2 s extends the window
     assert window_ends_at(namespace_of(reopened), soft, NOW + 60) == pytest.approx(
         NOW + 52 + WINDOW_S
     )
@@ -529,11 +550,11 @@ def test_only_a_registered_executor_can_claim_and_it_gets_a_higher_epoch() -> No
 def test_a_shard_released_in_lost_log_entries_runs_again(
     action: c.Command | None,
 ) -> None:
-    world = settled(World(2, 6, policy=OFF))
+    world = settled(World(executors=2, shards=6, policy=NO_BALANCING))
     stale_state = ClusterState.from_image(world.state.image())
     key = next(iter(world.namespace.owned("e1")))
     world.apply_command(move(key, "e2"))
-    world.run_until(lambda w: w.runs(key) == ["e2"], 5)
+    world.run_until(lambda w: w.runs(key) == ["e2"], within_s=5)
     world.members["e2"].die(world.now)
     # The only surviving node knew nothing of the move.
     world.state, world._owners = stale_state, {}

@@ -33,7 +33,11 @@ from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
 
 
 def test_late_stops_are_marked_in_commands_of_bounded_size() -> None:
-    state = fleet(2, 2 * CLAIMS_MAX + 20, policy=Policy(lease_ttl_s=100, heartbeat_interval_s=20))
+    state = fleet(
+        executors=2,
+        shards=2 * CLAIMS_MAX + 20,
+        policy=Policy(lease_ttl_s=100, heartbeat_interval_s=20),
+    )
     controller = Controller(state, NOW)
     moves = tuple(
         HandoffStart(key, epoch(state, key), "e2", Cause.OPERATOR)
@@ -51,30 +55,31 @@ def test_late_stops_are_marked_in_commands_of_bounded_size() -> None:
 
 
 def test_the_next_wake_is_the_next_deadline_of_a_handoff() -> None:
-    state = fleet(2, 2, policy=balancer(mode=BalancerMode.OFF, interval_s=100.0))
+    state = fleet(executors=2, shards=2, policy=balancer(mode=BalancerMode.OFF, interval_s=100.0))
     controller = Controller(state, NOW)
     start(state, "0", "e2")
     controller.step(state, NOW, AT_MS)
     soft = controller.soft_state(namespace_of(state), NOW)
-    # Leases of 100 s, which stay out of the way.
-    soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], 100, NOW)
+    # Put off lease expiries and the next balancing pass, so that they cause no wake-up.
+    soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], ttl_s=100, now=NOW)
     soft.balancer.next_pass_at = NOW + 100
     assert controller.step(state, NOW + 29.5, AT_MS).wake_at == NOW + 30  # the release timeout
-    overdue(state)
+    overdue(state)  # commits that the stop of shard "0" timed out
     controller.step(state, NOW + 30, AT_MS)
     # One lease after it became overdue.
     assert controller.step(state, NOW + 39.7, AT_MS).wake_at == pytest.approx(NOW + 40.1)
-    release(state)
+    release(state)  # e1 acknowledges the stop after all
     # While the shard starts on e2: 0.25 s later.
     assert controller.step(state, NOW + 39.8, AT_MS).wake_at == pytest.approx(NOW + 40.05)
+    # e2 reports that the start is complete.
     soft.starts.confirm(build_heartbeat("e2"))
-    # idle: one second later.
+    # With nothing left to wait for: one second later.
     assert controller.step(state, NOW + 39.8, AT_MS).wake_at == pytest.approx(NOW + 40.8)
     assert (soft.handoffs.open, soft.handoffs.overdue) == ({}, {})
 
 
 def test_placements_are_truncated_to_the_command_size_limit() -> None:
-    many = [Placement("k" * 256, "e" * 128)] * 1000
+    many = [Placement("k" * 256, "e" * 128)] * 1000  # a long key and executor name
     chunk = first_chunk(many)
     assert 0 < len(chunk) < len(many)
     assert len(chunk) * (256 + 128) < COMMAND_BYTES_MAX

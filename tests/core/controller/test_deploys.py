@@ -4,6 +4,9 @@
 at every tick that no shard runs twice. An executor that leaves with `back_within_s` gets its shards
 back; with 0, they are handed off. A newcomer's ramp-up lets it gain a quarter of its fair share per
 budget window (5 s here). A canary is a single executor of a newer version.
+
+`run_until` returns the elapsed time. It and `settled` (until every shard runs) fail after
+`within_s`. `counts` is the number of shards per executor.
 """
 
 import random
@@ -46,14 +49,14 @@ def restart_gracefully(
     member.announce_leaving(back_within_s)
     world.run(1)
     if back_within_s == 0.0:
-        world.run_until(lambda w: not w.namespace.owned(name), 30)
+        world.run_until(lambda w: not w.namespace.owned(name), within_s=30)
     world.leave(name)
     world.run(down_s)
     member.come_back(version)
-    world.run_until(lambda w: name in w.namespace.executors, 5)
+    world.run_until(lambda w: name in w.namespace.executors, within_s=5)
 
 
-def moves(world: World, since: float) -> list[tuple[float, str, str, str]]:
+def owner_changes(world: World, since: float) -> list[tuple[float, str, str, str]]:
     """Each change of owner after `since`, as (time, shard, source, target). Omits restarts."""
     last: dict[str, str] = {}
     result: list[tuple[float, str, str, str]] = []
@@ -74,24 +77,24 @@ def is_balanced(world: World, within: int = 1) -> bool:
 
 
 def test_a_rolling_deploy_with_announced_restarts_moves_nothing() -> None:
-    world = settled_fleet(8, 40)
+    world = settled_fleet(executors=8, shards=40)
     before, since = world.owners, world.now
     epochs = {key: record.epoch for key, record in world.namespace.shards.items()}
     for name in sorted(world.members):
         restart_gracefully(world, name, "v2", back_within_s=20, down_s=4)
-        world.run_until(World.is_settled, 3)
+        world.run_until(World.is_settled, within_s=3)
         world.run(3)
     world.run(60)
     assert world.owners == before
-    assert moves(world, since) == []
+    assert owner_changes(world, since) == []
     assert world.sent(c.StartHandoffs, since) == []
     assert world.controller is not None
-    assert world.soft.rollout.away_since == {}
+    assert world.soft.rollout.away_since == {}  # no executor is still awaited
     assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
 
 
 def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
-    world = settled_fleet(4, 20)
+    world = settled_fleet(executors=4, shards=20)
     since = world.now
     for name in sorted(world.members):
         restart_gracefully(world, name, "v2", back_within_s=20, down_s=4)
@@ -101,15 +104,15 @@ def test_each_shard_is_down_for_no_longer_than_its_executor() -> None:
         if at > since and owner is None:
             left_at[key] = at
         elif at > since:
-            assert at - left_at[key] <= 4 + 3 * TICK_S
+            assert at - left_at[key] <= 4 + 3 * TICK_S  # `down_s`, plus a few ticks
     assert len(left_at) == 20
 
 
 def test_simultaneous_announced_restarts_keep_every_shard() -> None:
-    world = settled_fleet(5, 20)
+    world = settled_fleet(executors=5, shards=20)
     before = world.owners
     for member in world.members.values():
-        member.announce_leaving(20)
+        member.announce_leaving(back_within_s=20)
     world.run(1)
     for name in world.members:
         world.leave(name)
@@ -117,7 +120,7 @@ def test_simultaneous_announced_restarts_keep_every_shard() -> None:
     assert set(world.owners.values()) == {None}
     for member in world.members.values():
         member.come_back("v2")
-    world.run_until(World.is_settled, 3)
+    world.run_until(World.is_settled, within_s=3)
     assert world.owners == before
 
 
@@ -126,23 +129,25 @@ def test_simultaneous_announced_restarts_keep_every_shard() -> None:
 def test_a_rolling_deploy_moves_shards_only_from_restarting_to_upgraded_executors(
     together: int, gap_s: float
 ) -> None:
-    world = settled_fleet(8, 40)
+    world = settled_fleet(executors=8, shards=40)
     names = sorted(world.members)
     for at in range(0, len(names), together):
         leaving, since = names[at : at + together], world.now
         upgraded = set(names[:at])
         for name in leaving:
             world.members[name].announce_leaving()
-        world.run_until(lambda w: not any(w.namespace.owned(name) for name in leaving), 30)  # noqa: B023
+        world.run_until(lambda w: not any(w.namespace.owned(name) for name in leaving), within_s=30)  # noqa: B023
         for name in leaving:
             world.leave(name)
         world.run(3)
         for name in leaving:
             world.members[name].come_back("v2")
         world.run(gap_s)
+        # The last group ends the mix of versions, after which the balancer may move any shard.
         if at + together < len(names):
-            changes = moves(world, since)
+            changes = owner_changes(world, since)
             assert {source for _, _, source, _ in changes} <= set(leaving)
+            # No shard moves twice.
             assert len({key for _, key, _, _ in changes}) == len(changes)
             assert {target for *_, target in changes} <= (upgraded or set(names))
     world.run(60)
@@ -153,23 +158,29 @@ def test_a_rolling_deploy_moves_shards_only_from_restarting_to_upgraded_executor
 def test_leader_changes_during_a_deploy_add_no_moves(seed: int) -> None:
     rng = random.Random(seed)
     world = settled_fleet(
-        6, 24, policy=quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0)))
+        executors=6,
+        shards=24,
+        policy=quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0))),
     )
     upgraded: set[str] = set()
     for name in sorted(world.members):
         since, back_within_s = world.now, rng.choice((0.0, 25.0))
         world.members[name].announce_leaving(back_within_s)
         run_with_elections(world, rng)
-        world.run_until(lambda w: w.namespace.executors[name].profile.status == "leaving", 5)  # noqa: B023
+        world.run_until(
+            lambda w: w.namespace.executors[name].profile.status == "leaving",  # noqa: B023
+            within_s=5,
+        )
         if not back_within_s:
-            world.run_until(lambda w: not w.namespace.owned(name), 30)  # noqa: B023
+            world.run_until(lambda w: not w.namespace.owned(name), within_s=30)  # noqa: B023
         world.leave(name)
         run_with_elections(world, rng)
         world.members[name].come_back("v2")
         run_with_elections(world, rng)
-        world.run_until(lambda w: name in w.namespace.executors, 5)  # noqa: B023
-        changes = moves(world, since)
+        world.run_until(lambda w: name in w.namespace.executors, within_s=5)  # noqa: B023
+        changes = owner_changes(world, since)
         assert {source for _, _, source, _ in changes} <= {name}
+        # An announced restart moves nothing.
         assert not changes or back_within_s == 0.0
         if {target for *_, target in changes} - upgraded:
             # The old version gets shards only once each upgraded executor holds 1.2 fair
@@ -191,66 +202,71 @@ def run_with_elections(world: World, rng: random.Random) -> None:
 
 
 def test_a_rollback_moves_shards_to_the_previous_version() -> None:
-    world = settled_fleet(6, 30)
+    world = settled_fleet(executors=6, shards=30)
     for name in ("e1", "e2"):
         restart_gracefully(world, name, "v2", back_within_s=0, down_s=2)
     restart_gracefully(world, "e1", "v1", back_within_s=0, down_s=2)
     since = world.now
     restart_gracefully(world, "e2", "v1", back_within_s=0, down_s=2)
-    assert "e2" not in {target for *_, target in moves(world, since)}
-    assert moves(world, since) != []
+    assert "e2" not in {target for *_, target in owner_changes(world, since)}
+    assert owner_changes(world, since) != []
     world.run(60)
     assert is_balanced(world)
 
 
 def test_one_upgraded_executor_does_not_get_all_lost_shards() -> None:
-    world = settled_fleet(10, 100, policy=NO_BALANCING)
+    world = settled_fleet(executors=10, shards=100, policy=NO_BALANCING)
     restart_gracefully(world, "e1", "v2", back_within_s=20, down_s=2)
     world.run(2)
     fair = 100 / 6
     for name in ("e7", "e8", "e9", "e10"):
         world.members[name].is_alive = False
-    world.run_until(lambda w: len(w.namespace.executors) == 6, 20)
-    settled(world, 5)
+    world.run_until(lambda w: len(w.namespace.executors) == 6, within_s=20)
+    settled(world, within_s=5)
     counts = world.counts
+    # The upgraded e1 is preferred, but only up to twice its fair share.
     assert fair < counts.pop("e1") <= 2 * fair + 1
     assert max(counts.values()) - min(counts.values()) <= 1
 
 
 def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
-    world = settled_fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
+    world = settled_fleet(
+        executors=4, shards=40, policy=replace(quick_policy(), mixed_version_hold_s=60)
+    )
     world.add("e5").version = "v2"
     since = world.now
     world.run(59)
     soft = world.soft
     assert soft.balancer.last_pass is not None
     assert soft.balancer.last_pass.skipped == "mixed_versions"
-    assert moves(world, since) == []
+    assert owner_changes(world, since) == []
     world.run(60)
     assert is_balanced(world)
     # After the hold, the canary is no longer preferred: lost shards go to every executor.
     since = world.now
     world.members["e1"].is_alive = False
-    world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
-    assert {target for *_, target in moves(world, since)} == {"e2", "e3", "e4", "e5"}
+    world.run_until(lambda w: "e1" not in w.namespace.executors, within_s=20)
+    assert {target for *_, target in owner_changes(world, since)} == {"e2", "e3", "e4", "e5"}
 
 
 def test_changing_versions_do_not_pause_balancing_forever() -> None:
-    world = settled_fleet(4, 40, policy=replace(quick_policy(), mixed_version_hold_s=60))
+    world = settled_fleet(
+        executors=4, shards=40, policy=replace(quick_policy(), mixed_version_hold_s=60)
+    )
     world.add("e5").version = "v2"
     since = world.now
     for number in range(12):
         world.run(10)
         world.add(f"x{number}").version = ("v1", "v2")[number % 2]
-    assert moves(world, since) != []
+    assert owner_changes(world, since) != []
 
 
 def test_a_restarting_executor_counts_as_its_previous_version() -> None:
     """While e2 (v1) is away, versions are still mixed, so the empty e3 is not filled."""
-    world = settled_fleet(2, 12)
+    world = settled_fleet(executors=2, shards=12)
     restart_gracefully(world, "e1", "v2", back_within_s=20, down_s=2)
     world.add("e3").version = "v2"
-    world.members["e2"].announce_leaving(20)
+    world.members["e2"].announce_leaving(back_within_s=20)
     world.run(1)
     world.leave("e2")
     since = world.now
@@ -262,26 +278,27 @@ def test_a_restarting_executor_counts_as_its_previous_version() -> None:
 
 
 def test_shards_of_an_executor_that_returns_late_move_once() -> None:
-    world = settled_fleet(3, 12)
+    world = settled_fleet(executors=3, shards=12)
     since = world.now
-    world.members["e1"].announce_leaving(6)
+    world.members["e1"].announce_leaving(back_within_s=6)
     world.run(1)
     world.leave("e1")
-    took_s = world.run_until(lambda w: None not in w.owners.values(), 20)
+    took_s = world.run_until(lambda w: None not in w.owners.values(), within_s=20)
     assert took_s == pytest.approx(6, abs=3 * TICK_S)
     world.run(30)
-    assert len(moves(world, since)) == 4
+    assert len(owner_changes(world, since)) == 4  # the shards of e1
     world.members["e1"].come_back("v1")
     world.run(60)
     assert is_balanced(world)
 
 
 def test_shards_kept_for_a_restart_are_not_moved() -> None:
-    world = settled_fleet(3, 12)
+    world = settled_fleet(executors=3, shards=12)
+    # Overload e1, so that the balancer would move its shards if it were not restarting.
     for key in world.owners:
         world.apply_command(c.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
     world.run(3 * TICK_S)
-    world.members["e1"].announce_leaving(20)
+    world.members["e1"].announce_leaving(back_within_s=20)
     world.tick()
     since = world.now
     assert world.counts["e1"] >= 10
@@ -290,11 +307,11 @@ def test_shards_kept_for_a_restart_are_not_moved() -> None:
 
 
 def test_the_announced_return_time_is_capped_by_the_policy() -> None:
-    world = settled_fleet(3, 12, policy=replace(quick_policy(), return_window_s=5))
-    world.members["e1"].announce_leaving(600)
+    world = settled_fleet(executors=3, shards=12, policy=replace(quick_policy(), return_window_s=5))
+    world.members["e1"].announce_leaving(back_within_s=600)
     world.run(1)
     world.leave("e1")
-    took_s = world.run_until(lambda w: None not in w.owners.values(), 20)
+    took_s = world.run_until(lambda w: None not in w.owners.values(), within_s=20)
     assert took_s == pytest.approx(5, abs=3 * TICK_S)
 
 
@@ -303,82 +320,82 @@ def test_the_announced_return_time_is_capped_by_the_policy() -> None:
 def test_a_reservation_after_a_crash_while_leaving_counts_from_the_last_heartbeat(
     back_within_s: float, owned_after_s: float
 ) -> None:
-    world = settled_fleet(3, 12)
+    world = settled_fleet(executors=3, shards=12)
     member = world.members["e1"]
     member.announce_leaving(back_within_s)
     world.tick()
     member.is_alive = False
     took_s = world.run_until(
-        lambda w: "e1" not in w.namespace.executors and None not in w.owners.values(), 40
+        lambda w: "e1" not in w.namespace.executors and None not in w.owners.values(), within_s=40
     )
     assert took_s == pytest.approx(owned_after_s, abs=5 * TICK_S)
 
 
 def test_an_executor_that_crashed_while_leaving_and_returns_in_time_keeps_its_shards() -> None:
-    world = settled_fleet(3, 12)
+    world = settled_fleet(executors=3, shards=12)
     before = world.owners
     member = world.members["e1"]
-    member.announce_leaving(25)
+    member.announce_leaving(back_within_s=25)
     world.tick()
     member.is_alive = False
     world.run(15)
     assert list(world.namespace.reservations) == ["e1"]
     member.come_back("v1")
-    world.run_until(World.is_settled, 3)
+    world.run_until(World.is_settled, within_s=3)
     assert world.owners == before
 
 
 def test_a_new_leader_restarts_the_reservation_window() -> None:
-    world = settled_fleet(3, 12)
-    world.members["e1"].announce_leaving(8)
+    world = settled_fleet(executors=3, shards=12)
+    world.members["e1"].announce_leaving(back_within_s=8)
     world.run(1)
     world.leave("e1")
     world.run(5)
     world.elect()
-    took_s = world.run_until(lambda w: not w.namespace.reservations, 20)
+    took_s = world.run_until(lambda w: not w.namespace.reservations, within_s=20)
     assert took_s == pytest.approx(8, abs=3 * TICK_S)
 
 
 def test_a_leader_stall_extends_reservations() -> None:
-    world = settled_fleet(3, 12)
-    world.members["e1"].announce_leaving(8)
+    world = settled_fleet(executors=3, shards=12)
+    world.members["e1"].announce_leaving(back_within_s=8)
     world.run(1)
     world.leave("e1")
     world.run(5)
     assert world.controller is not None
     world.controller.record_stall(10)
-    took_s = world.run_until(lambda w: not w.namespace.reservations, 20)
+    took_s = world.run_until(lambda w: not w.namespace.reservations, within_s=20)
     assert took_s == pytest.approx(13, abs=3 * TICK_S)  # the 3 s that were left, plus the stall
 
 
 @pytest.mark.parametrize("action", [drain("e1"), evict("e1")], ids=["drain", "evict"])
 def test_an_operator_action_places_reserved_shards_at_once(action: c.Command) -> None:
-    world = settled_fleet(3, 12)
-    world.members["e1"].announce_leaving(20)
+    world = settled_fleet(executors=3, shards=12)
+    world.members["e1"].announce_leaving(back_within_s=20)
     world.run(1)
     world.leave("e1")
     world.run(1)
     world.apply_command(action)
-    assert world.run_until(lambda w: None not in w.owners.values(), 5) <= 2 * TICK_S
+    assert world.run_until(lambda w: None not in w.owners.values(), within_s=5) <= 2 * TICK_S
     # The reservation is already gone.
     assert isinstance(world.state.apply(end_reservation("e1")), c.Refused)
 
 
 def test_a_drain_moves_shards_kept_for_a_restart() -> None:
-    world = settled_fleet(3, 12)
-    world.members["e1"].announce_leaving(20)
+    world = settled_fleet(executors=3, shards=12)
+    world.members["e1"].announce_leaving(back_within_s=20)
     world.run(5)
     assert world.status("e1") == "cordoned"
     assert len(world.namespace.owned("e1")) == 4
     world.apply_command(drain("e1"))
-    world.run_until(lambda w: w.status("e1") == "drained", 5)
+    world.run_until(lambda w: w.status("e1") == "drained", within_s=5)
 
 
 # Regression cases.
 
 
 def test_load_is_balanced_within_a_minute_after_two_restarts() -> None:
-    world = settled_fleet(2, 12)
+    world = settled_fleet(executors=2, shards=12)
     restart_gracefully(world, "e1", "v1", back_within_s=0, down_s=3)
     assert world.counts == {"e1": 0, "e2": 12}
     world.run(5)
@@ -389,34 +406,35 @@ def test_load_is_balanced_within_a_minute_after_two_restarts() -> None:
 
 
 def test_a_returning_executor_is_not_treated_as_empty() -> None:
-    world = settled_fleet(3, 30)
+    world = settled_fleet(executors=3, shards=30)
     before, since = world.owners, world.now
     restart_gracefully(world, "e2", "v1", back_within_s=20, down_s=8)
     world.run(90)
     assert world.owners == before
-    assert moves(world, since) == []
+    assert owner_changes(world, since) == []
 
 
 def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
     policy = quick_policy(cooldown_s=0.0, move_budget_ratio=1.0)
-    world = settled_fleet(3, 24, policy=policy, k0=6.0, k1=6.0, k2=5.0).run(60)
+    world = settled_fleet(executors=3, shards=24, policy=policy, k0=6.0, k1=6.0, k2=5.0).run(60)
     since = world.now
     world.add("e4").version = "v1"
     world.run(120)
-    changes = moves(world, since)
+    changes = owner_changes(world, since)
+    # No shard moves twice, a large one moves to e4, and none leaves it.
     assert len({key for _, key, _, _ in changes}) == len(changes)
     assert {key for _, key, _, target in changes if target == "e4"} & {"0", "1", "2"}
     assert "e4" not in {source for *_, source, _ in changes}
 
 
 def test_handoffs_leave_no_shard_unowned_and_the_last_executor_keeps_its_shards() -> None:
-    world = settled_fleet(3, 12)
+    world = settled_fleet(executors=3, shards=12)
     since = world.now
     world.members["e1"].announce_leaving()
-    world.run_until(lambda w: w.status("e1") == "drained", 5)
+    world.run_until(lambda w: w.status("e1") == "drained", within_s=5)
     assert None not in world.new_owners(since)
     world.apply_command(drain("e2"))
-    world.run_until(lambda w: w.status("e2") == "drained", 5)
+    world.run_until(lambda w: w.status("e2") == "drained", within_s=5)
     since = world.now
     world.members["e3"].announce_leaving()
     world.run(20)
@@ -450,7 +468,9 @@ def run_within_load_limit(
 
 def test_a_late_joiner_gains_a_quarter_of_its_share_per_window() -> None:
     world = settled_fleet(
-        3, 60, policy=quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60)
+        executors=3,
+        shards=60,
+        policy=quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60),
     )
     world.add("e4").version = "v1"
     # Its fair share is 60 / 4 = 15.
@@ -463,7 +483,7 @@ def test_a_late_joiner_gains_a_quarter_of_its_share_per_window() -> None:
 
 
 def test_a_newcomer_gets_one_shard_per_window_even_if_that_exceeds_a_quarter_of_its_share() -> None:
-    world = settled_fleet(2, 6, policy=quick_policy(move_budget_ratio=1.0))
+    world = settled_fleet(executors=2, shards=6, policy=quick_policy(move_budget_ratio=1.0))
     world.add("e3").version = "v1"
     world.run(BUDGET_WINDOW_S - TICK_S)
     assert world.counts["e3"] == 1
@@ -473,7 +493,7 @@ def test_a_newcomer_gets_one_shard_per_window_even_if_that_exceeds_a_quarter_of_
 
 def test_idle_shards_ramp_up_too() -> None:
     policy = quick_policy(move_budget_ratio=1.0, max_in_flight_per_executor=60)
-    world = World(1, 60, policy=policy, load=lambda _key: 0.0)
+    world = World(executors=1, shards=60, policy=policy, load=lambda _key: 0.0)
     settled(world).run(30)
     world.add("e2")
     for most in (8, 15, 23):  # quarters of its fair share of 30, rounded up
@@ -483,69 +503,69 @@ def test_idle_shards_ramp_up_too() -> None:
 
 
 def test_lost_shards_go_to_a_newcomer_once_the_others_are_full() -> None:
-    world = settled_fleet(4, 40, policy=NO_BALANCING)
+    world = settled_fleet(executors=4, shards=40, policy=NO_BALANCING)
     world.members["e1"].is_alive = False
     world.run(LEASE_EXPIRY_S - 3)
     world.add("e5").version = "v1"
-    world.run_until(lambda w: "e1" not in w.namespace.executors, 5)
-    settled(world, 2)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, within_s=5)
+    settled(world, within_s=2)
     # The others take up to 1.2 times their fair share of 10.
     assert world.counts == {"e2": 12, "e3": 12, "e4": 12, "e5": 4}
 
 
 def test_a_newcomer_gets_all_shards_if_no_other_executor_is_left() -> None:
-    world = settled_fleet(1, 12, policy=NO_BALANCING)
+    world = settled_fleet(executors=1, shards=12, policy=NO_BALANCING)
     world.members["e1"].is_alive = False
     world.run(LEASE_EXPIRY_S - 3)
     world.add("e2")
-    settled(world, 10)
+    settled(world, within_s=10)
     assert world.counts == {"e2": 12}
 
 
 def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> None:
-    world = settled_fleet(4, 60, policy=NO_BALANCING)
+    world = settled_fleet(executors=4, shards=60, policy=NO_BALANCING)
     for name in ("e2", "e3"):
         world.members[name].is_alive = False
     world.run(LEASE_EXPIRY_S - 3)
     for number in range(5, 10):
         world.add(f"e{number}").version = "v1"
-    world.run_until(lambda w: len(w.namespace.executors) == 7, 10)
-    settled(world, 5)
+    world.run_until(lambda w: len(w.namespace.executors) == 7, within_s=10)
+    settled(world, within_s=5)
     counts = world.counts
     assert counts["e1"] <= 2 * 60 / 7 + 1
     assert counts["e4"] <= 2 * 60 / 7 + 1
 
 
 def test_heavy_shards_are_placed_first_despite_ramps() -> None:
-    world = settled_fleet(5, 30, policy=NO_BALANCING, k0=80.0, k5=80.0)
+    world = settled_fleet(executors=5, shards=30, policy=NO_BALANCING, k0=80.0, k5=80.0)
     assert (world.owners["0"], world.owners["5"]) == ("e1", "e1")
     world.add("e6").version = "v1"
     world.run(1)
     before = world.counts
     world.members["e1"].is_alive = False
-    world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
-    settled(world, 3)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, within_s=20)
+    settled(world, within_s=3)
     for new_owner in {world.owners["0"] or "", world.owners["5"] or ""}:
         # The light shards are on other executors.
         assert world.counts[new_owner] == before[new_owner] + 1
 
 
 def test_a_new_leader_treats_empty_executors_as_newcomers() -> None:
-    world = settled_fleet(4, 40, policy=NO_BALANCING)
+    world = settled_fleet(executors=4, shards=40, policy=NO_BALANCING)
     world.add("e5").version = "v1"
     world.run(1)
     world.elect()
     world.run(1)
     world.members["e1"].is_alive = False
-    world.run_until(lambda w: "e1" not in w.namespace.executors, 20)
-    settled(world, 2)
+    world.run_until(lambda w: "e1" not in w.namespace.executors, within_s=20)
+    settled(world, within_s=2)
     # The lease took just over two windows to expire, so e5 is in its third window. Each allows
     # a quarter of its fair share of 10.
     assert 0 < world.counts["e5"] <= 0.25 * 3 * 10
 
 
 def test_executors_present_at_the_first_placement_have_no_ramp() -> None:
-    world = World(2, 12, policy=NO_BALANCING)
+    world = World(executors=2, shards=12, policy=NO_BALANCING)
     settled(world)
     assert world.controller is not None
     arrivals = world.soft.rollout.arrivals
@@ -557,27 +577,30 @@ def test_executors_present_at_the_first_placement_have_no_ramp() -> None:
 
 
 def test_an_executor_that_gets_its_reserved_shards_back_has_no_ramp() -> None:
-    world = settled_fleet(3, 30)
+    world = settled_fleet(executors=3, shards=30)
     restart_gracefully(world, "e1", "v1", back_within_s=20, down_s=2)
-    world.run_until(World.is_settled, 3)
+    world.run_until(World.is_settled, within_s=3)
+    # Every shard is at its first owner, or was returned to it.
     assert {shard.cause for shard in world.namespace.shards.values()} == {
         Cause.PLACED,
         Cause.RESTART,
     }
     assert world.controller is not None
     arrivals = world.soft.rollout.arrivals
-    assert arrivals["e1", "e1-2"] is None
+    assert arrivals["e1", "e1-2"] is None  # None: no ramp-up
 
 
 @pytest.mark.parametrize(
-    ("load", "capacity", "count"), [(None, 1.0, 12), (1.0, 1.0, 12), (1.0, 11.0, 11)]
+    ("load", "capacity", "count"),
+    [(None, 1.0, 12), (1.0, 1.0, 12), (1.0, 11.0, 11)],
+    ids=["no loads", "undeclared capacity", "declared capacity"],
 )
 def test_a_canary_is_limited_by_its_share_and_its_declared_capacity(load, capacity, count):
     """15 shards move, and the canary's fair share is 10. It is preferred up to 1.2 shares.
 
     A capacity of 1.0 means that none was declared.
     """
-    world = World(4, 30, load=lambda _: load)
+    world = World(executors=4, shards=30, load=lambda _: load)
     for member in world.members.values():
         member.version, member.capacity = "v1", capacity
     canary = settled(world).run(5).add("canary")

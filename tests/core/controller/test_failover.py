@@ -1,10 +1,13 @@
-"""A mass-failure hold ends without an operator.
+"""After a mass failure, the leader resumes failover without an operator.
 
-When at least half of the executors go silent, the leader holds their failover, because a network
-fault is likely. It proceeds when replacements join, or after `mass_failure_hold_s` as far as the
-survivors have room. `World` runs the real controller against simulated executors (`members`) in
-virtual time, and checks at every tick that no shard runs twice. A capacity of 1.0 means that none
-was declared.
+When at least half of the executors go silent, a network fault is likely, so the leader holds their
+failover. Silent executors stay registered and keep their shards during the hold. One is failed over
+when a replacement joins, or after `mass_failure_hold_s` if the survivors have room for its load.
+Once that applies to all of them, the leader commits `ProceedMassFailure`, which ends the hold.
+
+`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
+at every tick that no shard runs twice. `run` returns the world. So does `settled`, which runs until
+every shard runs and fails after `within_s`. `counts` is the number of shards per executor.
 """
 
 import pytest
@@ -14,83 +17,89 @@ from coordinator.core.model.policy import LeaseLoss, Policy
 from tests.core.controller_world import World, settled
 
 HOLD_S = Policy().mass_failure_hold_s
+UNDECLARED = 1.0  # a simulated executor with this capacity declares none
 
 
-def world_on_hold(silent, capacity=1.0, **policy):
+def world_on_hold(silent, capacity=UNDECLARED, **policy):
     """Six executors with two shards of load 1 each. The first `silent` are cut off and on hold."""
-    world = World(6, 12, policy=Policy(**policy))
+    world = World(executors=6, shards=12, policy=Policy(**policy))
     for member in world.members.values():
         member.capacity = capacity
     settled(world).run(30)
     for number in range(1, silent + 1):
         world.members[f"e{number}"].is_cut_off = True
-    world.run_until(lambda w: w.namespace.info.mass_failure is not None, 15)
+    world.run_until(lambda w: w.namespace.info.mass_failure is not None, within_s=15)
     return world
 
 
-def proceed_commands(world):
+def proceed_authors_and_reasons(world):
     return [(command.by, command.reason) for command in world.sent(ProceedMassFailure)]
 
 
-@pytest.mark.parametrize("capacity", [1.0, 5.0], ids=["undeclared", "enough"])
+@pytest.mark.parametrize("capacity", [UNDECLARED, 5.0], ids=["undeclared", "enough"])
 def test_survivors_take_over_after_the_time_limit(capacity):
-    world = world_on_hold(3, capacity)
+    world = world_on_hold(silent=3, capacity=capacity)
     before = world.owners
     assert world.run(HOLD_S - 1).owners == before
-    assert settled(world, 3).counts == {"e4": 4, "e5": 4, "e6": 4}
-    assert proceed_commands(world) == [("coordinator", f"held for {HOLD_S:g} s")]
+    assert settled(world, within_s=3).counts == {"e4": 4, "e5": 4, "e6": 4}
+    assert proceed_authors_and_reasons(world) == [("coordinator", f"held for {HOLD_S:g} s")]
     assert world.namespace.info.mass_failure is None
 
 
 def test_each_replacement_takes_over_the_shards_of_one_silent_executor():
-    world = world_on_hold(6)
+    world = world_on_hold(silent=6)
     world.add("n0")
     assert world.run(3).counts["n0"] == 2
     for number in range(1, 6):
         world.add(f"n{number}")
-    assert settled(world, 5).counts == {f"n{number}": 2 for number in range(6)}
-    assert proceed_commands(world) == [("coordinator", "replacement executors joined")]
+    assert settled(world, within_s=5).counts == {f"n{number}": 2 for number in range(6)}
+    assert proceed_authors_and_reasons(world) == [("coordinator", "replacement executors joined")]
 
 
 @pytest.mark.parametrize("has_election", [False, True])
 def test_survivors_take_only_what_fits_until_capacity_joins(has_election):
-    world = world_on_hold(3, capacity=3.0).run(HOLD_S + 5)
+    world = world_on_hold(silent=3, capacity=3.0).run(HOLD_S + 5)
     if has_election:
         world.elect()
     world.run(40)
-    # The survivors have room for 3 shards, so only e1's 2 were failed over.
+    # Each survivor carries 2 of its capacity of 3, so together they have room for 3 shards. Only
+    # e1's 2 were failed over. The silent e2 and e3 are still registered and own theirs.
     assert list(world.counts) == ["e2", "e3", "e4", "e5", "e6"]
     assert max(world.counts.values()) == 3
     assert world.soft.mass_failure.hold.lacks_room
     world.add("new").capacity = 6.0
-    assert settled(world, 5).namespace.info.mass_failure is None
+    assert settled(world, within_s=5).namespace.info.mass_failure is None
 
 
 @pytest.mark.parametrize("has_election", [False, True])
 def test_a_partition_that_heals_after_the_time_limit_moves_nothing(has_election):
-    world = world_on_hold(6)
+    world = world_on_hold(silent=6)
     before = world.owners
     if has_election:
         world.elect()
     world.run(HOLD_S + 20)
+    # The executors return one by one. The first must not get the shards of the others.
     for member in world.members.values():
         member.is_cut_off = False
         world.run(2)
     assert settled(world).owners == before
-    assert proceed_commands(world) == []
+    assert proceed_authors_and_reasons(world) == []
 
 
 def test_an_election_does_not_restart_the_time_limit():
-    world = world_on_hold(3).run(HOLD_S - 20)
+    world = world_on_hold(silent=3).run(HOLD_S - 20)
     world.elect()
-    assert world.run_until(World.is_settled, 30) == pytest.approx(20, abs=2)
+    # Only the remaining 20 s of the hold pass.
+    assert world.run_until(World.is_settled, within_s=30) == pytest.approx(20, abs=2)
 
 
 @pytest.mark.parametrize(
-    "policy", [{"mass_failure_hold_s": None}, {"on_lease_loss": LeaseLoss.CONTINUE}]
+    "policy",
+    [{"mass_failure_hold_s": None}, {"on_lease_loss": LeaseLoss.CONTINUE}],
+    ids=["no time limit", "executors keep running without a lease"],
 )
 def test_an_indefinite_hold_ignores_time_and_replacements(policy):
-    world = world_on_hold(6, **policy)
+    world = world_on_hold(silent=6, **policy)
     before = world.owners
     for number in range(6):
         world.add(f"n{number}")

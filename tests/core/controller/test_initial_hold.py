@@ -15,7 +15,7 @@ from tests.core.builders import applied, fleet, join, namespace_of
 def test_the_first_executors_to_join_an_old_namespace_wait_for_the_others(
     first_joiners: int,
 ) -> None:
-    state = fleet(0, 24)
+    state = fleet(executors=0, shards=24)
     hold_s = namespace_of(state).info.policy.initial_hold_s
     controller = Controller(state, 0.0)
     assert not controller.step(state, 1_000.0, 0).commands
@@ -27,7 +27,9 @@ def test_the_first_executors_to_join_an_old_namespace_wait_for_the_others(
     assert not controller.step(state, 1_000.5 + hold_s, 0).commands
     soft = controller.soft_state(namespace_of(state), 0.0)
     for executor in namespace_of(state).executors.values():  # keep every executor live
-        soft.leases.renew(executor.id, executor.incarnation, 60.0, 1_001.0 + hold_s)
+        soft.leases.renew(
+            executor.id, executor.incarnation, ttl_s=60.0, received_at=1_001.0 + hold_s
+        )
     (command,) = controller.step(state, 1_001.0 + hold_s, 0).commands
     assert isinstance(command, AssignShards)
     assert {pair.executor for pair in command.placements} == namespace_of(state).executors.keys()

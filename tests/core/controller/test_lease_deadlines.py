@@ -6,6 +6,9 @@
 An incarnation is *unseen* if this leader has had no heartbeat from it. The default lease of 10 s
 expires at the leader after 10.1 s. That remains the longest possible lease just after the policy
 shortens it. A shard is *overdue* if its stop timed out, and moves one lease later.
+
+A second join under one name *supersedes* the first incarnation, its *predecessor*. The *successor*
+gets the predecessor's shards (`InheritShards`) once the predecessor's lease has expired.
 """
 
 from dataclasses import replace
@@ -34,21 +37,23 @@ from tests.core.heartbeats import AT_MS, NOW, new_soft_state
 
 
 def test_a_new_leader_grants_leases_to_superseded_incarnations_too() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, join("e1", "e1-2"))
     soft = new_soft_state(state)
     assert soft.leases.deadline("e1", "e1-1") == soft.leases.deadline("e1", "e1-2")
 
 
 def test_an_unseen_superseded_incarnation_expires() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     applied(state, create(NamespaceKind.FIXED, 1, name="x"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
+    # After the leader's term began, e2 joins, gets a shard and restarts, all without a heartbeat.
     applied(state, join("e2"))
     applied(state, declare("a"))
     applied(state, move("a", "e2"))
     applied(state, join("e2", "e2-2"))
+    # The first step grants e2-1 a lease, so that it can expire.
     assert controller.step(state, NOW, AT_MS).commands == ()
     assert soft.leases.deadline("e2", "e2-1") is not None
     later = controller.step(state, NOW + 11, AT_MS).commands
@@ -59,7 +64,7 @@ def test_an_unseen_superseded_incarnation_expires() -> None:
 
 
 def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, set_policy(Policy(lease_ttl_s=2)))
     controller = Controller(state, NOW)
     applied(state, join("e2"))
@@ -70,27 +75,27 @@ def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:
 
 
 def test_an_overdue_shard_waits_for_the_longest_possible_lease() -> None:
-    state = fleet(2, 2, policy=balancer(mode=BalancerMode.OFF))
+    state = fleet(executors=2, shards=2, policy=balancer(mode=BalancerMode.OFF))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    start(state, "0", "e2")
-    overdue(state)
+    start(state, "0", "e2")  # a handoff
+    overdue(state)  # commits that the stop of shard "0" timed out
     controller.step(state, NOW, AT_MS)
     applied(state, set_policy(replace(namespace_of(state).info.policy, lease_ttl_s=2)))
     # The executors' own leases last 100 s.
-    soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], 100, NOW)
+    soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], ttl_s=100, now=NOW)
     assert controller.step(state, NOW + 10, AT_MS).commands == ()
     (command,) = controller.step(state, NOW + 10.1, AT_MS).commands
     assert isinstance(command, c.FinishOverdue)
 
 
 def test_a_silent_successor_is_not_closed_before_its_predecessor_expires() -> None:
-    state = fleet(1, 1, policy=balancer(mode=BalancerMode.OFF))
+    state = fleet(executors=1, shards=1, policy=balancer(mode=BalancerMode.OFF))
     applied(state, join("e1", "e1-2"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # The predecessor expires at 15.1 s, and its successor at 10.1 s.
-    soft.leases.renew("e1", "e1-1", 10, NOW + 5)
+    soft.leases.renew("e1", "e1-1", ttl_s=10, received_at=NOW + 5)
     step = controller.step(state, NOW + 11, AT_MS)
     assert step.commands == ()
     assert step.wake_at > NOW + 11

@@ -5,6 +5,11 @@ raises the epochs to `NEW_EPOCH_BASE` and opens a claim window. It is forced by 
 the loss of most nodes' state, or follows the detection of old journals. `World` runs the real
 controller against simulated executors (`members`) in virtual time, and checks at every tick that no
 shard runs twice.
+
+A *successor* is the new incarnation of a restarted executor. It *waits* for its predecessor's lease
+to expire, and then *inherits* that incarnation's shards. `validate_heartbeat` returns None if the
+lease can be renewed, and `rejected_claims` lists the shards that the renewal leaves out.
+`shard_reports(s0=7)` reports shard "0" at epoch 7. In `fleet`, e1 owns the even keys.
 """
 
 from dataclasses import replace
@@ -45,17 +50,23 @@ from tests.core.controller.test_claim_window import (
 from tests.core.controller_world import EPOCHS_PER_CLUSTER, settled
 
 NEW_EPOCH_BASE = EPOCH_BASE + EPOCHS_PER_CLUSTER
-FORCE = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=0)
-RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=NEW_EPOCH_BASE, at_ms=0)
-OLD_JOURNALS = replace(RECOVER, outdated_id="cluster")
-every_recovery = pytest.mark.parametrize("recovery", [FORCE, RECOVER, OLD_JOURNALS])
+FORCED_RECOVERY = c.ForceNewCluster(
+    cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=0
+)
+STATE_LOSS_RECOVERY = c.RecoverCluster(cluster_id="2", epoch_base=NEW_EPOCH_BASE, at_ms=0)
+OLD_JOURNALS_RECOVERY = replace(STATE_LOSS_RECOVERY, outdated_id="cluster")
+every_recovery = pytest.mark.parametrize(
+    "recovery",
+    [FORCED_RECOVERY, STATE_LOSS_RECOVERY, OLD_JOURNALS_RECOVERY],
+    ids=["forced", "state lost", "old journals"],
+)
 
 
 def copy_state(world):
     return ClusterState.from_image(world.state.image())
 
 
-def recover(world, stale_state, recovery=FORCE):
+def recover(world, stale_state, recovery=FORCED_RECOVERY):
     world.state = stale_state
     world.apply_command(recovery)
     world.elect()
@@ -70,14 +81,14 @@ def restart(world, name):
 def move_one_shard(world, source, target):
     key = min(world.namespace.owned(source))
     world.apply_command(move(key, target))
-    world.run_until(lambda w: w.runs(key) == [target], 5)
+    world.run_until(lambda w: w.runs(key) == [target], within_s=5)
     return key
 
 
 def assert_nothing_stops(world):
     """Run for 2.5 leases. Assert that no running shard stops, and that the recovery completes."""
     before = {key: world.runs(key) for key in world.namespace.shards}
-    for _ in range(round(25 * LEASE_S)):
+    for _ in range(round(25 * LEASE_S)):  # 10 ticks per second
         world.tick()
         assert all(world.runs(key) == names for key, names in before.items() if names)
     assert is_recovered(world)
@@ -85,7 +96,7 @@ def assert_nothing_stops(world):
 
 @every_recovery
 def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
-    world = running_world(2, 6)
+    world = running_world(executors=2, shards=6)
     restart(world, "e1")
     stale_state = copy_state(world)
     settled(world)
@@ -97,21 +108,20 @@ def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
 
 def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
     """The 250 shards of e1 pass to its new incarnation in batches of 200."""
-    state = fleet(2, 500)
-    applied(state, FORCE)
-    soft, survivor = (
-        new_soft_state(state),
-        build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999)),
-    )
+    state = fleet(executors=2, shards=500)
+    applied(state, FORCED_RECOVERY)
+    soft = new_soft_state(state)
+    # The stale state knows only e1-1. An epoch above all of its own shows that e1-2 is newer.
+    survivor = build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999))
     applied(state, join_command(namespace_of(state), soft, survivor, AT_MS))
     assert namespace_of(state).executors["e1"].ending  # more batches are pending
     assert soft.validate_heartbeat(namespace_of(state), survivor) is RequiredAction.INHERIT
 
 
 def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, join("e1", "e1-2"))
-    applied(state, FORCE)
+    applied(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     waiting = build_heartbeat(
         incarnation="e1-2", shards=shard_reports(s0=epoch(state)), lease_s=60.0
@@ -123,20 +133,20 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     assert claim_window.window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
 
 
-@pytest.mark.parametrize("ending", [join("e1", "e1-2"), evict("e1")])
+@pytest.mark.parametrize("ending", [join("e1", "e1-2"), evict("e1")], ids=["replaced", "evicted"])
 def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evicted_owner(ending):
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, move("0", "e2"))
-    applied(state, FORCE)
+    applied(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     ends_at = claim_window.window_ends_at(namespace_of(state), soft, NOW)
+    # The open handoff alone does not extend the window.
     assert claim_window.window_ends_at(namespace_of(state), soft, ends_at) == ends_at
     applied(state, ending)
     assert claim_window.plan_window(namespace_of(state), soft, ends_at, AT_MS) == []
-    assert (
-        # It is extended by two leases.
-        ends_at < claim_window.window_ends_at(namespace_of(state), soft, ends_at) < NOW + 4 * 10.1
-    )
+    # It is extended by two leases, to three in total.
+    extended_to = claim_window.window_ends_at(namespace_of(state), soft, ends_at)
+    assert ends_at < extended_to < NOW + 4 * 10.1
 
 
 # What the stale state knows about an executor. Each function returns its name.
@@ -146,8 +156,12 @@ def owned_nothing(world):
     return "e3"
 
 
-def was_waiting(world):
+def was_waiting_successor(world):
     restart(world, "e1")
+    return "e1"
+
+
+def was_running(_world):
     return "e1"
 
 
@@ -159,12 +173,12 @@ def was_evicted(world):
 @every_recovery
 @pytest.mark.parametrize("has_started", [True, False])
 @pytest.mark.parametrize(
-    "prepare_stored_state", [owned_nothing, was_waiting, was_evicted, lambda _: "e1"]
+    "prepare_stored_state", [owned_nothing, was_waiting_successor, was_evicted, was_running]
 )
 def test_an_executor_whose_restart_was_lost_keeps_running(
     prepare_stored_state, has_started, recovery
 ):
-    world = running_world(2, 6)
+    world = running_world(executors=2, shards=6)
     name = prepare_stored_state(world)
     stale_state = copy_state(world)
     restart(world, name)
@@ -173,16 +187,18 @@ def test_an_executor_whose_restart_was_lost_keeps_running(
     incarnation = world.members[name].incarnation
     recover(world, stale_state, recovery)
     assert_nothing_stops(world)
+    # The leader never closed the incarnation, so it did not have to join again.
     assert (world.members[name].incarnation, world.members[name].close_cause) == (incarnation, "")
 
 
 @pytest.mark.parametrize("has_reported", [True, False])
 def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_superseded(has_reported):
-    state = fleet(2, 2)
-    applied(state, FORCE)
+    state = fleet(executors=2, shards=2)
+    applied(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     if has_reported:
         soft.record_heartbeat(namespace_of(state), build_heartbeat())
+    # Either e1-1 has reported to this leader, or e1-0 reveals its age by an outdated epoch.
     older_incarnation = build_heartbeat(
         incarnation="e1-0", shards={} if has_reported else shard_reports(s1=epoch(state) - 1)
     )
@@ -192,7 +208,8 @@ def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_supersede
     )
 
 
-def unchanged(world):  # what happens to e1 before the recovery or during its claim window
+# What happens to e1 before the recovery or during its claim window.
+def unchanged(world):
     pass
 
 
@@ -221,14 +238,14 @@ def has_a_hung_release(world):
         (unchanged, is_evicted_in_the_window),
     ],
 )
-def test_routers_get_no_epoch_from_before_the_recovery(before, during, monkeypatch):
-    monkeypatch.setattr(claim_window, "REISSUED_PER_STEP", 1)
-    world = running_world(2, 6)
+def test_every_shard_has_a_new_epoch_when_the_claim_window_closes(before, during, monkeypatch):
+    monkeypatch.setattr(claim_window, "REISSUED_PER_STEP", 1)  # new epochs take several steps
+    world = running_world(executors=2, shards=6)
     before(world)
     recover(world, copy_state(world))
     started_at = world.now
     during(world)
-    world.run_until(lambda w: w.namespace.info.window is None, 2 * LEASE_S)
+    world.run_until(lambda w: w.namespace.info.window is None, within_s=2 * LEASE_S)
     assert world.now - started_at < 1.1 * LEASE_S
     assert min(shard.epoch for shard in world.namespace.shards.values()) >= NEW_EPOCH_BASE
 
@@ -236,7 +253,8 @@ def test_routers_get_no_epoch_from_before_the_recovery(before, during, monkeypat
 @pytest.mark.parametrize("is_deleted_before", [True, False])
 @pytest.mark.parametrize("is_stopping", [True, False])
 def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
-    state = fleet(2, 2, kind=NamespaceKind.OPEN)
+    """A late heartbeat claims the shard, as still stopping or as stopped after a lost lease."""
+    state = fleet(executors=2, shards=2, kind=NamespaceKind.OPEN)
     retired_epoch = epoch(state)
     late_heartbeat = (
         build_heartbeat(shards=shard_reports(s0=retired_epoch))
@@ -245,20 +263,20 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_st
     )
     applied(state, retire("0"))
     if is_deleted_before:
-        release(state)
-    applied(state, FORCE)
+        release(state)  # the owner acknowledges the stop, which deletes a retired shard
+    applied(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2"))
     if not is_deleted_before:
         release(state)
     assert soft.validate_heartbeat(namespace_of(state), late_heartbeat) is None
     soft.record_heartbeat(namespace_of(state), late_heartbeat)
-    assert rejected_claims(namespace_of(state), late_heartbeat) == ["0"] * is_stopping
-    assert soft.claims.waiting(namespace_of(state)) == {}
+    assert rejected_claims(namespace_of(state), late_heartbeat) == (["0"] if is_stopping else [])
+    assert soft.claims.waiting(namespace_of(state)) == {}  # no claim is left to grant
 
 
 def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
-    world = running_world(2, 6, kind=NamespaceKind.OPEN)
+    world = running_world(executors=2, shards=6, kind=NamespaceKind.OPEN)
     world.apply_command(retire("0"))
     stale_state = copy_state(world.run(1.0))
     assert "0" not in owners(stale_state)

@@ -5,6 +5,9 @@ holds their failover. The alarm ends when all return, or one *extra lease* after
 below half. An operator can *proceed*, which *gives up* the silent executors. `World` runs the real
 controller against simulated executors (`members`) in virtual time, and checks at every tick that no
 shard runs twice.
+
+Silent executors stay registered and keep their shards during the hold. Unless a test says
+otherwise, the fleet is e1 to e12, so six silent executors raise the alarm.
 """
 
 from dataclasses import replace
@@ -139,20 +142,23 @@ def test_once_enough_return_the_rest_expire_after_one_more_lease() -> None:
         EventKind.MASS_FAILURE_RAISED,
         EventKind.MASS_FAILURE_OVER,
     ]
-    assert world.max_steps_per_tick <= 5
+    assert world.max_steps_per_tick <= 5  # no busy loop
 
 
 def test_the_extra_lease_restarts_on_new_silence_and_on_a_new_leader() -> None:
     world = settled_fleet()
     cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
+    # Five of twelve are silent, so the extra lease starts.
     heal(world, "e1")
     world.run(4)
+    # It starts again after a sixth executor was silent for a while.
     cut_off(world, "e7")
     world.run(8)  # e7 is silent for more than half a lease by now
     heal(world, "e7")
     world.run(8)
     assert is_holding(world)
+    # It starts again under a new leader, and then runs out.
     world.elect()
     world.run(LEASE_S)
     assert is_holding(world)
@@ -168,6 +174,7 @@ def test_a_leader_stall_extends_the_extra_lease() -> None:
     heal(world, "e1")
     world.run(5)
     assert world.controller is not None
+    # Simulate the stall: skip a lease of time, without letting the executors' leases run out.
     world.now += LEASE_S
     for member in world.members.values():
         member.sent_at += LEASE_S
@@ -178,7 +185,7 @@ def test_a_leader_stall_extends_the_extra_lease() -> None:
 
 
 def test_newcomers_can_bring_the_silent_below_the_ratio() -> None:
-    world = settled_fleet(6, 12)
+    world = settled_fleet(executors=6, shards=12)
     cut_off(world, *executor_range(1, 3))
     world.run(2 * LEASE_S)
     assert is_holding(world)
@@ -189,7 +196,9 @@ def test_newcomers_can_bring_the_silent_below_the_ratio() -> None:
 
 
 def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
-    world = settled_fleet(6, 12, policy=quick_policy(Policy(mass_failure_hold_s=None)))
+    world = settled_fleet(
+        executors=6, shards=12, policy=quick_policy(Policy(mass_failure_hold_s=None))
+    )
     cut_off(world, *executor_range(1, 3))
     world.run(2 * LEASE_S)
     started_at = world.now
@@ -206,7 +215,7 @@ def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
     ids=["two of three", "two of four", "five of twelve"],
 )
 def test_losses_below_the_minimum_count_or_ratio_fail_over_normally(executors, silent) -> None:
-    world = settled_fleet(executors, 24)
+    world = settled_fleet(executors=executors, shards=24)
     cut_off(world, *executor_range(1, silent))
     world.run(LEASE_EXPIRY_S + 2.5)
     assert len(world.namespace.executors) == executors - silent
@@ -222,7 +231,7 @@ def test_the_ratio_is_set_per_namespace() -> None:
 
 
 def test_losing_all_three_executors_moves_nothing() -> None:
-    world = settled_fleet(3, 9)
+    world = settled_fleet(executors=3, shards=9)
     owners = world.owners
     cut_off(world, *executor_range(1, 3))
     world.run(LONG_OUTAGE_S)
@@ -244,6 +253,7 @@ def test_silence_shorter_than_a_lease_raises_no_alarm() -> None:
 def test_a_leader_stall_raises_no_alarm() -> None:
     world = settled_fleet()
     assert world.controller is not None
+    # Simulate the stall: skip three leases, without letting the executors' leases run out.
     world.now += 3 * LEASE_S
     for member in world.members.values():
         member.sent_at += 3 * LEASE_S
@@ -314,10 +324,12 @@ def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     cut_off(world, *executor_range(1, 6))
     world.members["e12"].hangs_on.add(hung)
     world.run(9)
+    # Neither stop is acknowledged: e1 is silent, and the live e12 hangs.
     world.apply_command(move(key, "e7"))
     world.apply_command(move(hung, "e8"))
     world.run(LONG_OUTAGE_S)
     assert is_holding(world)
+    # Only the stop on the live executor times out (becomes overdue), so only that shard moves.
     assert world.owners[key] == "e1"
     assert world.owners[hung] == "e8"
     overdue = [claim.key for command in world.sent(c.MarkOverdue) for claim in command.claims]
@@ -326,18 +338,20 @@ def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     steps = world.steps
     world.run(20)
     assert world.steps - steps <= 4 * 20  # no busy loop
+    # The other handoff completes when e1 returns.
     heal(world, *executor_range(1, 6))
     world.run(4)
     assert world.owners[key] == "e7"
 
 
 def test_an_overdue_shard_stays_with_its_silent_executor() -> None:
+    """A shard is overdue once its stop has timed out. It would normally move one lease later."""
     policy = replace(NO_BALANCING, handoff=HandoffPolicy(release_timeout_s=4.0))
     world = settled_fleet(policy=policy)
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on.add(key)
     world.apply_command(move(key, "e7"))
-    world.run_until(lambda w: w.namespace.shards[key].overdue, 6)
+    world.run_until(lambda w: w.namespace.shards[key].overdue, within_s=6)
     cut_off(world, *executor_range(1, 6))
     world.run(LONG_OUTAGE_S)
     assert is_holding(world)
@@ -411,7 +425,7 @@ def test_new_silent_executors_raise_the_alarm_again() -> None:
     assert len(world.sent(c.RaiseMassFailure)) == 2
 
 
-def test_silence_after_a_finished_alarm_is_judged_separately() -> None:
+def test_one_more_silent_executor_after_proceeding_does_not_renew_the_alarm() -> None:
     world = settled_fleet()
     cut_off(world, *executor_range(1, 6))
     world.run(2 * LEASE_S)
@@ -419,7 +433,7 @@ def test_silence_after_a_finished_alarm_is_judged_separately() -> None:
     world.elect()
     world.run(3.5)
     cut_off(world, "e7")
-    world.run_until(lambda w: len(w.namespace.executors) <= 7, LEASE_EXPIRY_S)
+    world.run_until(lambda w: len(w.namespace.executors) <= 7, within_s=LEASE_EXPIRY_S)
     world.run(0.5)
     assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert world.namespace.info.mass_failure is None
@@ -479,9 +493,11 @@ def test_a_given_up_executor_that_responds_again_keeps_its_shards_in_the_next_ou
     cut_off(world, *executor_range(1, 9))
     world.run(2 * LEASE_S)
     proceed(world)
+    # A new leader grants full leases, so e1 can return before it is failed over.
     world.elect()
     heal(world, "e1")
     world.run(4)
+    # In the second outage, e2 to e9 are failed over, but e1 is held like e10 and e11.
     cut_off(world, "e1", "e10", "e11")
     world.run(LONG_OUTAGE_S)
     assert sorted(world.namespace.executors) == sorted(["e1", *executor_range(10, 12)])
@@ -528,7 +544,7 @@ def test_a_truncated_proceed_command_raises_the_alarm_again_for_the_rest(
     assert world.namespace.info.mass_failure is None
 
 
-def test_a_loss_proposed_before_the_alarm_still_completes() -> None:
+def test_an_expiry_proposed_before_the_alarm_still_completes() -> None:
     world = settled_fleet()
     cut_off(world, *executor_range(1, 7))
     world.run(LEASE_S - 2)
@@ -552,7 +568,7 @@ def test_the_same_outage_gives_the_same_commands() -> None:
 
 
 def test_a_namespace_without_executors_has_no_outage() -> None:
-    world = World(0, 4)
+    world = World(executors=0, shards=4)
     controller = Controller(world.state, world.now)
     assert controller.step(world.state, world.now, WALL_MS).commands == ()
 

@@ -39,7 +39,7 @@ def expire_e1(state: ClusterState) -> tuple[Controller, SoftState, c.CloseIncarn
 
 
 def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, None, state, NOW + 10.2)
     assert (
@@ -53,7 +53,7 @@ def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
 
 
 def test_a_refused_expiry_allows_renewals_again() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, c.Refused(Reason.CONFLICT, "no"), state, NOW + 10.2)
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2)) is None
@@ -61,7 +61,7 @@ def test_a_refused_expiry_allows_renewals_again() -> None:
 
 
 def test_an_applied_expiry_is_counted_and_its_lease_forgotten() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
     assert soft.stats.expirations_total == 1
@@ -71,7 +71,7 @@ def test_an_applied_expiry_is_counted_and_its_lease_forgotten() -> None:
 
 
 def test_leaving_and_eviction_do_not_count_as_expiries() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     for executor, cause in (("e1", CloseCause.LEFT), ("e2", CloseCause.EVICTED)):
@@ -82,7 +82,7 @@ def test_leaving_and_eviction_do_not_count_as_expiries() -> None:
 
 
 def test_an_inheritance_of_unknown_outcome_is_proposed_again_only_if_it_did_not_happen() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, join("e1", "e1-2"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
@@ -98,7 +98,7 @@ def test_an_inheritance_of_unknown_outcome_is_proposed_again_only_if_it_did_not_
 
 
 def test_moves_are_counted_by_cause_and_only_balance_moves_cool_down() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     moves = (
@@ -117,7 +117,7 @@ def test_moves_are_counted_by_cause_and_only_balance_moves_cool_down() -> None:
 
 
 def test_a_manual_move_starts_a_cooldown() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     soft = Controller(state, NOW).soft_state(namespace_of(state), NOW)
     start(state, "0", "e2", Cause.OPERATOR)
     start(state, "2", "e2", Cause.DRAIN)
@@ -131,7 +131,7 @@ def test_a_manual_move_starts_a_cooldown() -> None:
 
 
 def test_outcomes_of_unrelated_commands_are_ignored() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     controller = Controller(state, NOW)
     unknown = c.StartHandoffs(namespace="gone", moves=())
     for command in (unknown, c.Bootstrap(cluster_id="x", epoch_base=1), declare("a")):

@@ -4,6 +4,10 @@ A pass first collects the planner's input, then plans, one slice per controller 
 remain, a step returns no commands and asks to be woken at once. The pass is due at `PASS_AT`. The
 input's `holdings` lists each executor's shards, `holds` those that may not move, and `bans` the
 executors that a shard must avoid.
+
+`LargeNamespace` has executors e1 to e3. Shard n belongs to e2 if n % 4 is 2, to e3 if it is 3, and
+otherwise to e1. `start` begins a handoff, and `build_fleet` returns the totals per executor. An
+incremental computation is a generator that yields the work done in each slice.
 """
 
 from dataclasses import dataclass, field, replace
@@ -69,7 +73,7 @@ class LargeNamespace:
 
     def __post_init__(self) -> None:
         policy = balancer(move_budget_ratio=1.0, max_in_flight=8, max_in_flight_per_executor=8)
-        self.state = empty(self.shards, policy=policy)
+        self.state = empty(shards=self.shards, policy=policy)
         for number in range(1, self.executors + 1):
             applied(self.state, join(f"e{number}"))
         # e1 gets twice as many shards as each other executor.
@@ -86,7 +90,7 @@ class LargeNamespace:
         self.controller = Controller(self.state, NOW)
         self.controller.step(self.state, NOW, AT_MS)
         self.soft.balancer.next_pass_at = self.soft.balancer.tuning_from = PASS_AT
-        self.record_heartbeats(NOW + 18, 1)
+        self.record_heartbeats(NOW + 18, sequence=1)
 
     @property
     def namespace(self) -> NamespaceState:
@@ -99,7 +103,8 @@ class LargeNamespace:
     def record_heartbeats(self, now: float, sequence: int) -> None:
         for executor in self.namespace.executors:
             shards = {
-                key: ReportedShard(1, 1.0 + int(key) % 7) for key in self.namespace.owned(executor)
+                key: ReportedShard(epoch=1, load=1.0 + int(key) % 7)
+                for key in self.namespace.owned(executor)
             }
             heartbeat = Heartbeat(
                 executor=executor,
@@ -116,7 +121,7 @@ class LargeNamespace:
     def step(self, now: float = PASS_AT) -> Step:
         return self.controller.step(self.state, now, AT_MS)
 
-    def until_commands(self) -> tuple[int, Step]:
+    def step_until_commands(self) -> tuple[int, Step]:
         """Step until there are commands or the pass ends. Return the step count and last step."""
         for steps in range(1, 1000):
             step = self.step()
@@ -155,7 +160,7 @@ def test_a_large_pass_takes_several_steps_with_immediate_wakeups() -> None:
     first = large.step()
     assert (first.commands, first.wake_at) == ((), PASS_AT)
     assert large.soft.balancer.running_pass is not None
-    steps, last = large.until_commands()
+    steps, last = large.step_until_commands()
     assert steps > 1
     assert len(moves_of(last)) == 8  # the policy's `max_in_flight`
     assert large.soft.balancer.running_pass is None
@@ -164,10 +169,10 @@ def test_a_large_pass_takes_several_steps_with_immediate_wakeups() -> None:
 
 def test_a_sliced_plan_equals_the_unsliced_plan() -> None:
     first, other = LargeNamespace(), LargeNamespace()
-    _, step = first.until_commands()
-    snapshot = run_to_completion(build_planner_input(other.namespace, other.soft, PASS_AT))
+    _, step = first.step_until_commands()
+    planner_input = run_to_completion(build_planner_input(other.namespace, other.soft, PASS_AT))
     options = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=8, per_executor=8)
-    plan = plan_pass(snapshot.executors, snapshot.holdings, options)
+    plan = plan_pass(planner_input.executors, planner_input.holdings, options)
     assert moves_of(step) == [(move.key, move.target) for move in plan.moves]
 
 
@@ -176,17 +181,19 @@ def test_slice_size_is_bounded() -> None:
     computations: list[Incremental[object]] = [
         build_planner_input(large.namespace, large.soft, PASS_AT)
     ]
-    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
+    planner_input = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     for budget in (0, 8, 200):
         options = PlanOptions(start_gap=0.01, stop_gap=0.005, budget=budget)
-        computations.append(plan_incrementally(snapshot.executors, snapshot.holdings, options))
+        computations.append(
+            plan_incrementally(planner_input.executors, planner_input.holdings, options)
+        )
     for work_per_slice in computations:
         # The largest slice handles all shards of e1, which has half of them.
         assert max(work_per_slice) <= 5 * SLICE_WORK
 
 
 @pytest.mark.parametrize("steps_before_loss", [0, 1, 2, 3, 4])
-def test_a_loss_is_handled_first_and_its_shards_are_left_out_of_the_pass(
+def test_a_lost_executors_shards_are_reassigned_and_left_out_of_the_running_pass(
     steps_before_loss: int,
 ) -> None:
     large = LargeNamespace()
@@ -207,16 +214,17 @@ def test_a_loss_is_handled_first_and_its_shards_are_left_out_of_the_pass(
 
 
 def test_shards_changed_during_a_pass_are_left_out_of_the_plan() -> None:
-    steps, step = LargeNamespace().until_commands()
+    steps, step = LargeNamespace().step_until_commands()
     planned = moves_of(step)
     large = LargeNamespace()
     for _ in range(steps - 1):  # all but the last slice; the input is complete
         large.step()
     assert large.soft.balancer.running_pass is not None
+    # Change the shards of the first three planned moves.
     applied(large.state, pin(planned[0][0], "e1"))
     applied(large.state, park(planned[1][0]))
     start(large.state, planned[2][0], "e3", Cause.OPERATOR)
-    _, last = large.until_commands()
+    _, last = large.step_until_commands()
     assert moves_of(last) == planned[3:]
 
 
@@ -224,7 +232,7 @@ def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
     large = LargeNamespace()
     large.step()
     applied(large.state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
-    _, step = large.until_commands()
+    _, step = large.step_until_commands()
     assert step.commands == ()
     assert large.soft.balancer.last_pass is not None
     assert large.soft.balancer.last_pass.skipped == "paused"
@@ -238,34 +246,35 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
     start(large.state, "1", "e3")
     applied(large.state, join("e4"))
     expire_and_remove(large.state, "e2")
-    snapshot = run_to_completion(collecting)
-    keys = [key for stack in snapshot.holdings.by_executor.values() for key in stack.keys]
+    planner_input = run_to_completion(collecting)
+    keys = [key for stack in planner_input.holdings.by_executor.values() for key in stack.keys]
     owned = [
         key
         for e in ("e1", "e3")
         for key in held_keys(large.namespace, e, moving_out(large.namespace))
     ]
     assert sorted(keys) == sorted(owned)
-    assert "1" in snapshot.holdings.by_executor["e3"].keys
-    assert snapshot.holdings.holds["1"] is ShardHold.IN_FLIGHT
-    assert [executor.name for executor in snapshot.executors] == ["e1", "e3", "e4"]
+    assert "1" in planner_input.holdings.by_executor["e3"].keys
+    assert planner_input.holdings.holds["1"] is ShardHold.IN_FLIGHT
+    assert [executor.name for executor in planner_input.executors] == ["e1", "e3", "e4"]
 
 
 def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     large = LargeNamespace()
-    _, step = large.until_commands()
+    _, step = large.step_until_commands()
     key, target = moves_of(step)[0]
     second = LargeNamespace()
+    # In an identical namespace, that shard has failed to start on that target.
     record = second.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
     second.soft.failures.record_failure(record, ["e1", "e2", "e3"], PASS_AT)
     # It runs again on e1, and only the ban remains.
     second.soft.failures.record_running("e1", {key: record.epoch + 1})
-    _, other = second.until_commands()
+    _, other = second.step_until_commands()
     assert moves_of(other)
     assert (key, target) not in moves_of(other)
-    snapshot = run_to_completion(build_planner_input(second.namespace, second.soft, PASS_AT))
-    assert snapshot.holdings.bans == {key: frozenset({target})}
-    assert snapshot.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
+    planner_input = run_to_completion(build_planner_input(second.namespace, second.soft, PASS_AT))
+    assert planner_input.holdings.bans == {key: frozenset({target})}
+    assert planner_input.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
 
 
 def test_changed_executors_are_recounted() -> None:
@@ -275,14 +284,17 @@ def test_changed_executors_are_recounted() -> None:
     moving = next(iter(large.namespace.owned("e1")))
     load = large.soft.loads.smoothed(moving)
     assert load is not None
+    # A moving shard counts toward its target.
     start(large.state, moving, "e2")
     during = build_fleet(large.namespace, large.soft, PASS_AT)
     assert during.counts["e1"] == before.counts["e1"] - 1
     assert during.loads["e2"] == pytest.approx(before.loads["e2"] + load)
     assert [s.in_flight for s in during.executors] == [1, 1, 0]
-    large.record_heartbeats(NOW + 21, 2)
+    # Repeated loads, and the load of an unknown shard, change no total.
+    large.record_heartbeats(NOW + 21, sequence=2)
     large.soft.loads.restore([("new", 5.0, 0.5)], NOW + 21)
     assert build_fleet(large.namespace, large.soft, NOW + 21).loads == pytest.approx(during.loads)
+    # A removed executor has no totals.
     expire_and_remove(large.state, "e3")
     assert build_fleet(large.namespace, large.soft, NOW + 21).counts.keys() == {"e1", "e2"}
 
@@ -299,7 +311,8 @@ def test_a_required_move_runs_between_two_slices() -> None:
 def test_a_claim_window_ends_the_pass_without_an_immediate_wakeup() -> None:
     large = LargeNamespace()
     large.step()
-    window = empty(1, is_recovering=True)
+    # Open a claim window by copying one from a new namespace.
+    window = empty(shards=1, is_recovering=True)
     large.namespace.info = replace(large.namespace.info, window=namespace_of(window).info.window)
     large.namespace.revision += 1
     assert large.namespace.info.window is not None
@@ -318,26 +331,27 @@ def test_stale_loads_skip_the_pass_after_collection() -> None:
     assert large.soft.balancer.last_pass.skipped == "stale_data"
 
 
-def test_unmeasured_shards_count_as_the_mean_and_stay() -> None:
+def test_unmeasured_shards_count_as_the_mean_load_and_may_not_move() -> None:
     large = LargeNamespace()
     for key in ("1", "2"):  # "1" is on e1, which is removed below, and "2" on e2
         large.soft.loads.forget(key)
     collecting = build_planner_input(large.namespace, large.soft, PASS_AT)
     next(collecting)
     expire_and_remove(large.state, "e1")
-    snapshot = run_to_completion(collecting)
-    assert "e1" not in snapshot.holdings.by_executor
-    assert [executor.name for executor in snapshot.executors] == ["e2", "e3"]
+    planner_input = run_to_completion(collecting)
+    assert "e1" not in planner_input.holdings.by_executor
+    assert [executor.name for executor in planner_input.executors] == ["e2", "e3"]
     loads = dict(
         zip(
-            snapshot.holdings.by_executor["e2"].keys,
-            snapshot.holdings.by_executor["e2"].loads,
+            planner_input.holdings.by_executor["e2"].keys,
+            planner_input.holdings.by_executor["e2"].loads,
             strict=True,
         )
     )
     assert loads["2"] == large.soft.loads.mean()
-    assert snapshot.holdings.holds == dict.fromkeys(("2",), ShardHold.UNMEASURED)
-    assert 0.0 < snapshot.stale_ratio < 0.001
+    assert planner_input.holdings.holds == dict.fromkeys(("2",), ShardHold.UNMEASURED)
+    # The unmeasured shard is a tiny share of all shards.
+    assert 0.0 < planner_input.stale_ratio < 0.001
 
 
 def test_incremental_totals_match_a_recount() -> None:
@@ -359,13 +373,13 @@ def test_incremental_totals_match_a_recount() -> None:
 
 def test_the_planner_input_reuses_an_executors_report_until_its_shards_change() -> None:
     large = LargeNamespace()
-    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
+    planner_input = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     report = large.soft.loads.last_report("e1")
     assert report is not None
-    assert snapshot.holdings.by_executor["e1"].keys is report.keys
+    assert planner_input.holdings.by_executor["e1"].keys is report.keys
     assert sorted(report.keys) == sorted(large.namespace.owned("e1"))
     assert list(report.means) == large.soft.loads.loads_of(report.keys)
     start(large.state, "1", "e2")
-    snapshot = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
-    assert snapshot.holdings.by_executor["e1"].keys is not report.keys
-    assert "1" in snapshot.holdings.by_executor["e2"].keys
+    planner_input = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
+    assert planner_input.holdings.by_executor["e1"].keys is not report.keys
+    assert "1" in planner_input.holdings.by_executor["e2"].keys

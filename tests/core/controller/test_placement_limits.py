@@ -25,8 +25,8 @@ LEASE_S = 10.0
 KEYS = [f"k{number}" for number in range(6 * SHARDS_PER_EXECUTOR)]
 
 
-def large_state(executors: int, *, placed: bool, first: int = 0) -> ClusterState:
-    """A state with all `KEYS`. If `placed`, e0 gets the `first` keys and the rest are spread."""
+def large_state(executors: int, *, placed: bool, extra_on_e0: int = 0) -> ClusterState:
+    """A state with all `KEYS`. If `placed`, they are spread, after `extra_on_e0` for e0."""
     state = bootstrapped()
     policy = Policy(lease_ttl_s=LEASE_S, mass_failure_ratio=1.0, initial_hold_s=0.0)
     applied(
@@ -42,7 +42,8 @@ def large_state(executors: int, *, placed: bool, first: int = 0) -> ClusterState
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(KEYS)))
     if placed:
         placements = tuple(
-            Placement(key, names[0 if n < first else n % executors]) for n, key in enumerate(KEYS)
+            Placement(key, names[0 if n < extra_on_e0 else n % executors])
+            for n, key in enumerate(KEYS)
         )
         applied(
             state, c.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0)
@@ -61,11 +62,14 @@ def run_step(state: ClusterState, controller: Controller, now: float) -> list[c.
 
 
 def test_many_expiries_are_spread_over_steps() -> None:
-    state = large_state(6, placed=True)
+    state = large_state(executors=6, placed=True)
     controller = Controller(state, 0.0)
     run_step(state, controller, 0.0)
     soft = controller.soft_state(namespace_of(state), 0.0)
-    soft.leases.renew("e5", namespace_of(state).executors["e5"].incarnation, LEASE_S, 9.0)
+    # Only e5 is renewed, so the five others expire together.
+    soft.leases.renew(
+        "e5", namespace_of(state).executors["e5"].incarnation, ttl_s=LEASE_S, received_at=9.0
+    )
     closed_count = 0
     changes_per_step: list[int] = []
     revision = namespace_of(state).revision
@@ -82,11 +86,13 @@ def test_many_expiries_are_spread_over_steps() -> None:
 
 
 def test_a_large_executor_is_closed_in_its_own_step() -> None:
-    state = large_state(2, placed=True, first=3 * PLANNED_MAX)
+    state = large_state(executors=2, placed=True, extra_on_e0=3 * PLANNED_MAX)
     assert len(namespace_of(state).owned("e0")) > 3 * PLANNED_MAX
     controller = Controller(state, 0.0)
     soft = controller.soft_state(namespace_of(state), 0.0)
-    soft.leases.renew("e1", namespace_of(state).executors["e1"].incarnation, LEASE_S, 9.0)
+    soft.leases.renew(
+        "e1", namespace_of(state).executors["e1"].incarnation, ttl_s=LEASE_S, received_at=9.0
+    )
     further_batches = [c.ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
     assert [type(command) for command in run_step(state, controller, 10.2)] == [
         c.CloseIncarnation,
@@ -102,7 +108,7 @@ def test_a_large_executor_is_closed_in_its_own_step() -> None:
 
 
 def test_unassigned_shards_are_placed_evenly_in_batches() -> None:
-    state = large_state(4, placed=False)
+    state = large_state(executors=4, placed=False)
     controller = Controller(state, 0.0)
     placed_per_step: list[int] = []
     while commands := run_step(state, controller, 1.0):
@@ -143,7 +149,7 @@ def assign_and_fail(state: ClusterState, keys: list[str]) -> None:
 
 
 def test_a_blocked_batch_does_not_delay_the_next() -> None:
-    state = large_state(1, placed=False)
+    state = large_state(executors=1, placed=False)
     controller = Controller(state, 0.0)
     # The shards that the controller reads first.
     failed_keys = [key for part in namespace_of(state).placeable.parts[:8] for key in part]
@@ -156,7 +162,7 @@ def test_a_blocked_batch_does_not_delay_the_next() -> None:
 
 
 def test_nothing_is_placed_during_retry_delays() -> None:
-    state = large_state(1, placed=False)
+    state = large_state(executors=1, placed=False)
     controller = Controller(state, 0.0)
     assign_and_fail(state, KEYS)
     assert run_step(state, controller, 1.0) == []

@@ -5,6 +5,9 @@ so each further crash narrows them down. `World` runs the real controller agains
 executors (`members`) in virtual time, and checks at every tick that no shard runs twice. A
 simulated supervisor restarts each crashed process after `after_s`. With `proves_death`, the new
 process holds the old one's lock file, and need not wait for its lease.
+
+`run_until` and `settled` (until every shard runs) fail after `within_s`, so calling them is a
+check. Strikes expire once a shard has run for `STRIKE_TTL_S` without a new one.
 """
 
 from dataclasses import replace
@@ -105,7 +108,7 @@ def test_one_poison_shard_is_found_within_the_bound_and_nothing_else_is_parked(
 ) -> None:
     world = supervised_world(executors, shards, proves_death=proves_death)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked_keys(w)), 120)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=120)
     assert parked_keys(world) == ["7"]
     assert deaths(world) <= crashes_max(executors, shards)
     settled(world)
@@ -118,17 +121,17 @@ def test_one_poison_shard_is_found_within_the_bound_and_nothing_else_is_parked(
 def test_poison_is_found_by_bisection_when_one_executor_is_up_at_a_time(
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised_world(2, 40, after_s=15.0, proves_death=proves_death)
+    world = supervised_world(executors=2, shards=40, after_s=15.0, proves_death=proves_death)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked_keys(w)), 200)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=200)
     assert parked_keys(world) == ["7"]
     # Crashes this far apart need evidence that is 100 times stronger.
-    assert deaths(world) <= crashes_max(2, 100 * 40)
+    assert deaths(world) <= crashes_max(executors=2, shards=100 * 40)
     settled(world)
 
 
 def test_a_single_executor_parks_nothing() -> None:
-    world = supervised_world(1, 8)
+    world = supervised_world(executors=1, shards=8)
     poison(world, "7")
     world.run(90)
     assert world.members["e1"].deaths >= 5
@@ -149,7 +152,7 @@ def test_a_deploy_that_crashes_everywhere_parks_and_moves_nothing(
     executors: int,
     proves_death: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised_world(executors, 3 * executors, proves_death=proves_death)
+    world = supervised_world(executors=executors, shards=3 * executors, proves_death=proves_death)
     before, started_at = world.owners, world.now
     while world.now - started_at < 60:
         for at, name in enumerate(sorted(world.members)):
@@ -165,7 +168,7 @@ def test_a_deploy_that_crashes_everywhere_parks_and_moves_nothing(
 
 
 def test_a_fleet_that_dies_at_once_and_comes_back_late_parks_nothing() -> None:
-    world = supervised_world(6, 30, after_s=20.0)
+    world = supervised_world(executors=6, shards=30, after_s=20.0)
     for _ in range(3):
         for name in world.members:
             crash(world, name)
@@ -175,7 +178,7 @@ def test_a_fleet_that_dies_at_once_and_comes_back_late_parks_nothing() -> None:
 
 
 def test_one_crash_of_an_executor_with_five_hundred_shards_parks_and_moves_nothing() -> None:
-    world = supervised_world(2, 1000)
+    world = supervised_world(executors=2, shards=1000)
     since = world.now
     crash(world, "e1")
     settled(world)
@@ -185,19 +188,19 @@ def test_one_crash_of_an_executor_with_five_hundred_shards_parks_and_moves_nothi
 
 
 def test_a_second_crash_of_the_same_executor_spreads_the_suspects() -> None:
-    world = supervised_world(4, 40)
+    world = supervised_world(executors=4, shards=40)
     owned = [key for key, owner in world.owners.items() if owner == "e1"]
     for _ in range(2):
         crash(world, "e1")
         settled(world)
     owners = [world.owners[key] for key in owned]
-    assert "e1" not in owners  # backed off
+    assert "e1" not in owners  # placement avoids an executor that crashed twice
     assert sorted(map(owners.count, ("e2", "e3", "e4"))) == [3, 3, 4]
     assert all(len(world.namespace.shards[key].strikes) == 2 for key in owned)
 
 
 def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
-    world = supervised_world(2, 6)
+    world = supervised_world(executors=2, shards=6)
     crash(world, "e1")
     settled(world)
     world.run(STRIKE_TTL_S - 30)
@@ -207,7 +210,8 @@ def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
 
 
 def test_a_new_strike_restarts_the_forgetting_period() -> None:
-    def crash(at_ms: int) -> None:
+    def add_strike(at_ms: int) -> None:
+        """Crash e1 and give shard "0" to its next incarnation, which `at_ms` also numbers."""
         command = close("e1", incarnation=f"e1-{at_ms - 1}")
         applied(state, replace(command, is_crash=True, at_ms=at_ms))
         applied(state, join("e1", f"e1-{at_ms}"))
@@ -219,27 +223,29 @@ def test_a_new_strike_restarts_the_forgetting_period() -> None:
     def keys_due_to_be_forgotten(now: float) -> list[str]:
         return tracker.scan_expired(namespace_of(state), now)
 
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     tracker = CrashTracker()
+    # The period starts at the scan that first sees the newest strike: at 0 s, and then at 300 s.
     for number in range(STRIKES_MAX):
-        crash(2 + number)
+        add_strike(at_ms=2 + number)
     assert keys_due_to_be_forgotten(0.0) == []
-    crash(STRIKES_MAX + 2)  # replaces the oldest strike, so the count is unchanged
+    add_strike(at_ms=STRIKES_MAX + 2)  # replaces the oldest strike, so the count is unchanged
     assert keys_due_to_be_forgotten(300.0) == []
     assert keys_due_to_be_forgotten(STRIKE_TTL_S) == []
     assert keys_due_to_be_forgotten(300.0 + STRIKE_TTL_S) == ["0"]
+    # It also restarts when the strikes are forgotten and a new one comes between two scans.
     forget()
-    crash(STRIKES_MAX + 3)
+    add_strike(at_ms=STRIKES_MAX + 3)
     assert keys_due_to_be_forgotten(310.0 + STRIKE_TTL_S) == []
     forget()
-    crash(STRIKES_MAX + 4)  # one strike, as at the last scan
+    add_strike(at_ms=STRIKES_MAX + 4)  # one strike, as at the last scan
     assert keys_due_to_be_forgotten(320.0 + STRIKE_TTL_S) == []
     assert keys_due_to_be_forgotten(310.0 + 2 * STRIKE_TTL_S) == []
     assert keys_due_to_be_forgotten(320.0 + 2 * STRIKE_TTL_S) == ["0"]
 
 
 def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
-    world = supervised_world(2, 6)
+    world = supervised_world(executors=2, shards=6)
     crash(world, "e1")
     settled(world)
     world.run(30)
@@ -255,7 +261,7 @@ def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
 
 
 def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> None:
-    world = supervised_world(6, 60)
+    world = supervised_world(executors=6, shards=60)
     since = world.now
     for name in sorted(world.members):
         crash(world, name)
@@ -273,11 +279,12 @@ def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> No
 def test_executors_that_always_crash_park_no_shard(
     executors: int, crashing: int, every_ticks: int
 ) -> None:
-    world = supervised_world(executors, 12 * executors)
+    world = supervised_world(executors=executors, shards=12 * executors)
     started_at = world.now
     while world.now - started_at < 85:
         for at in range(crashing):
             name = f"e{at + 1}"
+            # Each crashes once per `every_ticks`, five ticks after the previous executor.
             if world.members[name].is_alive and round(world.now * 10) % every_ticks == 5 * at:
                 crash(world, name)
         world.tick()
@@ -286,7 +293,7 @@ def test_executors_that_always_crash_park_no_shard(
 
 
 def test_a_leaving_executor_does_not_count_as_crashed() -> None:
-    world = settled(World(3, 9, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=9, policy=NO_BALANCING))
     for name in ("e1", "e2"):
         member = world.members[name]
         member.status = ExecutorStatus.LEAVING
@@ -299,35 +306,38 @@ def test_a_leaving_executor_does_not_count_as_crashed() -> None:
 
 
 def test_two_poison_shards_are_both_found() -> None:
-    world = supervised_world(12, 120)
+    world = supervised_world(executors=12, shards=120)
     poison(world, "7")
     world.run(1)
     poison(world, "7", "90")
-    world.run_until(lambda w: len(parked_keys(w)) == 2, 300)
+    world.run_until(lambda w: len(parked_keys(w)) == 2, within_s=300)
     assert sorted(parked_keys(world)) == ["7", "90"]
     settled(world)
 
 
 def test_a_new_leader_continues_from_the_stored_strikes() -> None:
-    world = supervised_world(5, 150)
+    world = supervised_world(executors=5, shards=150)
     poison(world, "7")
-    world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, 60)
+    world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, within_s=60)
     world.lose_leader()
     world.run(1)
     world.elect()
-    world.run_until(lambda w: bool(parked_keys(w)), 60)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     assert parked_keys(world) == ["7"]
-    assert deaths(world) <= crashes_max(5, 150) + 1  # the election may cost one crash
+    # The election may cost one crash.
+    assert deaths(world) <= crashes_max(executors=5, shards=150) + 1
 
 
 def test_an_unparked_poison_shard_is_found_again() -> None:
-    world = supervised_world(5, 50)
+    world = supervised_world(executors=5, shards=50)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked_keys(w)), 60)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     settled(world)
+    # While the shard is still poison, it is parked again.
     world.apply_command(unpark("7"))
     assert not world.namespace.shards["7"].strikes
-    world.run_until(lambda w: bool(parked_keys(w)), 60)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
+    # Once it is repaired, it stays unparked.
     for member in world.members.values():
         member.dies_of = set()
     settled(world)
@@ -337,7 +347,9 @@ def test_an_unparked_poison_shard_is_found_again() -> None:
 
 
 def test_without_a_threshold_nothing_is_counted() -> None:
-    world = supervised_world(3, 9, policy=replace(NO_BALANCING, poison_threshold=None))
+    world = supervised_world(
+        executors=3, shards=9, policy=replace(NO_BALANCING, poison_threshold=None)
+    )
     poison(world, "7")
     world.run(30)
     assert parked_keys(world) == []
@@ -345,17 +357,17 @@ def test_without_a_threshold_nothing_is_counted() -> None:
 
 
 def test_a_shard_that_no_executor_can_start_is_parked() -> None:
-    world = World(3, 12, policy=NO_BALANCING)
+    world = World(executors=3, shards=12, policy=NO_BALANCING)
     for member in world.members.values():
         member.fails_on = {"7"}
-    world.run_until(lambda w: bool(parked_keys(w)), 30)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=30)
     assert parked_keys(world) == ["7"]
     assert world.namespace.shards["7"].note.startswith("poison: present at 4 failed starts")
     settled(world)
 
 
 def test_shards_that_all_fail_to_start_are_not_parked() -> None:
-    world = World(3, 12, policy=NO_BALANCING)
+    world = World(executors=3, shards=12, policy=NO_BALANCING)
     for member in world.members.values():
         member.fails_on = set(map(str, range(12)))
     world.run(60)
@@ -366,18 +378,18 @@ def test_shards_that_all_fail_to_start_are_not_parked() -> None:
 
 
 def test_the_balancer_does_not_hide_poison() -> None:
-    world = supervised_world(5, 150, policy=SHORT_LEASE)
+    world = supervised_world(executors=5, shards=150, policy=SHORT_LEASE)
     world.run(30)
     poison(world, "7")
-    world.run_until(lambda w: bool(parked_keys(w)), 120)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=120)
     assert parked_keys(world) == ["7"]
 
 
 def test_remembered_crashes_are_bounded_and_unique() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     tracker = CrashTracker()
     for number in range(CRASHES_MAX + 5):
-        for _ in range(2):
+        for _ in range(2):  # the same incarnation twice
             tracker.record_crash(namespace_of(state), "e1", f"e1-{number}", float(number) / 100)
     assert len(tracker) == CRASHES_MAX
     tracker.record_crash(namespace_of(state), "e1", "e1-x", STRIKE_TTL_S * 3)
@@ -385,15 +397,15 @@ def test_remembered_crashes_are_bounded_and_unique() -> None:
 
 
 def test_a_crash_during_a_mass_failure_is_not_counted() -> None:
-    state = fleet(6, 12)
+    state = fleet(executors=6, shards=12)
     raised = c.RaiseMassFailure(namespace=NS, silent=3, total=6, executors=(), at_ms=0)
     assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0).is_crash
     applied(state, raised)
     assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0) == NO_CRASH
 
 
-def test_only_executors_that_may_have_acted_count_as_crashed() -> None:
-    state = fleet(3, 6)
+def test_unknown_evicted_waiting_and_leaving_incarnations_do_not_count_as_crashed() -> None:
+    state = fleet(executors=3, shards=6)
     soft = SoftState(namespace_of(state), 0.0)
 
     def counts_as_crash(executor: str, incarnation: str) -> bool:
@@ -411,12 +423,12 @@ def test_only_executors_that_may_have_acted_count_as_crashed() -> None:
 
 
 def test_suspects_are_counted_until_they_are_parked() -> None:
-    world = supervised_world(3, 30)
+    world = supervised_world(executors=3, shards=30)
     assert count_suspected(world.namespace) == 0
     poison(world, "7")
-    world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, 60)
+    world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, within_s=60)
     assert count_suspected(world.namespace) >= 1
-    world.run_until(lambda w: bool(parked_keys(w)), 60)
+    world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     assert "7" in parked_keys(world)
     assert count_parked(world.namespace) == 1
     world.apply_command(set_policy(replace(NO_BALANCING, poison_threshold=None)))

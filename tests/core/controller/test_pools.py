@@ -6,6 +6,10 @@ and checks at every tick that no shard runs twice. A fixture also checks every a
 these limits. `needed` is the number of executors that a pool requires. A shard whose recorded
 memory fits nowhere is tried again (*reset*), one shard per `RESET_INTERVAL_S`, because it may have
 shrunk.
+
+`run` returns the world, and `counts` is the number of shards per executor. Shards are named "0",
+"1" and so on, and those in no named pool belong to the pool "default". `headroom_without` predicts
+the effect of losing some executors: its `overload` is a reason, or empty if the rest can cope.
 """
 
 from dataclasses import replace
@@ -30,19 +34,23 @@ from tests.core import builders as b
 from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 from tests.core.limit_checks import checked_assignments, needless_wait
 
-EU = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
-ROAMING = replace(EU, when_empty=WhenEmpty.ANYWHERE)  # runs anywhere while its zone is empty
+EU_POOL = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
+ROAMING_POOL = replace(
+    EU_POOL, when_empty=WhenEmpty.ANYWHERE
+)  # runs anywhere while its zone is empty
 
 
 @pytest.fixture(autouse=True)
-def _checked():
+def check_every_assignment():
     with checked_assignments(pytest.fail):
         yield
 
 
 def pooled_world(names, shards=8, **policy):
-    """An executor's zone is the first two letters of its name."""
-    world = World(0, shards, policy=quick_policy(Policy(**policy)), kind=NamespaceKind.OPEN)
+    """Start the executors in `names`, such as "eu1 us1". A zone is a name's first two letters."""
+    world = World(
+        executors=0, shards=shards, policy=quick_policy(Policy(**policy)), kind=NamespaceKind.OPEN
+    )
     for name in names.split():
         world.add(name).zone = name[:2]
     return world.run(10)
@@ -74,9 +82,10 @@ def explain_shard(world, key):
 
 
 @pytest.mark.parametrize("initial", InitialPlacement)
-def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
-    world = pooled_world("e1 e2 e3", 9, max_shards_per_executor=3, initial_placement=initial)
+def test_shards_of_lost_executors_wait_until_an_executor_with_room_joins(initial):
+    world = pooled_world("e1 e2 e3", shards=9, max_shards_per_executor=3, initial_placement=initial)
     assert world.counts == {"e1": 3, "e2": 3, "e3": 3}
+    # Two executors go. The third is at its ceiling, so their shards wait, and the queries say why.
     world.members["e1"].die(world.now)
     world.leave("e2")
     world.elect()
@@ -85,6 +94,7 @@ def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
     assert (status.waiting, total_needed([status])) == (6, 3)  # 9 shards at 3 per executor
     assert "at its shard ceiling" in explain_shard(world, status.example)
     assert "6 shard(s) wait" in hold_messages(world)["max_shards"]
+    # A newcomer takes shards up to the lower of its own ceiling and the policy's.
     world.add("e4").max_shards = 1
     world.add("e5").max_shards = 9
     assert world.run(3).counts == {"e3": 3, "e4": 1, "e5": 3}
@@ -92,36 +102,44 @@ def test_losses_leave_shards_waiting_until_an_executor_joins(initial):
     assert settled(world).counts["e4"] == 1  # its own ceiling still applies
 
 
-@pytest.mark.parametrize(("pool", "expected_owners"), [(EU, {None}), (ROAMING, {"us1"})])
+@pytest.mark.parametrize(
+    ("pool", "expected_owners"),
+    [(EU_POOL, {None}), (ROAMING_POOL, {"us1"})],
+    ids=["waits", "runs elsewhere"],
+)
 def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owners):
     other = Pool(name="asia", keys=("7",), zones=("as",))
     world = pooled_world("eu1 us1 as1", pools=(pool, other))
     b.applied(world.state, b.pin("0", "eu1"))
     # Losing eu1 is an overload only if its shards cannot run elsewhere.
     assert bool(headroom_without(world.namespace, world.soft, {"eu1"}, world.now).overload) == (
-        pool is EU
+        pool is EU_POOL
     )
+    # Without eu1, the pool's shards wait or run in the default pool. Only waiting is a hold.
     world.members["eu1"].die(world.now)
     world.run(15)
-    assert {world.owners[key] for key in EU.keys} == expected_owners
+    assert {world.owners[key] for key in EU_POOL.keys} == expected_owners
     assert hold_messages(world).keys() & {"pool", "misplaced"} == (
-        {"pool"} if pool is EU else set()
+        {"pool"} if pool is EU_POOL else set()
     )
     assert total_needed(statuses(world)) is None
+    # A new executor in the zone gets all four shards.
     world.add("eu2").zone = "eu"
     assert world.run(5).counts == {"as1": 1, "eu2": 4, "us1": 3}
 
 
-def test_a_new_rule_moves_shards_by_handoff_once_there_is_room():
+def test_a_new_pool_gets_its_shards_by_handoff_once_it_has_an_executor():
     world = pooled_world("us1 us2")
     assert world.soft.limits.index is None  # nothing is indexed without limits
     since = world.now
-    change_policy(world, pools=(EU,), drain_in_flight=1)
+    change_policy(world, pools=(EU_POOL,), drain_in_flight=1)
+    # No executor is in the pool's zone yet, so its shards keep running where they are.
     assert not world.run(5).moved(since)
     assert "4 shard(s) run outside" in hold_messages(world)["misplaced"]
     assert "but no executor of pool 'eu' accepts shards" in explain_shard(world, "0")
+    # Once us2 is in that zone, they move there, and are never unassigned on the way.
     world.members["us2"].zone = "eu"
-    assert set(world.run(10).namespace.owned("us2")) == set(EU.keys)
+    assert set(world.run(10).namespace.owned("us2")) == set(EU_POOL.keys)
     assert None not in world.new_owners(since)
     assert {m.cause for sent in world.sent(c.StartHandoffs) for m in sent.moves} == {Cause.LIMIT}
 
@@ -130,6 +148,7 @@ def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
     world = pooled_world("e1 e2", drain_in_flight=2)
     pinned, slow, *_ = sorted(world.namespace.owned("e1"))
     b.applied(world.state, b.pin(pinned, "e1"))
+    # One stop hangs for 5 s. That must not cause additional moves.
     world.members["e1"].hangs_on = {slow}
     world.members["e1"].max_shards = 1
     world.run(5).members["e1"].hangs_on = set()
@@ -138,29 +157,34 @@ def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
 
 
 def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
-    world = pooled_world("e1 e2", 4, max_memory_per_executor=100)
+    world = pooled_world("e1 e2", shards=4, max_memory_per_executor=100)
     large = [min(world.namespace.owned(name)) for name in ("e1", "e2")]
     world.memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
     since = world.run(5).now
     world.memory[large[0]] = 61  # under 5 % more, so it is not replicated
     assert not world.run(5).sent(c.RecordMemory, since)
+    # e2 has 30 free: enough for e1's small shard, but not for its large one.
     world.members["e1"].die(world.now)
     world.elect()
     assert list(world.run(15).namespace.placeable) == [large[0]]
     assert "has 60 of memory free" in explain_shard(world, large[0])
     world.add("e3")
     assert settled(world).owners[large[0]] == "e3"
+    # When e2's large shard grows to the ceiling, its small ones move away.
     world.memory[large[1]] = 100
     assert list(world.run(10).namespace.owned("e2")) == [large[1]]
 
 
 def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
     monkeypatch.setattr(limits, "SCANNED_MAX", 100)
-    world = pooled_world("us1", pools=(replace(EU, keys=(), prefixes=("eu/",)),))
+    world = pooled_world("us1", pools=(replace(EU_POOL, keys=(), prefixes=("eu/",)),))
+    # These 500 shards wait, because their pool has no executor.
     world.apply_command(b.declare(*(f"eu/{n}" for n in range(500))))
+    # A new leader still balances the 8 other shards.
     world.elect()
     world.add("us2")
-    world.run_until(lambda w: w.counts.get("us2") == 4, 60)
+    world.run_until(lambda w: w.counts.get("us2") == 4, within_s=60)
+    # After a change to one waiting shard, the steps stay few and cheap.
     world.apply_command(b.retire("eu/0"))
     steps = world.run(2).steps
     with patch.object(PoolMap, "of_key", autospec=True, side_effect=PoolMap.of_key) as of_key:
@@ -180,14 +204,14 @@ def test_a_drain_stops_at_the_ceiling_and_resumes():
 
 
 def test_a_pools_only_executor_is_retried_with_backoff():
-    world = pooled_world("us1 us2", pools=(EU,), poison_threshold=None)
+    world = pooled_world("us1 us2", pools=(EU_POOL,), poison_threshold=None)
     broken = world.add("eu1")
-    broken.zone, broken.fails_on = "eu", set(EU.keys)
+    broken.zone, broken.fails_on = "eu", set(EU_POOL.keys)
     since = world.now
     # The start is retried, but not in every step.
     assert 2 <= len(world.run(30).sent(c.AssignShards, since)) <= 8
     broken.fails_on = set()
-    assert settled(world, 40).counts["eu1"] == 4
+    assert settled(world, within_s=40).counts["eu1"] == 4
 
 
 def test_crash_suspects_are_spread_within_the_limits():
@@ -196,24 +220,26 @@ def test_crash_suspects_are_spread_within_the_limits():
     for member in world.members.values():
         member.dies_of, member.restarts_after_s, member.proves_death = {"0"}, 1.0, True
     world.members[world.owners["0"]].die(world.now)
-    world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, 300)
+    world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, within_s=300)
 
 
 def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override():
-    world = pooled_world("eu1 us1 us2", 0, pools=(EU,), max_shards_per_executor=2)
+    world = pooled_world("eu1 us1 us2", shards=0, pools=(EU_POOL,), max_shards_per_executor=2)
     expected = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
     shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in expected.items())
     until_ms = WALL_MS + round(world.now + 5) * 1000
     world.apply_command(
         c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
     )
+    # "0" must run in its pool, "c" exceeds the ceiling of us2, and "d" waits for its executor.
     assert world.run(1).owners == {"0": "eu1", "a": "us2", "b": "us2", "c": "us1", "d": None}
     # "d" is placed once the wait for "late" is over.
     assert needless_wait(world.run(6).namespace) is None
 
 
 def test_a_full_cold_executor_trades_light_shards_for_load():
-    world = pooled_world("e1 e2", 5, max_shards_per_executor=3)
+    world = pooled_world("e1 e2", shards=5, max_shards_per_executor=3)
+    # e1 is full with 3 light shards, and e2 has the 2 heavy ones.
     heavy = set(world.namespace.owned("e2"))
     world.load = lambda key: 5.0 if key in heavy else 0.1
     since = world.run(90).now
@@ -224,21 +250,21 @@ def test_a_full_cold_executor_trades_light_shards_for_load():
 def test_needed_executors_cover_load_per_pool_and_restarts():
     world = pooled_world(
         "eu1 us1 us2",
-        pools=(EU,),
+        pools=(EU_POOL,),
         max_shards_per_executor=4,
         balancer=b.balancer(high_mark=3.0).balancer,
     )
     # Each pool has a load of 4, and an executor may carry 3.
     assert [status.needed for status in statuses(world)] == [2, 2]
-    world.members["eu1"].announce_leaving(30.0)
+    world.members["eu1"].announce_leaving(back_within_s=30.0)
     world.run(1).leave("eu1")
     assert [status.needed for status in statuses(world)] == [2, 2]  # reserved shards still count
 
 
 @pytest.mark.parametrize(("sizes", "needed"), [((60, 60, 60), 3), ((110, 1, 1), 2)])
-def test_one_more_executor_is_needed_if_only_that_ends_an_excess(sizes, needed):
+def test_one_more_executor_is_needed_only_if_it_would_end_a_memory_excess(sizes, needed):
     """A third executor helps three shards of 60, but not a shard above the ceiling."""
-    world = pooled_world("e1 e2", 3, max_memory_per_executor=100)
+    world = pooled_world("e1 e2", shards=3, max_memory_per_executor=100)
     world.memory = dict(zip(world.owners, sizes, strict=True))
     (status,) = statuses(world.run(10))
     assert (status.over_ceiling, status.needed) == (1, needed)
@@ -248,12 +274,12 @@ def test_one_more_executor_is_needed_if_only_that_ends_an_excess(sizes, needed):
 def test_a_drain_is_judged_by_its_own_pool():
     with_high_mark = b.balancer(high_mark=3.0).balancer
     world = World(
-        0,
-        8,
-        policy=quick_policy(Policy(pools=(EU,), balancer=with_high_mark)),
+        executors=0,
+        shards=8,
+        policy=quick_policy(Policy(pools=(EU_POOL,), balancer=with_high_mark)),
         kind=NamespaceKind.OPEN,
     )
-    world.load = lambda key: 9.0 if key in EU.keys else 0.1
+    world.load = lambda key: 9.0 if key in EU_POOL.keys else 0.1
     for name in ("eu1", "us1", "us2"):
         world.add(name).zone = name[:2]
     world.run(10)
@@ -267,7 +293,8 @@ def test_a_drain_is_judged_by_its_own_pool():
 
 
 def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
-    world = pooled_world("e1 e2", 0, max_shards_per_executor=3)
+    """An executor that crashed twice is backed off: placement avoids it for a while."""
+    world = pooled_world("e1 e2", shards=0, max_shards_per_executor=3)
     for incarnation in ("a", "b"):
         world.soft.backoff.record_crash("e2", incarnation, world.now)
     world.apply_command(b.declare(*"abcd"))
@@ -275,7 +302,8 @@ def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
 
 
 def test_suspects_skip_full_executors():
-    world = pooled_world("e1 e2", 2, max_shards_per_executor=2)
+    """Suspects are shards that were present at a crash. Only e2 has room, and only for one."""
+    world = pooled_world("e1 e2", shards=2, max_shards_per_executor=2)
     world.members["e1"].max_shards = 1
     world.run(3).apply_command(b.declare("a", "b"))
     fleet = build_fleet(world.namespace, world.soft, world.now)
@@ -292,6 +320,7 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     change_policy(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
     world.apply_command(b.drain("e1"))
     world.run(0.1).add("e3")
+    # e3 has room, but the shards move only at the next search.
     assert world.run(2).counts["e1"] > 0
     assert "so the shard will be moved" in explain_shard(world, min(world.namespace.owned("e1")))
     assert world.run(4).counts["e1"] == 0
@@ -299,7 +328,7 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
 
 @pytest.mark.parametrize("mode", ["restart", "replace"])
 def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
-    world = pooled_world("e1", 2, max_memory_per_executor=100)
+    world = pooled_world("e1", shards=2, max_memory_per_executor=100)
     world.memory = {"0": 150, "1": 10}
     assert "misplaced" in hold_messages(world.run(5))
     world.memory = {"0": 5, "1": 10}
@@ -313,8 +342,8 @@ def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
     assert not hold_messages(world).keys() & {"max_memory", "misplaced"}
 
 
-def test_shards_whose_large_executor_is_gone_are_tried_slowly():
-    world = pooled_world("large", 2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
+def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interval():
+    world = pooled_world("large", shards=2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
     world.memory = {"0": 400, "1": 400}
     world.run(5).members["large"].die(world.now)
     change_policy(world, max_memory_per_executor=100)
@@ -325,9 +354,9 @@ def test_shards_whose_large_executor_is_gone_are_tried_slowly():
     assert world.run(RESET_INTERVAL_S).counts == {"small": 2}
 
 
-def waiting_for_free_memory():
+def world_waiting_for_free_memory():
     """Return a world with 30 of memory free, and two waiting shards that last reported 40."""
-    world = pooled_world("e1 e2", 3, max_memory_per_executor=100, mass_failure_ratio=1.0)
+    world = pooled_world("e1 e2", shards=3, max_memory_per_executor=100, mass_failure_ratio=1.0)
     for key, executor in {"0": "e1", "1": "e2", "2": "e2"}.items():
         world.apply_command(b.pin(key, executor))
     world.run(5).memory = {"0": 70, "1": 40, "2": 40}
@@ -339,18 +368,19 @@ def waiting_for_free_memory():
 
 
 def test_shards_whose_last_report_exceeds_the_free_memory_are_tried_slowly():
-    world = waiting_for_free_memory()
+    world = world_waiting_for_free_memory()
     world.memory |= {"1": 5, "2": 5}
     assert world.run(60).counts == {"e1": 2}
     assert world.run(RESET_INTERVAL_S).counts == {"e1": 3}
 
 
 def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
-    assert waiting_for_free_memory().run(3 * RESET_INTERVAL_S).counts == {"e1": 2}
+    # The first shard that is tried still needs 40, so the second keeps waiting.
+    assert world_waiting_for_free_memory().run(3 * RESET_INTERVAL_S).counts == {"e1": 2}
 
 
 def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
-    world = pooled_world("e1", 1, max_memory_per_executor=100)
+    world = pooled_world("e1", shards=1, max_memory_per_executor=100)
     world.memory = {"0": 50}
     world.run(5).apply_command(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
     assert world.namespace.memory.by_key == {"0": 50}
@@ -369,11 +399,12 @@ def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
 
 
 def test_a_drained_executor_has_no_load_left():
-    world = pooled_world("e1 e2", 12)
+    world = pooled_world("e1 e2", shards=12)
     world.load = lambda key: 0.1 / (int(key) + 3)
     world.run(30).apply_command(b.drain("e1"))
     for _ in range(20):
         fleet = build_fleet(world.namespace, world.run(0.5).soft, world.now)
+        # Once e1 is empty, its total is exactly zero, without a rounding residue.
         assert fleet.counts["e1"] or fleet.loads["e1"] == 0.0
     assert load_distribution(fleet).loads.keys() == {"e2"}
 
@@ -381,11 +412,11 @@ def test_a_drained_executor_has_no_load_left():
 @pytest.mark.parametrize(
     ("names", "fields", "expected"),
     [
-        ("eu1 us1", {"pools": (EU,)}, []),
-        ("us1", {"pools": (EU,)}, ["in pool 'eu'; those shards wait"]),
-        ("eu1", {"pools": (EU,)}, ["in pool 'default'; those shards wait"]),
-        ("us1", {"pools": (ROAMING,)}, ["in pool 'eu'; those shards run in other pools"]),
-        ("eu1", {"pools": (EU, Pool(name="default", when_empty=WhenEmpty.ANYWHERE))}, []),
+        ("eu1 us1", {"pools": (EU_POOL,)}, []),
+        ("us1", {"pools": (EU_POOL,)}, ["in pool 'eu'; those shards wait"]),
+        ("eu1", {"pools": (EU_POOL,)}, ["in pool 'default'; those shards wait"]),
+        ("us1", {"pools": (ROAMING_POOL,)}, ["in pool 'eu'; those shards run in other pools"]),
+        ("eu1", {"pools": (EU_POOL, Pool(name="default", when_empty=WhenEmpty.ANYWHERE))}, []),
         ("e1 e2", {"max_shards_per_executor": 4}, []),
         (
             "e1 e2",

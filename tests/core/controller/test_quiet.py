@@ -26,7 +26,7 @@ KEYS = [str(number) for number in range(24)]
 
 def world_with_one_executor(loads, **policy):
     """e1 owns 24 shards. Tests may change `loads` later."""
-    world = World(1, 24, policy=balancer(**policy), load=loads.get)
+    world = World(executors=1, shards=24, policy=balancer(**policy), load=loads.get)
     world.members["e1"].capacity = CAPACITY
     return settled(world).run(30)
 
@@ -40,7 +40,7 @@ def add_executor(world, name="e2"):
     return world
 
 
-def holds(world):
+def attention_by_hold(world):
     """Return, by reason, whether each hold on balancing needs an operator's attention."""
     fleet = build_fleet(world.namespace, world.soft, world.now)
     at_ms = WALL_MS + round(world.now * 1000)
@@ -49,6 +49,7 @@ def holds(world):
 
 
 def rule_against_moving(world, key):
+    """Return the rule that `explain` gives for not moving the shard to another executor."""
     shard = world.namespace.shards[key]
     return explain(world.namespace, world.soft, shard, world.now, WALL_MS).elsewhere[0].rule
 
@@ -56,10 +57,13 @@ def rule_against_moving(world, key):
 def test_light_load_stays_uneven_and_needs_no_attention():
     world = add_executor(world_with_one_executor(uniform_loads(1.0))).run(HOT_S + 40)
     assert world.counts == {"e1": 24, "e2": 0}
-    assert (holds(world), rule_against_moving(world, "0")) == ({"quiet": False}, "quiet")
+    assert attention_by_hold(world) == {"quiet": False}
+    assert rule_against_moving(world, "0") == "quiet"
     world.elect()
     assert world.run(80).counts["e2"] == 0
-    assert holds(world) == {"listening": False}  # a new leader first collects load samples
+    assert attention_by_hold(world) == {
+        "listening": False
+    }  # a new leader first collects load samples
 
 
 @pytest.mark.parametrize(
@@ -74,10 +78,8 @@ def test_light_load_stays_uneven_and_needs_no_attention():
     ],
 )
 def test_real_load_and_explicit_settings_decide_a_scale_out(load, policy, moved):
-    assert (
-        add_executor(world_with_one_executor(uniform_loads(load), **policy)).run(20).counts["e2"]
-        == moved
-    )
+    world = add_executor(world_with_one_executor(uniform_loads(load), **policy)).run(20)
+    assert world.counts["e2"] == moved
 
 
 @pytest.mark.parametrize(("mark", "moved"), [(None, 12), (0.25, 0)])
@@ -96,7 +98,7 @@ def test_a_scale_out_follows_a_rise_that_the_smoothed_loads_do_not_show_yet():
 
 @pytest.mark.long
 def test_a_spike_moves_nothing_but_a_lasting_rise_does():
-    """A rise counts after HOT_S, unless the fleet changed within CHANGE_WINDOW_S."""
+    """A rise must last HOT_S, except within CHANGE_WINDOW_S after the fleet has changed."""
     loads = uniform_loads(0.1)
     world = add_executor(world_with_one_executor(loads)).run(CHANGE_WINDOW_S + 200)
     loads.update(uniform_loads(2.0))
@@ -105,7 +107,7 @@ def test_a_spike_moves_nothing_but_a_lasting_rise_does():
 
 
 def test_without_a_declared_capacity_even_a_tiny_load_is_balanced():
-    world = settled(World(1, 24, load=lambda _: 0.001)).run(30)
+    world = settled(World(executors=1, shards=24, load=lambda _: 0.001)).run(30)
     world.add("e2")
     assert not is_quiet(
         world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
@@ -132,9 +134,8 @@ def test_shards_without_connections_move_first(connected, per_executor):
     loads = uniform_loads(2.0) | dict.fromkeys(connected, 2.1)
     world = world_with_one_executor(loads, max_in_flight_per_executor=per_executor)
     world.members["e1"].connected = set(connected)
-    assert set(add_executor(world.run(3)).run(40).namespace.owned("e2")) == set(KEYS) - set(
-        connected
-    )
+    add_executor(world.run(3)).run(40)
+    assert set(world.namespace.owned("e2")) == set(KEYS) - set(connected)
 
 
 def test_connected_shards_still_move_off_a_hot_executor():
@@ -167,6 +168,5 @@ def test_shards_that_were_used_earlier_count_as_idle_on_a_quiet_executor(by, mov
     loads = uniform_loads(0.5)
     world = world_with_one_executor(loads, by=by)
     loads.update(dict.fromkeys(KEYS[12:], 0.0))
-    assert set(add_executor(world.run(5)).run(20).namespace.owned("e2")) == set(
-        KEYS[12 : 12 + moved]
-    )
+    add_executor(world.run(5)).run(20)
+    assert set(world.namespace.owned("e2")) == set(KEYS[12 : 12 + moved])

@@ -28,7 +28,9 @@ def fragmented_world(large, small, *, ceiling=100, mode=BalancerMode.OFF, **poli
     `large`, `small` and `ceiling` are memory sizes.
     """
     limits = Policy(max_memory_per_executor=ceiling, **policy)
-    world = World(0, 0, policy=quick_policy(limits, mode=mode), kind=NamespaceKind.OPEN)
+    world = World(
+        executors=0, shards=0, policy=quick_policy(limits, mode=mode), kind=NamespaceKind.OPEN
+    )
     world.memory = {"large": large} | {str(number): size for number, size in enumerate(small)}
     world.add("e1")
     world.add("e2")
@@ -47,7 +49,7 @@ def repacked_keys(world):
 
 @pytest.mark.parametrize("drain_in_flight", [1, 64])
 def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
-    world = fragmented_world(80, [10] * 8, drain_in_flight=drain_in_flight).run(30)
+    world = fragmented_world(large=80, small=[10] * 8, drain_in_flight=drain_in_flight).run(30)
     assert None not in world.owners.values()
     # Each had 40 of 100 in use, so two shards of 10 move to make room for 80.
     assert sorted(world.counts.values()) == [3, 6]
@@ -56,31 +58,31 @@ def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
 
 @pytest.mark.parametrize("small", [[40] * 4, [55, 55]], ids=["too full", "nothing fits"])
 def test_nothing_moves_if_that_would_not_be_enough(small):
-    world = fragmented_world(80, small).run(30)
+    world = fragmented_world(large=80, small=small).run(30)
     assert list(world.namespace.placeable) == ["large"]
     assert repacked_keys(world) == []
 
 
 def test_pinned_shards_stay():
-    world = fragmented_world(80, [10] * 8)
+    world = fragmented_world(large=80, small=[10] * 8)
     for key in sorted(world.namespace.owned("e1")):
         world.apply_command(b.pin(key, "e1"))
     assert world.run(30).owners["large"] == "e2"
 
 
 def test_a_fleet_at_its_shard_count_ceiling_is_not_repacked():
-    world = fragmented_world(80, [10] * 8, max_shards_per_executor=4).run(30)
+    world = fragmented_world(large=80, small=[10] * 8, max_shards_per_executor=4).run(30)
     assert (list(world.namespace.placeable), repacked_keys(world)) == (["large"], [])
 
 
 def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
-    world = fragmented_world(900, [10] * 80, ceiling=1000, mode=BalancerMode.ON)
-    world.run_until(lambda w: w.namespace.shards["large"].executor is None, 30)
+    world = fragmented_world(large=900, small=[10] * 80, ceiling=1000, mode=BalancerMode.ON)
+    world.run_until(lambda w: w.namespace.shards["large"].executor is None, within_s=30)
     # Likely candidates for a move; the assertion below checks that one is chosen.
     slow = {min(world.namespace.owned(name)) for name in ("e1", "e2")} | {"9", "79", "78", "8"}
     for name in ("e1", "e2"):
         world.members[name].hangs_on = slow
-    world.run_until(repacked_keys, 10)
+    world.run_until(repacked_keys, within_s=10)
     assert slow.intersection(repacked_keys(world))
     since = world.run(0.1).now
     assert not world.run(8).sent(c.StartHandoffs, since)
@@ -91,11 +93,11 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
 
 @pytest.mark.parametrize("seed", [0, 5])  # seed 5 needs repacking
 def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
-    case = skewed_case(53, 4, seed)
+    case = skewed_case(shards=53, executors=4, seed=seed)
     policy = quick_policy(
         Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006
     )
-    world = World(0, 0, policy=policy, kind=NamespaceKind.OPEN)
+    world = World(executors=0, shards=0, policy=policy, kind=NamespaceKind.OPEN)
     world.load, world.memory = case.loads.__getitem__, case.memory
     for name in case.executors:
         world.add(name)

@@ -34,22 +34,22 @@ from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state
 
 
 def test_lost_shards_go_to_their_pins_and_then_to_the_least_loaded() -> None:
-    state = fleet(3, 0, kind=NamespaceKind.OPEN)
+    state = fleet(executors=3, shards=0, kind=NamespaceKind.OPEN)
     applied(state, declare("heavy", "light", "mine", "gone", "leads"))
     assign(state, *((key, "e1") for key in ("heavy", "light", "mine", "gone", "leads")))
     applied(state, pin("mine", "e3"))
     applied(state, park("gone"))
-    start(state, "leads", "e2")
+    start(state, "leads", "e2")  # a handoff
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     loads = {
-        "heavy": ReportedShard(1, 9.0),  # (epoch, load)
-        "light": ReportedShard(1, 1.0),
-        "mine": ReportedShard(1, 1.0),
+        "heavy": ReportedShard(epoch=1, load=9.0),  # (epoch, load)
+        "light": ReportedShard(epoch=1, load=1.0),
+        "mine": ReportedShard(epoch=1, load=1.0),
     }
     soft.record_heartbeat(
         namespace_of(state),
-        build_heartbeat("e1", shards={**loads, "leads": ReportedShard(1, 1.0)}),
+        build_heartbeat("e1", shards={**loads, "leads": ReportedShard(epoch=1, load=1.0)}),
     )
     for executor in ("e2", "e3"):
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, received_at=NOW + 10))
@@ -68,7 +68,7 @@ def test_lost_shards_go_to_their_pins_and_then_to_the_least_loaded() -> None:
 
 
 def test_a_leaving_executors_pinned_shards_leave_too() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, pin("0", "e1"))
     applied(state, leaving("e1"))
     (command,) = Controller(state, NOW).step(state, NOW, AT_MS).commands
@@ -77,7 +77,7 @@ def test_a_leaving_executors_pinned_shards_leave_too() -> None:
 
 
 def test_a_pinned_shard_of_a_drained_executor_is_handed_over_once_and_to_its_pin() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     applied(state, pin("0", "e3"))
     applied(state, drain("e1"))
     (command,) = Controller(state, NOW).step(state, NOW, AT_MS).commands
@@ -86,7 +86,7 @@ def test_a_pinned_shard_of_a_drained_executor_is_handed_over_once_and_to_its_pin
 
 
 def test_a_limit_lowered_below_what_is_in_flight_opens_no_further_handoffs() -> None:
-    state = fleet(2, 24, policy=Policy(drain_in_flight=4))
+    state = fleet(executors=2, shards=24, policy=Policy(drain_in_flight=4))
     applied(state, drain("e1"))
     controller = Controller(state, NOW)
     (command,) = controller.step(state, NOW, AT_MS).commands
@@ -97,19 +97,20 @@ def test_a_limit_lowered_below_what_is_in_flight_opens_no_further_handoffs() -> 
 
 
 def test_a_silent_executor_is_neither_source_nor_target() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 6))
     executors = {
         executor.name: executor
         for executor in build_fleet(namespace_of(state), soft, NOW + 6).executors
     }
+    # An open executor may receive shards, and a source may give them up.
     assert (executors["e1"].is_open, executors["e1"].is_source) == (False, False)
     assert (executors["e2"].is_open, executors["e2"].is_source) == (True, True)
 
 
 def test_waiting_and_evicted_executors_start_no_handoffs() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     applied(state, join("e1", "e1-2"))  # e1-2 waits for its predecessor's lease
     applied(state, evict("e2"))
     for executor in ("e1", "e2"):

@@ -28,7 +28,7 @@ from tests.core.controller_world import World, balance_status, quick_policy
 
 
 def point(at_ms: int) -> BalancePoint:
-    return BalancePoint(at_ms, 2.0, 1.0, 0.5, 0.3, executors=4)
+    return BalancePoint(at_ms, hottest=2.0, mean=1.0, coldest=0.5, spread=0.3, executors=4)
 
 
 def uneven_load(key: str) -> float:
@@ -38,7 +38,7 @@ def uneven_load(key: str) -> float:
 def build_world(shards: int = 40, **fields: object) -> World:
     policy = quick_policy()
     changed = replace(policy, balancer=replace(policy.balancer, **fields))
-    return World(4, shards, policy=changed, load=uneven_load)
+    return World(executors=4, shards=shards, policy=changed, load=uneven_load)
 
 
 # The recent and past series.
@@ -57,22 +57,24 @@ def test_points_from_a_clock_that_ran_ahead_are_dropped() -> None:
     recent = RecentPoints()
     for at_ms in (1, 2, 900, 3):
         recent.add(point(at_ms))
-    assert [record.at_ms for record in recent.merged_with((), 0)] == [1, 2, 3]
+    assert [record.at_ms for record in recent.merged_with((), since_ms=0)] == [1, 2, 3]
 
 
 def test_recent_points_are_bounded_and_merge_with_history() -> None:
     recent = RecentPoints()
     assert recent.newest is None
-    assert [record.at_ms for record in recent.merged_with((point(1), point(2)), 1)] == [2]
+    assert [record.at_ms for record in recent.merged_with((point(1), point(2)), since_ms=1)] == [2]
     for at_ms in range(10, 15 + RECENT_MAX):
         recent.add(point(at_ms))
     assert recent.newest == point(14 + RECENT_MAX)
-    result = [record.at_ms for record in recent.merged_with((point(1), point(14), point(15)), -1)]
+    result = [
+        record.at_ms for record in recent.merged_with((point(1), point(14), point(15)), since_ms=-1)
+    ]
     # The recent series now starts at 15, and the past supplies only older points.
     assert result == [1, 14, *range(15, 15 + RECENT_MAX)]
-    assert [record.at_ms for record in recent.merged_with((point(1),), 13 + RECENT_MAX)] == [
-        14 + RECENT_MAX
-    ]
+    assert [
+        record.at_ms for record in recent.merged_with((point(1),), since_ms=13 + RECENT_MAX)
+    ] == [14 + RECENT_MAX]
 
 
 # Replicated history.
@@ -102,7 +104,7 @@ def test_history_survives_checkpoints_without_a_point() -> None:
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
     world = build_world(mode=BalancerMode.OFF).run(30.0)
-    result = world.soft.samples.recent.merged_with((), 0)
+    result = world.soft.samples.recent.merged_with((), since_ms=0)
     assert len(result) == pytest.approx(30.0 / SAMPLE_S, abs=2)
     world.run(SAMPLE_S)
     newest = world.soft.samples.recent.newest
@@ -121,17 +123,17 @@ def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
     balanced = build_world().run(2 * PERIOD_S + 5)
     past = balanced.namespace.saved_loads.past
     assert len(past) == 2
-    recent = balanced.soft.samples.recent.merged_with((), 0)
+    recent = balanced.soft.samples.recent.merged_with((), since_ms=0)
     assert set(past) <= set(recent)
     balanced.elect()
     assert balanced.soft.samples.recent.newest is None
-    assert balanced.soft.samples.recent.merged_with(balanced.namespace.saved_loads.past, 0) == list(
-        past
-    )
+    assert balanced.soft.samples.recent.merged_with(
+        balanced.namespace.saved_loads.past, since_ms=0
+    ) == list(past)
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:
-    empty = World(0, 10).run(20.0)
+    empty = World(executors=0, shards=10).run(20.0)
     assert empty.soft.samples.recent.newest is None
 
 

@@ -3,7 +3,9 @@
 `World` runs the real controller against simulated executors (`members`) in virtual time, and checks
 at every tick that no shard runs twice. `settled` runs until every shard runs on its owner, and
 fails at its time limit. `run_until` does the same for any condition, and returns the elapsed time.
-The lease is 10 s, and heartbeats are 2 s apart.
+The lease is 10 s, and heartbeats are 2 s apart. `lease_bound_s` is the longest lease that any
+executor may still hold. In a *warm* handoff, the target prepares the shard (its *warm-up*) before
+the owner stops it. A shard is *overdue* once its stop has exceeded `release_timeout_s`.
 """
 
 from dataclasses import replace
@@ -53,14 +55,15 @@ def counts_differ_by_at_most(world: World, difference: int) -> bool:
 
 
 def test_a_fresh_namespace_is_placed_evenly_after_the_initial_hold() -> None:
-    world = World(2, 9)
-    took_s = world.run_until(World.is_settled, 10)
+    """The initial hold delays the first placement until no executor has joined for a while."""
+    world = World(executors=2, shards=9)
+    took_s = world.run_until(World.is_settled, within_s=10)
     assert took_s == pytest.approx(Policy().initial_hold_s, abs=0.5)
     assert counts_differ_by_at_most(world, 1)
 
 
 def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong_it() -> None:
-    world = World(1, 12)
+    world = World(executors=1, shards=12)
     world.run(4)
     world.add("e2")
     world.run(4)
@@ -73,7 +76,8 @@ def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong
 
 @pytest.mark.parametrize("leaves_gracefully", [False, True])
 def test_a_restart_loop_cannot_prolong_the_initial_hold(leaves_gracefully):
-    world = World(3, 12, policy=NO_BALANCING)
+    """Each join restarts the hold, but it lasts at most HOLDS_MAX times `initial_hold_s`."""
+    world = World(executors=3, shards=12, policy=NO_BALANCING)
     crashing = world.add("e4")
     hold_s, started_at = NO_BALANCING.initial_hold_s, world.now
     while not world.namespace.has_owners:
@@ -89,12 +93,12 @@ def test_a_restart_loop_cannot_prolong_the_initial_hold(leaves_gracefully):
 
 def test_hash_placement_depends_only_on_the_key() -> None:
     policy = Policy(initial_placement=InitialPlacement.HASH, balancer=NO_BALANCING.balancer)
-    world = settled(World(3, 30, policy=policy))
+    world = settled(World(executors=3, shards=30, policy=policy))
     assert world.owners == hash_place(world.owners, ("e3", "e1", "e2"))
 
 
 def test_without_executors_nothing_is_written() -> None:
-    world = World(0, 4)
+    world = World(executors=0, shards=4)
     world.run(30)
     assert world.commands == []
     assert world.steps < 40  # about one step per second
@@ -104,7 +108,7 @@ def test_without_executors_nothing_is_written() -> None:
 
 
 def test_an_idle_leader_writes_only_load_checkpoints_and_steps_a_few_times_a_second() -> None:
-    world = settled(World(3, 12, policy=quick_policy()))
+    world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.run(30)
     steps, revision, command_count = world.steps, world.namespace.revision, len(world.commands)
     world.run(60)
@@ -118,7 +122,9 @@ def test_an_idle_leader_writes_only_load_checkpoints_and_steps_a_few_times_a_sec
 
 
 def test_a_balanced_fleet_is_unchanged_by_a_leader_change() -> None:
-    world = settled(World(4, 40, policy=quick_policy(), load=lambda key: 1.0 + int(key) % 5))
+    world = settled(
+        World(executors=4, shards=40, policy=quick_policy(), load=lambda key: 1.0 + int(key) % 5)
+    )
     world.run(60)
     owners = world.owners
     world.elect()
@@ -130,7 +136,9 @@ def test_a_balanced_fleet_is_unchanged_by_a_leader_change() -> None:
 
 def test_the_same_events_give_the_same_commands() -> None:
     def run_once() -> list[c.Command]:
-        world = settled(World(4, 40, policy=quick_policy(), load=lambda key: int(key) % 7))
+        world = settled(
+            World(executors=4, shards=40, policy=quick_policy(), load=lambda key: int(key) % 7)
+        )
         world.members["e2"].is_alive = False
         world.run(40)
         return [command for _, command, _ in world.commands]
@@ -142,7 +150,7 @@ def test_the_same_events_give_the_same_commands() -> None:
 
 
 def test_a_late_joiner_gets_a_fair_share_and_then_moves_stop() -> None:
-    world = settled(World(3, 40, policy=quick_policy()))
+    world = settled(World(executors=3, shards=40, policy=quick_policy()))
     joined_at = world.now
     world.add("e4")
     world.run(120)
@@ -154,7 +162,7 @@ def test_a_late_joiner_gets_a_fair_share_and_then_moves_stop() -> None:
 
 
 def test_several_newcomers_get_a_fair_share_each() -> None:
-    world = settled(World(2, 40, policy=quick_policy()))
+    world = settled(World(executors=2, shards=40, policy=quick_policy()))
     for name in ("e3", "e4", "e5"):
         world.add(name)
     world.run(120)
@@ -163,7 +171,7 @@ def test_several_newcomers_get_a_fair_share_each() -> None:
 
 def test_moves_for_balance_stay_within_the_budget() -> None:
     policy = quick_policy(move_budget_ratio=0.05, max_in_flight=2, budget_window_s=10.0)
-    world = settled(World(2, 40, policy=policy))
+    world = settled(World(executors=2, shards=40, policy=policy))
     world.add("e3")
     since = world.now
     world.run(30)
@@ -174,7 +182,7 @@ def test_moves_for_balance_stay_within_the_budget() -> None:
 
 
 def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
-    world = settled(World(3, 30, policy=quick_policy()))
+    world = settled(World(executors=3, shards=30, policy=quick_policy()))
     world.run(15)
     world.members["e3"].is_cut_off = True
     world.run(5.5)  # silent after half a lease
@@ -188,12 +196,12 @@ def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
 
 
 def test_a_crash_reassigns_only_its_own_shards_within_a_lease() -> None:
-    world = settled(World(4, 40, policy=NO_BALANCING))
+    world = settled(World(executors=4, shards=40, policy=NO_BALANCING))
     before = world.owners
     world.members["e2"].is_alive = False
-    took_s = world.run_until(lambda w: "e2" not in w.owners.values(), 20)
+    took_s = world.run_until(lambda w: "e2" not in w.owners.values(), within_s=20)
     assert took_s <= LEASE_EXPIRY_S + 2 * TICK_S
-    settled(world, 1)
+    settled(world, within_s=1)
     after = world.owners
     assert {key for key in after if after[key] != before[key]} == {
         key for key, owner in before.items() if owner == "e2"
@@ -202,7 +210,7 @@ def test_a_crash_reassigns_only_its_own_shards_within_a_lease() -> None:
 
 
 def test_a_loss_and_its_reassignment_are_one_command() -> None:
-    world = settled(World(3, 12, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=12, policy=NO_BALANCING))
     world.members["e2"].is_alive = False
     since = world.now
     world.run(15)
@@ -212,7 +220,7 @@ def test_a_loss_and_its_reassignment_are_one_command() -> None:
 
 
 def test_a_partitioned_executor_stops_in_time_and_rejoins_empty() -> None:
-    world = settled(World(3, 12, policy=quick_policy()))
+    world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.members["e1"].is_cut_off = True
     world.run(30)
     assert "e1" not in world.owners.values()
@@ -224,19 +232,19 @@ def test_a_partitioned_executor_stops_in_time_and_rejoins_empty() -> None:
 
 
 def test_shards_wait_for_a_new_executor_when_all_are_lost() -> None:
-    world = settled(World(2, 6, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=6, policy=NO_BALANCING))
     for member in world.members.values():
         member.is_alive = False
     world.run(20)
     assert world.namespace.executors == {}
     assert set(world.owners.values()) == {None}
     world.add("e9")
-    settled(world, 10)
+    settled(world, within_s=10)
     assert set(world.owners.values()) == {"e9"}
 
 
 def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
-    world = settled(World(2, 8, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=8, policy=NO_BALANCING))
     before = world.owners
     world.members["e1"].is_cut_off = True
     world.run(LEASE_S - 3)
@@ -246,7 +254,7 @@ def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
 
 
 def test_a_leader_stall_expires_no_executor() -> None:
-    world = settled(World(2, 8, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=8, policy=NO_BALANCING))
     before, epochs = world.owners, {k: s.epoch for k, s in world.namespace.shards.items()}
     controller = world.controller
     world.lose_leader()
@@ -265,16 +273,16 @@ def test_a_leader_stall_expires_no_executor() -> None:
 
 
 def test_a_new_leader_gives_everyone_a_full_lease_before_it_expires_anyone() -> None:
-    world = settled(World(3, 12, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=12, policy=NO_BALANCING))
     world.members["e1"].is_alive = False
     world.run(8)
     world.elect()
-    took_s = world.run_until(lambda w: "e1" not in w.owners.values(), 20)
+    took_s = world.run_until(lambda w: "e1" not in w.owners.values(), within_s=20)
     assert took_s >= LEASE_EXPIRY_S - TICK_S
 
 
 def test_a_leader_change_shorter_than_half_a_lease_costs_no_executor_a_shard() -> None:
-    world = settled(World(3, 12, policy=quick_policy()))
+    world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.run(20)
     before, epochs = world.owners, {k: s.epoch for k, s in world.namespace.shards.items()}
     world.lose_leader()
@@ -290,14 +298,14 @@ def test_a_drain_completes_after_a_leader_change_at_any_moment(
     policy: Policy,
 ) -> None:
     for after_ticks in range(6):
-        world = settled(World(3, 12, policy=policy))
+        world = settled(World(executors=3, shards=12, policy=policy))
         world.run(1)
         world.apply_command(drain("e1"))
         world.run(after_ticks * TICK_S)
         world.lose_leader()
         world.run(1)
         world.elect()
-        world.run_until(lambda w: w.status("e1") == "drained" and w.is_settled(), 5)
+        world.run_until(lambda w: w.status("e1") == "drained" and w.is_settled(), within_s=5)
         assert world.namespace.drains[TargetKind.EXECUTOR, "e1"].moved == 4
 
 
@@ -306,14 +314,14 @@ def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
     policy: Policy,
 ) -> None:
     for after_ticks in range(0, 130, 13):
-        world = settled(World(3, 9, policy=policy))
+        world = settled(World(executors=3, shards=9, policy=policy))
         world.apply_command(drain("e3"))
         world.run(TICK_S)
         world.members["e1"].restart()
         world.members["e2"].is_alive = False
         world.run(after_ticks * TICK_S)
         world.elect()
-        settled(world, 2 * LEASE_EXPIRY_S + 5)
+        settled(world, within_s=2 * LEASE_EXPIRY_S + 5)
         assert set(world.owners.values()) == {"e1"}
 
 
@@ -321,7 +329,7 @@ def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
 
 
 def test_shortening_the_lease_does_not_cut_outstanding_leases() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.run(2)
     world.members["e1"].is_cut_off = True
@@ -329,25 +337,25 @@ def test_shortening_the_lease_does_not_cut_outstanding_leases() -> None:
     world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
     world.elect()
     # Every tick checks that no second executor runs a shard while e1's lease is valid.
-    took_s = world.run_until(lambda w: w.owners[key] == "e2", 20)
+    took_s = world.run_until(lambda w: w.owners[key] == "e2", within_s=20)
     assert took_s >= LEASE_EXPIRY_S - TICK_S
-    world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
+    world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, within_s=20)
 
 
 def test_a_shorter_lease_applies_once_the_longer_ones_expire() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=NO_BALANCING.balancer)
     world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
-    took_s = world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, 20)
+    took_s = world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, within_s=20)
     assert took_s == pytest.approx(LEASE_EXPIRY_S, abs=0.3)
     assert len(world.sent(c.SettleLease)) == 1
     world.members["e1"].is_alive = False
     # The new lease, plus a few ticks.
-    assert world.run_until(lambda w: "e1" not in w.owners.values(), 5) <= 2.3
+    assert world.run_until(lambda w: "e1" not in w.owners.values(), within_s=5) <= 2.3
 
 
 def test_after_two_lease_changes_the_lease_bound_falls_one_old_lease_after_the_second() -> None:
-    world = settled(World(1, 1, policy=NO_BALANCING))
+    world = settled(World(executors=1, shards=1, policy=NO_BALANCING))
     for ttl_s in (6.0, 4.0):
         world.apply_command(
             c.SetPolicy(
@@ -367,13 +375,13 @@ def test_after_two_lease_changes_the_lease_bound_falls_one_old_lease_after_the_s
 def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_is_undrained(
     policy: Policy,
 ) -> None:
-    world = World(3, 12, policy=policy)
+    world = World(executors=3, shards=12, policy=policy)
     world.add("e4", host="h-e3")
     settled(world)
     others = {k: owner for k, owner in world.owners.items() if owner in ("e1", "e2")}
     since = world.now
     world.apply_command(drain("h-e3", TargetKind.HOST))
-    took_s = world.run_until(lambda w: w.status("e3") == w.status("e4") == "drained", 10)
+    took_s = world.run_until(lambda w: w.status("e3") == w.status("e4") == "drained", within_s=10)
     assert took_s < 2
     assert others.items() <= world.owners.items()
     assert None not in world.new_owners(since)
@@ -385,16 +393,21 @@ def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_i
 
 
 def test_a_drain_respects_its_handoff_limit() -> None:
-    world = settled(World(2, 40, policy=Policy(drain_in_flight=3, balancer=NO_BALANCING.balancer)))
+    world = settled(
+        World(
+            executors=2, shards=40, policy=Policy(drain_in_flight=3, balancer=NO_BALANCING.balancer)
+        )
+    )
     world.apply_command(drain("e1"))
     for _ in range(150):
         world.tick()
+        # A handoff counts until its shard has started on the target.
         assert len(world.namespace.in_flight) + len(world.soft.starts.keys()) <= 3
     assert world.status("e1") == "drained"
 
 
 def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
-    world = settled(World(1, 4, policy=quick_policy()))
+    world = settled(World(executors=1, shards=4, policy=quick_policy()))
     world.run(20)
     world.apply_command(drain("e1"))
     world.run(1)
@@ -404,19 +417,19 @@ def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
     assert set(world.owners.values()) == {"e1"}
     assert world.steps - steps <= 80  # no busy loop
     world.add("e2")
-    world.run_until(lambda w: w.status("e1") == "drained", 5)
+    world.run_until(lambda w: w.status("e1") == "drained", within_s=5)
 
 
 def test_a_leaving_executor_is_emptied() -> None:
-    world = settled(World(2, 8, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=8, policy=NO_BALANCING))
     world.members["e1"].status = ExecutorStatus.LEAVING
-    world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 5)
+    world.run_until(lambda w: set(w.owners.values()) == {"e2"}, within_s=5)
     causes = {shard.cause for shard in world.namespace.shards.values()}
     assert Cause.LEAVING in causes
 
 
 def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
-    world = settled(World(2, 8, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=8, policy=NO_BALANCING))
     world.apply_command(cordon("e1"))
     world.members["e2"].is_alive = False
     world.run(20)
@@ -425,7 +438,7 @@ def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
 
 
 def test_a_parked_shard_is_run_by_no_executor_until_it_is_unparked() -> None:
-    world = settled(World(2, 4, policy=quick_policy()))
+    world = settled(World(executors=2, shards=4, policy=quick_policy()))
     world.apply_command(park("0"))
     world.run(20)
     assert (world.owners["0"], world.runs("0")) == (None, [])
@@ -435,7 +448,7 @@ def test_a_parked_shard_is_run_by_no_executor_until_it_is_unparked() -> None:
 
 
 def test_a_pinned_shard_returns_to_its_executor_after_an_absence() -> None:
-    world = settled(World(3, 6, policy=quick_policy()))
+    world = settled(World(executors=3, shards=6, policy=quick_policy()))
     world.apply_command(pin("0", "e3"))
     world.run(2)
     assert world.owners["0"] == "e3"
@@ -448,7 +461,7 @@ def test_a_pinned_shard_returns_to_its_executor_after_an_absence() -> None:
 
 
 def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
-    world = settled(World(3, 6, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     # By load alone, another executor would be the better target.
     for key_of_e2 in list(world.namespace.owned("e2")):
@@ -463,7 +476,7 @@ def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
 
 
 def test_a_pinned_shard_blocks_the_drain_of_its_executor() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.apply_command(pin(key, "e1"))
     world.apply_command(drain("e1"))
@@ -475,13 +488,13 @@ def test_a_pinned_shard_blocks_the_drain_of_its_executor() -> None:
 
 
 def test_a_restart_moves_nothing_and_waits_for_the_lease_of_the_former_process() -> None:
-    world = settled(World(3, 12, policy=quick_policy()))
+    world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.run(20)
     before = world.owners
     owned = [key for key, owner in before.items() if owner == "e1"]
     since = world.now
     world.members["e1"].restart()
-    took_s = world.run_until(World.is_settled, 20)
+    took_s = world.run_until(World.is_settled, within_s=20)
     # The last heartbeat was up to 2 s before the restart.
     assert LEASE_EXPIRY_S - 3 <= took_s <= LEASE_EXPIRY_S + 1
     assert world.owners == before
@@ -490,15 +503,15 @@ def test_a_restart_moves_nothing_and_waits_for_the_lease_of_the_former_process()
 
 
 def test_a_restart_after_a_proven_death_runs_again_at_once() -> None:
-    world = settled(World(3, 12, policy=quick_policy()))
+    world = settled(World(executors=3, shards=12, policy=quick_policy()))
     before = world.owners
     world.members["e1"].restart(is_proven_dead=True)
-    assert world.run_until(World.is_settled, 20) <= 3 * TICK_S
+    assert world.run_until(World.is_settled, within_s=20) <= 3 * TICK_S
     assert world.owners == before
 
 
 def test_two_processes_with_one_name_never_overlap_and_the_older_is_closed() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     older = world.members["e1"]
     older.is_cut_off = True
     twin = world.add("twin")
@@ -513,22 +526,23 @@ def test_two_processes_with_one_name_never_overlap_and_the_older_is_closed() -> 
 
 
 def test_shards_of_a_successor_that_dies_while_waiting_go_elsewhere() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     world.members["e1"].restart()
     world.run(1)
     world.members["e1"].is_alive = False
-    took_s = world.run_until(World.is_settled, 30)
+    took_s = world.run_until(World.is_settled, within_s=30)
     assert set(world.owners.values()) == {"e2"}
     assert took_s <= LEASE_EXPIRY_S + 1
 
 
 def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     assert world.controller is not None
+    # Block renewals first, as the leader does for an eviction.
     world.soft.leases.close("e1", "e1-1")
     world.apply_command(evict("e1"))
-    took_s = world.run_until(lambda w: set(w.owners.values()) == {"e2"}, 20)
-    assert took_s >= LEASE_EXPIRY_S - 3
+    took_s = world.run_until(lambda w: set(w.owners.values()) == {"e2"}, within_s=20)
+    assert took_s >= LEASE_EXPIRY_S - 3  # the last heartbeat was up to 2 s before the eviction
     assert world.members["e1"].close_cause == CloseCause.EVICTED
     closed = world.sent(c.CloseIncarnation)[-1]
     assert closed.cause is CloseCause.EVICTED
@@ -539,27 +553,27 @@ def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
 
 def test_a_hung_stop_ends_by_the_shards_own_lease_while_its_owner_stays_alive() -> None:
     policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=NO_BALANCING.balancer)
-    world = settled(World(2, 4, policy=policy))
+    world = settled(World(executors=2, shards=4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on = {key}
     world.apply_command(drain("e1"))
-    took_s = world.run_until(lambda w: w.owners[key] == "e2", 30)
+    took_s = world.run_until(lambda w: w.owners[key] == "e2", within_s=30)
     # The release timeout, and then one lease.
     assert 4 + LEASE_EXPIRY_S <= took_s <= 4 + LEASE_EXPIRY_S + 1
     assert world.status("e1") == "drained"
-    assert world.members["e1"].close_cause == ""
+    assert world.members["e1"].close_cause == ""  # its incarnation was never closed
 
 
 def test_a_hung_stop_ends_one_lease_after_a_leader_change() -> None:
     policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=NO_BALANCING.balancer)
-    world = settled(World(2, 4, policy=policy))
+    world = settled(World(executors=2, shards=4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e1"].hangs_on = {key}
     world.apply_command(drain("e1"))
     world.run(8)
     assert world.namespace.shards[key].overdue
     world.elect()
-    took_s = world.run_until(lambda w: w.owners[key] == "e2", 30)
+    took_s = world.run_until(lambda w: w.owners[key] == "e2", within_s=30)
     assert took_s == pytest.approx(LEASE_EXPIRY_S, abs=0.3)
 
 
@@ -567,7 +581,7 @@ def test_a_hung_warm_up_is_aborted_and_the_owner_keeps_serving() -> None:
     policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
-    world = settled(World(2, 2, policy=policy))
+    world = settled(World(executors=2, shards=2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     epoch = world.namespace.shards[key].epoch
     world.members["e2"].hangs_on = {key}
@@ -582,7 +596,7 @@ def test_an_executor_where_a_warm_up_hung_is_the_last_choice() -> None:
     policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
-    world = settled(World(3, 3, policy=policy))
+    world = settled(World(executors=3, shards=3, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e2"].hangs_on = {key}
     world.apply_command(cordon("e3"))
@@ -600,7 +614,7 @@ def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
     policy = quick_policy(
         Policy(handoff=HandoffPolicy(warmup=True, release_timeout_s=4)), mode=BalancerMode.OFF
     )
-    world = settled(World(2, 2, policy=policy))
+    world = settled(World(executors=2, shards=2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     for name in ("e1", "e2"):
         world.members[name].hangs_on = {key}
@@ -615,7 +629,7 @@ def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
 
 def test_a_warm_up_on_an_ineligible_target_is_aborted_at_once() -> None:
     policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=True)), mode=BalancerMode.OFF)
-    world = settled(World(2, 2, policy=policy))
+    world = settled(World(executors=2, shards=2, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.members["e2"].hangs_on = {key}
     world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
@@ -626,10 +640,10 @@ def test_a_warm_up_on_an_ineligible_target_is_aborted_at_once() -> None:
 
 
 def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
-    world = World(4, 8, policy=NO_BALANCING)
+    world = World(executors=4, shards=8, policy=NO_BALANCING)
     for name in ("e1", "e2", "e3"):
         world.members[name].fails_on = {"0"}
-    settled(world, 10)
+    settled(world, within_s=10)
     assert world.owners["0"] == "e4"
     # At most once per executor.
     assert len([key for _, key, owner in world.log if key == "0" and owner]) <= 4
@@ -639,7 +653,9 @@ def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
 def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
     executors: int,
 ) -> None:
-    world = World(executors, 6, policy=replace(NO_BALANCING, poison_threshold=None))
+    world = World(
+        executors=executors, shards=6, policy=replace(NO_BALANCING, poison_threshold=None)
+    )
     for member in world.members.values():
         member.fails_on = {"0"}
     world.run(10)
@@ -651,24 +667,24 @@ def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
     assert rest == {k: owner for k, owner in world.owners.items() if k != "0"}
     for member in world.members.values():
         member.fails_on = set()
-    settled(world, 31)
+    settled(world, within_s=31)
 
 
 def test_a_pinned_shard_that_cannot_be_started_backs_off_too() -> None:
-    world = settled(World(3, 6, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
     world.apply_command(pin("0", "e3"))
     world.members["e3"].fails_on = {"0"}
     world.run(30)
     assert len(world.sent(c.AssignShards)) <= 8  # not in every step
     world.members["e3"].fails_on = set()
-    settled(world, 10)
+    settled(world, within_s=10)
     assert world.owners["0"] == "e3"
 
 
 def test_a_failed_start_is_forgotten_after_a_while() -> None:
-    world = World(2, 4, policy=NO_BALANCING)
+    world = World(executors=2, shards=4, policy=NO_BALANCING)
     world.members["e1"].fails_on = {"0"}
-    settled(world, 10)
+    settled(world, within_s=10)
     assert world.owners["0"] == "e2"
     soft = world.soft
     assert len(soft.failures) == 1
@@ -677,25 +693,25 @@ def test_a_failed_start_is_forgotten_after_a_while() -> None:
 
 
 def test_a_drain_uses_an_executor_with_a_failed_start_as_a_last_resort() -> None:
-    world = World(2, 4, policy=NO_BALANCING)
+    world = World(executors=2, shards=4, policy=NO_BALANCING)
     world.members["e1"].fails_on = {"0"}
-    settled(world, 10)
+    settled(world, within_s=10)
     world.members["e1"].fails_on = set()
     world.apply_command(drain("e2"))
-    world.run_until(lambda w: w.status("e2") == "drained", 5)
+    world.run_until(lambda w: w.status("e2") == "drained", within_s=5)
 
 
 # Namespaces.
 
 
 def test_a_recreated_namespace_waits_for_the_previous_leases() -> None:
-    world = settled(World(2, 4, policy=NO_BALANCING))
+    world = settled(World(executors=2, shards=4, policy=NO_BALANCING))
     world.members["e1"].is_cut_off = True
     world.apply_command(c.DeleteNamespace(namespace=NS, force=True))
     world.apply_command(create(NamespaceKind.FIXED, 4, policy=NO_BALANCING))
     world.run(9)
     assert world.runs("0") in ([], ["e1"])
-    settled(world, 20)
+    settled(world, within_s=20)
     assert set(world.owners.values()) == {"e2"}
 
 
@@ -706,11 +722,11 @@ def test_a_pass_of_very_many_moves_goes_in_commands_of_bounded_size() -> None:
         max_in_flight=10_000,
         max_in_flight_per_executor=10_000,
     )
-    world = World(1, 0, policy=policy, kind=NamespaceKind.OPEN)
+    world = World(executors=1, shards=0, policy=policy, kind=NamespaceKind.OPEN)
     world.apply_command(declare(*(f"{number:0250}" for number in range(240))))
     settled(world)
     world.add("e2")
-    world.run_until(lambda w: bool(w.namespace.in_flight), 60)
+    world.run_until(lambda w: bool(w.namespace.in_flight), within_s=60)
     starts = world.sent(c.StartHandoffs)
     moves = [Placement(move.key, move.target) for start in starts for move in start.moves]
     assert len(moves) > 100
