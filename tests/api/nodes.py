@@ -37,10 +37,10 @@ REGISTRY: Registry[Any] = Registry().with_resource(
     "urn:api", Resource(DOCUMENT, specification=DRAFT202012)
 )
 _VALIDATORS: dict[str, OAS31Validator] = {}
-QUICK = {"initial_hold_s": 0, "lease_ttl_s": 20}
-"""A policy that assigns shards at once, with a lease that outlasts a test."""
+TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
+"""Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
 NAMESPACES_KEPT = 50
-"""The most namespaces that a client keeps. No test needs more, and the metrics list twice that."""
+"""A client deletes its oldest namespace beyond this, so that the metrics list all of them."""
 
 
 def settings_of(count: int = 1, extra: str = "", api_port: int | None = None) -> list[Settings]:
@@ -78,8 +78,8 @@ class ApiResponse:
 
     @property
     def body(self) -> Any:
-        is_packed = self.headers.get("Content-Encoding") == "gzip"
-        uncompressed = gzip.decompress(self.raw) if is_packed else self.raw
+        is_gzip = self.headers.get("Content-Encoding") == "gzip"
+        uncompressed = gzip.decompress(self.raw) if is_gzip else self.raw
         if self.headers.get("Content-Type") == "application/msgpack":
             return msgspec.msgpack.decode(uncompressed)
         return json.loads(uncompressed)
@@ -97,8 +97,8 @@ class ApiClient:
 
     base: str
     session: aiohttp.ClientSession
-    _counter: int = field(default=0)
-    _created: list[str] = field(default_factory=list)
+    _namespace_count: int = field(default=0)
+    _namespace_paths: list[str] = field(default_factory=list)
 
     async def request(
         self,
@@ -137,9 +137,9 @@ class ApiClient:
         **policy: Any,
     ) -> str:
         """Create a namespace and return its path. Closes its claim window by default."""
-        self._counter += 1
-        name = f"t{time.monotonic_ns()}-{self._counter}"
-        body: dict[str, Any] = {"kind": kind, "policy": {**QUICK, **policy}}
+        self._namespace_count += 1
+        name = f"t{time.monotonic_ns()}-{self._namespace_count}"
+        body: dict[str, Any] = {"kind": kind, "policy": {**TEST_POLICY, **policy}}
         if shards is not None:
             body["shard_count"] = shards
         response = await self.request("PUT", f"/v1/namespaces/{name}", body)
@@ -147,13 +147,13 @@ class ApiClient:
         if not is_recovering:
             await close_window(_RUNNING, name)
         await self._delete_oldest()
-        self._created.append(f"/v1/namespaces/{name}")
-        return self._created[-1]
+        self._namespace_paths.append(f"/v1/namespaces/{name}")
+        return self._namespace_paths[-1]
 
     async def _delete_oldest(self) -> None:
         """Delete the oldest namespace, so that the shared node does not fill up."""
-        if len(self._created) >= NAMESPACES_KEPT:
-            path = self._created.pop(0)
+        if len(self._namespace_paths) >= NAMESPACES_KEPT:
+            path = self._namespace_paths.pop(0)
             name = path.rpartition("/")[2]
             response = await self.request("DELETE", f"{path}?confirm={name}&force=true")
             assert response.status in {204, 404}, response.raw
@@ -201,7 +201,7 @@ class ApiClient:
 
 
 _RUNNING: list[Node] = []
-"""All running nodes."""
+"""The nodes started by `running`, among which `ApiClient.namespace` finds the leader."""
 
 
 def route_of(method: str, path: str) -> Route | None:

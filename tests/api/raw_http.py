@@ -32,7 +32,7 @@ def count_fast_path(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool
 
 
 def escaped(path: str) -> str:
-    """Percent-encode one letter of the path, which forces the ordinary path."""
+    """Percent-encode one letter of a URL path, so that the fast path declines the request."""
     parts = path.split("/")
     parts[-2] = f"%{ord(parts[-2][0]):02X}{parts[-2][1:]}"
     return "/".join(parts)

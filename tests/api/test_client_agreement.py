@@ -3,6 +3,9 @@
 Each function in the kit's `calls` module builds a `Call`: a request and the type of its response
 (`answer`). `SAMPLES` has examples for every function. The tests compare them with the node's route
 table and schemas, without running a node.
+
+The sample values are arbitrary: only their types and formats matter. A `*_verb` function sends the
+action that its argument names, such as cordon or pin.
 """
 
 import inspect
@@ -22,10 +25,12 @@ from shard_coordinator import calls, protocol, views
 from shard_coordinator.calls import Call
 from tests.api.nodes import route_of
 
-REF = protocol.EpochRef("a", 1)
+SHARD_EPOCH = protocol.EpochRef("a", 1)
 NS = "ns"
-POOL = views.Pool("eu", prefixes=("eu/",), zones=("eu",))
-POOLED = views.NamespaceView(namespace=NS, kind="open", policy=views.Policy(pools=(POOL,)))
+POOL = views.Pool("europe", prefixes=("eu/",), zones=("eu-west",))
+NAMESPACE_WITH_POOL = views.NamespaceView(
+    namespace=NS, kind="open", policy=views.Policy(pools=(POOL,))
+)
 SAMPLES: dict[str, list[Call[Any]]] = {
     "heartbeat": [
         calls.heartbeat(
@@ -49,7 +54,11 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     ],
     "assignments": [calls.assignments(NS, "e", "i", after="c:1", wait_s=30.0)],
     "acks": [
-        calls.acks(NS, "e", protocol.Acks("i", [REF], [REF], [protocol.FailedStart("a", 1, "why")]))
+        calls.acks(
+            NS,
+            "e",
+            protocol.Acks("i", [SHARD_EPOCH], [SHARD_EPOCH], [protocol.FailedStart("a", 1, "why")]),
+        )
     ],
     "deregister": [calls.deregister(NS, "e", "i")],
     "owner": [calls.owner(NS, "a/b")],
@@ -88,8 +97,8 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "drain_zone": [calls.drain_zone(NS, "z", "why", force=True, expires_in_s=60.0)],
     "zone_verb": [calls.zone_verb(NS, "z", verb, "why") for verb in get_args(calls.Verb)],
     "pools": [calls.pools(NS)],
-    "set_pool": [calls.set_pool(POOLED, POOL, "why")],
-    "delete_pool": [calls.delete_pool(POOLED, "eu", "why")],
+    "set_pool": [calls.set_pool(NAMESPACE_WITH_POOL, POOL, "why")],
+    "delete_pool": [calls.delete_pool(NAMESPACE_WITH_POOL, "europe", "why")],
     "drains": [calls.drains(NS)],
     "drain": [calls.drain(NS, "d-1")],
     "shards": [
@@ -204,10 +213,11 @@ def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
 @pytest.mark.parametrize(("name", "call"), ALL_CALLS)
 def test_client_call_options_match_the_route(name: str, call: Call[Any]):
     route = route_for(call)
-    # `<=` is implication: every mutation of the kit is an operator action on the node.
-    assert call.is_mutation <= route.is_action, name
+    # Every mutation of the kit is an operator action on the node.
+    assert route.is_action or not call.is_mutation, name
     # The kit must know which writes only the leader can serve.
-    assert call.needs_leader or route.leader.value != "must" or route.method == "GET", name
+    is_leader_only_write = route.leader.value == "must" and route.method != "GET"
+    assert call.needs_leader or not is_leader_only_write, name
 
 
 def structs(kind: Any) -> list[type[msgspec.Struct]]:

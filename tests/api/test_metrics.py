@@ -63,8 +63,10 @@ async def test_executor_load_is_absent_when_unknown(
     }
     process = {"event_loop_lag_s": 0.125}
     await asyncio.sleep(0.05)  # a mean needs a nonzero interval
-    assert (await api.heartbeat(ns, "e1", 2, shards=held, process=process)).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=2, shards=held, process=process)).status == 200
     samples = await scrape(api)
+
+    # e1 has reported a load of 2 for each of its shards.
     labels = {"namespace": name, "executor": "e1"}
     assert value_of(samples, "executor_load", **labels) == pytest.approx(2.0 * len(held))
     assert value_of(samples, "executor_shards", **labels) == len(held)
@@ -81,6 +83,8 @@ async def test_executor_load_is_absent_when_unknown(
     assert value_of(samples, "executor_load", namespace=name, executor="e3") == 0.0
     assert value_of(samples, "shards_unmeasured", namespace=name) == 4 - len(held)
     assert value_of(samples, "lease_seconds", namespace=name) == 60.0
+
+    # The smallest remaining fraction of any lease. The bound allows for a slow test machine.
     left = value_of(samples, "lease_left_min_ratio", namespace=name)
     assert left is not None
     assert 0.4 < left <= 1.0
@@ -103,11 +107,12 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
         reported = held.setdefault(owner["executor"], {})
         reported[key] = {"epoch": owner["epoch"], "load": 0.1 * (1 + len(reported))}
     # Drain the executor that got no shard, or e3 if each got some.
-    (drained,) = {"e1", "e2", "e3"} - held.keys() or {"e3"}
+    without_shards = {"e1", "e2", "e3"} - held.keys()
+    (drained,) = without_shards or {"e3"}
     for executor, shards in held.items():
         if executor != drained:
             await asyncio.sleep(0.02)
-            assert (await api.heartbeat(ns, executor, 2, shards=shards)).status == 200
+            assert (await api.heartbeat(ns, executor, sequence=2, shards=shards)).status == 200
     await api.post(f"{ns}/executors/{drained}/drain", {"reason": "kernel", "force": True})
 
     async def is_drained() -> bool:
@@ -128,14 +133,14 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
 
 async def test_executors_needed_requires_a_high_mark(api: ApiClient):
     """`high_mark` is the highest utilisation that the fleet should be sized for."""
-    marked = await api.namespace("fixed", 2, balancer={"high_mark": 0.5})
-    plain = await api.namespace("fixed", 2)
+    marked = await api.namespace("fixed", shards=2, balancer={"high_mark": 0.5})
+    plain = await api.namespace("fixed", shards=2)
     for ns in (marked, plain):
         await api.join(ns, "e1")
         epochs = {key: (await api.owner(ns, key))["epoch"] for key in "01"}
         await asyncio.sleep(0.02)
         shards = {key: {"epoch": epoch, "load": 0.6} for key, epoch in epochs.items()}
-        assert (await api.heartbeat(ns, "e1", 2, shards=shards)).status == 200
+        assert (await api.heartbeat(ns, "e1", sequence=2, shards=shards)).status == 200
     samples = await scrape(api)
     # A load of 1.2 on executors of capacity 1 that are to be half full.
     assert value_of(samples, "executors_needed", namespace=marked.rpartition("/")[2]) == 3
@@ -184,7 +189,7 @@ async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: A
 
 
 async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
-    ns = await api.namespace("fixed", 3)
+    ns = await api.namespace("fixed", shards=3)
     name = ns.rpartition("/")[2]
 
     async def scrape_if_unassigned_for_a_while() -> Samples | None:
@@ -212,7 +217,7 @@ async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
 
 
 async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
-    ns = await api.namespace("fixed", 2)
+    ns = await api.namespace("fixed", shards=2)
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1")
     await api.owner(ns, "0")
@@ -260,7 +265,7 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
 
 @promtool
 async def test_promtool_accepts_a_scrape(api: ApiClient):
-    ns = await api.namespace("fixed", 2, balancer={"high_mark": 0.5})
+    ns = await api.namespace("fixed", shards=2, balancer={"high_mark": 0.5})
     await api.join(ns, "e1")
     await api.owner(ns, "0")
     body = (await api.get("/metrics")).raw
@@ -273,16 +278,20 @@ async def test_promtool_accepts_a_scrape(api: ApiClient):
 async def test_batched_and_threaded_scrape_has_the_same_series(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await api.namespace("fixed", 8, lease_ttl_s=60)
+    ns = await api.namespace("fixed", shards=8, lease_ttl_s=60)
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1", "e2", "e3", "e4", "e5")
     samples = await scrape(api)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 2)
     monkeypatch.setattr("coordinator.metrics.collector.INLINE_SAMPLES_MAX", 1)
     sliced = await scrape(api)
-    # Executors of other tests may expire meanwhile.
-    ours = {key for key in samples if dict(key[1]).get("namespace", name) == name}
-    assert sliced.keys() >= {key for key in ours if key[0] != "http_requests_total"}
+    # Ignore other tests' namespaces, whose executors may expire meanwhile.
+    expected_series = {
+        (metric, labels)
+        for metric, labels in samples
+        if dict(labels).get("namespace", name) == name and metric != "http_requests_total"
+    }
+    assert sliced.keys() >= expected_series
     assert value_of(sliced, "executor_shards", namespace=name, executor="e5") is not None
 
 
@@ -293,6 +302,8 @@ async def test_executor_removed_during_a_scrape_has_no_series(
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1", "e2")
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 1)
+
+    # Remove e1 from the state in the middle of the scrape, and restore it afterwards.
     names = iter(["e1", "e2"])
 
     def list_and_remove_one(namespace: NamespaceState, limit: int) -> list[str]:

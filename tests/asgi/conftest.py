@@ -61,7 +61,7 @@ class Fleet:
         options = {"ws": "websockets-sansio", "lifespan": "on"} | options
         server = Server(uvicorn.Config(app, port=free_port(), log_config=None, **options))
         self.servers[worker] = server, asyncio.create_task(server.serve())
-        await until(lambda: server.started, 30)
+        await until(lambda: server.started, within_s=30)
 
     def create_worker(self, settings, *arguments):
         """Stands in for the middleware's `Worker` class, so that tests can reach the instances."""
@@ -87,6 +87,7 @@ class Fleet:
             return response
 
     async def json(self, name, path="/k/x", **options):
+        """Send a GET to the worker `name`, assert a 200, and return the JSON body."""
         response = await self.get(name, path, **options)
         assert response.status == 200
         return await response.json()
@@ -98,7 +99,7 @@ class Fleet:
 
 @pytest.fixture(autouse=True)
 def own_worker_numbers(tmp_path_factory, monkeypatch):
-    """Give each test its own temporary folder, where workers claim the numbers in their names."""
+    """Give each test its own temporary folder, where workers lock names such as "a-0"."""
     folder = str(tmp_path_factory.mktemp("t"))
     monkeypatch.setattr(tempfile, "tempdir", folder)
     monkeypatch.setenv("TMPDIR", folder)
@@ -133,6 +134,6 @@ async def fleet(monkeypatch):
 async def pair(fleet):
     """Workers "a" and "b", of which "a" owns the key "x"."""
     await fleet.start("a")
-    await fleet.json("a")
+    await fleet.json("a")  # the first request creates the shard "x"
     await fleet.start("b")
     return fleet

@@ -18,7 +18,12 @@ from tests.client.test_shard import granted
 @pytest.mark.parametrize("is_granted", [True, False])
 async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_granted):
     shard, handle, _ = granted()  # a running shard and its internal state
-    shards = LocalShards(None, TimeLimits(None, 30.0), 1, LoadRecorder())
+    shards = LocalShards(
+        state=None,
+        limits=TimeLimits(finish_timeout_s=None, leave_timeout_s=30.0),
+        concurrency=1,
+        recorder=LoadRecorder(),
+    )
     admission = asyncio.create_task(shards.admit(shard))
     await asyncio.sleep(0)
     assert not admission.done()

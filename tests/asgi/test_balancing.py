@@ -22,8 +22,8 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
         app = "tests.asgi.counters:create_app"
         await servers.start_uvicorn(name, free_port(), app, "--factory", NAMESPACE="rooms")
 
-    (servers.folder / "journal").touch()
-    await servers.start_dev()
+    (servers.folder / "journal").touch()  # the application's storage
+    await servers.start_dev()  # a coordinator
     await start("a")
     async with contextlib.AsyncExitStack() as stack:
         http = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))
@@ -34,6 +34,8 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
             rooms.append(await stack.enter_async_context(socket))
             await (await http.get(f"{url}/k/unused{number}/count")).read()
         await start("b")
+
+        # Wait for even shard counts, checking all along that every WebSocket still responds.
         async with asyncio.timeout(180):
             while True:
                 for room in rooms:
@@ -46,4 +48,5 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
                     break
                 await asyncio.sleep(0.5)
     # Both have the default capacity of 1, and are below the 25 % up to which a worker is quiet.
-    assert [(worker.capacity, worker.utilisation < 0.25) for worker in workers] == [(1.0, True)] * 2
+    assert [worker.capacity for worker in workers] == [1.0, 1.0]
+    assert all(worker.utilisation < 0.25 for worker in workers)

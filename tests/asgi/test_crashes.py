@@ -60,7 +60,7 @@ async def owner(key: str, response: Response):
 """
 
 
-async def prepare(servers, operator):
+async def create_app_and_namespace(servers, operator):
     """Write the application and create its namespace, with a lease of 300 s.
 
     The lease starts short, because a new namespace assigns nothing for one lease.
@@ -72,11 +72,11 @@ async def prepare(servers, operator):
     async def has_recovered():
         return not (await operator.namespace("crashes")).recovering
 
-    await until(has_recovered, 60)
+    await until(has_recovered, within_s=60)
     await operator.change_policy("crashes", {"lease_ttl_s": 300})
 
 
-async def get(http, url, **headers):
+async def get_pid_and_session(http, url, **headers):
     """Return the serving process's ID and the session ID. Retries the 502 that a crash causes."""
     while True:
         async with http.get(url, headers=headers) as response:
@@ -88,6 +88,7 @@ async def get(http, url, **headers):
 async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_one(
     servers, http, monkeypatch
 ):
+    # Run a cluster of node processes, so that its leader can be killed.
     monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
     nodes = Nodes(servers.folder, servers.processes)
     servers.endpoints = ",".join(nodes.urls)
@@ -95,21 +96,25 @@ async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_o
         stack.push_async_callback(nodes.close)
         operator = await stack.enter_async_context(Operator(nodes.urls, timeout_s=60))
         await nodes.start_all()
-        await prepare(servers, operator)
+        await create_app_and_namespace(servers, operator)
+
+        # Worker a owns the shards "fork" and "job" before its sibling b starts.
         await servers.start_uvicorn("a", free_port(), "app:app")
-        owner_pid, _ = await get(http, f"{servers.urls['a']}/k/fork")
+        owner_pid, _ = await get_pid_and_session(http, f"{servers.urls['a']}/k/fork")
         await until((servers.folder / f"job-in-{owner_pid}").exists)
         await servers.start_uvicorn("b", free_port(), "app:app")
         sibling_pid = servers.processes.running["b"].pid
 
         os.kill(owner_pid, signal.SIGSTOP)
-        waiting = asyncio.create_task(get(http, f"{servers.urls['b']}/k/fork"))
+        waiting = asyncio.create_task(get_pid_and_session(http, f"{servers.urls['b']}/k/fork"))
         done, _ = await asyncio.wait({waiting}, timeout=2)
         assert not done  # a frozen process still holds its lock
 
         os.kill(owner_pid, signal.SIGKILL)
         # The failover must also survive an election.
         await nodes.kill(await nodes.leader())
+
+        # The sibling serves the waiting request, and starts "job" without any request.
         assert (await waiting)[0] == sibling_pid
         await until((servers.folder / f"job-in-{sibling_pid}").exists)
         assert len(await operator.executors("crashes")) == 1
@@ -118,27 +123,28 @@ async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_o
 async def test_a_replacement_takes_the_name_and_shards_while_a_child_of_the_killed_worker_lives(
     servers, operator, http
 ):
-    await prepare(servers, operator)
+    await create_app_and_namespace(servers, operator)
     port = free_port()
     argv = ["gunicorn", "--preload", "-k", "uvicorn.workers.UvicornWorker", "--timeout=120"]
     argv.append("--no-control-socket")
     await servers.start("web", port, *argv, f"--bind=127.0.0.1:{port}", "app:app")
     await wait_for_port(port)
-    owner_pid, _ = await get(http, f"{servers.urls['web']}/k/fork")
+    owner_pid, _ = await get_pid_and_session(http, f"{servers.urls['web']}/k/fork")
     before = await operator.shard("crashes", "fork")
     os.kill(owner_pid, signal.SIGKILL)
     # The second such line comes from gunicorn's replacement worker.
-    await servers.wait_for_log("web", "Application startup complete", 2)
-    assert (await get(http, f"{servers.urls['web']}/k/fork"))[0] != owner_pid
+    await servers.wait_for_log("web", "Application startup complete", count=2)
+    assert (await get_pid_and_session(http, f"{servers.urls['web']}/k/fork"))[0] != owner_pid
     assert (await operator.shard("crashes", "fork")).executor == before.executor
 
 
 async def test_a_session_of_a_killed_worker_is_no_longer_routed_to_it(servers, operator, http):
-    await prepare(servers, operator)
+    await create_app_and_namespace(servers, operator)
     await servers.start_uvicorn("a", free_port(), "app:app", STICKY="1")
-    owner_pid, session = await get(http, f"{servers.urls['a']}/k/x")
+    owner_pid, session = await get_pid_and_session(http, f"{servers.urls['a']}/k/x")
     await servers.start_uvicorn("b", free_port(), "app:app", STICKY="1")
     url, headers = f"{servers.urls['b']}/k/x", {"x-session": session}
-    assert await get(http, url, **headers) == (owner_pid, session)
+    assert await get_pid_and_session(http, url, **headers) == (owner_pid, session)
     os.kill(owner_pid, signal.SIGKILL)
-    assert (await get(http, url, **headers))[0] == servers.processes.running["b"].pid
+    serving_pid, _ = await get_pid_and_session(http, url, **headers)
+    assert serving_pid == servers.processes.running["b"].pid

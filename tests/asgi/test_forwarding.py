@@ -191,7 +191,7 @@ async def get(http, url):
         return response.status, body, {**response.headers, "Date": ""}
 
 
-async def listen(http, url):
+async def read_websocket(http, url):
     """Return the handshake status and the first three WebSocket messages."""
     try:
         async with http.ws_connect(url) as socket:
@@ -210,7 +210,8 @@ async def close_while_receiving(http, url):
     return 101, ""
 
 
-# The path, the client, the status, a part of the response, and the application's last event.
+# Each case has the path below /k/x, the function that sends the request, the expected status, a
+# part of the expected response, and the application's last event to wait for, if any.
 FASTAPI_CASES = [
     ("", get, 200, '["x",{', None),
     ("/quota", get, 409, '["QuotaError","x is over its quota",3]', "handled"),
@@ -219,8 +220,14 @@ FASTAPI_CASES = [
     ("/subclasses", get, 202, "body", None),
     ("/background", get, 200, "done", "background"),
     ("/broken", get, 200, "broken off", "handled"),
-    ("/rendered", listen, 101, r"[('<p>é</p>', ''), (b'\xff', ''), (4002, 'finished')]", None),
-    ("/denied", listen, 402, "", None),
+    (
+        "/rendered",
+        read_websocket,
+        101,
+        r"[('<p>é</p>', ''), (b'\xff', ''), (4002, 'finished')]",
+        None,
+    ),
+    ("/denied", read_websocket, 402, "", None),
     # Repeated, because the close races with the application's messages.
     *[("/ticker", close_while_receiving, 101, "", 4001)] * 5,
 ]
@@ -259,7 +266,7 @@ async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix,
             fleet.events.clear()
             response = await client(fleet.http, fleet.url(via, f"{prefix}/k/x{path}"))
             await until(lambda event=last_event: event is None or event in fleet.events)
-            # A broken response reaches the exception handlers of both workers.
+            # A broken response reaches the exception handlers of both workers, so ignore repeats.
             events = set(fleet.events) if path == "/broken" else [*fleet.events]
             results.append((response, events))
         local, forwarded = results

@@ -26,7 +26,7 @@ async def shard_keys(fleet):
 
 
 @pytest.mark.long
-async def test_an_always_key_runs_once_and_outlives_a_ttl_a_deletion_and_its_worker(fleet):
+async def test_an_always_key_runs_on_one_worker_despite_idleness_deletion_and_a_worker_stop(fleet):
     await fleet.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 2})
     await fleet.start("a", always=["cron"])
     await until(lambda: fleet.events == ["start"])
@@ -68,7 +68,7 @@ def test_invalid_always_keys_are_refused(options, message):
 
 @pytest.mark.long
 @pytest.mark.parametrize("via", ["a", "b"])
-async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via):
+async def test_a_rejected_key_leaves_no_shard_and_is_served_once_its_tenant_exists(fleet, via):
     tenants, saved = set(), []
 
     def state(shard):
@@ -87,6 +87,7 @@ async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via
     with pytest.raises(aiohttp.WSServerHandshakeError, match="404"):
         await fleet.http.ws_connect(fleet.url(via, "/k/x/ws"))
 
+    # The shard ends by itself, and the rejection counts as neither a failed start nor poison.
     async def is_empty():
         return not await shard_keys(fleet)
 
@@ -96,6 +97,8 @@ async def test_a_rejected_key_leaves_nothing_and_works_once_it_exists(fleet, via
     assert not {kind for kind in kinds if "fail" in kind or "park" in kind}
 
     assert (await fleet.get(via)).status == 404
+
+    # Once the tenant exists, the same key loads its state and keeps it until the worker stops.
     tenants.add("x")
     states = await asyncio.gather(*(fleet.json(via) for _ in range(5)))
     assert {state["state"] for state in states} == {"X"}

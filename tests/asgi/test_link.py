@@ -39,6 +39,8 @@ async def test_only_a_busy_link_waits_for_the_next_iteration(busy_s, batches, mo
     socket = RecordingSocket()
     link = Link(socket)
     running = asyncio.create_task(link.run())
+
+    # Each `open` sends one request. "b" and "c" are one loop iteration apart.
     link.open("a")
     await until(lambda: socket.batches)
     link.open("b")
@@ -51,11 +53,15 @@ async def test_only_a_busy_link_waits_for_the_next_iteration(busy_s, batches, mo
 
 @pytest.mark.long
 @pytest.mark.parametrize("body", [b"small", b"large" * 100_000], ids=["small", "large"])
-async def test_a_request_on_the_link_to_a_former_owner_is_retried_once(pair, body, monkeypatch):
+async def test_a_request_sent_to_a_worker_that_is_not_the_owner_is_retried_at_the_owner(
+    pair, body, monkeypatch
+):
     await pair.start("c")
-    sender, former = pair.worker("b"), pair.worker("c")
-    await until(lambda: "c-0" in sender.router.executors() and "b-0" in former.router.executors())
-    await until(lambda: former.router.owner("x"))
+    sender, non_owner = pair.worker("b"), pair.worker("c")
+    await until(
+        lambda: "c-0" in sender.router.executors() and "b-0" in non_owner.router.executors()
+    )
+    await until(lambda: non_owner.router.owner("x"))
     # Make b send its first attempt to c, as if its routing table were out of date.
     link = await sender.peers.link(sender.router.executors()["c-0"].address, sender.name)
     monkeypatch.setattr(sender, "link_to_owner", lambda _: link)

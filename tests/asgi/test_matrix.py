@@ -38,7 +38,7 @@ class Server:
     reloading: str = ""  # options needed for a reload by SIGHUP
     recycles_by_memory: bool = False
     instances: int = 1  # server processes to start, to get two workers
-    can_break_off: bool = True  # whether a client can tell that a response was cut short
+    reveals_truncation: bool = True  # whether a client can tell that a response was cut short
 
 
 SERVERS = {
@@ -57,7 +57,7 @@ SERVERS = {
         "--workers-max-rss 200 --rss-sample-interval 1",
         recycles_by_memory=True,
     ),
-    "daphne": Server("daphne -b 127.0.0.1 -p {port}", None, instances=2, can_break_off=False),
+    "daphne": Server("daphne -b 127.0.0.1 -p {port}", None, instances=2, reveals_truncation=False),
 }
 # Starting a server is the main cost, so each run has several steps. The last one ends the server.
 RUNS = {
@@ -76,25 +76,30 @@ CASES += [
     pytest.param(SERVERS["daphne"], steps, id=f"daphne-{steps[0].split()[0]}")
     for steps in (RUNS["evict"], ["stop busy"], ["interrupt"])
 ]
-KINDS = ("idle", "events", "ndjson", "websocket", "poll", "background")
-# Each worker owns two keys of each kind. Chance decides which requests are forwarded.
-KEYS = ["slow", *(f"{kind}-{number}" for kind in KINDS for number in range(4))]
+WORK_KINDS = ("idle", "events", "ndjson", "websocket", "poll", "background")
+# Each worker owns two keys of each kind. Chance decides which requests are forwarded. The key
+# "slow" takes longer to save, so that one worker ends well after the other.
+KEYS = ["slow", *(f"{kind}-{number}" for kind in WORK_KINDS for number in range(4))]
 
 
 class Service:
-    """Two workers of one kind of server, and their clients."""
+    """Two workers of one kind of server, and their clients.
+
+    `acknowledged` counts each key's increments that clients were told of. `open_work` holds the
+    client tasks of streams, WebSockets and polls, which check how a shard's stop ends them.
+    """
 
     def __init__(self, servers, operator, http):
         self.servers, self.operator, self.http = servers, operator, http
         self.acknowledged = collections.Counter()
         self.open_work = []
         self.pids = set()
-        self._turns = itertools.count()
+        self._request_numbers = itertools.count()
 
     def url(self, path):
         """Return the URL of a path, taking the server instances in turn."""
         urls = list(self.servers.urls.values())
-        return urls[next(self._turns) % len(urls)] + path
+        return urls[next(self._request_numbers) % len(urls)] + path
 
     def journal(self, action):
         """Return the key, count and process ID of each journal row with this action."""
@@ -113,6 +118,10 @@ class Service:
         self.pids = await self.find_workers()
 
     async def get_pid(self, grow=()):
+        """Return the serving worker's process ID, or None if the request fails.
+
+        A worker whose ID is in `grow` first allocates enough memory to be recycled.
+        """
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
             parameters = [("grow", pid) for pid in grow]
             async with (
@@ -137,13 +146,14 @@ class Service:
             self.acknowledged[key] += 1
             assert await response.json() == self.acknowledged[key], key
 
-    async def spread(self):
+    async def count_and_divide_keys(self):
         """Count each key once, and divide the keys between the workers."""
         await asyncio.gather(*map(self.count, KEYS))
         names = sorted(view.executor for view in await self.operator.executors(NAMESPACE))
         await asyncio.gather(*map(self._move, KEYS, itertools.cycle(names)))
         await asyncio.gather(*map(self.count, KEYS))
-        assert set({key: pid for key, _, pid in self.journal("load")}.values()) == self.pids
+        last_loader_by_key = {key: pid for key, _, pid in self.journal("load")}
+        assert set(last_loader_by_key.values()) == self.pids
 
     async def _move(self, key, name):
         async with asyncio.timeout(WAIT_S):
@@ -188,7 +198,7 @@ class Service:
         with contextlib.closing(response):
             if kind == "events":
                 await response.read()
-            elif self.server.can_break_off:
+            elif self.server.reveals_truncation:
                 with pytest.raises(aiohttp.ClientPayloadError):  # must not look complete
                     await response.read()
 
@@ -215,6 +225,7 @@ class Service:
         saves_before = len(self.journal("save"))
         grow = self.pids if self.server.recycles_by_memory else ()
         async with asyncio.timeout(WAIT_S):
+            # Send requests until each old worker has saved a shard, which shows that it is ending.
             while not self.pids <= {pid for _, _, pid in self.journal("save")[saves_before:]}:
                 if await self.get_pid(grow) not in self.pids or grow:
                     await asyncio.sleep(0.1)
@@ -253,20 +264,23 @@ async def test_saved_counts_equal_acknowledged_counts(service, server, steps):
     options = {"recycle": server.recycling, "reload": server.reloading}
     await service.start(server, options.get(steps[0], ""))
     for step in steps:
-        event, _, is_busy = step.partition(" ")
-        await service.spread()
+        method_name, _, is_busy = step.partition(" ")
+        await service.count_and_divide_keys()
         if is_busy:
             await asyncio.gather(*map(service.begin_work, KEYS))
-        await getattr(service, event)()
+        await getattr(service, method_name)()
         async with asyncio.timeout(WAIT_S):
             await asyncio.gather(*service.open_work)
 
-    assert {key: count for key, count, _ in service.journal("save")} == service.acknowledged
+    last_saved_counts = {key: count for key, count, _ in service.journal("save")}
+    assert last_saved_counts == service.acknowledged
     rows = read_journal(service.servers.folder)
     for key in KEYS:
         actions = [action for action, row_key, _, _ in rows if row_key == key and action != "poll"]
         # Loads and saves alternate: no two workers ever held the key at once.
         assert actions == ["load", "save"] * (len(actions) // 2), key
+
+    # Both workers deregistered, and gunicorn did not have to kill one.
     assert await service.operator.executors(NAMESPACE) == []
     for log in map(service.servers.log, service.servers.urls):
         assert "WORKER TIMEOUT" not in log

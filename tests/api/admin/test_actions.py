@@ -38,6 +38,8 @@ async def test_executor_list_includes_leader_statistics(api: ApiClient):
     assert (second["zone"], second["version"], second["capacity"]) == ("z", "v2", 2.0)
     assert 0 <= first["heartbeat_age_s"] < 10
     executor = (await api.get(f"{ns}/executors/e1")).body
+
+    # A single executor's view equals its list entry, except that its heartbeat has aged.
     assert executor.pop("heartbeat_age_s") >= first.pop("heartbeat_age_s")
     assert first == executor
 
@@ -151,7 +153,7 @@ async def test_an_evicted_executor_keeps_its_shards_until_its_lease_expires(api:
     response = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
     assert (response.status, response.body["evicted"], response.body["shards"]) == (202, True, 1)
     assert "warning" not in response.body
-    late = await api.heartbeat(ns, "e1", 2)
+    late = await api.heartbeat(ns, "e1", sequence=2)
     assert (late.reason, late.body["cause"]) == ("incarnation_closed", "evicted")
     assert (await api.owner(ns, "a"))["executor"] == "e1"
 
@@ -168,14 +170,21 @@ async def test_a_forced_eviction_moves_the_shards_at_once_with_a_warning(api: Ap
 async def test_an_eviction_that_names_an_incarnation_spares_the_next_one(api: ApiClient):
     ns = await create_fleet(api, "a")
     incarnation = (await api.get(f"{ns}/executors/e1")).body["incarnation"]
-    assert (await api.heartbeat(ns, "e1", 1, incarnation="e1-b", joining=True)).status == 200
+    assert (
+        await api.heartbeat(ns, "e1", sequence=1, incarnation="e1-b", joining=True)
+    ).status == 200
+
+    # e1 has restarted as e1-b, so the eviction of its old incarnation is rejected.
     late = await api.post(f"{ns}/executors/e1/evict", {"incarnation": incarnation, "force": True})
     assert (late.status, late.reason) == (409, "conflict")
     assert "e1-b" in late.body["detail"]
-    assert (await api.heartbeat(ns, "e1", 2, incarnation="e1-b")).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=2, incarnation="e1-b")).status == 200
+
+    # An eviction that names the current incarnation takes effect.
     named = await api.post(f"{ns}/executors/e1/evict", {"incarnation": "e1-b"})
     assert named.status in {200, 202}
-    assert (await api.heartbeat(ns, "e1", 3, incarnation="e1-b")).body["cause"] == "evicted"
+    rejected = await api.heartbeat(ns, "e1", sequence=3, incarnation="e1-b")
+    assert rejected.body["cause"] == "evicted"
 
 
 async def test_an_eviction_retried_after_the_executor_has_gone_still_succeeds(api: ApiClient):
@@ -194,10 +203,12 @@ async def test_an_eviction_repeated_with_an_idempotency_key_spares_the_next_inca
     ns = await create_fleet(api, "a")
     action = (f"{ns}/executors/e1/evict", {"force": True})
     assert (await api.post(*action, **{"Idempotency-Key": f"k{ns}"})).status == 200
-    assert (await api.heartbeat(ns, "e1", 1, incarnation="e1-b", joining=True)).status == 200
+    assert (
+        await api.heartbeat(ns, "e1", sequence=1, incarnation="e1-b", joining=True)
+    ).status == 200
     repeated = await api.post(*action, **{"Idempotency-Key": f"k{ns}"})
     assert repeated.status in {200, 202}
-    assert (await api.heartbeat(ns, "e1", 2, incarnation="e1-b")).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=2, incarnation="e1-b")).status == 200
 
 
 async def test_shard_shows_its_assignment_cause(api: ApiClient):
@@ -233,7 +244,7 @@ async def test_shards_are_paged_heaviest_first(api: ApiClient):
     held = {key: {"epoch": (await api.owner(ns, key))["epoch"]} for key in "abc"}
     for load, key in enumerate("abc"):
         held[key]["load"] = float(load)
-    await api.heartbeat(ns, "e1", 2, shards=held)
+    await api.heartbeat(ns, "e1", sequence=2, shards=held)
     await api.post(f"{ns}/shards", {"keys": ["unmeasured"]})
     first = (await api.get(f"{ns}/shards?sort=load&limit=2")).body
     assert [(s["key"], s["load"]) for s in first["shards"]] == [("c", 2.0), ("b", 1.0)]
@@ -355,18 +366,22 @@ async def test_bad_keys_are_not_declared(api: ApiClient, keys: object):
     assert (await api.get(f"{ns}/shards")).body["total"] == 0
 
 
-async def test_a_fixed_namespace_neither_declares_nor_retires(api: ApiClient):
-    ns = await api.namespace("fixed", 2)
+async def test_a_fixed_namespace_rejects_declaring_and_retiring_shards(api: ApiClient):
+    ns = await api.namespace("fixed", shards=2)
     assert (await api.post(f"{ns}/shards", {"keys": ["2"]})).reason == "shard_not_found"
     assert (await api.request("DELETE", f"{ns}/shards/1")).reason == "conflict"
 
 
 async def test_retired_shard_is_deleted_after_release(api: ApiClient):
     ns = await create_fleet(api, "a")
+
+    # With both executors cordoned, "idle" gets no owner and is deleted at once.
     await api.post(f"{ns}/executors/e1/cordon")
     await api.post(f"{ns}/executors/e2/cordon")
     await api.post(f"{ns}/shards", {"keys": ["idle"]})
     assert (await api.request("DELETE", f"{ns}/shards/idle")).status == 204
+
+    # An owned shard is deleted only after its owner has stopped it.
     response = await api.request("DELETE", f"{ns}/shards/a")
     assert (response.status, response.body["retiring"]) == (202, True)
     await api.release(ns, "e1")
@@ -379,17 +394,21 @@ async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
     held = {}
     for load, key in ((3.0, "a"), (1.0, "b"), (1.0, "c")):
         held[key] = {"epoch": (await api.owner(ns, key))["epoch"], "load": load}
-    await api.heartbeat(ns, "e1", 2, shards=held)
+    await api.heartbeat(ns, "e1", sequence=2, shards=held)
     result = (await api.get(f"{ns}/balance")).body
     # e1 has all the load, 3 + 1 + 1, and the default capacity of 1. With e2, the capacity is 3.
-    five = pytest.approx(5.0)  # weighted sums have rounding error
-    assert (result["hottest_executor"], result["hottest"], result["coldest"]) == ("e1", five, 0.0)
+    total_load = pytest.approx(5.0)  # weighted sums have rounding error
+    assert (result["hottest_executor"], result["hottest"], result["coldest"]) == (
+        "e1",
+        total_load,
+        0.0,
+    )
     assert result["mean"] == pytest.approx(5 / 3)
     assert result["executors"][0] == {
         "executor": "e1",
-        "load": five,
+        "load": total_load,
         "share": pytest.approx(1.0),
-        "utilisation": five,
+        "utilisation": total_load,
         "has_capacity": False,
         "shards": 3,
     }
@@ -401,7 +420,7 @@ async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(api
     ns = await api.namespace(
         lease_ttl_s=4,  # the first pass waits for one lease
         heartbeat_interval_s=0.5,
-        join_ramp_ratio=1,
+        join_ramp_ratio=1,  # e2 may get its full share at once
         # The next pass replaces `last_pass`, so leave time to read it.
         balancer={"interval_s": 1, "smoothing_horizon_s": 1, "cooldown_s": 60},
     )
@@ -426,9 +445,8 @@ async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(api
     assert last["moved_load"] == pytest.approx(2.0)
     assert last["spread_after"] < last["spread_before"]
 
-    async def get_shard_if_moving() -> (
-        dict[str, Any] | None
-    ):  # a pass is reported before it commits
+    # A pass is reported before its moves are committed.
+    async def get_shard_if_moving() -> dict[str, Any] | None:
         shard: dict[str, Any] = (await api.get(f"{ns}/shards/{last['moved'][0]['key']}")).body
         return shard if shard["next"] else None
 
@@ -523,6 +541,8 @@ async def test_dry_run_describes_the_action_and_changes_nothing(
     assert response.body["would"]
     assert (await api.get(ns)).body["cursor"] == before
     after = (await api.get(ns + unchanged)).body
+
+    # Ignore the fields that change with time alone.
     for volatile in ("heartbeat_age_s", "cooldown_left_s"):
         for table in (current, after):
             for rows in table.values():
@@ -647,4 +667,4 @@ async def test_uncommitted_eviction_leaves_the_executor_alive(
         patch.setattr(node.store, "execute", raise_overloaded)
         response = await api.post(f"{ns}/executors/e1/evict", {"reason": "stuck"})
     assert response.status == 429
-    assert (await api.heartbeat(ns, "e1", 2)).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=2)).status == 200

@@ -17,13 +17,13 @@ from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.node import Node
 from coordinator.runtime.clock import Clock
-from tests.api.admin.test_plans import create_uneven_fleet, report
+from tests.api.admin.test_plans import create_uneven_fleet, report_loads
 from tests.api.nodes import ApiClient
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-SHARED_FIELDS = (
+FIELDS_ALSO_IN_BALANCE_STATUS = (
     "hottest",
     "hottest_executor",
     "mean",
@@ -71,15 +71,17 @@ async def create_with_loads(
     epochs = {shard["key"]: shard["epoch"] for shard in await until(assigned)}
     for executor, keys in loads.items():
         shards = {key: {"epoch": epochs[key], "load": load} for key, load in keys.items()}
-        assert (await api.heartbeat(ns, executor, 2, shards=shards, **fields)).status == 200
+        assert (
+            await api.heartbeat(ns, executor, sequence=2, shards=shards, **fields)
+        ).status == 200
     return ns
 
 
 async def test_placement_agrees_with_balance_status(api: ApiClient):
     ns = await create_uneven_fleet(api, high_mark=5.0)
     result, balance = await get_placement(api, ns), (await api.get(f"{ns}/balance")).body
-    assert {name: result[name] for name in SHARED_FIELDS} == {
-        name: balance[name] for name in SHARED_FIELDS
+    assert {name: result[name] for name in FIELDS_ALSO_IN_BALANCE_STATUS} == {
+        name: balance[name] for name in FIELDS_ALSO_IN_BALANCE_STATUS
     }
     assert result["static_hash_hottest"] == balance["static_hash_hottest"]
     # A total load of 8 on three executors.
@@ -100,6 +102,8 @@ async def test_placement_agrees_with_balance_status(api: ApiClient):
 
 async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
     ns = await create_uneven_fleet(api)
+
+    # k0 is pinned, k1 is moved and k2 is parked. The move of k3 stays unacknowledged.
     await api.post(f"{ns}/shards/k0/pin", {"executor": "e1"})
     await api.post(f"{ns}/shards/k1/move", {"to": "e2"})
     await api.post(f"{ns}/shards/k2/drain")
@@ -108,8 +112,8 @@ async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
     await api.post(f"{ns}/executors/e3/cordon")
     result = await until(lambda: get_if_moving(api, ns))
     columns = {item["executor"]: item for item in result["executors"]}
-    marks = {key: mark for item in result["executors"] for key, _, mark in item["cells"]}
-    assert (marks["k0"], marks["k3"], marks["k4"]) == ("pinned", "in_flight", "")
+    holds = {key: hold for item in result["executors"] for key, _, hold in item["cells"]}
+    assert (holds["k0"], holds["k3"], holds["k4"]) == ("pinned", "in_flight", "")
     # A shard in a handoff is drawn at its target. The handoff of k1 has finished.
     assert "k3" in [key for key, _, _ in columns["e3"]["cells"]]
     assert "k1" in [key for key, _, _ in columns["e2"]["cells"]]
@@ -118,6 +122,7 @@ async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
 
 
 async def get_if_moving(api: ApiClient, ns: str) -> dict[str, Any] | None:
+    """Return the placement once one shard is in a handoff and one is parked."""
     result = await get_placement(api, ns)
     return result if result["in_flight"] == result["parked"] == 1 else None
 
@@ -154,7 +159,7 @@ async def test_a_saturated_executor_is_marked(api: ApiClient):
     ns = await create_uneven_fleet(api)
     # Lasting event loop lag marks an executor as saturated: it has more work than it can do.
     for sequence in (3, 4, 5):
-        await report(api, ns, "e1", sequence, event_loop_lag_s=0.5)
+        await report_loads(api, ns, "e1", sequence, event_loop_lag_s=0.5)
     result = {
         item["executor"]: item["saturated"] for item in (await get_placement(api, ns))["executors"]
     }
@@ -174,7 +179,10 @@ async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: N
     ns = await create_uneven_fleet(api)
     state = node.store.state.namespaces[ns.rpartition("/")[2]]
     # One old point in the replicated checkpoint. The leader adds points for the present.
-    state.saved_loads = SavedLoads(past=(BalancePoint(1_000, 3.0, 2.0, 1.0, 0.5, 4),))
+    old_point = BalancePoint(
+        at_ms=1_000, hottest=3.0, mean=2.0, coldest=1.0, spread=0.5, executors=4
+    )
+    state.saved_loads = SavedLoads(past=(old_point,))
     response = await until(lambda: get_if_two_points(api, ns))
     first, last = response["points"][0], response["points"][-1]
     assert first == {
@@ -233,6 +241,8 @@ async def test_cache_shares_a_fresh_response():
 
     first = await asyncio.gather(*(cache.get("ns", build) for _ in range(3)))
     assert first == [b"1"] * 3
+
+    # The build took 0.1 s. Check 1 ms before the entry expires, and 1 ms after.
     clock.now += 0.1 * TTL_FACTOR - 0.001
     assert await cache.get("ns", build) == b"1"
     clock.now += 0.002

@@ -4,6 +4,9 @@ A preview's `room` describes the executors that would remain: their mean and hig
 before and after the action. A drain needs `force` if the mean would exceed `room.mark`, which is
 the policy's `high_mark`, or 1.0 if only capacities are known. `api` is a client of a real node that
 the tests share, and `ns` is the URL path of a new namespace.
+
+`create_with_loads` takes `{executor: {shard key: load}}`. Its executors have sent heartbeats 1 to
+3, so a test continues with sequence 4.
 """
 
 from typing import Any
@@ -27,12 +30,12 @@ async def create_with_loads(
             await api.post(f"{ns}/shards/{key}/move", {"to": executor})
     for sequence in (2, 3):
         for number, (executor, shards) in enumerate(loads.items(), start=1):
-            result = {
+            reported_shards = {
                 key: {"epoch": (await api.owner(ns, key))["epoch"], "load": load}
                 for key, load in shards.items()
             }
             response = await api.heartbeat(
-                ns, executor, sequence, host=f"h{number}", shards=result, capacity=1.0
+                ns, executor, sequence, host=f"h{number}", shards=reported_shards, capacity=1.0
             )
             assert response.status == 200, response.raw
     return ns
@@ -81,7 +84,10 @@ async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
     drain, key = f"{ns}/hosts/h9/drain", {"Idempotency-Key": f"{ns[-20:]}-once"}
     assert (await api.request("POST", drain, {}, headers=key)).status in {200, 202}
     assert (await api.post(f"{ns}/hosts/h9/undrain")).status == 200
-    assert (await api.heartbeat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
+    # e1 moves to that host.
+    assert (await api.heartbeat(ns, "e1", sequence=4, host="h9")).status == 200
+
+    # A new drain would now overload the others, but a retry of the first one is not checked again.
     assert (await api.post(drain)).reason == "would_overload"
     repeated = await api.request("POST", drain, {}, headers=key)
     assert (repeated.status, repeated.reason) == (404, "drain_not_found")  # the drain has ended
@@ -91,11 +97,16 @@ async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
     ns = await create_with_loads(api, LOADS)
     await api.post(f"{ns}/hosts/h9/drain")
     await api.post(f"{ns}/hosts/h9/undrain")
-    assert (await api.heartbeat(ns, "e1", 4, host="h9")).status == 200  # e1 moves to that host
+    # e1 moves to that host.
+    assert (await api.heartbeat(ns, "e1", sequence=4, host="h9")).status == 200
+
+    # The newest operator action is the undrain. Undoing it would drain h9, and so e1.
     event = (await api.get(f"{ns}/events?orders=true")).body["events"][-1]
     undo = f"{ns}/events/{event['id']}/undo"
     preview = (await api.post(f"{undo}?dry_run=true")).body
     assert (preview["shards"], preview["room"]["executors"]) == (2, 2)
+
+    # With the mark below the resulting mean of 0.45, the undo needs `force`.
     await api.request("PATCH", ns, {"policy": {"balancer": {"high_mark": 0.4}}})
     for path in (undo, f"{undo}?dry_run=true"):
         response = await api.post(path)
@@ -107,9 +118,9 @@ async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
 
 
 async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
-    loads = {f"e{at}": {f"s{at}": 0.3} for at in (1, 2, 3, 4)}
+    loads = {f"e{number}": {f"s{number}": 0.3} for number in (1, 2, 3, 4)}
     ns = await create_with_loads(api, loads)
-    responses = [await api.post(f"{ns}/executors/e{at}/drain") for at in (1, 2, 3)]
+    responses = [await api.post(f"{ns}/executors/e{number}/drain") for number in (1, 2, 3)]
     # The total load of 1.2 fits on three executors and on two, but not on one.
     assert [item.status for item in responses] == [202, 202, 409]
     assert responses[2].reason == "would_overload"

@@ -137,7 +137,7 @@ async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
     cursor = (await get_events(api, ns))["cursor"]
     query = f"?after={cursor}&wait=10s&kind=drain_started"
     waiting = asyncio.ensure_future(api.get(f"{ns}/events{query}"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     await api.post(f"{ns}/executors/e2/cordon")
     await asyncio.sleep(0.1)
     assert not waiting.done()
@@ -153,7 +153,7 @@ async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: No
     await asyncio.sleep(0.1)
     before = node.store.state.namespaces[ns.rpartition("/")[2]].revision
     # A new address is a replicated change that records no event.
-    await api.heartbeat(ns, "e1", 2, address="elsewhere:1")
+    await api.heartbeat(ns, "e1", sequence=2, address="elsewhere:1")
     assert node.store.state.namespaces[ns.rpartition("/")[2]].revision > before
     assert (await waiting).status == 304
 
@@ -163,7 +163,7 @@ async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
     cursor = (await get_events(api, ns))["cursor"]
     query = "&wait=1s&kind=executor_lost"
     waiting = asyncio.ensure_future(get_events(api, ns, f"?after={cursor}{query}"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     await api.post(f"{ns}/executors/e2/cordon")
     page = await waiting
     assert (page["events"], page["missed"]) == ([], False)
@@ -198,6 +198,6 @@ async def test_deleting_the_namespace_ends_a_poll(api: ApiClient):
     ns = await api.namespace()
     cursor = (await get_events(api, ns))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=10s"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
     assert (await asyncio.wait_for(waiting, 2)).reason == "namespace_not_found"

@@ -1,9 +1,9 @@
 """Commands that affect many shards, with and without log format 2.
 
 With format 2, the leader splits such a command into batches or compresses it. It may do so only if
-every member can read that format, and the request must succeed either way. `start_two` leaves the
-third node stopped on an old version, and `start_third` upgrades it. Each test lowers the size from
-which a command counts as large to 100 shards.
+every member can read that format, and the request must succeed either way. Of the cluster's three
+nodes, n3 reads only format 1 until `upgrade_n3`. Each test lowers the size from which a command
+counts as large to 100 shards.
 """
 
 import pytest
@@ -21,40 +21,46 @@ pytestmark = pytest.mark.long
 @pytest.mark.parametrize("expected_format", [1, 2])
 async def test_a_large_namespace_can_be_created(cluster, monkeypatch, expected_format):
     monkeypatch.setattr(store, "UNPREPARED_MAX", 100)
-    await cluster.start_two()
+    await cluster.start_with_old_n3_stopped()
     if expected_format == 2:
-        await cluster.start_third()
+        await cluster.upgrade_n3()
 
     async def create(name, count):
         body = {"kind": "fixed", "shard_count": count}
         return (await cluster.request("n2", "PUT", f"/v1/namespaces/{name}", body)).status
 
     # Neither a small namespace nor a rejected large request raises the format.
-    assert [await create("small", 100), await create("small", 6_000)] == [201, 409]
+    assert await create("small", count=100) == 201
+    assert await create("small", count=6_000) == 409  # it exists with another size
     assert cluster.state.format == 1
-    assert [await create("large", 6_000), await create("large", 6_000)] == [201, 200]
+    assert await create("large", count=6_000) == 201
+    assert await create("large", count=6_000) == 200  # a repeated creation changes nothing
     assert len(cluster.state.namespaces["large"].shards) == 6_000
+
+    # `prepared` holds the shards built in batches ahead of a creation. None may be left over.
     assert (cluster.state.format, cluster.state.prepared.count) == (expected_format, 0)
 
 
 @pytest.mark.parametrize("expected_format", [1, 2])
 async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, expected_format):
     monkeypatch.setattr(membership, "UNBATCHED_MAX", 100)
-    await cluster.start_two()
+    await cluster.start_with_old_n3_stopped()
     if expected_format == 2:
-        await cluster.start_third()
+        await cluster.upgrade_n3()
     async with api_client(cluster.nodes["n1"]) as api:
         ns, policy = "/v1/namespaces/large", {"initial_hold_s": 0, "lease_ttl_s": 60}
         await api.request("PUT", ns, {"kind": "fixed", "shard_count": 3_000, "policy": policy})
         namespace = cluster.state.namespaces["large"]
+
+        # End the claim window now, so that shards can be placed.
         close = CloseWindow(
             namespace="large", created_revision=namespace.info.created_revision, at_ms=0
         )
         await cluster.nodes["n1"].store.execute(close)
         await api.join(ns, "e1")
         # Once e1 owns every shard, it leaves for a restart and rejoins as the incarnation e1-b.
-        await until(lambda: not namespace.placeable)
-        await api.heartbeat(ns, "e1", 2, status="leaving", back_within_s=60)
+        await until(lambda: not namespace.placeable)  # no shard is waiting for an owner
+        await api.heartbeat(ns, "e1", sequence=2, status="leaving", back_within_s=60)
         assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
         await until(lambda: namespace.reserved_count == 3_000)
         joined = await api.heartbeat(ns, "e1", incarnation="e1-b")
@@ -63,6 +69,7 @@ async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, exp
         full = (await api.get(path)).body
         assert [row["key"] for row in full["assignments"]] == sorted(namespace.shards)
         if expected_format == 2:
+            # The changes since the join are all 3,000 assignments, with none removed.
             delta = await api.get(f"{path}&after={joined.body['cursor']}", Prefer="delta")
             assert delta.body == full | {"removed": []}
     assert cluster.state.format == expected_format
@@ -73,9 +80,9 @@ async def test_only_entries_of_a_large_namespace_are_compressed(
     cluster, monkeypatch, expected_format
 ):
     monkeypatch.setattr(store, "LARGE_SHARDS", 100)
-    await cluster.start_two()
+    await cluster.start_with_old_n3_stopped()
     if expected_format == 2:
-        await cluster.start_third()
+        await cluster.upgrade_n3()
     keys = [f"tenant-{number}" for number in range(2_000)]
     # The namespace is empty before the first batch, so only the second one may be compressed.
     for batch, format_after in ((keys[:1_000], 1), (keys[1_000:], expected_format)):

@@ -3,6 +3,8 @@
 When many executors fall silent at once, the leader raises an alarm and pauses failover (state
 `holding`), so their shards stay assigned. An operator's `proceed` lets the failover go ahead. `api`
 is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
+
+In the `outage` fixture, four executors own two shards each, and e1 to e3 have fallen silent.
 """
 
 import asyncio
@@ -24,13 +26,13 @@ LEASE_S = 2.0
 async def outage(api: ApiClient) -> AsyncIterator[str]:
     """The path of a namespace with an alarm: of four executors, only e4 sends heartbeats."""
     ns = await api.namespace(
-        "fixed", 8, lease_ttl_s=LEASE_S, heartbeat_interval_s=0.2, initial_hold_s=0.2
+        "fixed", shards=8, lease_ttl_s=LEASE_S, heartbeat_interval_s=0.2, initial_hold_s=0.2
     )
     # Together, so that no lease expires before the other two executors count as silent.
     await asyncio.gather(*(api.join(ns, name) for name in ("e1", "e2", "e3", "e4")))
 
     async def send_heartbeats() -> None:
-        while (await api.heartbeat(ns, "e4", 2)).status == 200:  # noqa: ASYNC110 - periodic
+        while (await api.heartbeat(ns, "e4", sequence=2)).status == 200:  # noqa: ASYNC110 - periodic
             await asyncio.sleep(0.15)
 
     async def is_holding() -> bool:
@@ -97,6 +99,8 @@ async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient
 
     await until(is_over)
     assert await owners(api, ns) == {"e4"}
+
+    # A retry after the end of the alarm succeeds and records no second event.
     repeated = await api.post(f"{ns}/mass-failure/proceed", action, **{"Idempotency-Key": "k1"})
     assert (repeated.status, repeated.body["state"]) == (200, "none")
     kinds = [
@@ -120,7 +124,7 @@ async def test_returning_executors_keep_their_shards(api: ApiClient, outage: str
 
     async def heartbeat_and_check_alarm_is_over() -> bool:
         for name in ("e1", "e2", "e3", "e4"):
-            assert (await api.heartbeat(ns, name, 5)).status == 200
+            assert (await api.heartbeat(ns, name, sequence=5)).status == 200
         return bool((await api.get(f"{ns}/mass-failure")).body["state"] == "none")
 
     await until(heartbeat_and_check_alarm_is_over)

@@ -61,26 +61,35 @@ async def cluster(folder, size):
 
 
 async def test_a_dry_run_and_a_late_retry_change_nothing(tmp_path):
-    async with cluster(tmp_path, 1) as (leader, _, call_members):
+    async with cluster(tmp_path, size=1) as (leader, _, call_members):
         member = {"node": "new", "raft": free_address(), "api": f"http://{free_address()}"}
-        keyed = {"json": member, "headers": {"Idempotency-Key": "add"}}
+        idempotent_addition = {"json": member, "headers": {"Idempotency-Key": "add"}}
+
+        # A dry run changes neither the membership nor the log format.
         assert (await call_members("POST", "?dry_run=true", json=member))[0] == 200
         assert (leader.consensus.membership.version, leader.store.state.format) == (0, 1)
-        assert '"role":"learner"' in (await call_members("POST", **keyed))[1]
+
+        # The new member is not running, so it stays a learner, which has no vote.
+        assert '"role":"learner"' in (await call_members("POST", **idempotent_addition))[1]
         assert leader.store.state.format == 2
+
+        # The only voter cannot be removed.
         assert "n0 is the only voter" in (await call_members("DELETE", "/n0"))[1]
+
+        # A removal can be repeated with its idempotency key, but not without it.
         for _ in range(2):
-            assert (await call_members("DELETE", "/new", headers={"Idempotency-Key": "remove"}))[
-                0
-            ] == 204
+            status, _text = await call_members(
+                "DELETE", "/new", headers={"Idempotency-Key": "remove"}
+            )
+            assert status == 204
         assert "new is not a member" in (await call_members("DELETE", "/new"))[1]
         # A late retry of the addition succeeds, but does not bring the removed member back.
-        assert (await call_members("POST", **keyed))[0] == 200
+        assert (await call_members("POST", **idempotent_addition))[0] == 200
         assert list(leader.consensus.membership.addresses) == ["n0"]
 
 
 async def test_two_destroyed_nodes_of_five_are_removed_in_format_1(tmp_path):
-    async with cluster(tmp_path, 5) as (leader, (*destroyed, up, _), call_members):
+    async with cluster(tmp_path, size=5) as (leader, (*destroyed, up, _), call_members):
         for node in destroyed:
             await node.consensus.stop()
         await until(lambda: sum(peer.connected for peer in leader.consensus.status().peers) == 2)
@@ -107,13 +116,17 @@ async def stop_member(leader, node):
 
 
 async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
-    async with cluster(tmp_path, 3) as (leader, (other, follower), call_members):
+    async with cluster(tmp_path, size=3) as (leader, (other, follower), call_members):
         api, raft = f"http://{free_address()}", free_address()
+
+        # `shardctl` refuses to move an unknown member, or to add an existing one.
         result = await shardctl(follower, "move-member", "n11", "--api", api, "--raft", raft)
         assert "'n11' is not one of the members (n0, n1, n2)" in result.err
         name = await stop_member(leader, other)
         result = await shardctl(follower, "add-member", name, "--api", api, "--raft", raft)
         assert f"{name} is already a member" in result.err
+
+        # So does the kit.
         async with Operator(follower.settings.api_url) as operator:
             with pytest.raises(errors.Conflict, match="not one of the members"):
                 await operator.move_member("n11", api=api, raft=raft)
@@ -125,7 +138,7 @@ async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
 
 
 async def test_the_api_url_of_another_member_is_refused_while_that_member_runs(tmp_path):
-    async with cluster(tmp_path, 3) as (leader, (other, follower), call_members):
+    async with cluster(tmp_path, size=3) as (leader, (other, follower), call_members):
         name = await stop_member(leader, other)
         for verb, node, owner in (("add-member", "new", leader), ("move-member", name, follower)):
             addresses = ("--api", f"{owner.settings.api_url}/", "--raft", free_address())
@@ -140,11 +153,16 @@ async def test_the_api_url_of_another_member_is_refused_while_that_member_runs(t
 
 async def test_cluster_check_notes_outdated_peers_until_a_reload(tmp_path, monkeypatch):
     monkeypatch.setattr("coordinator.process.set_up_logs", lambda *_: None)
-    async with cluster(tmp_path, 3) as (leader, (removed, follower), call_members):
+    async with cluster(tmp_path, size=3) as (leader, (removed, follower), call_members):
         name = await stop_member(leader, removed)
+
+        # After a move, `node.peers` in the settings has an outdated address.
         move = {"node": name, "raft": free_address(), "api": f"http://{free_address()}"}
         assert (await call_members("POST", json=move))[0] == 200
         assert f"but {name} is at {move['raft']}" in (await shardctl(leader, "check")).err
+
+        # After a removal, it has an outdated name. Each node is noted until it reloads its
+        # settings.
         assert (await call_members("DELETE", f"/{name}"))[0] == 204
         await until(lambda: name not in follower.consensus.membership.addresses)
         for node in (leader, follower):
@@ -158,13 +176,15 @@ async def test_cluster_check_notes_outdated_peers_until_a_reload(tmp_path, monke
         assert (await shardctl(leader, "check")).err == ""
 
 
-async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_path):
+async def test_clients_do_not_mistake_a_node_of_another_cluster_for_a_member(tmp_path):
     async with (
-        cluster(tmp_path, 3) as (leader, (first, second), _),
+        cluster(tmp_path, size=3) as (leader, (first, second), _),
         running(*settings_of(1)) as (other,),
         Operator(first.settings.api_url) as operator,
     ):
         await until(lambda: other.store.state.cluster_id)
+
+        # `cluster check` fails if its endpoints belong to two clusters.
         urls = f"{second.settings.api_url},{other.settings.api_url}"
         result = await asyncio.to_thread(run, "--endpoints", urls, "cluster", "check")
         assert result.status == 1
@@ -178,7 +198,10 @@ async def test_a_client_continues_at_a_member_and_reports_another_cluster(tmp_pa
 
 
 async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
-    async with cluster(tmp_path, 1) as (node, _, _), Operator(node.settings.api_url) as operator:
+    async with (
+        cluster(tmp_path, size=1) as (node, _, _),
+        Operator(node.settings.api_url) as operator,
+    ):
         await operator.create_namespace("test")
         assert "restart" not in {hold.kind for hold in await operator.holds()}
     async with running(node.settings) as (node,):
@@ -233,6 +256,8 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
     try:
         await start(*peers)
         await until(is_cluster_connected)
+
+        # Move two members, which records their new addresses in the replicated state.
         await replace_node("n2", free_address())
         await replace_node("n3", old_address := free_address())
         # After a full stop, new addresses in the settings override the recorded moves.
@@ -240,6 +265,8 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
         peers.update({name: free_address() for name in peers})
         await start(*peers)
         await until(is_cluster_connected)
+
+        # A move still works afterwards, even to the address of the earlier move.
         await replace_node("n3", old_address)
 
         # Finally, recover the cluster from n1 alone, with empty nodes n2 and n3.

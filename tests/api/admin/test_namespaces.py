@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_a_fixed_namespace_has_its_numbered_shards(api: ApiClient):
-    ns = await api.namespace("fixed", 4)
+    ns = await api.namespace("fixed", shards=4)
     body = (await api.get(ns)).body
     assert (body["kind"], body["shard_count"], body["shards"]) == ("fixed", 4, 4)
     keys = [shard["key"] for shard in (await api.get(f"{ns}/shards")).body["shards"]]
@@ -21,7 +21,7 @@ async def test_a_fixed_namespace_has_its_numbered_shards(api: ApiClient):
 
 
 async def test_creating_an_existing_namespace_changes_nothing(api: ApiClient):
-    ns = await api.namespace("fixed", 4)
+    ns = await api.namespace("fixed", shards=4)
     repeated = await api.request("PUT", ns, {"kind": "fixed", "shard_count": 4})
     assert repeated.status == 200
     assert repeated.body["cursor"] == (await api.get(ns)).body["cursor"]
@@ -29,7 +29,7 @@ async def test_creating_an_existing_namespace_changes_nothing(api: ApiClient):
 
 @pytest.mark.parametrize("body", [{"kind": "open"}, {"kind": "fixed", "shard_count": 5}])
 async def test_another_kind_or_count_is_rejected(api: ApiClient, body: dict[str, object]):
-    ns = await api.namespace("fixed", 4)
+    ns = await api.namespace("fixed", shards=4)
     response = await api.request("PUT", ns, body)
     assert (response.status, response.reason) == (409, "namespace_exists")
 

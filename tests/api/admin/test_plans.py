@@ -25,7 +25,10 @@ EXECUTORS = ("e1", "e2", "e3")
 
 
 async def create_uneven_fleet(api: ApiClient, **balancer: Any) -> str:
-    """Three executors: the first has six shards with a load of 1 each, the others one."""
+    """Create a namespace in which e1 owns k0 to k5, and e2 and e3 own one shard each.
+
+    Every shard has a load of 1. The balancer is off unless `balancer` sets another mode.
+    """
     ns = await api.namespace(balancer={"mode": "off", **balancer}, join_ramp_ratio=1.0)
     await api.join(ns, "e1", host="h1")
     for number in range(6):
@@ -34,11 +37,13 @@ async def create_uneven_fleet(api: ApiClient, **balancer: Any) -> str:
         await api.join(ns, name, host=host)
         await api.owner(ns, f"only-{name}")
     for name in EXECUTORS:
-        await report(api, ns, name)
+        await report_loads(api, ns, name)
     return ns
 
 
-async def report(api: ApiClient, ns: str, name: str, sequence: int = 2, **process: float) -> None:
+async def report_loads(
+    api: ApiClient, ns: str, name: str, sequence: int = 2, **process: float
+) -> None:
     """Send a heartbeat with a load of 1 for each of the executor's shards, and process signals."""
     listed = (await api.get(f"{ns}/shards?executor={name}")).body["shards"]
     shards = {item["key"]: {"epoch": item["epoch"], "load": 1.0} for item in listed}
@@ -67,8 +72,10 @@ async def test_a_plan_previews_a_pass_without_moving_shards(api: ApiClient):
     assert await get_owners(api, ns) == before
 
 
-async def test_a_tighter_gap_plans_more_moves(api: ApiClient):
+async def test_a_stricter_level_lowers_the_stop_gap_and_plans_no_greater_spread(api: ApiClient):
     ns = await create_uneven_fleet(api, stop_gap=0.9, start_gap=0.9, move_budget_ratio=1.0)
+
+    # `level` selects a preset `stop_gap`: the policy's own, or the stricter "level" or "tight".
     plans = {
         level: (await api.get(f"{ns}/balance/plan?level={level}")).body
         for level in ("default", "level", "tight")
@@ -93,12 +100,18 @@ async def test_what_if_simulates_other_fleets(api: ApiClient):
     # `owed` counts the shards that must move because their executor is removed.
     assert (fewer["executors"], fewer["owed"], fewer["unplaced"]) == (2, 1, 0)
     assert fewer["plan"]["after"]["hottest"] == pytest.approx(4.0)
+
+    # A fourth executor forces no move, and balancing gives each a load of 8 / 4.
     more = (await api.post(f"{ns}/balance/what-if", {"executors": 4})).body
     assert (more["executors"], more["owed"]) == (4, 0)
     assert more["plan"]["after"]["hottest"] == pytest.approx(2.0)
     assert more["passes"] >= 1
+
+    # A policy that tolerates any gap plans no move.
     loose = {"policy": {"balancer": {"stop_gap": 5.0, "start_gap": 5.0}}}
     assert (await api.post(f"{ns}/balance/what-if", loose)).body["plan"]["moves"] == 0
+
+    # Without executors, all eight shards are unplaced. No simulation has moved a real shard.
     without_any_executor = {"without_executors": list(EXECUTORS)}
     assert (await api.post(f"{ns}/balance/what-if", without_any_executor)).body["unplaced"] == 8
     assert set((await get_owners(api, ns)).values()) == set(EXECUTORS)
@@ -140,12 +153,12 @@ async def test_capacity_estimates_the_executors_needed(api: ApiClient):
     assert (response["lower_bound"], response["saturated"]) == (True, ["e1"])  # 6 is above the mark
 
 
-async def test_a_saturated_executor_makes_the_figures_lower_bounds(api: ApiClient):
+async def test_a_saturated_executor_makes_the_capacity_estimate_a_lower_bound(api: ApiClient):
     ns = await create_uneven_fleet(api)
     assert not (await api.get(f"{ns}/balance/capacity")).body["lower_bound"]
     # Lasting event loop lag marks an executor as saturated.
     for sequence in (3, 4, 5):
-        await report(api, ns, "e1", sequence, event_loop_lag_s=0.5)
+        await report_loads(api, ns, "e1", sequence, event_loop_lag_s=0.5)
     response = (await api.get(f"{ns}/balance/capacity")).body
     assert (response["lower_bound"], response["saturated"]) == (True, ["e1"])
     assert [row["executors"] for row in response["table"]] == [1, 2, 3, 4, 5]

@@ -21,16 +21,15 @@ class Fleet:
     """Three simulated executors. One that is assigned the shard `poison` crashes and restarts.
 
     The new incarnation names the crashed one in `predecessor_dead`, so no lease has to expire.
-    `numbers` holds each executor's current incarnation number.
     """
 
     def __init__(self, api: ApiClient, ns: str, poison: str) -> None:
         self.api, self.ns, self.poison = api, ns, poison
-        self.numbers = dict.fromkeys(NAMES, 1)
+        self.incarnation_numbers = dict.fromkeys(NAMES, 1)
         self.crashes = 0
 
     async def heartbeat(self, name: str, sequence: int, **fields: Any) -> None:
-        incarnation = f"{name}-{self.numbers[name]}"
+        incarnation = f"{name}-{self.incarnation_numbers[name]}"
         response = await self.api.heartbeat(
             self.ns, name, sequence, incarnation=incarnation, **fields
         )
@@ -39,7 +38,7 @@ class Fleet:
     async def keep_heartbeating(self) -> None:
         sequence = 1
         for name in NAMES:
-            await self.heartbeat(name, 1)
+            await self.heartbeat(name, sequence=1)
         while True:
             sequence += 1
             for name in NAMES:
@@ -49,20 +48,20 @@ class Fleet:
             await asyncio.sleep(0.02)
 
     async def assigned(self, name: str) -> list[str]:
-        incarnation = f"{name}-{self.numbers[name]}"
+        incarnation = f"{name}-{self.incarnation_numbers[name]}"
         path = f"{self.ns}/executors/{name}/assignments?incarnation={incarnation}"
         return [line["key"] for line in (await self.api.get(path)).body["assignments"]]
 
     async def crash(self, name: str) -> None:
-        dead = f"{name}-{self.numbers[name]}"
-        self.numbers[name] += 1
+        dead = f"{name}-{self.incarnation_numbers[name]}"
+        self.incarnation_numbers[name] += 1
         self.crashes += 1
-        await self.heartbeat(name, 1, joining=True, predecessor_dead=dead)
+        await self.heartbeat(name, sequence=1, joining=True, predecessor_dead=dead)
 
 
 async def test_a_crashing_shard_is_parked_with_a_reason_until_it_is_undrained(api: ApiClient):
-    ns = await api.namespace("fixed", 12, lease_ttl_s=30, initial_hold_s=0.1)
-    fleet = Fleet(api, ns, "7")
+    ns = await api.namespace("fixed", shards=12, lease_ttl_s=30, initial_hold_s=0.1)
+    fleet = Fleet(api, ns, poison="7")
     heartbeat_task = asyncio.ensure_future(fleet.keep_heartbeating())
     try:
 
@@ -72,10 +71,14 @@ async def test_a_crashing_shard_is_parked_with_a_reason_until_it_is_undrained(ap
             return shard if shard["state"] == "parked" else None
 
         shard = await until(get_shard_if_parked)
+
+        # The shard's view gives the reason, and one strike per crash.
         assert shard["parked"].startswith(f"poison: present at {fleet.crashes} crashes")
         assert len(shard["strikes"]) == fleet.crashes
         assert {strike["kind"] for strike in shard["strikes"]} == {"crash"}
         assert {strike["executor"] for strike in shard["strikes"]} <= set(NAMES)
+
+        # Routers, the event log and the metrics all show that it is parked.
         response = await api.get(f"{ns}/shards/7/owner")
         assert (response.status, response.reason) == (409, "shard_parked")
         routing = (await api.get(f"{ns}/routing")).body

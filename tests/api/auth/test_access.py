@@ -28,7 +28,7 @@ from tests.windows import close_window
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-NAMES = {
+PATH_VARIABLES = {
     "namespace": "mine",
     "executor": "e1",
     "host": "h1",
@@ -36,7 +36,7 @@ NAMES = {
     "key": "0",
     "decision": "1",
 }
-SEEDS = """
+NAMESPACE_SETTINGS = """
 [namespaces.mine]
 kind = "fixed"
 shard_count = 2
@@ -85,14 +85,14 @@ async def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def node(keys: Keys) -> AsyncIterator[Node]:
-    async with running(*settings_of(extra=keys.settings + SEEDS)) as (only,):
+    async with running(*settings_of(extra=keys.settings + NAMESPACE_SETTINGS)) as (only,):
         await until(lambda: {"mine", "other"} <= only.store.state.namespaces.keys())
         yield only
 
 
 def path_of(route: Route, namespace: str = "mine") -> str:
-    """Fill in the route's path variables from `NAMES`, with a placeholder for the others."""
-    names = defaultdict(lambda: "x1", NAMES, namespace=namespace)
+    """Fill in the route's path from `PATH_VARIABLES`, with a placeholder for other variables."""
+    names = defaultdict(lambda: "x1", PATH_VARIABLES, namespace=namespace)
     return route.path.format_map(names)
 
 
@@ -101,7 +101,7 @@ class Client:
 
     def __init__(self, node: Node, session: aiohttp.ClientSession, keys: Keys) -> None:
         self.base, self.session = node.settings.api_url, session
-        self.known = frozenset(keys.secrets.values())
+        self.valid_tokens = frozenset(keys.secrets.values())
 
     async def request(
         self, method: str, path: str, token: str | None
@@ -117,7 +117,7 @@ class Client:
             if response.status == 401:
                 assert response.headers["WWW-Authenticate"].startswith("Bearer")
             # An unauthenticated client must learn nothing about the cluster.
-            if token not in self.known:
+            if token not in self.valid_tokens:
                 assert not {"X-Cluster-Id", "X-Leader"} & set(response.headers), path
                 assert "leader" not in body
             return response.status, body
@@ -138,6 +138,8 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
     node: Node, keys: Keys, client: Client
 ):
     access, responses = node.app[APP_CONTEXT].access, set()
+
+    # A valid token with its last character changed.
     invalid_token = keys["any-operator"][:-1] + ("A" if keys["any-operator"][-1] != "A" else "B")
     for route in routes_deletes_last():
         access._failures = FailureCounter()  # or repeated failures would turn 401 into 429
@@ -148,7 +150,9 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
                     assert status not in {401, 403}, route.path
                 else:
                     responses.add((status, json.dumps(body, sort_keys=True)))
-    ((status, body),) = responses
+    # All rejections are identical, and none names the namespace.
+    assert len(responses) == 1
+    status, body = responses.pop()
     assert status == 401
     assert "mine" not in body
 
@@ -178,6 +182,8 @@ async def test_namespace_scope_is_enforced_without_revealing_what_exists(
                 is_allowed = route.filters_namespaces and role in allowed_roles(route)
                 assert (status == 403) is not is_allowed, (route.path, role)
                 continue
+
+            # Outside its scope, a token gets the same 403 whether or not the namespace exists.
             other, absent = await asyncio.gather(
                 client.request(route.method, path_of(route, "other"), token),
                 client.request(route.method, path_of(route, "absent"), token),
@@ -185,6 +191,8 @@ async def test_namespace_scope_is_enforced_without_revealing_what_exists(
             assert other == absent, (route.method, route.path, role)
             assert other[0] == 403
             assert repr(route.permission.value) in other[1]["detail"]
+
+            # Inside its scope, only the role decides.
             status, body = await client.request(route.method, path_of(route), token)
             assert (status == 403) is (role not in allowed_roles(route)), (route.path, role, body)
 
@@ -213,10 +221,14 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
         f"{ns}/executors/e1/heartbeat", json=heartbeat_body, headers=operator
     ) as joined:
         assert joined.status == 200
+
+    # A viewer's lookup creates no shard, and may not ask for that.
     path = "/v1/namespaces/open/shards/fresh/owner"
     assert (await client.request("GET", path, keys["any-viewer"]))[0] == 404
     status, body = await client.request("GET", f"{path}?create=true", keys["any-viewer"])
     assert (status, body["detail"]) == (403, "create=true needs the 'create' permission")
+
+    # A batch lookup succeeds for both roles, but only the router's creates the shard.
     for role, found in (("viewer", []), ("router", ["batched"])):
         async with client.session.post(
             f"{ns}/owners", json={"keys": ["batched"]}, headers=keys.bearer(f"any-{role}")
@@ -224,5 +236,7 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
             assert response.status == 200
             assert [*node.store.state.namespaces["open"].shards] == found
     assert "fresh" not in node.store.state.namespaces["open"].shards
+
+    # Once a router's lookup has created the shard, the viewer finds it.
     assert (await client.request("GET", path, keys["any-router"]))[0] == 200
     assert (await client.request("GET", path, keys["any-viewer"]))[0] == 200

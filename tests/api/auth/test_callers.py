@@ -22,7 +22,7 @@ from tests.api.nodes import ApiClient, ApiResponse, api_client, running, setting
 from tests.waiting import until
 from tests.windows import close_window
 
-SEED = '[namespaces.jobs]\nkind = "open"\npolicy = { initial_hold_s = 0.0 }\n'
+JOBS_SETTINGS = '[namespaces.jobs]\nkind = "open"\npolicy = { initial_hold_s = 0.0 }\n'
 NS = "/v1/namespaces/jobs"
 HEARTBEAT: dict[str, Any] = {"incarnation": "i1", "sequence": 1, "joining": True, "host": "h1"}
 
@@ -37,7 +37,7 @@ async def secured_nodes(
     keys: Keys, count: int = 1
 ) -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     """Run nodes with these tokens and a ready namespace."""
-    settings = settings_of(count, extra=keys.settings + SEED)
+    settings = settings_of(count, extra=keys.settings + JOBS_SETTINGS)
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running(*settings))
         callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
@@ -84,7 +84,7 @@ async def test_action_is_logged_with_actor_and_outcome(
 
 
 async def test_leader_authorizes_and_records_a_forwarded_action(keys: Keys):
-    async with secured_nodes(keys, 3) as (nodes, callers):
+    async with secured_nodes(keys, count=3) as (nodes, callers):
         leader = next(node for node in nodes if node.leader.is_leading)
         (follower, *_) = [
             caller for node, caller in zip(nodes, callers, strict=True) if node is not leader
@@ -180,6 +180,8 @@ async def test_repeated_failures_get_429_but_valid_tokens_still_work(
         rejections = node.store.stats.rejected
         assert rejections["unknown_credential"] == FAILURES_MAX
         assert rejections["too_many_failures"] == 5
+
+        # `turned_away` is the log event for a rejected request.
         assert caplog.text.count("turned_away") <= 2, "the log of rejections is rate-limited"
         assert "shc_wrong" not in caplog.text
 
@@ -213,7 +215,7 @@ async def test_token_in_the_query_is_neither_accepted_nor_echoed(keys: Keys):
 
 
 async def test_cross_site_actions_are_forbidden():
-    async with running(*settings_of(extra=SEED)) as (node,), api_client(node) as api:
+    async with running(*settings_of(extra=JOBS_SETTINGS)) as (node,), api_client(node) as api:
         await until(lambda: "jobs" in node.store.state.namespaces)
         for origin in ("http://evil.example", "null", f"http://evil.example/{api.base}"):
             response = await send_action(api, {"Origin": origin})
@@ -223,7 +225,7 @@ async def test_cross_site_actions_are_forbidden():
 
 
 async def test_loopback_node_checks_the_host_header():
-    async with running(*settings_of(extra=SEED)) as (node,), api_client(node) as api:
+    async with running(*settings_of(extra=JOBS_SETTINGS)) as (node,), api_client(node) as api:
         await until(lambda: "jobs" in node.store.state.namespaces)
         port = api.base.rpartition(":")[2]
         for host in ("evil.example", f"evil.example:{port}", "[::1", "127.0.0.1.evil.example"):
@@ -255,11 +257,15 @@ async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys
     h1_token, h2_token = keys.bearer("h1"), keys.bearer("h2")
     async with secured_nodes(keys) as (_, (api,)):
         path = f"{NS}/executors/e1"
+
+        # The token of h2 can neither claim to be on h1, nor take over the name once h1 has it.
         lying = await api.post(f"{path}/heartbeat", HEARTBEAT, **h2_token)
         assert lying.reason == "forbidden", "the heartbeat claims host h1"
         assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **h1_token)).status == 200
         steal = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
         assert (await api.post(f"{path}/heartbeat", steal, **h2_token)).reason == "forbidden"
+
+        # It cannot act for the existing incarnation either, while the token of h1 can.
         for method, rest, body in (
             ("GET", "/assignments?incarnation=i1", None),
             ("POST", "/acks", {"incarnation": "i1"}),
@@ -289,12 +295,15 @@ async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Key
         "back_within_s": 20,
     }
     async with secured_nodes(keys) as ((node,), (api,)):
+        # e1 joins on h1, gets the shard "a", and leaves for a restart.
         assert (await api.post(f"{path}/heartbeat", HEARTBEAT, **h1_token)).status == 200
         assert (await api.get(f"{NS}/shards/a/owner", **keys.bearer("boss"))).status == 200
         assert (await api.post(f"{path}/heartbeat", leaving, **h1_token)).status == 200
         left = await api.request("DELETE", f"{path}?incarnation=i1", headers=h1_token)
         assert left.status == 204
         assert "e1" in node.store.state.namespaces["jobs"].reservations
+
+        # Only the token of h1 may rejoin under that name and get the shard back.
         steal = HEARTBEAT | {"incarnation": "i2", "host": "h2"}
         assert (await api.post(f"{path}/heartbeat", steal, **h2_token)).reason == "forbidden"
         rejoin = HEARTBEAT | {"incarnation": "i3"}

@@ -29,7 +29,7 @@ from tests.windows import close_window
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.long]
 
 NS = "/v1/namespaces/mine"
-SEEDS = """
+NAMESPACE_SETTINGS = """
 [namespaces.mine]
 kind = "open"
 [namespaces.mine.policy]
@@ -87,7 +87,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
         )  # fmt: skip
     async with contextlib.AsyncExitStack() as stack:
         (node,) = await stack.enter_async_context(
-            running(*settings_of(extra=keys.settings + SEEDS))
+            running(*settings_of(extra=keys.settings + NAMESPACE_SETTINGS))
         )
         api = await stack.enter_async_context(api_client(node))
         await until(lambda: "mine" in node.store.state.namespaces)
@@ -127,13 +127,17 @@ async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster)
 
 async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
     before = cluster.owners()
-    theirs = cluster.held_by("good")
-    raised = {key: epoch + 5 for key, epoch in theirs.items()}
-    for held in (theirs, raised):
+    good_shards = cluster.held_by("good")
+    with_higher_epochs = {key: epoch + 5 for key, epoch in good_shards.items()}
+
+    # Claiming the shards of `good` is accepted as a report, but must change no owner.
+    for held in (good_shards, with_higher_epochs):
         claims = {key: {"epoch": epoch, "load": 1.0} for key, epoch in held.items()}
         assert (await cluster.heartbeat("bad", shards=claims)).status == 200
         assert (await cluster.heartbeat("bad", last_held=held)).status == 200
-    stolen = [{"key": key, "epoch": epoch} for key, epoch in theirs.items()]
+
+    # Nor may acknowledgements for them: released, prepared for a handoff, or failed to start.
+    stolen = [{"key": key, "epoch": epoch} for key, epoch in good_shards.items()]
     for kind in ("released", "prepared", "failed"):
         assert (await cluster.ack("bad", **{kind: stolen})).status < 500
         assert (await cluster.ack("bad", "good", **{kind: stolen})).reason == "forbidden"
@@ -145,13 +149,15 @@ async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
     # Reporting that the other executor's incarnation has crashed frees none of its shards.
     false_crash_report = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
     assert (await cluster.heartbeat("bad", **false_crash_report)).status == 200
-    assert {key: cluster.owners()[key] for key in theirs} == {key: before[key] for key in theirs}
+    assert {key: cluster.owners()[key] for key in good_shards} == {
+        key: before[key] for key in good_shards
+    }
 
 
 async def test_false_ownership_report_is_detected(cluster: CompromisedCluster):
     key, epoch = next(iter(cluster.held_by("good").items()))
     held = {**cluster.held_by("bad"), key: epoch}
-    claims = {item: {"epoch": at} for item, at in held.items()}
+    claims = {held_key: {"epoch": held_epoch} for held_key, held_epoch in held.items()}
 
     async def heartbeat_and_check_for_stray_event() -> bool:
         await cluster.heartbeat("bad", shards=claims)
@@ -182,6 +188,8 @@ async def test_stolen_token_cannot_exhaust_memory(
 ):
     state = cluster.node.store.state.namespaces["mine"]
     shards = len(state.shards)
+
+    # Reports of more invented shards than the leader tracks create nothing and stay bounded.
     for flood in range(2):
         names = [f"stray-{flood}-{item}" for item in range(STRAYS_MAX + 2_000)]
         strays = {key: {"epoch": 1, "load": 1.0} for key in names}
@@ -195,6 +203,8 @@ async def test_stolen_token_cannot_exhaust_memory(
         "loads of other executors' shards are ignored"
     )
     assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
+
+    # Labels are limited in number (32) and in length.
     too_many_labels = {f"l{item}": "x" for item in range(33)}
     assert (await cluster.heartbeat("bad", labels=too_many_labels)).reason == "invalid"
     assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
@@ -213,8 +223,12 @@ async def test_stolen_token_cannot_exhaust_memory(
 
 async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
     owned = cluster.held_by("bad")
-    theirs = {key: {"epoch": epoch, "load": 0.5} for key, epoch in cluster.held_by("good").items()}
-    await cluster.heartbeat("good", shards=theirs)
+    good_shards = {
+        key: {"epoch": epoch, "load": 0.5} for key, epoch in cluster.held_by("good").items()
+    }
+    await cluster.heartbeat("good", shards=good_shards)
+
+    # `bad` omits its shard loads. They count as unmeasured, and its CPU use stays visible.
     without_loads = {key: {"epoch": epoch} for key, epoch in owned.items()}
     assert (
         await cluster.heartbeat("bad", shards=without_loads, process={"cpu_cores": 1.9})

@@ -2,7 +2,7 @@
 
 `replace(old, new, now_ms)` records a reload of the tokens file, and `record_rejection` a failed
 authentication. A warning lasts for `REPORT_MS` after a rejection, and a credential is recognized
-for `RECENT_MS` after it ended. The last argument of every call is the time in ms.
+for `RECENT_MS` after it ended.
 """
 
 from coordinator.api.auth.revocations import RECENT_MS, REPORT_MS, Revocations
@@ -19,24 +19,30 @@ def token_store(text="secret", extra=""):
 
 def test_a_replaced_token_is_reported_while_it_is_used_and_for_a_limited_time():
     revocations, new = Revocations(), token_store("other")
-    revocations.replace(token_store(), new, 0)
-    revocations.replace(new, new, 1)  # a reload without changes must not forget the removal
+    revocations.replace(token_store(), new, now_ms=0)
+    revocations.replace(new, new, now_ms=1)  # a reload without changes must not forget the removal
     # A token that was never valid causes no warning.
-    revocations.record_rejection(hash_token("guess"), new, 1)
-    assert revocations.warnings(1) == []
-    revocations.record_rejection(SECRET_HASH, new, 1)
+    revocations.record_rejection(hash_token("guess"), new, now_ms=1)
+    assert revocations.warnings(now_ms=1) == []
+
+    # The removed token causes a warning, which lasts for `REPORT_MS`.
+    revocations.record_rejection(SECRET_HASH, new, now_ms=1)
     assert "'web', which was removed" in revocations.warnings(REPORT_MS)[0]
     assert revocations.warnings(REPORT_MS + 1) == []
+
+    # `RECENT_MS` after its removal, the token is no longer recognized.
     revocations.record_rejection(SECRET_HASH, new, RECENT_MS)
     assert revocations.warnings(RECENT_MS) == []
 
 
 def test_an_expired_token_is_reported_until_it_is_extended():
     revocations, expired = Revocations(), token_store(extra=", expires_at = 1970-01-01T00:00:01Z")
-    revocations.record_rejection(SECRET_HASH, expired, 1000)
-    assert "'web', which has expired" in revocations.warnings(1000)[0]
-    revocations.replace(expired, token_store(extra=", expires_at = 1970-01-01T00:00:09Z"), 1001)
-    assert revocations.warnings(1001) == []
+    revocations.record_rejection(SECRET_HASH, expired, now_ms=1000)
+    assert "'web', which has expired" in revocations.warnings(now_ms=1000)[0]
+    revocations.replace(
+        expired, token_store(extra=", expires_at = 1970-01-01T00:00:09Z"), now_ms=1001
+    )
+    assert revocations.warnings(now_ms=1001) == []
 
 
 def test_only_the_latest_removals_are_remembered():
@@ -44,9 +50,9 @@ def test_only_the_latest_removals_are_remembered():
     names = [f"c{number}" for number in range(ENTRIES_MAX)]
     many = parse_tokens("\n".join(f'certificates.{name}.role = "router"' for name in names))
     # Remove `web` first, then `ENTRIES_MAX` certificates, which push it out of the record.
-    revocations.replace(token_store(), many, 0)
-    revocations.replace(many, new, 0)
+    revocations.replace(token_store(), many, now_ms=0)
+    revocations.replace(many, new, now_ms=0)
     for key in (SECRET_HASH, *names):
-        revocations.record_rejection(key, new, 0)
-    assert len(revocations.warnings(0)) == ENTRIES_MAX
-    assert "'web'" not in "".join(revocations.warnings(0))
+        revocations.record_rejection(key, new, now_ms=0)
+    assert len(revocations.warnings(now_ms=0)) == ENTRIES_MAX
+    assert "'web'" not in "".join(revocations.warnings(now_ms=0))

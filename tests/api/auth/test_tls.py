@@ -40,16 +40,16 @@ Runner = Callable[[Any], None]
 def tls_nodes(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
     """Nodes that are reached as https://localhost, with the tokens of `folder`."""
     ports = free_ports(2 * count)
-    peers = ", ".join(f'n{at + 1} = "127.0.0.1:{ports[at]}"' for at in range(count))
+    peers = ", ".join(f'n{index + 1} = "127.0.0.1:{ports[index]}"' for index in range(count))
     return [
         parse_settings(
             f"""
             [node]
-            name = "n{at + 1}"
+            name = "n{index + 1}"
             peers = {{ {peers} }}
             [api]
-            bind = "127.0.0.1:{ports[count + at]}"
-            advertised_url = "https://localhost:{ports[count + at]}"
+            bind = "127.0.0.1:{ports[count + index]}"
+            advertised_url = "https://localhost:{ports[count + index]}"
             [security]
             tokens_file = "{folder}/tokens.toml"
             api_certificate = "{folder}/localhost.pem"
@@ -61,7 +61,7 @@ def tls_nodes(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
             """,
             {},
         )
-        for at in range(count)
+        for index in range(count)
     ]
 
 
@@ -116,6 +116,8 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             with contextlib.suppress(ConnectionResetError):
                 assert b"HTTP" not in await reader.read()
             writer.close()
+
+            # Open a TLS connection and use it once.
             open_reader, open_writer = await asyncio.open_connection(
                 "localhost", port, ssl=ssl.create_default_context(cafile=folder / "ca.pem")
             )
@@ -164,13 +166,18 @@ def test_slow_handshake_is_aborted(folder: Path):
 
 
 @BOTH_LOOPS
-def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runner):
+def test_stalled_handshakes_count_toward_the_connection_limit_and_yield_to_a_new_client(
+    folder: Path, run: Runner
+):
     Keys(folder)
 
     async def scenario() -> None:
         limits = "[limits]\nconnections = 8\nconnections_per_address = 8"
         async with running(*tls_nodes(folder, extra=limits)) as (node,):
             port = node.settings.api_address[1]
+
+            # Twenty clients compete for eight connections. Half begin a handshake, half send
+            # nothing.
             slow_clients = [socket.create_connection(("127.0.0.1", port)) for _ in range(20)]
             for slow_client in slow_clients[::2]:
                 slow_client.sendall(b"\x16\x03\x01")
@@ -195,12 +202,14 @@ def test_handshakes_use_slots_and_the_oldest_is_evicted(folder: Path, run: Runne
 
 
 @BOTH_LOOPS
-def test_silent_clients_do_not_block_handshakes(folder: Path, run: Runner):
+def test_clients_that_send_nothing_do_not_block_handshakes(folder: Path, run: Runner):
     Keys(folder)
 
     async def scenario() -> None:
         async with running(*tls_nodes(folder)) as (node,):
             port = node.settings.api_address[1]
+
+            # More clients than may handshake at once connect and send nothing.
             silent = [
                 socket.create_connection(("127.0.0.1", port)) for _ in range(2 * HANDSHAKES_MAX)
             ]
@@ -224,6 +233,7 @@ def test_failed_handshakes_throttle_the_address(
     Keys(folder)
 
     async def scenario() -> None:
+        # `suspects_per_s` is the rate at which connections of throttled addresses are accepted.
         limits = "[limits]\nsuspects_per_s = 20\nheader_timeout_s = 5"
         async with running(*tls_nodes(folder, extra=limits)) as (node,):
             port = node.settings.api_address[1]
@@ -290,7 +300,7 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
     )
 
     async def scenario() -> None:
-        settings = tls_nodes(folder, 3, f'api_client_ca = "{folder}/ca.pem"')
+        settings = tls_nodes(folder, count=3, extra=f'api_client_ca = "{folder}/ca.pem"')
         async with running(*settings) as nodes, tls_client(folder, "boss.example") as session:
             await wait_for_namespace(*nodes)
             (leader,) = [node for node in nodes if node.leader.is_leading]

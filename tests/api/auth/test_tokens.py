@@ -31,7 +31,7 @@ from coordinator.api.auth.tokens import (
 )
 
 NOW_MS = 1_800_000_000_000  # 2027-01-15T08:00:00Z
-SHA = hash_token("x").hex()
+VALID_HASH = hash_token("x").hex()
 
 
 def parse_errors(text: str) -> list[str]:
@@ -94,16 +94,16 @@ def test_certificate_must_match_exactly_one_entry():
     ("text", "expected"),
     [
         ("[tokens]\na = 5", "tokens.a: must be a table, not a number"),
-        (f'[tokens]\na = {{ sha256 = "{SHA}" }}', "tokens.a.role: is missing"),
+        (f'[tokens]\na = {{ sha256 = "{VALID_HASH}" }}', "tokens.a.role: is missing"),
         ('[tokens]\na = { role = "viewer" }', "tokens.a.sha256: is missing"),
-        (f'[tokens]\na = {{ role = "root", sha256 = "{SHA}" }}', "tokens.a.role: must be '"),
+        (f'[tokens]\na = {{ role = "root", sha256 = "{VALID_HASH}" }}', "tokens.a.role: must be '"),
         ('[tokens]\na = { role = "viewer", sha256 = "x" }', "tokens.a.sha256: expected str match"),
         (
             f"[tokens]\na = {entry_for('x', ', namespace = []')}",
             "tokens.a.namespace: unknown key; did",
         ),
         (
-            f"[tokens]\na = {entry_for('x', ', executors = [' + chr(34) + '*a' + chr(34) + ']')}",
+            "[tokens]\na = " + entry_for("x", ', executors = ["*a"]'),
             "tokens.a.exec",
         ),
         (f'[tokens]\n"a b" = {entry_for("x")}', "tokens.a b: does not match"),
@@ -116,11 +116,11 @@ def test_certificate_must_match_exactly_one_entry():
             "tokens.a.expires_at: n",
         ),
         (
-            f'[tokens]\na = {{ role = "metrics", sha256 = "{SHA}", namespaces = ["n"] }}',
+            f'[tokens]\na = {{ role = "metrics", sha256 = "{VALID_HASH}", namespaces = ["n"] }}',
             "tokens.a.namespaces: the metrics role cannot be limited",
         ),
         (
-            f'[tokens]\na = {{ role = "router", sha256 = "{SHA}", hosts = ["n"] }}',
+            f'[tokens]\na = {{ role = "router", sha256 = "{VALID_HASH}", hosts = ["n"] }}',
             "tokens.a.hosts: applies only to the executor role, not router",
         ),
         (
@@ -139,7 +139,7 @@ def test_certificate_must_match_exactly_one_entry():
             for limit in ("namespaces", "executors", "hosts")
         ),
         (
-            f"[tokens]\na = {entry_for('x', ', namespaces = ' + 2 * chr(34))}",
+            "[tokens]\na = " + entry_for("x", ', namespaces = ""'),
             "tokens.a.namespaces: ",
         ),
         ("[certificates]\na = { role = 'viewer', namespaces = [] }", "certificates.a.namespaces"),
@@ -147,6 +147,7 @@ def test_certificate_must_match_exactly_one_entry():
     ],
 )
 def test_each_error_names_its_location(text: str, expected: str):
+    """`expected` is only the beginning of the error message."""
     assert any(error.startswith(expected) for error in parse_errors(text)), parse_errors(text)
 
 
@@ -169,7 +170,7 @@ def test_too_many_entries_are_rejected():
     ]
 
 
-VALUES = st.recursive(
+TOML_VALUES = st.recursive(
     st.one_of(
         st.text(max_size=20).map(json.dumps),
         st.integers().map(str),
@@ -183,10 +184,10 @@ FIELDS = ["role", "sha256", "namespaces", "hosts", "requests_per_s", "expires_at
 
 
 @settings(derandomize=True, max_examples=100, deadline=None)
-@given(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=7), st.text(max_size=8))
+@given(st.dictionaries(st.sampled_from(FIELDS), TOML_VALUES, max_size=7), st.text(max_size=8))
 def test_arbitrary_text_parses_or_raises_token_file_error(fields: dict[str, str], label: str):
     # Half of the examples start from a valid entry, so that they reach the later checks.
-    valid = {"role": '"executor"', "sha256": f'"{SHA}"'} if len(fields) % 2 else {}
+    valid = {"role": '"executor"', "sha256": f'"{VALID_HASH}"'} if len(fields) % 2 else {}
     inline = ", ".join(f"{key} = {value}" for key, value in (valid | fields).items())
     for text in (
         f"[tokens]\n{json.dumps(label)} = {{ {inline} }}",

@@ -13,7 +13,7 @@ from coordinator.api.dispatch.route import KEY_IN_QUERY, Parameter, Route
 from coordinator.api.routes import ROUTES
 from tests.api.nodes import DOCUMENT, ApiClient
 
-VALUES = {
+PATH_VARIABLES = {
     "namespace": "n",
     "executor": "e",
     "host": "h",
@@ -21,13 +21,13 @@ VALUES = {
     "key": "k",
     "reason": "invalid",
 }
-JUNK = "\u202e nothing, of any kind"
+INVALID_FOR_EVERY_PARAMETER = "\u202e nothing, of any kind"
 
 
 def path_of(route: Route) -> str:
     path = route.path
     for name in route.variables:
-        path = path.replace(f"{{{name}}}", VALUES.get(name, "x"))
+        path = path.replace(f"{{{name}}}", PATH_VARIABLES.get(name, "x"))
     return path
 
 
@@ -69,8 +69,10 @@ def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parame
         for described in operation["parameters"]
         if described["name"] == parameter.name
     )
+
+    # Check whichever constraints the parameter documents: a pattern, choices or a range.
     if "pattern" in schema:
-        assert not re.search(schema["pattern"], JUNK + "\x00")
+        assert not re.search(schema["pattern"], INVALID_FOR_EVERY_PARAMETER + "\x00")
     for choice in schema.get("enum", ()):
         assert parameter.error_for(choice) == ""
     if "maximum" in schema:

@@ -355,15 +355,15 @@ async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiC
     cursor = (await limited_api.get(f"{ns}/routing")).body["cursor"]
     path = f"{ns}/routing?after={cursor}&wait=20s"
     polls = [asyncio.ensure_future(limited_api.get(path)) for _ in range(2)]
-    await wait_for_polls(limited_api, 2)
+    await wait_for_polls(limited_api, count=2)
     response = await limited_api.get(path)
     assert (response.status, response.reason) == (429, "too_many_waiters")
     assert response.headers["Retry-After"] == "1"
     polls[0].cancel()  # a disconnect frees the slot at once
     await asyncio.gather(polls[0], return_exceptions=True)
-    await wait_for_polls(limited_api, 1)
+    await wait_for_polls(limited_api, count=1)
     third = asyncio.ensure_future(limited_api.get(path))
-    await wait_for_polls(limited_api, 2)
+    await wait_for_polls(limited_api, count=2)
     assert not third.done()
     await limited_api.join(ns, "e1")
     assert {reply.status for reply in await asyncio.gather(polls[1], third)} == {200}
@@ -372,7 +372,7 @@ async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiC
 async def test_waiting_lookups_use_long_poll_slots(limited_api: ApiClient):
     ns = await limited_api.namespace()
     waiting = [asyncio.ensure_future(limited_api.get(f"{ns}/shards/{key}/owner")) for key in "ab"]
-    await wait_for_polls(limited_api, 2)
+    await wait_for_polls(limited_api, count=2)
     assert (await limited_api.get(f"{ns}/shards/c/owner")).reason == "too_many_waiters"
     await limited_api.join(ns, "e1")
     assert {response.status for response in await asyncio.gather(*waiting)} == {200}

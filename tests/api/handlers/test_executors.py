@@ -90,7 +90,7 @@ async def test_a_new_incarnation_closes_the_old_one(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
     assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
-    old = await api.heartbeat(ns, "e1", 2)
+    old = await api.heartbeat(ns, "e1", sequence=2)
     assert (old.reason, old.body["cause"]) == ("incarnation_closed", "superseded")
     poll = await get_assignments(api, ns, "e1")
     assert (poll.reason, poll.body["cause"]) == ("incarnation_closed", "superseded")
@@ -99,9 +99,9 @@ async def test_a_new_incarnation_closes_the_old_one(api: ApiClient):
 async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1")
-    assert (await api.heartbeat(ns, "e1", 5)).status == 200
-    assert (await api.heartbeat(ns, "e1", 5)).status == 200
-    stale = await api.heartbeat(ns, "e1", 4)
+    assert (await api.heartbeat(ns, "e1", sequence=5)).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=5)).status == 200
+    stale = await api.heartbeat(ns, "e1", sequence=4)
     assert (stale.status, stale.reason) == (409, "stale_sequence")
 
 
@@ -215,7 +215,7 @@ async def test_invalid_name_cannot_join(api: ApiClient, executor: str):
 
 
 async def test_assignments_are_always_the_full_set(api: ApiClient):
-    ns = await api.namespace("fixed", 4)
+    ns = await api.namespace("fixed", shards=4)
     await api.join(ns, "e1")
 
     async def has_all_shards() -> bool:
@@ -244,7 +244,7 @@ async def test_an_assignment_poll_ends_when_its_assignments_change(api: ApiClien
     await api.join(ns, "e1")
     cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
     poll = asyncio.ensure_future(get_assignments(api, ns, "e1", f"&after={cursor}&wait=20s"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     assert not poll.done()
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     response = await poll
@@ -336,7 +336,7 @@ async def test_deregistering_reassigns_shards_at_once(api: ApiClient):
     for _ in range(2):  # deregistering is idempotent
         assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
     assert (await api.owner(ns, "a"))["executor"] == "e2"
-    late = await api.heartbeat(ns, "e1", 2)
+    late = await api.heartbeat(ns, "e1", sequence=2)
     assert (late.reason, late.body["cause"]) == ("incarnation_closed", "left")
 
 
@@ -347,7 +347,7 @@ async def leave_for_restart(api: ApiClient, ns: str, back_within_s: float = 20) 
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     await api.join(ns, "e2")
     leaving = await api.heartbeat(
-        ns, "e1", 2, status="leaving", back_within_s=back_within_s, version="v1"
+        ns, "e1", sequence=2, status="leaving", back_within_s=back_within_s, version="v1"
     )
     # Because it will return, it is not drained: it keeps its shard until it deregisters.
     assert leaving.body["status"] == "cordoned"
@@ -364,6 +364,8 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
     assert (response.status, response.reason) == (503, "shard_unassigned")
     assert time.monotonic() - sent_at < 1  # a lookup does not wait for the restart
     assert "e1" in response.body["detail"]
+
+    # Operators see the reservation on the shard and in the list of returning executors.
     shard = (await api.get(f"{ns}/shards/a")).body
     assert (shard["state"], shard["reserved"], shard["executor"]) == ("vacant", "e1", None)
     returning = (await api.get(f"{ns}/executors")).body["returning"]
@@ -371,6 +373,8 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
         ("e1", 1, 20.0)
     ]
     assert returning[0]["version"] == "v1"
+
+    # The new incarnation gets the shard back with a higher epoch.
     epoch = shard["epoch"]
     rejoined = await api.heartbeat(ns, "e1", incarnation="e1-b")
     assert rejoined.status == 200
@@ -410,10 +414,12 @@ async def test_back_within_is_ignored_unless_leaving(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1", back_within_s=9)
     assert (await api.get(f"{ns}/executors/e1")).body["back_within_s"] is None
-    await api.heartbeat(ns, "e1", 2, status="leaving", back_within_s=9)
+    await api.heartbeat(ns, "e1", sequence=2, status="leaving", back_within_s=9)
     body = (await api.get(f"{ns}/executors/e1")).body
     assert (body["leaving"], body["back_within_s"]) == (True, 9.0)
-    assert (await api.heartbeat(ns, "e1", 3, status="leaving", back_within_s=-1)).status == 422
+    assert (
+        await api.heartbeat(ns, "e1", sequence=3, status="leaving", back_within_s=-1)
+    ).status == 422
 
 
 async def test_balance_reports_mixed_versions(api: ApiClient):
@@ -442,11 +448,11 @@ async def test_a_leaving_executor_is_drained_by_handoff(api: ApiClient):
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     await api.owner(ns, "a")
     await api.join(ns, "e2")
-    leaving = await api.heartbeat(ns, "e1", 2, status="leaving")
+    leaving = await api.heartbeat(ns, "e1", sequence=2, status="leaving")
     assert leaving.body["status"] == "draining"
     await until(lambda: api.release(ns, "e1"))
     assert (await api.owner(ns, "a"))["executor"] == "e2"
-    assert (await api.heartbeat(ns, "e1", 3, status="leaving")).body["status"] == "drained"
+    assert (await api.heartbeat(ns, "e1", sequence=3, status="leaving")).body["status"] == "drained"
 
 
 async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiClient):
@@ -456,6 +462,8 @@ async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiCli
     before = await api.owner(ns, "a")
     assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
     successor_path = f"{ns}/executors/e1/assignments?incarnation=e1-b"
+
+    # The old incarnation may still run the shard, so the new one gets nothing yet.
     assert (await api.get(successor_path)).body["assignments"] == []
     left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
     assert left.status == 204
@@ -465,7 +473,7 @@ async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiCli
 
 
 async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
-    ns = await api.namespace("fixed", 100)
+    ns = await api.namespace("fixed", shards=100)
     await api.join(ns, "e1")
 
     async def has_all_shards() -> bool:
@@ -476,25 +484,26 @@ async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
         line["key"]: {"epoch": line["epoch"], "load": 0.01}
         for line in (await get_assignments(api, ns, "e1")).body["assignments"]
     }
-    assert (await api.heartbeat(ns, "e1", 2, shards=held)).status == 200
+    assert (await api.heartbeat(ns, "e1", sequence=2, shards=held)).status == 200
     body = (await api.get(f"{ns}/executors/e1")).body
     assert body["load"] == pytest.approx(1.0)
     assert body["shards"] == 100
 
 
+# Repeated, because the order of the two requests varies.
 @pytest.mark.parametrize("_try", range(4))
 async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
     api: ApiClient, _try: int
 ):
-    ns = await api.namespace("fixed", 2)
+    ns = await api.namespace("fixed", shards=2)
     await api.join(ns, "e1")
-    await until(lambda: _has_assignment_count(api, ns, "e1-a", 2))
+    await until(lambda: _has_assignment_count(api, ns, "e1-a", count=2))
     # Both requests are validated before either is committed.
     await asyncio.gather(
         api.heartbeat(ns, "e1", incarnation="e1-b"),
         api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a"),
     )
-    await until(lambda: _has_assignment_count(api, ns, "e1-b", 2), within_s=3.0)
+    await until(lambda: _has_assignment_count(api, ns, "e1-b", count=2), within_s=3.0)
 
 
 async def _has_assignment_count(api: ApiClient, ns: str, incarnation: str, count: int) -> bool:
@@ -530,8 +539,10 @@ async def test_invalid_key_is_rejected_and_named_in_every_field(
         response = await api.request("POST", f"{ns}/executors/e1/acks", body)
     assert (response.status, response.reason) == (422, "invalid")
     (error,) = response.body["errors"]
-    # Elsewhere, the schema rejects an empty key or one over 256 characters with its own message.
-    if field == "shards" or "control" in failure or (key and len(key) <= 256):
+    # Outside `shards`, the schema rejects an empty key or one over 256 characters first, with a
+    # generic message. In all other cases, the error quotes the start of the key.
+    is_rejected_by_schema = field != "shards" and not 1 <= len(key) <= 256
+    if not is_rejected_by_schema:
         assert error == {"path": field, "message": f"the key {key[:64]!r} {failure}"}
     # The lease survives: the same heartbeat without the key is accepted.
     assert (await api.heartbeat(ns, "e1", sequence=10, shards={"good": {"epoch": 1}})).status == 200

@@ -65,31 +65,35 @@ async def pods(tmp_path, monkeypatch):
 
 
 async def failing_checks(caller):
+    """Return the names of the readiness checks that the node fails."""
     lines = (await caller.get("/readyz?verbose")).raw.decode().splitlines()
-    return [line[4:] for line in lines if line.startswith("[-]")]
+    return [line.removeprefix("[-] ") for line in lines if line.startswith("[-]")]
 
 
 async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
-    await ready(await pods.replace(2, "127.0.0.2"))
-    n1 = await pods.replace(1, "127.0.0.2")
+    # n2 moves and becomes ready. Then n1 moves, while DNS still has both old addresses.
+    await ready(await pods.replace(number=2, ip="127.0.0.2"))
+    n1 = await pods.replace(number=1, ip="127.0.0.2")
     await until(lambda: pods.nodes[1].consensus.status().has_quorum)
     for _ in range(5):  # n1 and n2 cannot resolve each other, so n0 must not stop yet
         await asyncio.sleep(0.2)
         assert "peers connected" in await failing_checks(n1)
+
+    # Once DNS has the new address of n2, n1 becomes ready and n0 can be replaced.
     pods.dns.records["n2.test"] = "127.0.0.2"
     await ready(n1)
 
     await pods.stacks[0].aclose()  # stops n0
     await ready(n1)
     await n1.namespace()  # a write commits, so n1 and n2 form a quorum
-    n0 = await pods.replace(0, "127.0.0.2")
+    n0 = await pods.replace(number=0, ip="127.0.0.2")
     pods.dns.records["n1.test"] = "127.0.0.2"
     await ready(n0)
 
 
 async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
     await pods.stacks[2].aclose()  # stops n2
-    await ready(await pods.replace(1, "127.0.0.1"))
+    await ready(await pods.replace(number=1, ip="127.0.0.1"))
 
 
 async def test_a_broken_link_between_followers_does_not_end_readiness(pods):

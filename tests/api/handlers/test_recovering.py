@@ -20,7 +20,9 @@ SHORT_LEASE = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 0.4, "initial_hol
 LONG_LEASE = {"lease_ttl_s": 30}
 
 
-async def report_held(api: ApiClient, ns: str, executor: str, sequence: int = 1, **fields: object):
+async def survivor_heartbeat(
+    api: ApiClient, ns: str, executor: str, sequence: int = 1, **fields: object
+):
     """A heartbeat from an executor that outlived the previous cluster."""
     return await api.heartbeat(ns, executor, sequence, joining=False, **fields)
 
@@ -28,17 +30,17 @@ async def report_held(api: ApiClient, ns: str, executor: str, sequence: int = 1,
 async def lengthen_lease(api: ApiClient, ns: str) -> None:
     """Give e1 a lease that outlasts the test. The window stays as short as it was."""
     assert (await api.request("PATCH", ns, {"policy": LONG_LEASE})).status == 200
-    assert (await report_held(api, ns, "e1", 2, shards=None)).status == 200
+    assert (await survivor_heartbeat(api, ns, "e1", sequence=2, shards=None)).status == 200
 
 
-async def is_open(api: ApiClient, ns: str) -> bool:
+async def is_window_open(api: ApiClient, ns: str) -> bool:
     recovering: bool = (await api.get(ns)).body["recovering"]
     return recovering
 
 
-async def wait_until_closed(api: ApiClient, ns: str) -> None:
+async def wait_until_window_closes(api: ApiClient, ns: str) -> None:
     async def is_closed() -> bool:
-        return not await is_open(api, ns)
+        return not await is_window_open(api, ns)
 
     await until(is_closed)
 
@@ -66,7 +68,7 @@ async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClie
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.create_task(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     name = ns.rpartition("/")[2]
     assert (await api.request("DELETE", f"{ns}?confirm={name}")).status == 204
     assert (await api.request("PUT", ns, {"kind": "open"})).status == 201
@@ -76,7 +78,7 @@ async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClie
 async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     ns = await api.namespace(is_recovering=True, **SHORT_LEASE)
     assert (
-        await report_held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
+        await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
     ).status == 200
     rows = (await api.get(f"{ns}/shards")).body["shards"]
     assert [(row["key"], row["executor"], row["state"]) for row in rows] == [
@@ -85,7 +87,7 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     ]
     assert all(row["epoch"] > 8 for row in rows)
     await lengthen_lease(api, ns)
-    await wait_until_closed(api, ns)
+    await wait_until_window_closes(api, ns)
     assert (await api.owner(ns, "a"))["executor"] == "e1"
     assignments = await api.get(f"{ns}/executors/e1/assignments?incarnation=e1-a")
     assert [line["key"] for line in assignments.body["assignments"]] == ["a", "b"]
@@ -95,10 +97,10 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
 
 async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
     ns = await api.namespace(is_recovering=True, **SHORT_LEASE)
-    assert (await report_held(api, ns, "e1", shards={}, last_held={"a": 7})).status == 200
+    assert (await survivor_heartbeat(api, ns, "e1", shards={}, last_held={"a": 7})).status == 200
     await lengthen_lease(api, ns)
     assert (await api.get(f"{ns}/shards")).body["shards"] == []
-    await wait_until_closed(api, ns)
+    await wait_until_window_closes(api, ns)
     owner = await api.owner(ns, "a")
     assert owner["executor"] == "e1"
     assert owner["epoch"] > 7
@@ -107,7 +109,7 @@ async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClie
 async def test_a_large_report_is_adopted_in_several_commits(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
     shards = {f"shard-{number:05}": {"epoch": 7} for number in range(3_000)}
-    assert (await report_held(api, ns, "e1", shards=shards)).status == 200
+    assert (await survivor_heartbeat(api, ns, "e1", shards=shards)).status == 200
     assert (await api.get(ns)).body["shards"] == 3_000
     metrics = (await api.get("/metrics")).raw.decode()
     name = ns.rpartition("/")[2]
@@ -117,17 +119,20 @@ async def test_a_large_report_is_adopted_in_several_commits(api: ApiClient):
 
 async def test_impossible_epoch_is_rejected(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    response = await report_held(api, ns, "e1", shards={"a": {"epoch": 2**53 - 1}})
+    response = await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 2**53 - 1}})
     assert (response.status, response.reason) == (422, "invalid")
     assert (await api.get(f"{ns}/executors")).body["executors"] == []
 
 
 async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    first = await report_held(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
+    first = await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
     assert first.body["not_renewed"] == []
-    assert (await report_held(api, ns, "e2", shards={"a": {"epoch": 8}})).body["not_renewed"] == []
-    repeated = await report_held(api, ns, "e1", 2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
+    newer = await survivor_heartbeat(api, ns, "e2", shards={"a": {"epoch": 8}})
+    assert newer.body["not_renewed"] == []
+    repeated = await survivor_heartbeat(
+        api, ns, "e1", sequence=2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}}
+    )
     assert repeated.body["not_renewed"] == ["a"]
     conflicts = (await api.get(f"{ns}/events?kind=claim_conflict")).body["events"]
     pairs = {(item["executor"], item["target"], item["shard"]) for item in conflicts}
@@ -136,13 +141,13 @@ async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
 
 async def test_unknown_executor_that_neither_joins_nor_claims_is_told_it_expired(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    response = await report_held(api, ns, "e1")
+    response = await survivor_heartbeat(api, ns, "e1")
     assert (response.status, response.body["cause"]) == (409, "expired")
 
 
 async def test_manual_moves_are_rejected_during_the_claim_window(api: ApiClient):
     ns = await api.namespace(is_recovering=True)
-    await report_held(api, ns, "e1", shards={"a": {"epoch": 7}})
+    await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 7}})
     await api.join(ns, "e2")
     response = await api.post(f"{ns}/shards/a/move", {"to": "e2"})
     assert (response.status, response.reason) == (503, "recovering")
@@ -155,8 +160,10 @@ async def test_a_second_surviving_incarnation_is_adopted_after_one_with_many_cla
     """
     ns = await api.namespace(is_recovering=True, **LONG_LEASE)
     first_claims = {f"k{number}": {"epoch": 7} for number in range(700)}
-    assert (await report_held(api, ns, "e1", shards=first_claims)).status == 200
-    successor = await report_held(api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}})
+    assert (await survivor_heartbeat(api, ns, "e1", shards=first_claims)).status == 200
+    successor = await survivor_heartbeat(
+        api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}}
+    )
     assert (successor.status, successor.body["status"], successor.body["not_renewed"]) == (
         200,
         "active",

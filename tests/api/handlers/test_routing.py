@@ -86,7 +86,7 @@ async def test_without_create_an_unknown_key_stays_unknown(api: ApiClient):
 
 
 async def test_a_fixed_namespace_has_only_its_numbered_shards(api: ApiClient):
-    ns = await api.namespace("fixed", 2)
+    ns = await api.namespace("fixed", shards=2)
     await api.join(ns, "e1")
     assert (await api.owner(ns, "1"))["executor"] == "e1"
     for query in ("", "?create=true"):
@@ -183,7 +183,7 @@ async def test_a_routing_poll_returns_on_a_change(api: ApiClient):
     polls = [
         asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s")) for _ in range(5)
     ]
-    await wait_for_polls(api, 5)
+    await wait_for_polls(api, count=5)
     await api.post(f"{ns}/executors/e1/cordon")
     responses = await asyncio.gather(*polls)
     assert len({response.raw for response in responses}) == 1
@@ -298,7 +298,7 @@ async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
     assert (await poll).reason == "namespace_not_found"
 

@@ -87,7 +87,7 @@ async def scrape_metrics(api: ApiClient) -> dict[tuple[str, tuple[str, ...]], fl
 
 
 async def test_metrics_reflect_the_state(api: ApiClient):
-    ns = await api.namespace("fixed", 4)
+    ns = await api.namespace("fixed", shards=4)
     name = ns.rpartition("/")[2]
     await api.join(ns, "e1")
     for key in "0123":
@@ -101,7 +101,7 @@ async def test_metrics_reflect_the_state(api: ApiClient):
     assert before["shards_unassigned", (name,)] == 0
     await api.release(ns, "e1")
     await api.post(f"{ns}/executors/e1/cordon")
-    await api.heartbeat(ns, "e1", 2)
+    await api.heartbeat(ns, "e1", sequence=2)
     after = await scrape_metrics(api)
     assert after["shards", (name, "parked")] == 1
     assert after["executors", (name, "cordoned")] == 1
@@ -135,7 +135,7 @@ async def test_open_long_polls_are_counted(api: ApiClient):
     ns = await api.namespace()
     cursor = (await api.get(f"{ns}/routing")).body["cursor"]
     poll = asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     assert (await scrape_metrics(api))["watch_waiters", ()] == 1
     await api.join(ns, "e1")
     assert (await poll).status == 200

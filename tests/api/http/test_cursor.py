@@ -44,7 +44,8 @@ def test_reading_a_cursor_never_raises(text: str):
 
 def test_cursor_position_is_relative_to_the_current_state():
     cursor = Cursor("c", 5)
-    assert cursor.position("c", 6) is CursorPosition.BEHIND
-    assert cursor.position("c", 5) is CursorPosition.CURRENT
-    assert cursor.position("c", 4) is CursorPosition.AHEAD
-    assert cursor.position("d", 4) is CursorPosition.NEW  # the cursor is from another cluster
+    assert cursor.position(cluster_id="c", revision=6) is CursorPosition.BEHIND
+    assert cursor.position(cluster_id="c", revision=5) is CursorPosition.CURRENT
+    assert cursor.position(cluster_id="c", revision=4) is CursorPosition.AHEAD
+    # The cursor is from another cluster.
+    assert cursor.position(cluster_id="d", revision=4) is CursorPosition.NEW

@@ -55,6 +55,7 @@ async def three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
 
 
 async def leader_of(*callers: ApiClient) -> ApiClient | None:
+    """Return the client whose node is the leader, if it is among these."""
     leading = [caller for caller in callers if (await caller.get("/leader")).status == 200]
     return leading[0] if leading else None
 
@@ -73,17 +74,19 @@ async def test_any_node_accepts_leader_requests(cluster: Cluster):
     follower, other = cluster.followers
     ns = await follower.namespace()
     assert (await follower.heartbeat(ns, "e1")).status == 200
-    assert (await other.heartbeat(ns, "e1", 2)).status == 200
+    assert (await other.heartbeat(ns, "e1", sequence=2)).status == 200
     assert (await other.get(f"{ns}/balance")).status == 200
     (executor,) = (await other.get(f"{ns}/executors")).body["executors"]
     assert executor["heartbeat_age_s"] is not None
     drain = await follower.post(f"{ns}/executors/e1/drain", {"reason": "x"})
     assert (drain.status, drain.body["by"]) == (200, "127.0.0.1")
-    closed = await follower.heartbeat(ns, "e1", 3, incarnation="other", joining=False)
+    closed = await follower.heartbeat(ns, "e1", sequence=3, incarnation="other", joining=False)
     assert (closed.reason, closed.body["cause"]) == ("incarnation_closed", "expired")
 
 
-async def test_a_forwarded_request_keeps_its_id_key_and_precondition(cluster: Cluster):
+async def test_a_forwarded_request_keeps_its_request_id_idempotency_key_and_if_match(
+    cluster: Cluster,
+):
     follower = cluster.followers[0]
     ns = await follower.namespace()
     response = await follower.post(f"{ns}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
@@ -92,6 +95,8 @@ async def test_a_forwarded_request_keeps_its_id_key_and_precondition(cluster: Cl
     first = await follower.post(f"{ns}/hosts/h2/drain", **key)
     repeated = await cluster.leader.post(f"{ns}/hosts/h2/drain", **key)
     assert first.body["id"] == repeated.body["id"]
+
+    # The ETag is the policy version, which is 1 here and 2 after the next change.
     late = await follower.request(
         "PATCH", ns, {"policy": {"drain_in_flight": 9}}, headers={"If-Match": '"7"'}
     )
@@ -245,7 +250,7 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     assert moved.body["leader"] == target
     await until(lambda: leader_of(follower))
     assert (await follower.owner(ns, "a"))["epoch"] == owner["epoch"]
-    assert (await cluster.leader.heartbeat(ns, "e1", 2)).status == 200
+    assert (await cluster.leader.heartbeat(ns, "e1", sequence=2)).status == 200
     await follower.post("/v1/cluster/transfer-leadership", {"to": old})
     await until(lambda: leader_of(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})
@@ -259,6 +264,8 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
         await stopped.stop()
         await asyncio.sleep(0.1)
         await ready(caller)
+
+        # n3 may not take the Raft address of n2.
         duplicate = {
             "node": "n3",
             "raft": settings[0].node.peers["n2"],
@@ -267,6 +274,8 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
         response = await caller.post("/v1/cluster/members", duplicate)
         assert (response.status, response.reason) == (409, "conflict")
         assert "is the address of n2" in response.body["detail"]
+
+        # A move to unused addresses can be repeated. The URL's trailing slash is removed.
         member = {"node": "n3", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9/"}
         dry = await caller.post("/v1/cluster/members?dry_run=true", member)
         assert (dry.body["dry_run"], dry.body["creates"]) == (True, True)
@@ -303,6 +312,8 @@ async def test_leader_requests_fail_without_a_quorum():
             response = await pending_request
             assert (response.status, response.reason) == (503, "no_leader")
             assert response.headers["Retry-After"] == "1"
+
+        # Local reads fail too, because this node has never received any state.
         for path in (
             "/v1/namespaces",
             "/v1/namespaces/n/routing",
@@ -319,28 +330,29 @@ async def test_remaining_nodes_serve_after_the_leader_is_lost():
         ns = await leader.namespace()
         await leader.join(ns, "e1")
         owner = await leader.owner(ns, "a")
-        left = [caller for caller in callers if caller is not leader]
+        survivors = [caller for caller in callers if caller is not leader]
         stopping = asyncio.ensure_future(nodes[callers.index(leader)].stop())
-        while (new := await leader_of(*left)) is None:
-            for caller in left:  # only leader-only fields may be missing
+        while (new := await leader_of(*survivors)) is None:
+            # During the election, the remaining nodes serve reads from their own state.
+            for caller in survivors:
                 (executor,) = (await caller.get(f"{ns}/executors")).body["executors"]
                 assert executor["shards"] == 1
                 assert (await caller.get(f"{ns}/shards/a")).body["executor"] == "e1"
                 assert (await caller.get(f"{ns}/shards/b")).reason == "shard_not_found"
         await stopping
-        for caller in left:
+        for caller in survivors:
             assert (await caller.owner(ns, "a"))["epoch"] == owner["epoch"]
             response = await until(partial(heartbeat_if_accepted, caller, ns))
             assert response.headers["X-Leader"] == new.base
 
 
 async def heartbeat_if_accepted(caller: ApiClient, ns: str) -> ApiResponse | None:
-    response = await caller.heartbeat(ns, "e1", 2, incarnation="e1-a")
+    response = await caller.heartbeat(ns, "e1", sequence=2, incarnation="e1-a")
     return response if response.status == 200 else None
 
 
 class FakeLeader:
-    """A server that disconnects before its response ("cut") or during the body ("half")."""
+    """A server that disconnects early: `behaviour` is "no_response" or "partial_body"."""
 
     def __init__(self, behaviour: str) -> None:
         self._behaviour = behaviour
@@ -364,7 +376,7 @@ class FakeLeader:
     async def _respond(self, request: web.Request) -> web.StreamResponse:
         transport = request.transport
         assert transport is not None
-        if self._behaviour == "cut":
+        if self._behaviour == "no_response":
             transport.abort()
             return web.Response()
         stream = web.StreamResponse()
@@ -380,20 +392,21 @@ class FakeLeader:
     [
         ("GET", "absent", "no_leader"),
         ("POST", "absent", "no_leader"),
-        ("GET", "cut", "no_leader"),
-        ("POST", "cut", "outcome_unknown"),
+        ("GET", "no_response", "no_leader"),
+        ("POST", "no_response", "outcome_unknown"),
     ],
 )
 async def test_forwarding_error_shows_whether_a_write_may_have_happened(
     method: str, behaviour: str, reason: str
 ):
-    response = await forward_to(FakeLeader("cut"), method, is_absent=behaviour == "absent")
+    """An "absent" leader refuses the connection, so it cannot have received the request."""
+    response = await forward_to(FakeLeader("no_response"), method, is_absent=behaviour == "absent")
     assert response == reason
 
 
 async def test_truncated_response_is_not_relayed_as_complete():
     with pytest.raises(aiohttp.ClientError):
-        await forward_to(FakeLeader("half"), "GET")
+        await forward_to(FakeLeader("partial_body"), "GET")
 
 
 async def forward_to(leader: FakeLeader, method: str, *, is_absent: bool = False) -> str:

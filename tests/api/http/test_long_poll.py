@@ -16,16 +16,20 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.mark.parametrize(
-    ("wait_s", "waiting", "are_aligned"),
+    ("wait_s", "open_polls", "are_aligned"),
     [(5.0, ALIGN_WAITERS_MAX, True), (5.0, ALIGN_WAITERS_MAX + 1, False), (1.0, 1, False)],
+    ids=["few long waits", "too many waits", "short wait"],
 )
 async def test_waits_end_within_their_jitter_and_align_only_if_few_and_long(
-    *, wait_s: float, waiting: int, are_aligned: bool
+    *, wait_s: float, open_polls: int, are_aligned: bool
 ):
-    polls, now = LongPolls(Watches(), 10_000, random.Random(1)), asyncio.get_running_loop().time
-    polls.count = waiting
-    drawn = [(polls._jittered_s(wait_s), now()) for _ in range(200)]
-    assert all(wait_s * (1 - JITTER) <= length_s <= wait_s for length_s, _ in drawn)
-    ticks = [(began_at + length_s) / ALIGN_S for length_s, began_at in drawn]
+    polls = LongPolls(Watches(), waiters_max=10_000, rng=random.Random(1))
+    now = asyncio.get_running_loop().time
+    polls.count = open_polls
+    lengths_and_starts = [(polls._jittered_s(wait_s), now()) for _ in range(200)]
+    assert all(wait_s * (1 - JITTER) <= length_s <= wait_s for length_s, _ in lengths_and_starts)
+    # Each wait's end in units of `ALIGN_S`, which is a whole number if the wait is aligned.
+    ticks = [(began_at + length_s) / ALIGN_S for length_s, began_at in lengths_and_starts]
     # Unaligned, only about 4 % of the 200 waits would end this close to a multiple.
-    assert (sum(abs(tick - round(tick)) < 0.02 for tick in ticks) > 150) is are_aligned
+    aligned_count = sum(abs(tick - round(tick)) < 0.02 for tick in ticks)
+    assert (aligned_count > 150) is are_aligned

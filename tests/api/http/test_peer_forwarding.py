@@ -1,8 +1,7 @@
 """A follower forwards API requests over its Raft link, so it does not need the leader's API port.
 
-In the `api_partition` fixture, that port is closed. Its `caller` (the operator token `boss`) and
-its `worker` (an executor token) are both clients of a follower, and e1 has joined the namespace
-`ns`.
+In the `api_partition` fixture, that port is closed. Its `operator` (with the token `boss`) and its
+`executor` are both clients of a follower, and e1 has joined the namespace at the path `ns`.
 """
 
 import asyncio
@@ -25,19 +24,24 @@ from tests.waiting import until
 @pytest.fixture
 async def api_partition(tmp_path):
     """Three nodes whose leader accepts no new API connections, and a client of a follower."""
-    keys = Keys(tmp_path, boss={"role": "operator"}, worker={"role": "executor"})
+    keys = Keys(tmp_path, boss={"role": "operator"}, executor={"role": "executor"})
     async with running(*settings_of(3, keys.settings)) as nodes:
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])
         leader._listener._acceptor.close()
         follower = next(node for node in nodes if node is not leader)
-        async with api_client(follower) as caller, api_client(follower) as worker:
-            caller.session.headers.update(keys.bearer("boss"))
-            worker.session.headers.update(keys.bearer("worker"))
-            await ready(caller)
-            ns = await caller.namespace()
-            await worker.join(ns, "e1")
+        async with api_client(follower) as operator, api_client(follower) as executor:
+            operator.session.headers.update(keys.bearer("boss"))
+            executor.session.headers.update(keys.bearer("executor"))
+            await ready(operator)
+            ns = await operator.namespace()
+            await executor.join(ns, "e1")
             yield SimpleNamespace(
-                leader=leader, follower=follower, caller=caller, worker=worker, ns=ns, keys=keys
+                leader=leader,
+                follower=follower,
+                operator=operator,
+                executor=executor,
+                ns=ns,
+                keys=keys,
             )
 
 
@@ -50,20 +54,20 @@ def forbid_ordinary_forwarding(api_partition):
 
 @pytest.mark.long
 async def test_no_lease_expires_during_an_api_partition(api_partition):
-    ns = await api_partition.caller.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
-    await api_partition.worker.join(ns, "e1")
-    epoch = (await api_partition.caller.owner(ns, "a"))["epoch"]
+    ns = await api_partition.operator.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
+    await api_partition.executor.join(ns, "e1")
+    epoch = (await api_partition.operator.owner(ns, "a"))["epoch"]
     # Sixteen heartbeats take at least 4 s, which is longer than the lease.
     for sequence in range(2, 18):
-        assert (await api_partition.worker.heartbeat(ns, "e1", sequence)).status == 200
+        assert (await api_partition.executor.heartbeat(ns, "e1", sequence)).status == 200
         await asyncio.sleep(0.25)
-    assert (await api_partition.caller.owner(ns, "a"))["epoch"] == epoch
+    assert (await api_partition.operator.owner(ns, "a"))["epoch"] == epoch
 
 
 async def test_an_action_is_authorized_and_audited_as_its_caller(api_partition):
     path = f"{api_partition.ns}/hosts/h/drain"
-    assert (await api_partition.worker.post(path)).reason == "forbidden"
-    assert (await api_partition.caller.post(path)).body["by"] == "boss"
+    assert (await api_partition.executor.post(path)).reason == "forbidden"
+    assert (await api_partition.operator.post(path)).body["by"] == "boss"
 
 
 async def test_the_leader_checks_the_token_of_a_heartbeat_itself(api_partition, monkeypatch):
@@ -73,26 +77,27 @@ async def test_the_leader_checks_the_token_of_a_heartbeat_itself(api_partition, 
         TokenStore, "find_token", lambda self, *args: None if self is tokens else find(self, *args)
     )
     assert (
-        await api_partition.worker.heartbeat(api_partition.ns, "e1", 2)
+        await api_partition.executor.heartbeat(api_partition.ns, "e1", sequence=2)
     ).reason == "unauthenticated"
 
 
 async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(api_partition):
     names = [f"w{number}" for number in range(40)]
-    await api_partition.worker.join(api_partition.ns, *names)
-    owner = await api_partition.caller.owner(api_partition.ns, "a")
+    await api_partition.executor.join(api_partition.ns, *names)
+    owner = await api_partition.operator.owner(api_partition.ns, "a")
     forbid_ordinary_forwarding(api_partition)
 
     async def beat(name):
         body = {"incarnation": f"{name}-a", "sequence": 2, "host": "h1", "address": f"{name}:1"}
         path = f"{api_partition.ns}/executors/{name}/heartbeat"
-        response = await api_partition.worker.post(path, body, **{"X-Request-Id": name})
+        response = await api_partition.executor.post(path, body, **{"X-Request-Id": name})
         return response.status, response.headers["X-Request-Id"]
 
+    # Each of the concurrent heartbeats gets its own response, identified by its request ID.
     assert await asyncio.gather(*map(beat, names)) == [(200, name) for name in names]
     # "%61" is "a" escaped. It takes the ordinary path, which must not forward the lookup either.
     for key in ("a", "%61"):
-        reply = await api_partition.caller.get(
+        reply = await api_partition.operator.get(
             f"{api_partition.ns}/shards/{key}/owner?consistency=linearizable"
         )
         assert reply.body["epoch"] == owner["epoch"]
@@ -100,14 +105,14 @@ async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(api_par
 
 async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(api_partition):
     path = f"{api_partition.ns}/executors/e1/heartbeat"
-    assert (await api_partition.worker.request("POST", path, data=b"{")).reason == "invalid"
-    assert (await api_partition.worker.post(path, **{HOP_HEADER: "n9"})).reason == "no_leader"
+    # Three such heartbeats: a malformed one, one already forwarded, and one that needs a commit.
+    assert (await api_partition.executor.request("POST", path, data=b"{")).reason == "invalid"
+    assert (await api_partition.executor.post(path, **{HOP_HEADER: "n9"})).reason == "no_leader"
     assert (
-        await api_partition.worker.heartbeat(api_partition.ns, "e1", 2, zone="new")
+        await api_partition.executor.heartbeat(api_partition.ns, "e1", sequence=2, zone="new")
     ).status == 200
-    assert (await api_partition.caller.get(f"{api_partition.ns}/executors/e1")).body[
-        "zone"
-    ] == "new"
+    response = await api_partition.operator.get(f"{api_partition.ns}/executors/e1")
+    assert response.body["zone"] == "new"
 
 
 @pytest.mark.parametrize(
@@ -121,6 +126,7 @@ async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(api_par
 async def test_a_link_that_breaks_after_sending_leaves_only_a_writes_outcome_unknown(
     api_partition, method, path, reason
 ):
+    # The leader aborts the Raft link as soon as the forwarded request arrives on it.
     links = api_partition.leader.consensus._links
     receive = links.handlers["streams"]
 
@@ -131,14 +137,18 @@ async def test_a_link_that_breaks_after_sending_leaves_only_a_writes_outcome_unk
             receive(peer, message)
 
     links.handlers["streams"] = break_link
-    response = await api_partition.caller.request(
+    response = await api_partition.operator.request(
         method, f"{api_partition.ns}/{path}", {} if method == "POST" else None
     )
     assert response.reason == reason
+
+    # Forwarding works again once the link has reconnected.
     links.handlers["streams"] = receive
 
     async def is_renewed():
-        return (await api_partition.worker.heartbeat(api_partition.ns, "e1", 2)).status == 200
+        return (
+            await api_partition.executor.heartbeat(api_partition.ns, "e1", sequence=2)
+        ).status == 200
 
     await until(is_renewed)
 
@@ -148,22 +158,22 @@ async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(api_parti
     # the client that nothing was written.
     api_partition.leader.consensus.services.clear()
     assert (
-        await api_partition.caller.post(f"{api_partition.ns}/hosts/h/drain")
+        await api_partition.operator.post(f"{api_partition.ns}/hosts/h/drain")
     ).reason == "no_leader"
 
 
 async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(api_partition):
     keys = [f"{number:0200d}" for number in range(3000)]
     assert (
-        await api_partition.caller.post(f"{api_partition.ns}/shards", {"keys": keys})
+        await api_partition.operator.post(f"{api_partition.ns}/shards", {"keys": keys})
     ).status == 201
-    await api_partition.caller.owner(api_partition.ns, keys[-1])
+    await api_partition.operator.owner(api_partition.ns, keys[-1])
     # Drop the leader's confirmations, so that the follower cannot serve a linearizable read.
     api_partition.follower.consensus._links.handlers["read_index_ack"] = lambda *_: None
-    url = f"{api_partition.caller.base}{api_partition.ns}/routing?consistency=linearizable"
+    url = f"{api_partition.operator.base}{api_partition.ns}/routing?consistency=linearizable"
 
     async def is_complete():
-        async with api_partition.caller.session.get(url) as response:
+        async with api_partition.operator.session.get(url) as response:
             return sorted(json.loads(await response.read())["owners"]) == keys
 
     await until(is_complete)
@@ -173,8 +183,8 @@ async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(
 
 async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(api_partition):
     path = f"{api_partition.ns}/events?consistency=linearizable"
-    cursor = (await api_partition.caller.get(path)).body["cursor"]
-    poll = asyncio.ensure_future(api_partition.caller.get(f"{path}&after={cursor}&wait=50s"))
+    cursor = (await api_partition.operator.get(path)).body["cursor"]
+    poll = asyncio.ensure_future(api_partition.operator.get(f"{path}&after={cursor}&wait=50s"))
     polls = api_partition.leader.app[APP_CONTEXT].polls
     await until(lambda: polls.count == 1)
     poll.cancel()

@@ -1,8 +1,8 @@
 """`RoutingCache` encodes a routing table once and shares the bytes between requests.
 
 A *variant* is one combination of the client's revision (`after`), the encoding and compression. A
-large table is built in slices, while the state may change. `fleet(2, 200)` builds a state with two
-executors and the shards 0 to 199, and `start` begins a handoff.
+large table is built in slices, while the state may change. `fleet` builds a state whose
+numbered shards are all assigned, and `start` begins a handoff. "c" is the cluster ID.
 """
 
 import asyncio
@@ -79,22 +79,22 @@ async def test_number_of_variants_is_bounded(monkeypatch: pytest.MonkeyPatch):
     for after in range(routing_cache.VARIANTS_MAX + 1):
         await get_table(cache, namespace, after)
     await get_table(cache, namespace, routing_cache.VARIANTS_MAX)
-    assert len(encoded_for) == routing_cache.VARIANTS_MAX + 1
-    await get_table(cache, namespace, 0)  # the oldest was evicted
+    assert len(encoded_for) == routing_cache.VARIANTS_MAX + 1  # the newest was still cached
+    await get_table(cache, namespace, after=0)  # the oldest was evicted
     assert len(encoded_for) == routing_cache.VARIANTS_MAX + 2
 
 
 async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
     namespace = build_state("n", shards=2).namespaces["n"]
     cache = RoutingCache()
-    # No delta exists for revisions below the change ring's floor.
+    # `ring` keeps recent changes. No delta exists for revisions below its `floor`.
     behind = [await get_table(cache, namespace, after) for after in range(namespace.ring.floor)]
     assert len(behind) > 1
     assert len({id(item) for item in behind}) == 1
     assert json.loads(behind[0].body)["kind"] == "snapshot"
 
 
-async def test_deleted_namespaces_are_evicted():
+async def test_the_number_of_cached_namespaces_is_bounded():
     cache = RoutingCache()
     for number in range(NAMESPACES_MAX + 1):
         namespace = build_state(f"n{number}").namespaces[f"n{number}"]
@@ -103,7 +103,9 @@ async def test_deleted_namespaces_are_evicted():
 
 
 @pytest.mark.parametrize("is_large", [False, True], ids=["at once", "off the loop"])
-async def test_compression_happens_once_for_all(monkeypatch: pytest.MonkeyPatch, is_large: object):
+async def test_concurrent_requests_share_one_compression(
+    monkeypatch: pytest.MonkeyPatch, is_large: object
+):
     calls: list[int] = []
     compress = routing_cache._compress
 
@@ -160,7 +162,7 @@ def decode(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
 async def test_sliced_table_ignores_concurrent_changes(
     monkeypatch: pytest.MonkeyPatch, slice_shards: int, *, as_gzip: bool, as_msgpack: bool
 ):
-    state = fleet(2, 200)
+    state = fleet(executors=2, shards=200)
     start(state, "0", "e2")
     park(state, "1")
     unsliced = decode(await get_table(RoutingCache(), namespace_of(state)))
@@ -169,10 +171,14 @@ async def test_sliced_table_ignores_concurrent_changes(
         {"0": "e2"},
         ["1"],
     )
+
+    # Build the same table in slices, one per iteration of the event loop.
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", slice_shards)
     building = RoutingCache().get_nowait(
-        namespace_of(state), "c", RoutingCacheKey(None, as_msgpack, as_gzip)
+        namespace_of(state),
+        "c",
+        RoutingCacheKey(after=None, as_msgpack=as_msgpack, as_gzip=as_gzip),
     )
     assert isinstance(building, asyncio.Task)
     # Park another shard between slices, stopping shortly before the build ends.
@@ -190,7 +196,7 @@ async def test_requests_after_a_change_share_the_next_build(
 ):
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", 1)
-    state, cache = fleet(2, 50), RoutingCache()
+    state, cache = fleet(executors=2, shards=50), RoutingCache()
     tasks = []
     for key in "01234":
         park(state, key)

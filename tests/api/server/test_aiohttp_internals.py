@@ -32,11 +32,11 @@ MODULES = [
 
 def inherited_private_names(cls: type) -> set[str]:
     """The private names of aiohttp's base classes that a class reads, writes or overrides."""
-    theirs = set()
+    aiohttp_names = set()
     for base in cls.__mro__:
         if base.__module__.startswith("aiohttp."):
-            theirs |= private_names(base)
-    return theirs and theirs & private_names(cls)
+            aiohttp_names |= private_names(base)
+    return aiohttp_names & private_names(cls) if aiohttp_names else set()
 
 
 def private_names(cls: type) -> set[str]:
@@ -77,14 +77,14 @@ async def serve_an_executor(monkeypatch) -> Counter[bool]:
     if the fast path is off.
     """
     async with running(*settings_of()) as (node,), api_client(node) as api:
-        offered = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path(node, monkeypatch)
         await ready(api)
         ns = await api.namespace()
         await api.join(ns, "e1")
         assert (await api.owner(ns, "7"))["executor"] == "e1"
         assert (await api.get(f"{ns}/shards/7/owner")).status == 200
-        assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(offered[True])
-    return offered
+        assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(fast_path_counts[True])
+    return fast_path_counts
 
 
 def warnings_in(caplog) -> list[dict]:
@@ -95,8 +95,8 @@ def warnings_in(caplog) -> list[dict]:
 async def test_a_tested_release_uses_the_fast_path_unless_the_option_turns_it_off(
     monkeypatch, caplog, pytestconfig
 ):
-    offered = await serve_an_executor(monkeypatch)
-    assert bool(offered[True]) is not pytestconfig.getoption("--public-aiohttp")
+    fast_path_counts = await serve_an_executor(monkeypatch)
+    assert bool(fast_path_counts[True]) is not pytestconfig.getoption("--public-aiohttp")
     assert warnings_in(caplog) == []
 
 

@@ -80,7 +80,7 @@ async def test_change_ends_the_poll_with_a_full_response(
         asyncio.ensure_future(api.get(f"{path}&wait=60s"))
         for path in (assignments_url, routing_url)
     ]
-    await wait_for_polls(api, 2)
+    await wait_for_polls(api, count=2)
     assert fast_path_counts == {True: 2}
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     assignments, routing = await asyncio.gather(*polls)
@@ -153,12 +153,12 @@ async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
     _, assignments_url, routing_url = await prepare_polls(api)
     async with raw_connection(node) as (_, writer):
         writer.write(raw_get(f"{assignments_url}&wait=60s", "a"))
-        await wait_for_polls(api, 1)
-    await wait_for_polls(api, 0)
+        await wait_for_polls(api, count=1)
+    await wait_for_polls(api, count=0)
     poll = asyncio.ensure_future(api.get(f"{routing_url}&wait=60s"))
-    await wait_for_polls(api, 1)
+    await wait_for_polls(api, count=1)
     poll.cancel()
-    await wait_for_polls(api, 0)
+    await wait_for_polls(api, count=0)
 
 
 async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
@@ -168,22 +168,26 @@ async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
     await api.get(f"{ns}/routing", Host="127.0.0.1")  # the fast path needs a known Host
     fast_path_counts.clear()
     async with raw_connection(node) as (reader, writer):
+        # A request behind an open poll moves that poll to the ordinary path, and is answered
+        # second.
         writer.write(raw_get(f"{routing_url}&wait=60s", "a"))
-        await wait_for_polls(api, 1)
+        await wait_for_polls(api, count=1)
         assert fast_path_counts == {True: 1}
         writer.write(raw_get(f"{ns}/routing", "b"))
         await writer.drain()
         await asyncio.sleep(0.05)
-        await wait_for_polls(api, 1)  # now on the ordinary path
+        await wait_for_polls(api, count=1)  # now on the ordinary path
         await api.post(f"{ns}/shards", {"keys": ["a"]})
-        assert await read_request_ids(reader, 2) == ["a", "b"]
+        assert await read_request_ids(reader, count=2) == ["a", "b"]
+
+        # A disconnect frees the poll even if another request is queued behind it.
         await api.owner(ns, "a")  # or its assignment would end the next poll
         cursor = (await api.get(f"{ns}/routing")).body["cursor"]
         writer.write(raw_get(f"{ns}/routing?after={cursor}&wait=60s", "c"))
-        await wait_for_polls(api, 1)
+        await wait_for_polls(api, count=1)
         writer.write(raw_get(f"{ns}/routing", "d"))
         await writer.drain()
-    await wait_for_polls(api, 0)
+    await wait_for_polls(api, count=0)
 
 
 async def test_a_poll_may_wait_for_longer_than_a_connection_may_be_idle(
@@ -217,11 +221,11 @@ async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
         _, assignments_url, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
         poll = asyncio.ensure_future(api.get(f"{assignments_url}&wait=60s"))
-        await wait_for_polls(api, 1)
+        await wait_for_polls(api, count=1)
         assert fast_path_counts == {True: 1}
         assert (await api.get(f"{routing_url}&wait=60s")).reason == "too_many_waiters"
         poll.cancel()
-        await wait_for_polls(api, 0)
+        await wait_for_polls(api, count=0)
 
 
 async def test_revoked_token_gets_401_when_the_poll_ends(
@@ -239,7 +243,7 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
         poll_for_change = asyncio.ensure_future(
             api.get(f"{routing_url}&wait=60s", **keys.bearer("router"))
         )
-        await wait_for_polls(api, 2)
+        await wait_for_polls(api, count=2)
         assert fast_path_counts == {True: 2}
         keys.revoke("router")
         node.reload()
@@ -256,7 +260,7 @@ async def test_shutdown_ends_polls_with_503():
             asyncio.ensure_future(api.get(f"{path}&wait=60s"))
             for path in (assignments_url, routing_url)
         ]
-        await wait_for_polls(api, 2)
+        await wait_for_polls(api, count=2)
         await node.stop()
         responses = await asyncio.gather(*polls)
         assert {(response.status, response.reason) for response in responses} == {
@@ -315,17 +319,17 @@ async def test_all_routers_are_answered_before_any_polls_again(
     ns, _, routing_url = await prepare_polls(api)
     order: list[str] = []
 
-    async def router(*, stays: bool) -> None:
+    async def router(*, polls_again: bool) -> None:
         async with raw_connection(node) as (reader, writer):
-            for name in ("first", "again") if stays else ("first",):
+            for name in ("first", "again") if polls_again else ("first",):
                 writer.write(
                     raw_get(f"{routing_url}&wait=60s", name).replace(b"127.0.0.1", host_of(node))
                 )
-                order.extend(await read_request_ids(reader, 1))
+                order.extend(await read_request_ids(reader, count=1))
 
     # One router disconnects after its first response. The other five poll again.
-    routers = asyncio.gather(*[router(stays=number > 0) for number in range(6)])
-    await wait_for_polls(api, 6)
+    routers = asyncio.gather(*[router(polls_again=number > 0) for number in range(6)])
+    await wait_for_polls(api, count=6)
     await api.post(f"{ns}/shards", {"keys": ["a"]})
     await routers
     assert order == ["first"] * 6 + ["again"] * 5

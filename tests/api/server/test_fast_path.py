@@ -72,7 +72,7 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     headers = {"Content-Type": media, "Accept": media, "X-Request-Id": "mine"}
     epoch = (await api.owner(ns, "7"))["epoch"]
 
-    async def raw_heartbeat(sequence: int, path: str) -> ApiResponse:
+    async def send_heartbeat(sequence: int, path: str) -> ApiResponse:
         body = {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": "e1:1"}
         body["shards"] = {"7": {"epoch": epoch, "load": 0.5}}
         return await api.request("POST", path, data=encode(body), headers=headers)
@@ -81,10 +81,10 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     stats, heartbeat_counts = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats_total
     before = stats.responses[route, 200], heartbeat_counts["ok"]
     fast_path_counts.clear()
-    fast = await raw_heartbeat(2, path)
+    fast = await send_heartbeat(sequence=2, path=path)
     assert fast_path_counts == {True: 1}
     assert (stats.responses[route, 200], heartbeat_counts["ok"]) == (before[0] + 1, before[1] + 1)
-    ordinary = await raw_heartbeat(3, escaped(path))
+    ordinary = await send_heartbeat(sequence=3, path=escaped(path))
     assert fast_path_counts == {True: 1, False: 1}
     assert comparable(fast) == comparable(ordinary)
     assert fast.headers["X-Request-Id"] == ordinary.headers["X-Request-Id"] == "mine"
@@ -102,13 +102,17 @@ async def test_commits_and_errors_fall_back_with_their_body(
     assert (joined.status, fast_path_counts[True]) == (200, 0), (
         "a join skips the fast path, which would cost it a second confirmation"
     )
-    moved = await api.heartbeat(ns, "e1", 2, joining=False, address="elsewhere:1")
+    moved = await api.heartbeat(ns, "e1", sequence=2, joining=False, address="elsewhere:1")
     assert (moved.status, fast_path_counts[True]) == (200, 1), "accepted, then fell back to commit"
     response = await api.get(f"{ns}/executors/e1")
     assert response.body["address"] == "elsewhere:1"
-    assert (await api.heartbeat(ns, "e1", 1)).reason == "stale_sequence"
-    assert (await api.heartbeat(ns, "e1", 3, capacity=-1)).reason == "invalid"
-    assert (await api.heartbeat(ns, "e1", 3, incarnation="other", joining=False)).status == 409
+
+    # Invalid requests get the errors of the ordinary path.
+    assert (await api.heartbeat(ns, "e1", sequence=1)).reason == "stale_sequence"
+    assert (await api.heartbeat(ns, "e1", sequence=3, capacity=-1)).reason == "invalid"
+    assert (
+        await api.heartbeat(ns, "e1", sequence=3, incarnation="other", joining=False)
+    ).status == 409
     assert (await api.get(f"{ns}/shards/%00/owner")).reason == "invalid"
     assert (await api.get(f"{ns}/shards/7/owner?creat=true")).reason == "invalid"
     assert (await api.get("/v1/namespaces/nowhere/shards/7/owner")).status == 404
@@ -135,13 +139,14 @@ async def test_unsupported_headers_use_the_ordinary_path(
 # Ordering on one connection
 
 
-def raw_heartbeat(ns: str, sequence: int, name: str) -> bytes:
+def raw_heartbeat(ns: str, sequence: int, request_id: str) -> bytes:
+    """Return the bytes of a heartbeat of e1."""
     body = json.dumps(
         {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": "e1:1"}
     )
     return (
         f"POST {ns}/executors/e1/heartbeat HTTP/1.1\r\nHost: 127.0.0.1\r\n"
-        f"X-Request-Id: {name}\r\nContent-Type: application/json\r\n"
+        f"X-Request-Id: {request_id}\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\n\r\n{body}"
     ).encode()
 
@@ -149,12 +154,12 @@ def raw_heartbeat(ns: str, sequence: int, name: str) -> bytes:
 class DelayedConfirmations:
     """Delays the fast path's leadership confirmations until the test releases them.
 
-    `forgotten` counts the confirmations that the node has cancelled.
+    `cancelled_count` counts those that the node has cancelled by calling their `forget`.
     """
 
     def __init__(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         self.pending: list[Callable[[], None]] = []
-        self.forgotten = 0
+        self.cancelled_count = 0
         when_confirmed = node.consensus.when_confirmed
 
         def when_confirmed_delayed(callback: Any, **options: float) -> Confirmation:
@@ -165,59 +170,70 @@ class DelayedConfirmations:
             )
             forget = confirmation.forget
 
-            class Forgotten:
+            class CountingConfirmation:
                 def forget(_self) -> None:  # noqa: N805 - the test's own `self` is meant
-                    self.forgotten += 1
+                    self.cancelled_count += 1
                     forget()
 
-            return Forgotten()  # type: ignore[return-value]
+            return CountingConfirmation()  # type: ignore[return-value]
 
         monkeypatch.setattr(node.consensus, "when_confirmed", when_confirmed_delayed)
 
     async def release(self) -> None:
-        await until(self._has_pending)
+        await until(self.has_pending)
         self.pending.pop(0)()
 
-    async def _has_pending(self) -> bool:
+    async def has_pending(self) -> bool:
         return bool(self.pending)
 
 
 async def test_pipelined_responses_keep_their_order(api: ApiClient, node: Node):
     ns = await create_owned_shard(api)
-    owner, other = f"{ns}/shards/7/owner", escaped(f"{ns}/shards/7/owner")
+    fast_url, ordinary_url = f"{ns}/shards/7/owner", escaped(f"{ns}/shards/7/owner")
     async with raw_connection(node) as (reader, writer):
+        # Four requests in one write.
         writer.write(
-            raw_heartbeat(ns, 2, "a")
-            + raw_get(owner, "b")
-            + raw_get(other, "c")
-            + raw_heartbeat(ns, 3, "d")
+            raw_heartbeat(ns, sequence=2, request_id="a")
+            + raw_get(fast_url, "b")
+            + raw_get(ordinary_url, "c")
+            + raw_heartbeat(ns, sequence=3, request_id="d")
         )
-        assert await read_request_ids(reader, 4) == ["a", "b", "c", "d"]
+        assert await read_request_ids(reader, count=4) == ["a", "b", "c", "d"]
+
+        # Three separate writes. The node gets to run before the last one.
         for number, sent in enumerate(
-            (raw_heartbeat(ns, 4, "e"), raw_get(other, "f"), raw_get(owner, "g"))
+            (
+                raw_heartbeat(ns, sequence=4, request_id="e"),
+                raw_get(ordinary_url, "f"),
+                raw_get(fast_url, "g"),
+            )
         ):
             writer.write(sent)
             await writer.drain()
             if number == 1:
                 await asyncio.sleep(0)
-        assert await read_request_ids(reader, 3) == ["e", "f", "g"]
-        content = raw_heartbeat(ns, 5, "h") + raw_get(owner, "i")
+        assert await read_request_ids(reader, count=3) == ["e", "f", "g"]
+        content = raw_heartbeat(ns, sequence=5, request_id="h") + raw_get(fast_url, "i")
         for at in range(0, len(content), 50):  # headers and bodies in pieces
             writer.write(content[at : at + 50])
             await asyncio.sleep(0)
-        assert await read_request_ids(reader, 2) == ["h", "i"]
+        assert await read_request_ids(reader, count=2) == ["h", "i"]
 
 
 async def test_request_with_a_cached_header_falls_back_with_its_own_body(
     api: ApiClient, node: Node
 ):
+    """A header that repeats on a connection is not parsed again, but each body must be read.
+
+    Each round changes the address, which needs a commit and so the ordinary path.
+    """
     ns = await create_owned_shard(api)
     async with raw_connection(node) as (reader, writer):
         for number in range(40):  # more than aiohttp's limit of queued requests
             for sequence in (2, 3):  # the first needs a commit, the second fills the cache
                 sent = raw_heartbeat(ns, 1_000 * number + sequence, "same")
                 writer.write(sent.replace(b"e1:1", b"e:%02d" % number))
-                assert await read_request_ids(reader, 1) == ["same"]
+                assert await read_request_ids(reader, count=1) == ["same"]
             assert (await api.get(f"{ns}/executors/e1")).body["address"] == f"e:{number:02}"
 
 
@@ -253,13 +269,13 @@ async def test_request_behind_a_pending_one_waits_its_turn(
     ns = await create_owned_shard(api)
     confirmations = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (reader, writer):
-        writer.write(raw_heartbeat(ns, 2, "a"))
-        await until(confirmations._has_pending)
+        writer.write(raw_heartbeat(ns, sequence=2, request_id="a"))
+        await until(confirmations.has_pending)
         writer.write(raw_get(f"{ns}/shards/7/owner", "b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await confirmations.release()
-        assert await read_request_ids(reader, 2) == ["a", "b"]
+        assert await read_request_ids(reader, count=2) == ["a", "b"]
 
 
 async def test_lease_is_not_renewed_before_leadership_is_confirmed(
@@ -273,11 +289,11 @@ async def test_lease_is_not_renewed_before_leadership_is_confirmed(
     # A heartbeat's sequence number is recorded when it renews the lease.
     sequences = dict(soft_state.reports.sequences)
     async with raw_connection(node) as (reader, writer):
-        writer.write(raw_heartbeat(ns, 2, "a"))
-        await until(confirmations._has_pending)
+        writer.write(raw_heartbeat(ns, sequence=2, request_id="a"))
+        await until(confirmations.has_pending)
         assert dict(soft_state.reports.sequences) == sequences
         await confirmations.release()
-        assert await read_request_ids(reader, 1) == ["a"]
+        assert await read_request_ids(reader, count=1) == ["a"]
     assert soft_state.reports.sequences["e1", "e1-a"] == 2
 
 
@@ -287,17 +303,17 @@ async def test_disconnect_cancels_the_pending_confirmation(
     ns = await create_owned_shard(api)
     confirmations = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (_, writer):
-        writer.write(raw_heartbeat(ns, 2, "a"))
-        await until(confirmations._has_pending)
+        writer.write(raw_heartbeat(ns, sequence=2, request_id="a"))
+        await until(confirmations.has_pending)
 
-    async def is_forgotten() -> bool:
-        return confirmations.forgotten == 1
+    async def is_cancelled() -> bool:
+        return confirmations.cancelled_count == 1
 
-    await until(is_forgotten)
+    await until(is_cancelled)
     await confirmations.release()  # must be harmless
 
 
-@pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["usual", "has to be committed"])
+@pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["same address", "new address to commit"])
 async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyPatch, address: str):
     limits = "[limits]\nshutdown_timeout_s = 60"  # longer than the read timeout
     async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
@@ -306,14 +322,16 @@ async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyP
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{ns}/shards/7/owner", "first"))  # its Host is known from then on
-            assert await read_request_ids(reader, 1) == ["first"]
-            writer.write(raw_heartbeat(ns, 2, "a").replace(b"e1:1", address.encode()))
-            await until(confirmations._has_pending)
+            assert await read_request_ids(reader, count=1) == ["first"]
+            writer.write(
+                raw_heartbeat(ns, sequence=2, request_id="a").replace(b"e1:1", address.encode())
+            )
+            await until(confirmations.has_pending)
             stopping = asyncio.create_task(node._listener.stop())
             await asyncio.sleep(0.05)
             assert not stopping.done()
             await confirmations.release()
-            assert await read_request_ids(reader, 1) == ["a"]
+            assert await read_request_ids(reader, count=1) == ["a"]
             await asyncio.wait_for(stopping, 20)
 
 
@@ -327,9 +345,14 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(raw_get(f"{ns}/shards/7/owner", "first"))
-            assert await read_request_ids(reader, 1) == ["first"]
-            writer.write(raw_heartbeat(ns, 2, "a") + raw_heartbeat(ns, 3, "b")[:20])
-            await until(confirmations._has_pending)
+            assert await read_request_ids(reader, count=1) == ["first"]
+
+            # The incomplete second request must get no response.
+            writer.write(
+                raw_heartbeat(ns, sequence=2, request_id="a")
+                + raw_heartbeat(ns, sequence=3, request_id="b")[:20]
+            )
+            await until(confirmations.has_pending)
             stopping = asyncio.create_task(node.stop())
             await asyncio.sleep(0.05)
             await confirmations.release()

@@ -1,8 +1,9 @@
 """`HandshakeQueue` limits concurrent TLS handshakes; strings stand in for connections.
 
 `admit` returns whether a handshake may start now, and otherwise queues it. `next` starts a queued
-one if a slot is free, and `overdue` lists the slow ones to abort. The numeric arguments are the
-current time in seconds, and `len` counts only queued handshakes.
+one if a slot is free, and `overdue` lists the slow ones to abort. A handshake is slow once it has
+run for `HANDSHAKE_GRACE_S`, and `overdue_at` is when the oldest will be. `len` counts only queued
+handshakes.
 """
 
 import pytest
@@ -19,38 +20,42 @@ def full_queue() -> HandshakeQueue[str]:
 
 
 def test_newest_queued_handshake_starts_next(full_queue: HandshakeQueue[str]):
-    assert full_queue.next(0.5) is None, "no handshake is queued"
+    assert full_queue.next(now=0.5) is None, "no handshake is queued"
     for item in ("older", "newer", "newest"):
-        assert not full_queue.admit(item, 0.5)
+        assert not full_queue.admit(item, now=0.5)
     assert len(full_queue) == 3
-    assert full_queue.next(0.5) is None, "no slot is free"
+    assert full_queue.next(now=0.5) is None, "no slot is free"
+
+    # One free slot goes to the newest queued handshake.
     full_queue.remove("running-3")
-    assert full_queue.next(0.6) == "newest"
-    assert full_queue.next(0.6) is None
+    assert full_queue.next(now=0.6) == "newest"
+    assert full_queue.next(now=0.6) is None
+
+    # A removed handshake never starts. Of two free slots, one therefore remains for a newcomer.
     full_queue.remove("older")
     full_queue.remove("older")  # removing twice is harmless
     for number in range(2):
         full_queue.remove(f"running-{number}")
-    assert [full_queue.next(0.7), full_queue.next(0.7)] == ["newer", None]
-    assert full_queue.admit("one more", 0.7)
-    assert not full_queue.admit("one too many", 0.7)
+    assert [full_queue.next(now=0.7), full_queue.next(now=0.7)] == ["newer", None]
+    assert full_queue.admit("one more", now=0.7)
+    assert not full_queue.admit("one too many", now=0.7)
 
 
 def test_slow_handshake_is_overdue_only_while_others_wait(full_queue: HandshakeQueue[str]):
     assert full_queue.overdue_at is None
-    assert full_queue.overdue(9.0) == [], "no handshake is waiting for its slot"
-    assert not full_queue.admit("waits", 0.5)
+    assert full_queue.overdue(now=9.0) == [], "no handshake is waiting for its slot"
+    assert not full_queue.admit("waits", now=0.5)
     assert full_queue.overdue_at == pytest.approx(HANDSHAKE_GRACE_S)
     assert full_queue.overdue(HANDSHAKE_GRACE_S - 0.01) == []
-    assert full_queue.overdue(9.0) == ["running-0"], "one is aborted per queued handshake"
+    assert full_queue.overdue(now=9.0) == ["running-0"], "one is aborted per queued handshake"
     full_queue.remove("running-0")
-    assert full_queue.next(9.0) == "waits"
+    assert full_queue.next(now=9.0) == "waits"
     assert full_queue.overdue_at is None
 
 
 def test_removed_handshakes_leave_no_state(full_queue: HandshakeQueue[str]):
-    assert not full_queue.admit("waits", 0.5)
+    assert not full_queue.admit("waits", now=0.5)
     for number in range(HANDSHAKES_MAX):
         full_queue.remove(f"running-{number}")
     full_queue.remove("waits")
-    assert (len(full_queue), full_queue.next(1.0), full_queue.overdue_at) == (0, None, None)
+    assert (len(full_queue), full_queue.next(now=1.0), full_queue.overdue_at) == (0, None, None)

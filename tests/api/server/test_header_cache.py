@@ -25,7 +25,7 @@ from coordinator.api.server.header_cache import (
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-def post(body: bytes, length: bytes = b"", token: bytes = b"a") -> bytes:
+def post_request(body: bytes, length: bytes = b"", token: bytes = b"a") -> bytes:
     """Return the bytes of a POST request. `length` overrides its true `Content-Length`."""
     length = length or b"%d" % len(body)
     header = b"POST /beat HTTP/1.1\r\nHost: h\r\nContent-Length: %s\r\nAuthorization: %s\r\n\r\n"
@@ -57,51 +57,59 @@ def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[objec
             parsed.append(number)
             break
     handler.force_close()
-    parsed += [(m.path, m.headers.getall("Authorization", []), p.read_nowait()) for m, p in seen]
+    parsed += [
+        (message.path, message.headers.getall("Authorization", []), payload.read_nowait())
+        for message, payload in seen
+    ]
     return parsed, sum(isinstance(payload, RepeatedRequest) for _, payload in seen)
 
 
 @pytest.mark.parametrize(
     ("reads", "cache_hits"),
     [
-        ([post(b"1"), post(b"2" * 10), post(b"3" * 100)], 2),
-        ([post(b"1"), post(b"2", token=b"b"), post(b"3", token=b"b")], 1),
-        ([post(b"1") + b"GET /other HTTP/1.1\r\nX: ", post(b"2")], 0),
-        ([post(b"1"), post(b"", b"%d" % len(post(b"2"))), post(b"2")], 0),
-        ([post(b"1"), post(b"2") + post(b"3")], 0),
-        ([post(b"1"), post(b"")], 0),
-        ([post(b"1"), post(b"2", b"+1")], 0),
-        ([post(b"1"), post(b"2", b"1\r\nTransfer-Encoding: chunked")], 0),
-        ([post(b"1"), post(b"2" * READ_BYTES_MAX)], 0),
-        ([post(b"1", token=b"a" * HEADER_BYTES_MAX)] * 2, 0),
+        ([post_request(b"1"), post_request(b"2" * 10), post_request(b"3" * 100)], 2),
+        ([post_request(b"1"), post_request(b"2", token=b"b"), post_request(b"3", token=b"b")], 1),
+        ([post_request(b"1") + b"GET /other HTTP/1.1\r\nX: ", post_request(b"2")], 0),
+        (
+            [
+                post_request(b"1"),
+                post_request(b"", length=b"%d" % len(post_request(b"2"))),
+                post_request(b"2"),
+            ],
+            0,
+        ),
+        ([post_request(b"1"), post_request(b"2") + post_request(b"3")], 0),
+        ([post_request(b"1"), post_request(b"")], 0),
+        ([post_request(b"1"), post_request(b"2", length=b"+1")], 0),
+        ([post_request(b"1"), post_request(b"2", length=b"1\r\nTransfer-Encoding: chunked")], 0),
+        ([post_request(b"1"), post_request(b"2" * READ_BYTES_MAX)], 0),
+        ([post_request(b"1", token=b"a" * HEADER_BYTES_MAX)] * 2, 0),
     ],
     ids=[
-        "other lengths",
+        "only the length differs",
         "another token",
-        "inside a header",
-        "inside a body",
-        "two in a read",
+        "request text inside an unfinished header",
+        "request text inside a body",
+        "two requests in one read",
         "no body",
         "signed length",
-        "smuggled",
+        "header smuggled into the length",
         "large body",
         "large header",
     ],
 )
 async def test_only_an_exact_repetition_skips_the_parser(reads: list[bytes], cache_hits: int):
-    assert parse_reads(reads, is_intercepted=True) == (
-        parse_reads(reads, is_intercepted=False)[0],
-        cache_hits,
-    )
+    expected, _ = parse_reads(reads, is_intercepted=False)
+    assert parse_reads(reads, is_intercepted=True) == (expected, cache_hits)
 
 
 async def test_split_and_nested_requests_match_the_parser():
     rng, cache_hits = random.Random(1), 0
-    bodies = [b"1", b"22" * 9, b"\r\n\r\n", post(b"inner"), b"\r\nAuthorization: a\r\n\r\n"]
+    bodies = [b"1", b"22" * 9, b"\r\n\r\n", post_request(b"inner"), b"\r\nAuthorization: a\r\n\r\n"]
     for _ in range(2_000):
         # Eight requests, a few with a false length. Most reads begin at the start of a request.
-        lengths = rng.choices([b"", b"1", b"018", b"75"], [30, 1, 1, 1], k=8)
-        stream = b"".join(post(rng.choice(bodies), length) for length in lengths)
+        lengths = rng.choices([b"", b"1", b"018", b"75"], weights=[30, 1, 1, 1], k=8)
+        stream = b"".join(post_request(rng.choice(bodies), length) for length in lengths)
         starts = [at for at in range(len(stream)) if stream.startswith(b"POST", at)]
         cuts = {0, len(stream), *rng.sample(starts, 7), *rng.sample(range(len(stream)), 2)}
         reads = [stream[first:last] for first, last in pairwise(sorted(cuts))]

@@ -36,7 +36,7 @@ async def test_an_unfinished_second_header_closes_the_connection(encode_path, ti
     """It exceeds either the timeout of 0.5 s, or the size limit with nine fields of 4 KB."""
     async with connected(timeout_s) as (ns, reader, writer):
         writer.write(raw_get(encode_path(f"{ns}/shards/7/owner"), "first"))
-        assert await read_request_ids(reader, 1) == ["first"]
+        assert await read_request_ids(reader, count=1) == ["first"]
         writer.write(b"GET / HTTP/1.1\r\n" + b"A: %s\r\n" % (b"a" * 4000) * fields)
         assert await reader.read() == b""
 
@@ -52,13 +52,14 @@ def test_large_bodies_are_not_counted_as_headers(run):
         ).encode()
 
     async def scenario():
-        async with connected(30.0) as (ns, reader, writer):
+        async with connected(header_timeout_s=30.0) as (ns, reader, writer):
+            # `first` is the sequence number of the first of three heartbeats with that body size.
             for first, size in ((10, 20 * HEADER_BYTES_MAX), (20, HEADER_BYTES_MAX + 1)):
                 writer.write(heartbeat(ns, first, size))
-                assert await read_request_ids(reader, 1) == [f"r{first}"]
+                assert await read_request_ids(reader, count=1) == [f"r{first}"]
                 # Pipelined, so that one read can hold the end of a body and the next header.
                 writer.write(heartbeat(ns, first + 1, size) + heartbeat(ns, first + 2, size))
-                assert await read_request_ids(reader, 2) == [f"r{first + 1}", f"r{first + 2}"]
+                assert await read_request_ids(reader, count=2) == [f"r{first + 1}", f"r{first + 2}"]
 
     with ThreadPoolExecutor(1) as pool:  # leaves this thread's event loop to the other tests
         pool.submit(run, scenario()).result()

@@ -120,6 +120,8 @@ def test_accepting_pauses_while_descriptors_are_exhausted(
             assert free
             waiting = socket.socket()
             waiting.setblocking(False)
+
+            # Lower the descriptor limit, so that the listener cannot accept the connection.
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (waiting.fileno() + 1, hard))
             try:
@@ -129,6 +131,8 @@ def test_accepting_pauses_while_descriptors_are_exhausted(
                 await asyncio.sleep(0.2)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+            # With the limit restored, the waiting connection is accepted and served.
             reader, writer = await asyncio.open_connection(sock=waiting)
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             async with asyncio.timeout(20):
