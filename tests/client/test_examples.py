@@ -96,7 +96,7 @@ async def make_namespace(cluster):
 async def test_the_rate_limit_holds_across_all_servers(cluster, make_namespace, tmp_path):
     operator = await make_namespace("limits", shard_count=64)
     async with (
-        services(cluster, "rate_limiter", 2, tmp_path, exits_cleanly=True) as urls,
+        services(cluster, "rate_limiter", count=2, folder=tmp_path, exits_cleanly=True) as urls,
         aiohttp.ClientSession() as http,
     ):
 
@@ -111,6 +111,7 @@ async def test_the_rate_limit_holds_across_all_servers(cluster, make_namespace, 
             statuses = [await take(caller) for _ in range(20)]
             assert set(statuses) <= {200, 429}, statuses
             assert 10 <= statuses.count(200) <= 13
+        # The two processes own the 64 shards between them.
         view = await operator.executors("limits")
         assert len(view) == 2
         assert sum(executor.shards for executor in view) == 64
@@ -123,10 +124,10 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
     operator = await make_namespace("lists")
     names = [f"list-{number}" for number in range(4)]
     async with (
-        services(cluster, "task_lists", 2, tmp_path) as urls,
+        services(cluster, "task_lists", count=2, folder=tmp_path) as urls,
         aiohttp.ClientSession() as http,
     ):
-        added, taken_ids = set(), []
+        added, taken_tasks = set(), []
 
         async def add(list_index, number):
             url, task = urls["ab"[number % 2]], f"{names[list_index]}/{number}"
@@ -142,20 +143,22 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
                     f"{urls['ba'[list_index % 2]]}/lists/{names[list_index]}"
                 ) as response:
                     if response.status == 200:
-                        taken_ids.append((await response.text()).strip())
+                        taken_tasks.append((await response.text()).strip())
                     else:
                         await asyncio.sleep(0.05)
 
+        # Consumers take tasks from every list while producers add them, through both processes.
         workers = [asyncio.create_task(take_tasks(list_index)) for list_index in range(len(names))]
         for number in range(12):
             await asyncio.gather(*(add(list_index, number) for list_index in range(len(names))))
+            # Three times along the way, move a list to the other process.
             if number % 4 == 2:
                 key = names[number % len(names)]
                 owner = (await operator.shard("lists", key)).executor
                 other = "b" if owner == "a" else "a"
                 await operator.move_shard("lists", key, other, reason="test")
-        assert await until(lambda: len(taken_ids) >= len(added))
-        assert sorted(taken_ids) == sorted(added)
+        assert await until(lambda: len(taken_tasks) >= len(added))
+        assert sorted(taken_tasks) == sorted(added)
         assert len(added) == 48  # 12 tasks in each of 4 lists
         for worker in workers:
             worker.cancel()
@@ -173,7 +176,7 @@ async def test_tenants_jobs_are_done_once_and_their_cost_is_reported(
         for number in range(3):
             milliseconds = 300 if tenant == "acme" else 10
             (tmp_path / tenant / f"{number}.job").write_text(f"{milliseconds}\n")
-    async with services(cluster, "tenant_jobs", 2, tmp_path):
+    async with services(cluster, "tenant_jobs", count=2, folder=tmp_path):
         assert await until(lambda: len(list(tmp_path.glob("*/*.done"))) == 12)
         assert not list(tmp_path.glob("*/*.job"))
 
@@ -200,6 +203,8 @@ async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_pa
     def lines():
         return log_file.read_text().splitlines() if log_file.exists() else []
 
+    # The arguments are the endpoint, the namespace, the executor's name and the program that it
+    # calls to start and stop a shard.
     async with running("sh", script, cluster.endpoints[0], "shell", "sh-1", work):
         await until(lambda: len(lines()) == 2)
         owner = await operator.shard("shell", "orders")
@@ -216,7 +221,9 @@ async def test_a_shell_script_can_be_an_executor(cluster, make_namespace, tmp_pa
             new_owner = await until(moved)
             await until(lambda: f"work.sh start orders {new_owner.epoch}" in lines())
             stop, start = f"stop orders {owner.epoch}", f"start orders {new_owner.epoch}"
+            # The old owner stopped the shard before the new one started it.
             assert lines().index(f"work.sh {stop}") < lines().index(f"work.sh {start}")
+    # On SIGTERM both scripts stopped every shard and left the namespace.
     assert sum(" start " in line for line in lines()) == sum(" stop " in line for line in lines())
     assert await operator.executors("shell") == []
 
@@ -254,6 +261,7 @@ async def has_joined(operator, namespace, name):
 def test_every_example_is_listed_and_says_how_it_is_started():
     about = (FOLDER / "__init__.py").read_text()
     for path in FOLDER.iterdir():
+        # `__init__.py` is the list itself, and `frontend.py` is shared code, not an example.
         if path.suffix in {".py", ".sh"} and path.stem not in {"__init__", "frontend"}:
             assert path.stem in about
             assert "shard_coordinator.examples" in path.read_text() or path.suffix == ".sh"

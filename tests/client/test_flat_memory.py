@@ -55,6 +55,7 @@ def count_items(*roots):
             counts[holder] += len(value)
             stack += [(item, holder) for item in gc.get_referents(value)]
             continue
+        # For an object, visit its attributes, and label each as "Class.attribute".
         slots = (name for base in kind.__mro__ for name in getattr(base, "__slots__", ()))
         names = [*getattr(value, "__dict__", ()), *(n for n in slots if not n.startswith("__"))]
         parts = [(getattr(value, name, None), f"{kind.__name__}.{name}") for name in names]
@@ -78,6 +79,7 @@ async def use_new_executor_name(cluster, process, number):
         pass
 
     name = f"executor-{number}"
+    # By `number % 3`: 0 leaves for good, 1 announces a restart, and 2 is also cut off first.
     options = {"version": str(number), "zone": name, "back_within_s": 1 if number % 3 else None}
     async with cluster.executor(name, on_start=start, on_stop=stop, leave_timeout_s=1, **options):
         await asyncio.gather(*(process.router.lookup(f"{key}-{number}") for key in "ab"))
@@ -93,6 +95,7 @@ async def test_memory_stays_flat(use, monkeypatch):
         monkeypatch.setattr(name, limit)
     numbers, rounds = itertools.count(), []
     async with LocalCluster(policy=POLICY) as cluster, Service(cluster).process("a") as process:
+        # Shrink the history of routing changes too, which is not a module constant.
         cluster._node.state.namespaces["test"].ring._names_max = 128
         for _ in range(4):
             for _ in range(PER_ROUND // 8):
@@ -104,8 +107,9 @@ async def test_memory_stays_flat(use, monkeypatch):
     # The count reached the internals of the node, the router and the load recorder.
     assert {"EventRing._routine", "RoutingTable._executors", "LoadRecorder._handles"} <= {*third}
     # A leak is a container that grew in both rounds, by at least one item per four uses.
-    assert {
+    leaks = {
         name: (first[name], second[name], third[name])
         for name in third
         if min(second[name] - first[name], third[name] - second[name]) >= PER_ROUND // 4
-    } == {}
+    }
+    assert leaks == {}

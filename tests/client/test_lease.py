@@ -5,6 +5,9 @@ CONNECTED until 103 (the interval plus half of it), then SUSPENDED, and LOST fro
 `EXPIRES_AT`, so that shards have time to stop. `may_act` holds until `EXPIRES_AT`, which is 1 %
 early to allow for clock error. `go_on` allows acting past `EXPIRES_AT` (CONTINUED) until `end`
 undoes it, and `close` ends the lease for good.
+
+The other methods take the current time. `changes_at` returns when the state will next change
+without a renewal.
 """
 
 import pytest
@@ -42,7 +45,7 @@ def test_a_late_renewal_suspends_after_an_interval_and_its_grace():
     assert lease.changes_at(100.0) == 103.0
 
 
-def test_the_lease_is_lost_early_enough_for_stops_to_finish():
+def test_the_lease_is_lost_one_second_before_it_expires_so_that_stops_can_finish():
     lease = renewed_lease()
     assert lease.state(EXPIRES_AT - 1.001) is LeaseState.SUSPENDED
     assert lease.state(EXPIRES_AT - 1.0) is LeaseState.LOST
@@ -51,7 +54,7 @@ def test_the_lease_is_lost_early_enough_for_stops_to_finish():
     assert lease.changes_at(EXPIRES_AT) is None
 
 
-def test_a_short_lease_keeps_a_short_margin():
+def test_a_short_lease_is_lost_a_tenth_of_its_length_before_it_expires():
     # It expires at 100.99, and the margin for stops is a tenth of the lease: LOST from 100.89.
     lease = renewed_lease(ttl_s=1.0, interval_s=0.2)
     assert lease.state(100.88) is LeaseState.SUSPENDED
@@ -66,14 +69,14 @@ def test_with_an_interval_longer_than_the_lease_suspension_comes_no_later_than_t
 
 def test_a_renewal_moves_the_end_even_after_a_loss():
     lease = renewed_lease()
-    lease.renew(109.5, TTL_S, INTERVAL_S)
+    lease.renew(sent_at=109.5, ttl_s=TTL_S, interval_s=INTERVAL_S)
     assert lease.state(110.0) is LeaseState.CONNECTED
     assert lease.may_act(119.3)  # it now expires at 109.5 + 9.9
 
 
 def test_a_shorter_lease_applies_from_its_first_response():
     lease = renewed_lease()
-    lease.renew(101.0, 2.0, 0.5)
+    lease.renew(sent_at=101.0, ttl_s=2.0, interval_s=0.5)
     assert not lease.may_act(103.0)
 
 
@@ -92,7 +95,7 @@ def test_a_continued_lease_lasts_until_end_is_called():
 def test_a_renewal_clears_the_continued_state():
     lease = renewed_lease()
     lease.go_on(EXPIRES_AT - 0.5)
-    lease.renew(150.0, TTL_S, INTERVAL_S)
+    lease.renew(sent_at=150.0, ttl_s=TTL_S, interval_s=INTERVAL_S)
     assert lease.state(150.0) is LeaseState.CONNECTED
     assert lease.state(160.0) is LeaseState.LOST
 
@@ -115,6 +118,6 @@ def test_a_closed_lease_cannot_continue():
 def test_a_closed_lease_ignores_renewals():
     lease = renewed_lease()
     lease.close()
-    lease.renew(101.0, TTL_S, INTERVAL_S)
+    lease.renew(sent_at=101.0, ttl_s=TTL_S, interval_s=INTERVAL_S)
     assert not lease.may_act(101.0)
     assert lease.state(101.0) is LeaseState.LOST

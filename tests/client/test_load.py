@@ -4,6 +4,9 @@ A *section* is a `with recorder.busy(key, namespace)` block. Each shard's share 
 the wall time for which its sections were open. `window()` returns the shares since its last call,
 by `(namespace, key)`, where the default namespace is "". `take(namespace)` returns and resets one
 namespace's CPU seconds by key.
+
+CPU time of a window in which no section was open is *unattributed*. A *handle* is the object that
+`busy` returns and the recorder caches, at most `HANDLES_MAX` of them.
 """
 
 import asyncio
@@ -50,10 +53,12 @@ def test_shares_sum_to_process_cpu_in_proportion_to_open_time(steps):
     clocks = ManualClocks()
     open_sections = [0] * 6
     open_s_by_shard = [0.0] * 6
-    used = windows_wall_s = 0.0
+    window_cpu_s = windows_wall_s = 0.0
+    # Model each shard's open time per window, and compare at every "read". The added last step
+    # reads the final window.
     for event, shard, wall_s, cpu_s in [*steps, ("read", 0, 1.0, 3.0)]:
         clocks.advance(wall_s, cpu_s)
-        used += cpu_s
+        window_cpu_s += cpu_s
         for index, count in enumerate(open_sections):
             open_s_by_shard[index] += count * wall_s
         if event == "open":
@@ -65,34 +70,36 @@ def test_shares_sum_to_process_cpu_in_proportion_to_open_time(steps):
         elif event == "read":
             window = clocks.recorder.window()
             total = sum(open_s_by_shard)
-            assert math.isclose(window.cpu_s, used, abs_tol=1e-9)
-            assert abs(sum(window.shares.values()) + window.unattributed_s - used) <= 1e-9 * (
-                1.0 + used
-            )
+            assert math.isclose(window.cpu_s, window_cpu_s, abs_tol=1e-9)
+            accounted_s = sum(window.shares.values()) + window.unattributed_s
+            assert abs(accounted_s - window_cpu_s) <= 1e-9 * (1.0 + window_cpu_s)
             for index, open_s in enumerate(open_s_by_shard):
                 share = window.shares.get(("", f"s{index}"), 0.0)
-                expected = used * open_s / total if total else 0.0
+                expected = window_cpu_s * open_s / total if total else 0.0
                 assert math.isclose(share, expected, rel_tol=1e-6, abs_tol=1e-9)
-            used, open_s_by_shard = 0.0, [0.0] * 6
+            window_cpu_s, open_s_by_shard = 0.0, [0.0] * 6
             windows_wall_s += window.wall_s
+    # The windows cover all the time since the clock's start at 100.
     assert math.isclose(windows_wall_s, clocks.now - 100.0, abs_tol=1e-6)
 
 
 def test_an_idle_window_is_unattributed():
     clocks = ManualClocks()
-    clocks.advance(2.0, 0.5)
+    clocks.advance(wall_s=2.0, cpu_s=0.5)
     window = clocks.recorder.window()
-    assert (window.cpu_s, window.wall_s, window.shares, window.unattributed_s) == (0.5, 2, {}, 0.5)
+    assert (window.cpu_s, window.wall_s) == (0.5, 2)
+    assert window.shares == {}
+    assert window.unattributed_s == 0.5
 
 
 def test_a_section_that_is_open_over_several_windows_counts_in_each():
     clocks = ManualClocks()
     with clocks.recorder.busy("a"):
-        clocks.advance(1.0, 0.2)
+        clocks.advance(wall_s=1.0, cpu_s=0.2)
         assert clocks.recorder.window().shares == {("", "a"): pytest.approx(0.2)}
-        clocks.advance(1.0, 0.4)
+        clocks.advance(wall_s=1.0, cpu_s=0.4)
         assert clocks.recorder.window().shares == {("", "a"): pytest.approx(0.4)}
-    clocks.advance(1.0, 0.1)
+    clocks.advance(wall_s=1.0, cpu_s=0.1)
     # The section closed at the very start of this window.
     assert clocks.recorder.window().shares == {("", "a"): 0.0}
     assert clocks.recorder.window().shares == {}
@@ -101,9 +108,9 @@ def test_a_section_that_is_open_over_several_windows_counts_in_each():
 def test_each_namespace_takes_its_own_load_in_any_order():
     clocks = ManualClocks()
     with clocks.recorder.busy("a", "mail"):
-        clocks.advance(3.0, 3.0)
+        clocks.advance(wall_s=3.0, cpu_s=3.0)
     with clocks.recorder.busy("a", "jobs"), clocks.recorder.busy("b"):
-        clocks.advance(1.0, 1.0)
+        clocks.advance(wall_s=1.0, cpu_s=1.0)
     # 4 CPU seconds are split over 5 s of sections, 3:1:1. "b" has no namespace, so the first `take`
     # gets it.
     assert clocks.recorder.take("mail") == pytest.approx({"a": 2.4, "b": 0.8})
@@ -116,30 +123,33 @@ def test_an_exception_closes_the_section():
 
     def broken():
         with clocks.recorder.busy("a"):
-            clocks.advance(1.0, 1.0)
+            clocks.advance(wall_s=1.0, cpu_s=1.0)
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         broken()
-    clocks.advance(5.0)
+    # Had the section of "a" stayed open, these 5 s would give it most of the CPU second.
+    clocks.advance(wall_s=5.0)
     with clocks.recorder.busy("b"):
-        clocks.advance(1.0)
+        clocks.advance(wall_s=1.0)
     assert clocks.recorder.window().shares == pytest.approx({("", "a"): 0.5, ("", "b"): 0.5})
 
 
 def test_handles_and_unreported_loads_are_bounded(monkeypatch):
     monkeypatch.setattr("shard_coordinator.load.HANDLES_MAX", 3)
     clocks = ManualClocks()
+    # Ten short sections overflow the cache. The one that is still open keeps its load.
     with clocks.recorder.busy("kept"):
         for number in range(10):
             with clocks.recorder.busy(f"s{number}"):
-                clocks.advance(0.0)
-        clocks.advance(1.0, 1.0)
+                clocks.advance(wall_s=0.0)
+        clocks.advance(wall_s=1.0, cpu_s=1.0)
     assert len(clocks.recorder._handles) <= 3
     assert clocks.recorder.window().shares["", "kept"] == pytest.approx(1.0)
+    # Nothing takes the loads of the namespace "nobody", and only three of them are stored.
     for number in range(10):
         with clocks.recorder.busy(f"s{number}", "nobody"):
-            clocks.advance(1.0, 1.0)
+            clocks.advance(wall_s=1.0, cpu_s=1.0)
         clocks.recorder.take("jobs")
     assert len(clocks.recorder._unreported["nobody"]) == 3
 
@@ -149,7 +159,7 @@ def test_shards_within_the_limit_keep_their_load_when_handles_are_evicted(monkey
     clocks = ManualClocks()
     for number in range(20):
         with clocks.recorder.busy(f"s{number}", "jobs"):
-            clocks.advance(1.0, 1.0)
+            clocks.advance(wall_s=1.0, cpu_s=1.0)
     assert len(clocks.recorder._handles) <= 3
     assert len(clocks.recorder._busy) <= 3
     # The limit of 3 also applies to unreported loads, so later shards are not tracked.
@@ -162,9 +172,10 @@ async def test_tasks_that_interleave_on_one_loop_share_by_the_time_they_were_ope
     async def work(key, turns):
         for _ in range(turns):
             with clocks.recorder.busy(key):
-                clocks.advance(0.25, 0.125)
+                clocks.advance(wall_s=0.25, cpu_s=0.125)
             await asyncio.sleep(0)
 
+    # 40 turns of 0.125 CPU seconds make 5 s, split 10:30.
     await asyncio.gather(work("light", 10), work("heavy", 30))
     assert clocks.recorder.window().shares == pytest.approx(
         {("", "light"): 1.25, ("", "heavy"): 3.75}
@@ -196,10 +207,11 @@ def test_concurrent_threads_leave_no_section_open():
         thread.start()
     for thread in threads:
         thread.join()
-    clocks.advance(5.0, 1.0)
+    clocks.advance(wall_s=5.0, cpu_s=1.0)
     assert all(handle._open == 0 for handle in clocks.recorder._handles.values())
+    # A section left open would get a part of the one CPU second.
     with clocks.recorder.busy("last"):
-        clocks.advance(1.0)
+        clocks.advance(wall_s=1.0)
     assert clocks.recorder.window().shares["", "last"] == pytest.approx(1.0)
 
 

@@ -23,6 +23,10 @@ class CountingTransport:
         self.close = self.inner.close
         self.is_old = self.hangs = False
 
+    def lookups(self):
+        """Return how many requests each of the two lookup routes has received."""
+        return {"single": self.requests["owner"], "batch": self.requests["owners"]}
+
     async def request(self, method, url, **options):
         self.requests[route := url.rpartition("/")[2]] += 1
         if route == "owners" and self.hangs:
@@ -37,7 +41,8 @@ async def nothing(_shard):
 
 
 @pytest.fixture
-async def kit():
+async def lookup_setup():
+    """Yield a cluster with one executor, "a", and a router with its `CountingTransport`."""
     async with LocalCluster(policy={"max_shards": 400}) as cluster:
         transport = CountingTransport(cluster)
         async with (
@@ -49,16 +54,17 @@ async def kit():
 
 
 def look_up(router, keys, **options):
+    """Look the keys up concurrently, and return each one's owner or error."""
     return asyncio.gather(*(router.lookup(key, **options) for key in keys), return_exceptions=True)
 
 
-async def test_concurrent_lookups_share_requests(kit):
-    cluster, transport, router = kit
+async def test_concurrent_lookups_share_requests(lookup_setup):
+    cluster, transport, router = lookup_setup
     keys = [f"k/{number}" for number in range(2 * KEYS_MAX)] + ["k/200"]  # one duplicate
     owners = await look_up(router, keys)
     assert [(owner.key, owner.executor) for owner in owners] == [(key, "a") for key in keys]
     assert cluster.owners().keys() == set(keys)
-    assert (transport.requests["owner"], transport.requests["owners"]) == (1, 2)
+    assert transport.lookups() == {"single": 1, "batch": 2}
 
 
 @pytest.mark.parametrize(
@@ -66,8 +72,8 @@ async def test_concurrent_lookups_share_requests(kit):
     [("parked", errors.ShardParked), ("x" * 257, errors.Invalid), ("a\nb", errors.Invalid)],
     ids=["parked", "long", "control character"],
 )
-async def test_one_key_fails_alone(kit, key, error):
-    cluster, transport, router = kit
+async def test_a_failing_key_does_not_fail_the_other_keys_of_its_batch(lookup_setup, key, error):
+    cluster, transport, router = lookup_setup
     await cluster.declare("parked")
     await cluster.operator().drain_shard("test", "parked", reason="test")
     await cluster.advance(1)
@@ -77,33 +83,35 @@ async def test_one_key_fails_alone(kit, key, error):
     assert transport.requests["owners"] == 2  # the bad key did not pause batching
 
 
-async def test_a_batch_fills_the_namespace_and_the_other_keys_get_the_error(kit):
-    cluster, _, router = kit
+async def test_only_the_keys_beyond_max_shards_are_refused(lookup_setup):
+    cluster, _, router = lookup_setup
     results = await look_up(router, map(str, range(410)))
     assert sum(isinstance(result, errors.RateLimited) for result in results) == 10
     assert len(cluster.owners()) == 400
 
 
-async def test_a_node_without_the_route_is_rarely_asked_again(kit):
-    cluster, transport, router = kit
+async def test_batching_pauses_when_a_node_lacks_the_batch_route(lookup_setup):
+    cluster, transport, router = lookup_setup
     transport.is_old = True
     for keys in ("abc", "def"):
         assert [owner.key for owner in await look_up(router, keys)] == [*keys]
-    assert (transport.requests["owner"], transport.requests["owners"]) == (6, 1)
+    # The first batch fails, so all six keys are looked up singly and no second batch is tried.
+    assert transport.lookups() == {"single": 6, "batch": 1}
     transport.is_old = False
     await cluster.advance(PAUSE_S)
     await look_up(router, "ghi")
-    assert (transport.requests["owner"], transport.requests["owners"]) == (7, 2)
+    # After the pause, "g" goes alone as the first lookup, and "h" and "i" share a batch.
+    assert transport.lookups() == {"single": 7, "batch": 2}
 
 
-async def test_a_batch_without_a_response_leaves_time_for_single_lookups(kit):
-    _, transport, router = kit
+async def test_a_batch_without_a_response_leaves_time_for_single_lookups(lookup_setup):
+    _, transport, router = lookup_setup
     transport.hangs = True
     assert [owner.key for owner in await look_up(router, "abc", timeout_s=0.5)] == [*"abc"]
 
 
-async def test_a_cancelled_caller_does_not_affect_the_others(kit):
-    _, _, router = kit
+async def test_a_cancelled_caller_does_not_affect_the_others(lookup_setup):
+    _, _, router = lookup_setup
     lookups = [asyncio.create_task(router.lookup(key)) for key in "abc"]
     # Let "b" and "c" join a batch.
     await asyncio.sleep(0)

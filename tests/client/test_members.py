@@ -4,6 +4,9 @@ Every response lists the cluster's nodes in `X-Members`. Before a client sends i
 address, it probes `/livez` to check that the same cluster answers there. The tests simulate the
 hosts in front of one `LocalCluster` (an in-process coordinator on virtual time). The host "service"
 is a load balancer.
+
+`hosts.clients(...)` runs an executor and a router. A test then changes the simulated network and
+calls `assert_clients_work(key)`, where the key is a new shard that is named after the step.
 """
 
 import asyncio
@@ -32,21 +35,22 @@ class Hosts:
         self.members, self.leader = members, members[0]
         self.scheme = "https"
         self.down = set()
-        self.service = itertools.cycle(members)  # the targets of the host `service`
-        self.others = {}  # by host, a function that responds instead
-        self.tokens_sent = []  # the hosts that received a token
+        self.balancer_targets = itertools.cycle(members)  # where "service" forwards to
+        self.handlers_by_host = {}  # functions that respond in place of the node
+        self.token_recipients = []
 
     async def request(self, method, url, *, timeout_s, **options):
         host = urlsplit(url).hostname
         target = url.split(host, 1)[1]
         if "Authorization" in options["headers"]:
-            self.tokens_sent.append(host)
-        if host in self.others:
-            return await self.others[host](method, target, timeout_s=timeout_s, **options)
-        host = next(self.service) if host == "service" else host
+            self.token_recipients.append(host)
+        if host in self.handlers_by_host:
+            return await self.handlers_by_host[host](method, target, timeout_s=timeout_s, **options)
+        host = next(self.balancer_targets) if host == "service" else host
         deadline = asyncio.get_running_loop().time() + timeout_s
         if self.is_up(host):
             response = await self.serve(method, target, timeout_s=timeout_s, **options)
+        # Checked again, because the host may have gone down during a long poll.
         if not self.is_up(host):
             await asyncio.sleep(deadline - asyncio.get_running_loop().time())
             raise TransportFailed("no response", was_sent=True, has_timed_out=True)
@@ -104,10 +108,12 @@ async def test_clients_keep_working_while_every_configured_member_is_replaced(se
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
         async with hosts.clients(OLD, seed) as assert_clients_work:
+            # Replace one old member at a time, until no configured address is left.
             for count in (1, 2, 3):
                 hosts.members = OLD[count:] + NEW[:count]
                 hosts.leader = hosts.members[0]
                 await assert_clients_work(f"replaced-{count}")
+            # The clients also survive an election among members that they only learned of.
             hosts.down, hosts.leader = {hosts.leader}, NEW[2]
             await assert_clients_work("elected")
 
@@ -117,7 +123,8 @@ async def test_clients_of_a_service_that_still_routes_to_a_lost_leader_keep_thei
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
         async with hosts.clients(["service"], seed) as assert_clients_work:
-            hosts.down, hosts.leader, hosts.service = {"old1"}, "old2", itertools.repeat("old1")
+            hosts.down, hosts.leader = {"old1"}, "old2"
+            hosts.balancer_targets = itertools.repeat("old1")
             await assert_clients_work("elected")
 
 
@@ -128,13 +135,14 @@ async def test_clients_that_cannot_reach_the_members_stay_with_their_load_balanc
 
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
-        hosts.others = dict.fromkeys(OLD, firewall)
+        hosts.handlers_by_host = dict.fromkeys(OLD, firewall)
         async with hosts.clients(["service"]) as assert_clients_work:
-            hosts.others["service"] = firewall
+            # The load balancer is unreachable for 3 s, which makes the clients try the members.
+            hosts.handlers_by_host["service"] = firewall
             await asyncio.sleep(3)
-            del hosts.others["service"]
+            del hosts.handlers_by_host["service"]
             await assert_clients_work("again")
-        assert set(hosts.tokens_sent) == {"service"}
+        assert set(hosts.token_recipients) == {"service"}
 
 
 async def web_server(*_, **__):
@@ -161,12 +169,14 @@ async def other_cluster(method, target, **options):
 async def test_a_reused_address_of_a_member_gets_no_token(stranger):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, [*OLD, *NEW])
-        hosts.service = itertools.repeat("old1")
-        hosts.others = dict.fromkeys(["old2", "old3", "new1", "new2"], stranger)
+        # Four of the six advertised addresses now belong to a stranger. Only old1 and new3 are
+        # real.
+        hosts.balancer_targets = itertools.repeat("old1")
+        hosts.handlers_by_host = dict.fromkeys(["old2", "old3", "new1", "new2"], stranger)
         async with hosts.clients(["service"]) as assert_clients_work:
             hosts.down, hosts.leader = {"old1"}, "new3"
             await assert_clients_work("elected")
-        assert set(hosts.tokens_sent) == {"service", "old1", "new3"}
+        assert set(hosts.token_recipients) == {"service", "old1", "new3"}
 
 
 @pytest.mark.parametrize("endpoints", [["old1"], ["service"], OLD])
@@ -175,41 +185,49 @@ async def test_another_cluster_at_an_address_in_use_stops_no_shard(stranger, end
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, OLD)
         async with hosts.clients(endpoints) as assert_clients_work:
-            hosts.others, hosts.leader = dict.fromkeys(["old1", "service"], stranger), "old2"
+            # Another cluster takes over two addresses that the clients may be using.
+            hosts.handlers_by_host = dict.fromkeys(["old1", "service"], stranger)
+            hosts.leader = "old2"
             await assert_clients_work("reused")
-            hosts.tokens_sent.clear()
+            # During the next election, the clients do not send their token to the reused address.
+            hosts.token_recipients.clear()
             hosts.down, hosts.leader = {"old2"}, "old3"
             await assert_clients_work("elected")
-            assert "old1" not in hosts.tokens_sent
+            assert "old1" not in hosts.token_recipients
 
 
-async def test_a_client_of_tls_does_not_fall_back_to_plain_http():
+async def test_a_tls_client_does_not_fall_back_to_members_with_plain_http():
     async with LocalCluster() as cluster:
         hosts = Hosts(cluster, OLD)
         hosts.scheme = "http"
-        operator = Operator("https://old1", **hosts.options(0))
+        operator = Operator("https://old1", **hosts.options(seed=0))
         await operator.cluster()
         hosts.down = {"old1"}
         with pytest.raises(errors.Unavailable):
             await operator.cluster()
-        assert set(hosts.tokens_sent) == {"old1"}
+        assert set(hosts.token_recipients) == {"old1"}
 
 
 @pytest.mark.parametrize("has_former_node", [False, True])
-async def test_a_rebuilt_cluster_is_accepted_once_the_former_has_no_leader(has_former_node):
+async def test_a_client_switches_to_a_new_cluster_when_its_former_cluster_is_gone_or_leaderless(
+    has_former_node,
+):
     async with LocalCluster() as cluster:
         hosts = Hosts(cluster, OLD)
-        operator = Operator("https://service", **hosts.options(0))
+        operator = Operator("https://service", **hosts.options(seed=0))
         former_id = (await operator.cluster()).cluster_id
         health = (await hosts.serve("GET", "/livez", headers={}, body=None, timeout_s=1)).headers
 
         async def leaderless(_method, target, **_):
+            """A surviving node of the former cluster, which is alive but has no leader."""
             if target in ("/livez", "/readyz"):
                 return Response(200 if target == "/livez" else 503, health)
             return Response(503, {"x-cluster-id": former_id}, error_response(503, "no_leader").body)
 
-        hosts.others = dict.fromkeys(OLD, leaderless if has_former_node else other_cluster)
-        hosts.others["service"] = other_cluster
+        hosts.handlers_by_host = dict.fromkeys(
+            OLD, leaderless if has_former_node else other_cluster
+        )
+        hosts.handlers_by_host["service"] = other_cluster
         # While a node of the former cluster still responds, the client needs several attempts.
         for _ in range(10 if has_former_node else 1):
             with contextlib.suppress(errors.ShardCoordinatorError):

@@ -57,7 +57,7 @@ class Network:
 
 
 @pytest.mark.parametrize("lease_s", [3, 10, 60])
-async def test_polls_leave_a_frozen_follower_within_a_lease(lease_s):
+async def test_long_polls_switch_from_a_frozen_follower_to_the_leader_within_a_lease(lease_s):
     policy = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
     async with LocalCluster(policy=policy) as cluster:
         network = Network(cluster)
@@ -66,8 +66,11 @@ async def test_polls_leave_a_frozen_follower_within_a_lease(lease_s):
             network.client(Router, FOLLOWER, LEADER) as router,
             cluster.router() as other,
         ):
+            # `other` bypasses the simulated network. Its lookups create shards.
             await other.lookup("a")
             await until(lambda: executor.running() and router.owner("a"))
+            # The clients' long polls hang at the follower. Before a lease has passed, they must
+            # have learned of shard "b" from the leader.
             network.frozen.add(FOLLOWER)
             await other.lookup("b")
             await asyncio.sleep(0.95 * lease_s)
@@ -97,7 +100,7 @@ async def test_an_advertised_leader_is_used_only_once_it_is_reachable():
         network, states = Network(cluster), []
         network.frozen.add(LEADER)
         async with network.client(Executor, FOLLOWER, on_lease=states.append):
-            await asyncio.sleep(70)
+            await asyncio.sleep(70)  # long enough for two probes of the leader to fail
             assert set(network.heartbeats) == {FOLLOWER}
             network.frozen.clear()
             await asyncio.sleep(35)  # an unreachable address is probed every 30 s
@@ -133,8 +136,8 @@ async def test_a_proxy_error_is_retried_and_leaves_the_outcome_unknown(status):
     operator = Operator(FOLLOWER, transport=script)
     with pytest.raises(errors.OutcomeUnknown):
         await operator.transfer_leadership()
-    # Several attempts, all with the same key.
-    assert len(script.idempotency_keys) > len(set(script.idempotency_keys)) == 1
+    assert len(script.idempotency_keys) > 1  # several attempts
+    assert len(set(script.idempotency_keys)) == 1  # all with the same key
     # A read changes nothing, so its error is only that the node is unreachable.
     with pytest.raises(errors.Unreachable, match="proxy"):
         await operator.cluster()

@@ -36,6 +36,7 @@ async def test_a_namespace_is_created_read_updated_and_deleted(operator, namespa
 
 async def test_errors_have_their_own_types(operator, namespace):
     with pytest.raises(Conflict):
+        # The namespace exists with another kind.
         await operator.create_namespace(namespace, kind="fixed", shard_count=17)
     with pytest.raises(Invalid) as raised:
         await operator.change_policy(namespace, {"lease_ttl_s": -1})
@@ -83,10 +84,13 @@ async def test_the_balancer_is_paused_and_resumed(operator, namespace):
 async def test_balancer_previews_and_explanations_work_without_executors(operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     assert (await operator.balance_plan(namespace, level="tight")).stopped == "no_executors"
+    # A what-if uses the executor count and the policy that it is given.
     result = await operator.what_if(namespace, executors=3, policy={"balancer": {"stop_gap": 0.05}})
     assert (result.executors, result.plan.stop_gap) == (3, 0.05)
+    # The capacity table has a row for each requested executor count.
     table = (await operator.capacity(namespace, executors="2-4")).table
     assert [row.executors for row in table] == [2, 3, 4]
+    # The balancer has decided nothing, and the shard says why it does not move.
     assert (await operator.balance_history(namespace)).decisions == []
     with pytest.raises(NotFound):
         await operator.decision(namespace, "7")
@@ -97,6 +101,7 @@ async def test_events_are_read_filtered_and_watched(operator, namespace):
     await operator.declare_shards(namespace, ["bad", "good"])
     first_page = await operator.events(namespace)
     assert (await operator.events(namespace, after=first_page.cursor)).events == []
+    # A long poll returns the events after its cursor.
     await operator.drain_shard(namespace, "bad", reason="poison")
     page = await operator.events(namespace, after=first_page.cursor, wait_s=5.0)
     assert [(e.kind, e.shard, e.reason) for e in page.events] == [("shard_parked", "bad", "poison")]
@@ -106,6 +111,7 @@ async def test_events_are_read_filtered_and_watched(operator, namespace):
         await operator.pause_balance(namespace, reason="x")
         await operator.drain_shard(namespace, "good", reason="poison")
 
+    # A watch yields later events of the requested kinds only, so not the pause.
     acting = asyncio.ensure_future(act())
     events = []
     kinds = ("shard_parked", "shard_unparked")
@@ -152,10 +158,13 @@ async def test_a_pin_is_undone_once_and_past_owners_and_expiries_are_shown(
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         await operator.pin_shard(namespace, "a", "e1", reason="oops", expires_in_s=600.0)
+        # A pin shows its reason and its expiry.
         pinned = await operator.shard(namespace, "a")
-        assert (pinned.pin_reason, pinned.pinned_until is not None) == ("oops", True)
+        assert pinned.pin_reason == "oops"
+        assert pinned.pinned_until is not None
         # `orders` selects the events that record operator actions.
         (action,) = (await operator.events(namespace, orders=True, shard="a")).events
+        # The pin can be undone once. A second undo and an unknown event are refused.
         undone = await operator.undo(namespace, action.id, reason="wrong shard")
         assert (undone.undoes, undone.kind) == (action.id, "shard_unpinned")
         with pytest.raises(Conflict):
@@ -164,12 +173,15 @@ async def test_a_pin_is_undone_once_and_past_owners_and_expiries_are_shown(
             await operator.undo(namespace, 1)
         assert missing.value.reason == "event_not_found"
         # With `at`, the field `then` holds the owner at that time.
-        now = await operator.shard(namespace, "a", at=action.at)
-        assert (now.pinned, now.then.executor, now.then.epoch) == (None, "e1", now.epoch)
+        shard = await operator.shard(namespace, "a", at=action.at)
+        assert shard.pinned is None
+        assert (shard.then.executor, shard.then.epoch) == ("e1", shard.epoch)
+        # A cordon shows its reason, its expiry and its target.
         cordoned = await operator.cordon_executor(
             namespace, "e1", reason="sick", expires_in_s=600.0
         )
-        assert (cordoned.cordon.reason, cordoned.cordon.until is not None) == ("sick", True)
+        assert cordoned.cordon.reason == "sick"
+        assert cordoned.cordon.until is not None
         host = await operator.cordon_host(namespace, "host-e1", expires_in_s=600.0)
         assert host.cordon.target == "host/host-e1"
 
@@ -209,12 +221,14 @@ async def test_cordons_moves_and_pins_take_effect_and_can_be_reversed(cluster, o
     first = callback_log.executor(cluster.endpoints, namespace, "e1")
     async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: first.running() or second.running())
+        # Cordon and uncordon an executor, then its host.
         assert (await operator.cordon_executor(namespace, "e1")).status == "cordoned"
         assert (await operator.uncordon_executor(namespace, "e1")).status == "active"
         assert (await operator.cordon_host(namespace, "host-e1")).status == "cordoned"
         result = await operator.executors(namespace, host="host-e1", status="cordoned")
         assert [view.executor for view in result] == ["e1"]
         assert (await operator.uncordon_host(namespace, "host-e1")).executors == ["e1"]
+        # Move the shard to e1, then pin and unpin it. It stays there.
         await operator.move_shard(namespace, "a", "e1", reason="test")
         await until(first.running)
         pinned = await operator.pin_shard(namespace, "a", "e1", reason="test")
@@ -236,14 +250,17 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
         assert [view.id for view in await operator.drains(namespace)] == [drain.id]
         with pytest.raises(TimedOut, match="1 shards left, blocked"):
             await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
-        events = []
+        # Once e2 has joined, the drain completes and reports its progress.
+        progress = []
         async with callback_log.executor(cluster.endpoints, namespace, "e2") as second:
             final = await operator.wait_drained(
-                namespace, drain.id, timeout_s=10, on_progress=events.append
+                namespace, drain.id, timeout_s=10, on_progress=progress.append
             )
-            assert (final.state, final.shards_left, events[-1]) == ("drained", 0, final)
+            assert (final.state, final.shards_left) == ("drained", 0)
+            assert progress[-1] == final
             assert first.running() == {}
             await until(second.running)
+            # Undrain e1 and drain the host of e2, so that the shard returns to e1.
             view = await operator.undrain_executor(namespace, "e1")
             assert (view.status, view.drain) == ("active", None)
             host = await operator.drain_host(namespace, "host-e2", reason="test")

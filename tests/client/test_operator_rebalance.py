@@ -3,6 +3,10 @@
 `balance_now` requests an *urgent* rebalance, and with `wait=True` waits for its end. `by` says
 whether shards are weighed by load or by count. An executor is *saturated* from 95 % of its
 capacity, and *quiet* up to 25 %; the balancer takes no load off a quiet one by itself.
+
+A what-if plans a rebalance for another number of executors or another policy, without moving
+anything. A pass's `stopped` is the reason why it made no further move. `cluster.elect()` replaces
+the leader.
 """
 
 import asyncio
@@ -51,21 +55,23 @@ def shard_counts(cluster):
 
 
 @pytest.mark.parametrize(("load", "by"), [(None, "count"), (40.0, "load")])
-async def test_the_wait_survives_an_election(load, by):
+async def test_waiting_for_a_rebalance_survives_an_election(load, by):
     async with uneven_cluster(load) as (cluster, operator):
         waiting = asyncio.create_task(operator.balance_now(NS, wait=True))
         await cluster.advance(2)
         before = await operator.balance(NS)
+        # In the status, `urgent` says who requested the rebalance.
         assert (before.urgent, before.by) == ("operator", by)
         plan = await operator.balance_plan(NS)
-        assert (plan.urgent, plan.by) == (True, by)
+        assert plan.urgent is True
+        assert plan.by == by
         await cluster.elect()
         assert (await waiting).term > before.term
         assert shard_counts(cluster) == {"a": 6, "b": 6}
 
 
 @pytest.mark.parametrize("mode", ["off", "dry_run"])
-async def test_a_refused_request_is_not_kept(mode):
+async def test_a_rebalance_refused_by_the_mode_does_not_run_when_the_mode_is_switched_on(mode):
     async with uneven_cluster() as (cluster, operator):
         await operator.change_policy(NS, {"balancer": {"mode": mode}})
         with pytest.raises(Conflict, match=rf"{mode}.*balancer\.mode=on"):
@@ -75,7 +81,7 @@ async def test_a_refused_request_is_not_kept(mode):
         assert shard_counts(cluster) == {"a": 12}
 
 
-async def test_the_wait_ends_with_a_timeout_or_a_pause():
+async def test_waiting_for_a_rebalance_raises_on_a_timeout_or_a_pause():
     async with uneven_cluster() as (cluster, operator):
         with pytest.raises(TimedOut, match="within 2 s"):
             await operator.balance_now(NS, wait=True, timeout_s=2)
@@ -87,7 +93,7 @@ async def test_the_wait_ends_with_a_timeout_or_a_pause():
 
 
 async def test_what_if_uses_the_weights_of_the_tried_policy():
-    async with uneven_cluster(40.0) as (_, operator):
+    async with uneven_cluster(load=40.0) as (_, operator):
         # Three executors get 4 shards each, so 8 move. Each then has a load of 4 * 40, or a count
         # of 4.
         for by, hottest in (("load", 160), ("count", 4)):
@@ -97,9 +103,9 @@ async def test_what_if_uses_the_weights_of_the_tried_policy():
             assert view.plan.after.hottest == pytest.approx(hottest)
 
 
-async def test_a_saturated_fleet_is_not_called_level():
+async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
     # Six shards fill an executor, so both are saturated once the shards are even.
-    async with uneven_cluster(1.0, capacity=6.0) as (cluster, operator):
+    async with uneven_cluster(load=1.0, capacity=6.0) as (cluster, operator):
         await operator.balance_now(NS, wait=True)
         await cluster.advance(610)  # fine tuning pauses after an overload
         view = await operator.balance(NS)
@@ -120,15 +126,17 @@ async def test_a_silent_executor_is_marked():
 
 
 async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
-    async with uneven_cluster(1.0, capacity=100.0) as (cluster, operator):
+    async with uneven_cluster(load=1.0, capacity=100.0) as (cluster, operator):
         # Restore the default gap. Now only the low utilisation of "a", 12 %, prevents moves.
         await operator.change_policy(NS, {"balancer": {"start_gap": 0.2}})
         await cluster.advance(20)
         view = await operator.balance(NS)
         assert (shard_counts(cluster), view.last_pass.stopped) == ({"a": 12}, "quiet")
         assert [(hold.reason, hold.needs_attention) for hold in view.holds] == [("quiet", False)]
+        # A what-if also plans no move, unless a lower `quiet_mark` makes "a" count as busy.
         assert (await operator.what_if(NS, executors=3)).plan.moves == 0
         eager = await operator.what_if(NS, executors=3, policy={"balancer": {"quiet_mark": 0.001}})
         assert eager.plan.moves == 8
+        # An operator's request evens out even a quiet fleet.
         await operator.balance_now(NS, wait=True)
         assert shard_counts(cluster) == {"a": 6, "b": 6}

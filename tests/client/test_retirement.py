@@ -38,11 +38,13 @@ async def test_an_idle_shard_ends_and_returns_with_a_higher_epoch():
         await cluster.advance(TTL_S - 0.1)
         assert "room" in service.running
         await cluster.advance(1)
-        assert (service.running, cluster.owners(), len(a.router)) == ({}, {}, 0)
+        assert service.running == {}
+        assert cluster.owners() == {}
+        assert len(a.router) == 0
         assert await b.call("room") > epoch
 
 
-async def test_nothing_ends_by_default_and_a_later_ttl_spares_the_exempt_shards():
+async def test_no_shard_ends_without_a_ttl_and_exempt_shards_outlive_a_ttl_set_later():
     async with two_processes({}) as (cluster, service, a, _):
         operator = cluster.operator()
         for key in ("room", "pinned", "parked", "declared later"):
@@ -60,12 +62,14 @@ async def test_nothing_ends_by_default_and_a_later_ttl_spares_the_exempt_shards(
         assert {key: shard.epoch for key, shard in service.running.items()} == before
         assert await a.call("declared") == before["declared"]
         assert a.router.is_parked("parked")
+        # The exemption ends with the pin.
         await operator.unpin_shard("test", "pinned")
         await cluster.until(lambda: "pinned" not in cluster.owners())
 
 
 async def test_each_kind_of_use_keeps_a_shard():
     async with two_processes(TTL_POLICY) as (cluster, service, a, _):
+        # Each key is named after the way in which it is used below, for four times the TTL.
         keys = ("touched", "loaded", "found", "held", "gauge")
         handles = {}
         for key in keys:
@@ -95,6 +99,7 @@ async def test_a_finished_shard_completes_its_requests_and_admits_no_more():
         slow = asyncio.create_task(b.call("job", work_s=2))
         await cluster.advance(0.1)
         assert await a.call("job", finish=True) == epoch
+        # A new request is served by the shard's next run. The slow one completes in the old run.
         assert await b.call("job") > epoch
         assert await slow == epoch
 
@@ -148,8 +153,10 @@ async def test_idle_shards_serve_through_an_outage_and_a_finish_survives_it():
         cluster.down()
         service.running["job"].finish()
         await cluster.advance(TTL_S + 1)
+        # The TTL has passed, but the idle shard cannot be retired without the coordinator.
         assert await a.call("room", timeout_s=0.5) == epoch
         cluster.up()
+        # "job" is now retired, while the last call keeps "room" for another TTL.
         await cluster.until(lambda: list(cluster.owners()) == ["room"], within_s=TTL_S)
 
 
@@ -162,6 +169,7 @@ async def test_after_a_state_loss_a_backup_tells_which_shards_were_declared(tmp_
         await cluster.forget()  # the cluster recovers all three shards from claims
         await cluster.until(lambda: len(cluster.owners()) == 3)
         await cluster.operator().restore_backup(tmp_path / "backup")
+        # Twice the TTL. Only the shard that the backup lists as declared is exempt.
         await cluster.advance(120)
         assert list(service.running) == list(cluster.owners()) == ["declared"]
 
@@ -172,6 +180,7 @@ async def test_calls_around_the_moment_of_retirement_are_all_served(stop_s):
 
         async def visit(number):
             await a.call(f"room-{number}")
+            # Each key is called again between 0 and 0.8 s after its TTL.
             await asyncio.sleep(TTL_S + number * 0.01)
             await asyncio.gather(
                 *(process.call(f"room-{number}", work_s=0.1) for process in (a, b))
@@ -198,11 +207,11 @@ async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
 async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards):
     policy = {"idle_shard_ttl_s": 1, "max_shards": max_shards}
     async with two_processes(policy) as (cluster, service, a, b):
-        rng, sizes = random.Random(1), set()
+        rng, shard_counts = random.Random(1), set()
 
         async def call(number, *, finish=False):
             await rng.choice((a, b)).call(f"k{number}", finish=finish, timeout_s=60)
-            sizes.add(len(cluster._node.state.namespaces["test"].shards))
+            shard_counts.add(len(cluster._node.state.namespaces["test"].shards))
 
         for first in range(0, keys, max_shards):  # each wave has more keys than there is room for
             revisited = rng.sample(range(first), min(first, max_shards // 20))
@@ -213,13 +222,15 @@ async def test_short_lived_keys_pass_through_a_small_namespace(keys, max_shards)
             await cluster.advance(rng.uniform(1.0, 1.5))  # around the time at which they end
         await cluster.until(lambda: not cluster.owners() and not len(a.router))
         # Every key ran, and the namespace filled up but never exceeded its limit.
-        assert (len(service.epochs), max(sizes)) == (keys, max_shards)
+        assert len(service.epochs) == keys
+        assert max(shard_counts) == max_shards
         # Many revisited keys had ended and were started again.
         assert service.restarts > keys // 50
         events = cluster._node.state.namespaces["test"].events
         ended = [event.count for event in events if event.kind == "shards_ended"]
         # Retirements are batched: an event covers more than three shards on average.
         assert sum(ended) > 3 * len(ended)
+        # No retirement went through a handoff.
         assert not [event for event in events if event.kind.startswith("handoff")]
 
 
@@ -242,6 +253,7 @@ async def test_threads_lose_no_call_to_shards_that_finish(cluster, namespace):
             return [switchboard.call("job", here, pytest.fail, timeout_s=30) for _ in range(5)]
 
     epochs = await asyncio.to_thread(run)
+    # Each call finishes the shard, so the next one gets a new run with a higher epoch.
     assert all(old < new for old, new in itertools.pairwise(epochs))
     async with Operator(cluster.endpoints) as operator:
         events = await operator.events(namespace, kinds=["shards_ended"])

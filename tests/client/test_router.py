@@ -4,6 +4,10 @@
 epoch)` returns the owner to try after an executor rejected a request that was routed with that
 epoch. The first tests use a real node. The others use `serving(...)`, a server that gives the
 listed responses in order and repeats the last.
+
+In those tests `snapshot(...)` is a response with a routing table, and `hang` keeps the next long
+poll open. A *refresh* is an extra read of the table that `misdirected` makes, at most once per
+`REFRESH_EVERY_S`.
 """
 
 import asyncio
@@ -30,84 +34,84 @@ def new_router(cluster, namespace, **options):
 async def test_the_table_follows_every_move(cluster, namespace, operator, callback_log):
     await operator.declare_shards(namespace, ["a", "b"])
     changes = []
-    async with new_router(cluster, namespace, on_change=lambda: changes.append(1)) as routes:
-        await routes.ready(timeout_s=5)
-        assert routes.is_ready
-        assert routes.owner("a") is None
+    async with new_router(cluster, namespace, on_change=lambda: changes.append(1)) as router:
+        await router.ready(timeout_s=5)
+        assert router.is_ready
+        assert router.owner("a") is None
         async with callback_log.executor(cluster.endpoints, namespace, "e1") as first:
-            await until(lambda: len(routes) == 2)
-            owner = routes.owner("a")
+            await until(lambda: len(router) == 2)
+            owner = router.owner("a")
             assert (owner.executor, owner.address, owner.host) == ("e1", "e1:80", "host-e1")
             await until(lambda: owner.epoch == first.running().get("a"))
             async with callback_log.executor(cluster.endpoints, namespace, "e2"):
                 await operator.move_shard(namespace, "a", "e2", reason="test")
-                await until(lambda: routes.owner("a").executor == "e2")
-                assert routes.owner("a").epoch > owner.epoch
-                assert {o.executor for o in routes.owners().values()} == {"e1", "e2"}
-        await until(lambda: len(routes) == 0)
-        assert not routes.is_stale
-        assert len(changes) >= 3
+                await until(lambda: router.owner("a").executor == "e2")
+                assert router.owner("a").epoch > owner.epoch
+                assert {o.executor for o in router.owners().values()} == {"e1", "e2"}
+        await until(lambda: len(router) == 0)
+        assert not router.is_stale
+        assert len(changes) >= 3  # at least the assignment, the move and the executors' exit
 
 
 async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, operator, callback_log):
     await operator.declare_shards(namespace, ["a"])
     async with (
-        new_router(cluster, namespace) as routes,
+        new_router(cluster, namespace) as router,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
-        await until(lambda: routes.owner("a"))
+        await until(lambda: router.owner("a"))
         await operator.drain_shard(namespace, "a", reason="poison")
-        await until(lambda: routes.owner("a") is None and routes.is_parked("a"))
+        await until(lambda: router.owner("a") is None and router.is_parked("a"))
         with pytest.raises(ShardParked):
-            await routes.lookup("a")
+            await router.lookup("a")
         await operator.undrain_shard(namespace, "a")
-        await until(lambda: routes.owner("a"))
+        await until(lambda: router.owner("a"))
 
 
 async def test_a_lookup_creates_the_shard_in_an_open_namespace(cluster, namespace, callback_log):
     async with (
-        new_router(cluster, namespace) as routes,
+        new_router(cluster, namespace) as router,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
-        owners = await asyncio.gather(*(routes.lookup("new/1") for _ in range(5)))
+        owners = await asyncio.gather(*(router.lookup("new/1") for _ in range(5)))
         assert {owner.executor for owner in owners} == {"e1"}
         assert len({owner.epoch for owner in owners}) == 1
-        await until(lambda: routes.owner("new/1") is not None)
+        await until(lambda: router.owner("new/1") is not None)
 
 
 async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, callback_log):
     async with (
-        new_router(cluster, namespace) as routes,
+        new_router(cluster, namespace) as router,
         callback_log.executor(cluster.endpoints, namespace, "e1", zone="eu"),
     ):
-        await routes.lookup("a")
-        owner = await until(lambda: routes.owner("a"))
+        await router.lookup("a")
+        owner = await until(lambda: router.owner("a"))
         assert owner.zone == "eu"
-        assert await routes.lookup("a") == owner
+        assert await router.lookup("a") == owner
 
 
 @pytest.mark.parametrize("fleet", [None, {"e1": "e1:80"}])
 async def test_a_lookup_without_executors_ends_with_its_deadline(cluster, namespace, fleet):
-    async with new_router(cluster, namespace, fallback_fleet=fleet) as routes:
-        await routes.ready(timeout_s=5)
+    async with new_router(cluster, namespace, fallback_fleet=fleet) as router:
+        await router.ready(timeout_s=5)
         with pytest.raises(TimedOut, match="shard 'new' has no owner"):
-            await routes.lookup("new", timeout_s=1)
+            await router.lookup("new", timeout_s=1)
 
 
 async def test_a_lookup_reports_a_coordinator_that_never_responds():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        async with Router([url], namespace="jobs") as routes:
+        async with Router([url], namespace="jobs") as router:
             with pytest.raises(TimedOut, match="no response"):
-                await routes.lookup("a", timeout_s=0.3)
+                await router.lookup("a", timeout_s=0.3)
 
 
 @pytest.mark.parametrize("key", [3.0, True, None, ["a"]])
 async def test_keys_and_names_of_other_types_are_rejected(cluster, namespace, operator, key):
     message = f"must be a str.*, got {type(key).__name__}"
-    async with new_router(cluster, namespace) as routes:
+    async with new_router(cluster, namespace) as router:
         with pytest.raises(TypeError, match=message):
-            await routes.lookup(key)
+            await router.lookup(key)
     with pytest.raises(TypeError, match=message):
         await operator.executor(namespace, key)
     with pytest.raises(TypeError, match=message):
@@ -115,12 +119,12 @@ async def test_keys_and_names_of_other_types_are_rejected(cluster, namespace, op
 
 
 async def test_lookup_and_ready_report_an_unknown_namespace(cluster):
-    async with new_router(cluster, "nowhere") as routes:
+    async with new_router(cluster, "nowhere") as router:
         with pytest.raises(NotFound):
-            await routes.lookup("a")
+            await router.lookup("a")
         with pytest.raises(TimedOut, match="namespace_not_found"):
-            await routes.ready(timeout_s=0.3)
-        assert routes.is_stale
+            await router.ready(timeout_s=0.3)
+        assert router.is_stale
 
 
 async def test_during_an_outage_the_last_table_is_served_and_marked_stale(
@@ -129,25 +133,25 @@ async def test_during_an_outage_the_last_table_is_served_and_marked_stale(
     await operator.declare_shards(namespace, ["a"])
     transport = DisconnectableTransport()
     async with (
-        new_router(cluster, namespace, transport=transport) as routes,
+        new_router(cluster, namespace, transport=transport) as router,
         callback_log.executor(cluster.endpoints, namespace, "e1"),
     ):
-        await until(lambda: routes.owner("a"))
-        assert not routes.is_stale
+        await until(lambda: router.owner("a"))
+        assert not router.is_stale
         transport.is_cut = True
-        await until(lambda: routes.is_stale)
-        assert routes.owner("a").executor == "e1"
+        await until(lambda: router.is_stale)
+        assert router.owner("a").executor == "e1"
         transport.is_cut = False
-        await until(lambda: not routes.is_stale)
+        await until(lambda: not router.is_stale)
 
 
 async def test_the_table_is_empty_and_stale_before_the_first_response():
     dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
-    async with Router(dead_endpoints, namespace="jobs") as routes:
-        assert routes.is_stale
-        assert routes.age_s == float("inf")
+    async with Router(dead_endpoints, namespace="jobs") as router:
+        assert router.is_stale
+        assert router.age_s == float("inf")
         with pytest.raises(TimedOut):
-            await routes.ready(timeout_s=0.2)
+            await router.ready(timeout_s=0.2)
 
 
 # Misbehaving servers
@@ -181,18 +185,18 @@ async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
 
     async with (
         serving(snapshot(revision=5, epoch=5), problem(503, "recovering"), slow, hang) as node,
-        Router([node.url], namespace="jobs") as routes,
+        Router([node.url], namespace="jobs") as router,
     ):
-        await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
+        await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
 
 
 async def test_an_older_table_never_replaces_a_newer_one():
     async with (
         serving(snapshot(revision=5, epoch=5), snapshot(revision=4, epoch=4), hang) as node,
-        Router([node.url], namespace="jobs") as routes,
+        Router([node.url], namespace="jobs") as router,
     ):
         await until(lambda: len(node.requests) >= 3)  # the older table has arrived
-        assert routes.owner("a").epoch == 5
+        assert router.owner("a").epoch == 5
 
 
 async def test_the_table_of_a_new_cluster_replaces_the_old_one():
@@ -200,10 +204,10 @@ async def test_the_table_of_a_new_cluster_replaces_the_old_one():
         serving(
             snapshot(revision=5, epoch=5), snapshot(revision=1, epoch=9, cluster="c2"), hang
         ) as node,
-        Router([node.url], namespace="jobs") as routes,
+        Router([node.url], namespace="jobs") as router,
     ):
-        await until(lambda: routes.cursor and routes.cursor.cluster_id == "c2")
-        assert routes.owner("a").epoch == 9
+        await until(lambda: router.cursor and router.cursor.cluster_id == "c2")
+        assert router.owner("a").epoch == 9
         await until(lambda: len(node.requests) == 3)
     assert node.requests[2].query["after"] == "c2:1"
 
@@ -214,9 +218,9 @@ async def test_the_router_leaves_a_node_without_a_leader():
     async with (
         serving(cut_off, hang) as behind,
         serving(snapshot(revision=6, epoch=6), hang) as node,
-        Router([behind.url, node.url], namespace="jobs") as routes,
+        Router([behind.url, node.url], namespace="jobs") as router,
     ):
-        await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
+        await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
 
 
 async def test_a_304_from_a_leaderless_node_switches_nodes():
@@ -226,14 +230,14 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
     async with (
         serving(snapshot(revision=5, epoch=5), not_modified) as behind,
         serving(snapshot(revision=6, epoch=6), hang) as node,
-        Router([behind.url, node.url], namespace="jobs") as routes,
+        Router([behind.url, node.url], namespace="jobs") as router,
     ):
-        await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
+        await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
 
 
-def set_endpoints(routes, *urls):
+def set_endpoints(router, *urls):
     """Replace the endpoints of a running router. Its next read goes to the first."""
-    endpoints = routes._connection._endpoints
+    endpoints = router._connection._endpoints
     endpoints._urls, endpoints._queue = urls, list(urls)
 
 
@@ -241,16 +245,16 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     async with (
         serving(snapshot(revision=5, epoch=5), hang) as first,
         serving(snapshot(revision=6, epoch=7)) as second,
-        Router([first.url], namespace="jobs") as routes,
+        Router([first.url], namespace="jobs") as router,
     ):
-        await routes.ready(timeout_s=5)
+        await router.ready(timeout_s=5)
         await until(lambda: len(first.requests) == 2)  # the long poll is open
-        set_endpoints(routes, first.url, second.url)
-        owners = await asyncio.gather(*(routes.misdirected("a", epoch=5) for _ in range(10)))
+        set_endpoints(router, first.url, second.url)
+        owners = await asyncio.gather(*(router.misdirected("a", epoch=5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
         assert len(second.requests) == 1
         # The table is newer than the rejected epoch, so no request is sent.
-        assert (await routes.misdirected("a", epoch=5)).epoch == 7
+        assert (await router.misdirected("a", epoch=5)).epoch == 7
         assert len(second.requests) == 1
 
 
@@ -258,15 +262,16 @@ async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
     async with (
         serving(snapshot(revision=5, epoch=5), hang) as first,
         serving(snapshot(revision=6, epoch=5)) as second,
-        Router([first.url], namespace="jobs") as routes,
+        Router([first.url], namespace="jobs") as router,
     ):
-        await routes.ready(timeout_s=5)
+        await router.ready(timeout_s=5)
         await until(lambda: len(first.requests) == 2)  # the long poll is open
-        set_endpoints(routes, second.url)
+        set_endpoints(router, second.url)
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         for _ in range(4):
-            await routes.misdirected("a", epoch=5)
+            await router.misdirected("a", epoch=5)
+        # Four refreshes have three pauses between them. 0.05 s allows for timer rounding.
         assert loop.time() - started_at >= 3 * REFRESH_EVERY_S - 0.05
         assert len(second.requests) == 4
 
@@ -274,11 +279,11 @@ async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
 async def test_misdirected_returns_the_handoff_target_without_a_request():
     async with (
         serving(snapshot(revision=5, epoch=5, moving_to="e2"), hang) as node,
-        Router([node.url], namespace="jobs") as routes,
+        Router([node.url], namespace="jobs") as router,
     ):
-        await routes.ready(timeout_s=5)
+        await router.ready(timeout_s=5)
         await until(lambda: len(node.requests) == 2)
-        owner = await routes.misdirected("a", epoch=5)
+        owner = await router.misdirected("a", epoch=5)
         assert (owner.epoch, owner.moving_to, owner.moving_to_address) == (5, "e2", "e2:80")
         assert len(node.requests) == 2
 
@@ -293,12 +298,12 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
     async with (
         serving(snapshot(revision=5, epoch=5), polled, hang) as first,
         serving(hang) as second,
-        Router([first.url], namespace="jobs") as routes,
+        Router([first.url], namespace="jobs") as router,
     ):
-        await routes.ready(timeout_s=5)
+        await router.ready(timeout_s=5)
         await until(lambda: len(first.requests) == 2)  # the long poll is open
-        set_endpoints(routes, first.url, second.url)
-        task = asyncio.create_task(routes.misdirected("a", epoch=5))
+        set_endpoints(router, first.url, second.url)
+        task = asyncio.create_task(router.misdirected("a", epoch=5))
         await until(lambda: len(second.requests) == 1)  # the refresh hangs at the other node
         assert not task.done()
         notified.set()
@@ -308,10 +313,10 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
 async def test_a_refresh_that_fails_leaves_the_last_table():
     async with (
         serving(snapshot(revision=5, epoch=5), hang, problem(503, "no_leader")) as node,
-        Router([node.url], namespace="jobs") as routes,
+        Router([node.url], namespace="jobs") as router,
     ):
         await until(lambda: len(node.requests) == 2)
-        assert (await routes.misdirected("a", epoch=5)).epoch == 5
+        assert (await router.misdirected("a", epoch=5)).epoch == 5
 
 
 @pytest.mark.parametrize("fault", [ZeroDivisionError, asyncio.CancelledError])
@@ -321,14 +326,14 @@ async def test_an_error_in_on_change_does_not_stop_routing(fault):
 
     async with (
         serving(snapshot(revision=5, epoch=5), snapshot(revision=6, epoch=6), hang) as node,
-        Router([node.url], namespace="jobs", on_change=broken) as routes,
+        Router([node.url], namespace="jobs", on_change=broken) as router,
     ):
-        await until(lambda: routes.owner("a") and routes.owner("a").epoch == 6)
+        await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
 
 
 async def test_rapid_responses_are_rate_limited():
     def newer(request):
-        return snapshot(1_000 + len(node.requests), 5)(request)
+        return snapshot(revision=1_000 + len(node.requests), epoch=5)(request)
 
     async with serving(newer) as node, Router([node.url], namespace="jobs"):
         await asyncio.sleep(0.6)
@@ -342,10 +347,15 @@ async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
     async with (
         serving(response) as leader,
         serving(snapshot(revision=1, epoch=1, X_Leader=leader.url), hang, response) as follower,
-        Router([follower.url], namespace="jobs") as routes,
+        Router([follower.url], namespace="jobs") as router,
     ):
         await until(lambda: len(follower.requests) == 2)
-        await routes.lookup("a")
-        await routes.lookup("new")
-    assert [r.path.split("/")[-2] for r in follower.requests if r.path.endswith("/owner")] == ["a"]
-    assert [r.path.split("/")[-2] for r in leader.requests if r.path.endswith("/owner")] == ["new"]
+        await router.lookup("a")
+        await router.lookup("new")
+
+    def keys_looked_up_at(node):
+        paths = (request.path for request in node.requests)
+        return [path.split("/")[-2] for path in paths if path.endswith("/owner")]  # .../KEY/owner
+
+    assert keys_looked_up_at(follower) == ["a"]
+    assert keys_looked_up_at(leader) == ["new"]

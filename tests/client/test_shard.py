@@ -25,10 +25,10 @@ class Clock:
 def granted(now=0.0):
     """Return a shard with a 10 s lease, its internal state and its clock."""
     clock, lease = Clock(now), Lease()
-    lease.renew(now, 10.0, 2.0)
-    handle = HandleState("a", 5, lease, now)
-    handle.is_granted = True
-    return Shard("jobs", handle, clock), handle, clock
+    lease.renew(sent_at=now, ttl_s=10.0, interval_s=2.0)
+    state = HandleState(key="a", epoch=5, lease=lease, now=now)
+    state.is_granted = True
+    return Shard("jobs", state, clock), state, clock
 
 
 def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
@@ -43,9 +43,9 @@ def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
 
 def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
     shard, state, clock = granted()
-    # The executor fixes the end of a shard that later renewals do not cover.
+    # Setting `ends_at` excludes the shard from renewals: it keeps the lease's present expiry.
     state.ends_at = state.lease.act_until
-    state.lease.renew(8.0, 10.0, 2.0)
+    state.lease.renew(sent_at=8.0, ttl_s=10.0, interval_s=2.0)
     assert shard.may_act()
     clock.now = state.ends_at
     assert state.lease.may_act(clock.now)
@@ -53,75 +53,77 @@ def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
 
 
 def test_a_stopping_shard_may_not_act_but_reports_its_remaining_lease():
-    shard, handle, clock = granted()
-    handle.is_granted = False  # as when its stop begins
+    shard, state, clock = granted()
+    state.is_granted = False  # as when its stop begins
     clock.now = 4.9
     assert not shard.may_act()
     assert shard.lease_left_s == pytest.approx(5.0)  # until 9.9
 
 
 def test_a_handle_shows_the_current_epoch():
-    shard, handle, _ = granted()
+    shard, state, _ = granted()
     assert (shard.namespace, shard.key, shard.epoch) == ("jobs", "a", 5)
-    handle.epoch = 9
+    state.epoch = 9
     assert shard.epoch == 9
     assert repr(shard) == "<Shard jobs/a epoch=9>"
 
 
 def test_counted_load_is_reported_as_its_mean_per_second():
-    shard, handle, _ = granted()
+    shard, state, _ = granted()
     shard.add_load(3.0)
-    shard.add_load()
-    assert handle.meter.report(2.0, 1.0) == pytest.approx(2.0)
+    shard.add_load()  # adds 1, for a total of 4 in 2 s
+    assert state.meter.report(now=2.0, window_min_s=1.0) == pytest.approx(2.0)
 
 
 def test_a_gauge_is_time_weighted():
-    shard, handle, clock = granted()
+    shard, state, clock = granted()
     shard.set_load(1.0)
     clock.now = 3.0
     shard.set_load(0.0)
-    assert handle.meter.report(4.0, 1.0) == pytest.approx(0.75)  # 1.0 for 3 s out of 4
+    # The gauge was 1.0 for 3 s out of 4.
+    assert state.meter.report(now=4.0, window_min_s=1.0) == pytest.approx(0.75)
 
 
 def test_a_gauge_counts_only_from_its_first_value():
-    meter = LoadMeter(0.0)
+    meter = LoadMeter(now=0.0)
     meter.set(0.5, now=10.0)
-    assert meter.report(12.0, 1.0) == pytest.approx(0.5)
+    assert meter.report(now=12.0, window_min_s=1.0) == pytest.approx(0.5)
 
 
 def test_a_report_that_was_lost_is_covered_by_the_next():
-    meter = LoadMeter(0.0)
+    meter = LoadMeter(now=0.0)
     meter.add(4.0)
-    assert meter.report(2.0, 1.0) == pytest.approx(2.0)
+    assert meter.report(now=2.0, window_min_s=1.0) == pytest.approx(2.0)
     meter.add(4.0)
-    assert meter.report(4.0, 1.0) == pytest.approx(2.0)  # 8 in 4 s: no acknowledgement yet
+    # The first report was not acknowledged, so this one covers its period too.
+    assert meter.report(now=4.0, window_min_s=1.0) == pytest.approx(2.0)  # 8 in 4 s
     meter.acknowledge()
-    assert meter.report(6.0, 1.0) == pytest.approx(0.0)
+    assert meter.report(now=6.0, window_min_s=1.0) == pytest.approx(0.0)
 
 
 def test_load_counted_while_a_report_is_under_way_belongs_to_the_next():
-    meter = LoadMeter(0.0)
+    meter = LoadMeter(now=0.0)
     meter.add(2.0)
-    meter.report(2.0, 1.0)
+    meter.report(now=2.0, window_min_s=1.0)
     meter.add(6.0)
     meter.acknowledge()
-    assert meter.report(4.0, 1.0) == pytest.approx(3.0)
+    assert meter.report(now=4.0, window_min_s=1.0) == pytest.approx(3.0)  # 6 in 2 s
 
 
 def test_a_short_window_is_deferred_to_the_next_report():
-    meter = LoadMeter(0.0)
+    meter = LoadMeter(now=0.0)
     meter.add(4.0)
-    assert meter.report(0.5, 1.0) is None
+    assert meter.report(now=0.5, window_min_s=1.0) is None
     meter.acknowledge()
-    assert meter.report(2.0, 1.0) == pytest.approx(2.0)
+    assert meter.report(now=2.0, window_min_s=1.0) == pytest.approx(2.0)
 
 
 def test_no_load_is_reported_until_one_is_recorded():
-    assert LoadMeter(0.0).report(5.0, 1.0) is None
+    assert LoadMeter(now=0.0).report(now=5.0, window_min_s=1.0) is None
 
 
 def test_no_load_is_lost_between_threads():
-    meter = LoadMeter(0.0)
+    meter = LoadMeter(now=0.0)
 
     def count():
         for _ in range(10_000):
@@ -132,7 +134,7 @@ def test_no_load_is_lost_between_threads():
         thread.start()
     for thread in threads:
         thread.join()
-    assert meter.report(1.0, 0.5) == pytest.approx(40_000.0)
+    assert meter.report(now=1.0, window_min_s=0.5) == pytest.approx(40_000.0)
 
 
 @pytest.mark.parametrize("load", [-0.1, float("nan"), float("inf"), 2 * LOAD_MAX])
@@ -145,7 +147,7 @@ def test_an_invalid_load_is_rejected_locally(load):
 
 
 def test_the_mean_is_capped_at_the_api_limit():
-    meter = LoadMeter(0.0)
+    meter = LoadMeter(now=0.0)
     for _ in range(3):
         meter.add(LOAD_MAX)
-    assert meter.report(1.0, 0.5) == LOAD_MAX
+    assert meter.report(now=1.0, window_min_s=0.5) == LOAD_MAX

@@ -4,6 +4,10 @@
 forward the request, and retries if that raises `Misdirected`. The receiver of a forwarded request
 uses `owned(key)`, which never forwards. The tests run on a `LocalCluster`, an in-process
 coordinator on virtual time.
+
+`Process.call` returns the serving process's name and the epoch. `cluster.cut` drops an executor's
+requests to the coordinator, and `cluster.expire` does so for its heartbeats until its lease ends.
+Neither stops the forwarding between processes.
 """
 
 import asyncio
@@ -76,6 +80,11 @@ class Process:
         """Return the name of the process that served the request, and the epoch."""
         return await self.switchboard.call(key, self.here, self.there, **options)
 
+    async def served_by(self, key, **options):
+        """Send a request, and return the name of the process that served it."""
+        name, _epoch = await self.call(key, **options)
+        return name
+
 
 @pytest.fixture
 async def peers():
@@ -90,9 +99,10 @@ async def test_a_request_is_handled_locally_or_forwarded(peers):
         Process(cluster, "b", peers) as b,
     ):
         await cluster.place({"orders": "a", "mail": "b"})
-        assert (await a.call("orders"))[0] == (await b.call("orders"))[0] == "a"
-        assert (await a.call("mail"))[0] == (await b.call("mail"))[0] == "b"
+        assert await a.served_by("orders") == await b.served_by("orders") == "a"
+        assert await a.served_by("mail") == await b.served_by("mail") == "b"
         assert (a.forwarded, b.forwarded) == (1, 1)
+        # `find` returns a local shard's handle, a remote shard's owner, or None.
         assert isinstance(a.switchboard.find("orders"), Shard)
         remote_owner = a.switchboard.find("mail")
         assert isinstance(remote_owner, Owner)
@@ -102,7 +112,7 @@ async def test_a_request_is_handled_locally_or_forwarded(peers):
 
 async def test_an_unknown_shard_is_created(peers):
     async with LocalCluster() as cluster, Process(cluster, "a", peers) as a:
-        assert (await a.call("new"))[0] == "a"
+        assert await a.served_by("new") == "a"
 
 
 async def test_no_call_is_lost_while_shards_move(peers):
@@ -130,7 +140,7 @@ async def test_no_call_is_lost_while_shards_move(peers):
         assert len(responses) == 300
         epochs = [epoch for _, epoch in responses]
         assert epochs == sorted(epochs)
-        assert len({name for name, _ in responses}) == 2
+        assert len({name for name, _ in responses}) == 2  # "a" and "b"; "c" only forwards
 
 
 async def test_a_call_outlives_the_loss_of_its_owner(peers):
@@ -142,7 +152,7 @@ async def test_a_call_outlives_the_loss_of_its_owner(peers):
         await cluster.place({"orders": "a"})
         lost = asyncio.create_task(cluster.expire("a"))
         await cluster.until(lambda: not a.executor.owned("orders"))
-        assert (await b.call("orders", timeout_s=20))[0] == "b"
+        assert await b.served_by("orders", timeout_s=20) == "b"
         await lost
 
 
@@ -189,8 +199,8 @@ async def test_a_shard_is_not_served_before_its_start_has_ended(peers):
         assert a.executor.owned("orders") is None
         assert a.switchboard.find("orders") is None
         began_at = cluster.now()
-        assert (await a.call("orders"))[0] == "a"
-        assert 0.4 < cluster.now() - began_at < 0.8
+        assert await a.served_by("orders") == "a"
+        assert 0.4 < cluster.now() - began_at < 0.8  # it waited for the 0.5 s start
 
 
 async def test_a_former_owner_rejects_immediately(peers):

@@ -27,80 +27,105 @@ def routing_response(kind, revision, cluster="c1", **parts):
 def table_at_revision_5():
     routing_table = RoutingTable()
     routing_table.apply(
-        routing_response("snapshot", 5, owners={"a": ("e1", 1), "b": ("e2", 2)}, parked=["p"])
+        routing_response(
+            "snapshot", revision=5, owners={"a": ("e1", 1), "b": ("e2", 2)}, parked=["p"]
+        )
     )
     return routing_table
 
 
 def test_an_owner_comes_with_its_address():
-    assert table_at_revision_5().owner("a") == Owner("a", "e1", 1, "10.0.0.1:1", "h1", "z1")
+    assert table_at_revision_5().owner("a") == Owner(
+        "a", "e1", epoch=1, address="10.0.0.1:1", host="h1", zone="z1"
+    )
     assert table_at_revision_5().owner("unknown") is None
     assert len(table_at_revision_5()) == 2
     assert set(table_at_revision_5().owners()) == {"a", "b"}
 
 
 def test_a_delta_changes_only_the_listed_shards():
-    routes = table_at_revision_5()
-    assert routes.apply(routing_response("delta", 6, owners={"a": ("e2", 3)}))
-    assert routes.owner("a") == Owner("a", "e2", 3, "10.0.0.2:1", "h2", "z2")
-    assert routes.owner("b").epoch == 2
+    routing_table = table_at_revision_5()
+    assert routing_table.apply(routing_response("delta", revision=6, owners={"a": ("e2", 3)}))
+    assert routing_table.owner("a") == Owner(
+        "a", "e2", epoch=3, address="10.0.0.2:1", host="h2", zone="z2"
+    )
+    assert routing_table.owner("b").epoch == 2
 
 
 def test_a_moving_shard_shows_its_target():
-    routes = table_at_revision_5()
-    routes.apply(routing_response("delta", 6, owners={"a": ("e1", 1)}, moving={"a": "e2"}))
-    assert (routes.owner("a").moving_to, routes.owner("a").moving_to_address) == ("e2", E2.address)
-    routes.apply(routing_response("delta", 7, owners={"a": ("e2", 3)}))
-    assert routes.owner("a").moving_to is None
+    routing_table = table_at_revision_5()
+    routing_table.apply(
+        routing_response("delta", revision=6, owners={"a": ("e1", 1)}, moving={"a": "e2"})
+    )
+    assert (routing_table.owner("a").moving_to, routing_table.owner("a").moving_to_address) == (
+        "e2",
+        E2.address,
+    )
+    routing_table.apply(routing_response("delta", revision=7, owners={"a": ("e2", 3)}))
+    assert routing_table.owner("a").moving_to is None
 
 
 def test_removed_and_parked_shards_have_no_owner():
-    routes = table_at_revision_5()
-    routes.apply(routing_response("delta", 6, removed=["a"], parked=["b"]))
-    assert routes.owner("a") is None
-    assert routes.owner("b") is None
-    assert routes.is_parked("b")
-    assert routes.is_parked("p")
-    routes.apply(routing_response("delta", 7, owners={"b": ("e1", 9)}, removed=["p"]))
-    assert not routes.is_parked("b")
-    assert not routes.is_parked("p")
+    routing_table = table_at_revision_5()
+    routing_table.apply(routing_response("delta", revision=6, removed=["a"], parked=["b"]))
+    assert routing_table.owner("a") is None
+    assert routing_table.owner("b") is None
+    assert routing_table.is_parked("b")
+    assert routing_table.is_parked("p")
+    routing_table.apply(
+        routing_response("delta", revision=7, owners={"b": ("e1", 9)}, removed=["p"])
+    )
+    assert not routing_table.is_parked("b")
+    assert not routing_table.is_parked("p")
 
 
 def test_an_executor_that_changes_its_address_changes_it_for_all_its_shards():
-    routes = table_at_revision_5()
-    assert routes.owner("a").address == "10.0.0.1:1"
-    routes.apply(routing_response("delta", 6, executors={"e1": RoutedExecutor("10.0.0.9:1")}))
-    assert routes.owner("a").address == "10.0.0.9:1"
-    assert routes.owner("b").address == "10.0.0.2:1"
+    routing_table = table_at_revision_5()
+    assert routing_table.owner("a").address == "10.0.0.1:1"
+    routing_table.apply(
+        routing_response("delta", revision=6, executors={"e1": RoutedExecutor("10.0.0.9:1")})
+    )
+    assert routing_table.owner("a").address == "10.0.0.9:1"
+    assert routing_table.owner("b").address == "10.0.0.2:1"
 
 
 def test_an_older_response_of_the_same_cluster_is_dropped():
-    routes = table_at_revision_5()
-    assert not routes.apply(routing_response("snapshot", 4, owners={}))
-    assert not routes.apply(routing_response("delta", 4, owners={"a": ("e2", 0)}))
-    assert routes.owner("a").executor == "e1"
+    routing_table = table_at_revision_5()
+    assert not routing_table.apply(routing_response("snapshot", revision=4, owners={}))
+    assert not routing_table.apply(routing_response("delta", revision=4, owners={"a": ("e2", 0)}))
+    assert routing_table.owner("a").executor == "e1"
 
 
 def test_a_snapshot_of_another_cluster_replaces_the_table_and_a_delta_does_not():
-    routes = table_at_revision_5()
-    assert not routes.apply(routing_response("delta", 1, "c2", owners={"a": ("e2", 9)}))
-    assert routes.apply(routing_response("snapshot", 1, "c2", owners={"a": ("e2", 9)}))
-    assert routes.owners() == {"a": Owner("a", "e2", 9, "10.0.0.2:1", "h2", "z2")}
+    routing_table = table_at_revision_5()
+    assert not routing_table.apply(
+        routing_response("delta", revision=1, cluster="c2", owners={"a": ("e2", 9)})
+    )
+    assert routing_table.apply(
+        routing_response("snapshot", revision=1, cluster="c2", owners={"a": ("e2", 9)})
+    )
+    assert routing_table.owners() == {
+        "a": Owner("a", "e2", epoch=9, address="10.0.0.2:1", host="h2", zone="z2")
+    }
 
 
 def test_a_delta_before_the_first_snapshot_is_ignored():
-    assert not RoutingTable().apply(routing_response("delta", 1, owners={"a": ("e1", 1)}))
+    assert not RoutingTable().apply(routing_response("delta", revision=1, owners={"a": ("e1", 1)}))
 
 
 def test_pruning_keeps_every_executor_that_owns_or_gets_a_shard():
-    routes = table_at_revision_5()
-    routes.apply(routing_response("delta", 6, owners={"b": ("e1", 3)}, moving={"b": "e2"}))
-    routes.prune()
-    assert set(routes._executors) == {"e1", "e2"}
-    routes.apply(routing_response("delta", 7, executors={}, owners={"b": ("e1", 3)}))
-    routes.prune()
-    assert set(routes._executors) == {"e1"}
-    assert routes.owner("b").address == "10.0.0.1:1"
+    routing_table = table_at_revision_5()
+    routing_table.apply(
+        routing_response("delta", revision=6, owners={"b": ("e1", 3)}, moving={"b": "e2"})
+    )
+    routing_table.prune()
+    assert set(routing_table._executors) == {"e1", "e2"}
+    routing_table.apply(
+        routing_response("delta", revision=7, executors={}, owners={"b": ("e1", 3)})
+    )
+    routing_table.prune()
+    assert set(routing_table._executors) == {"e1"}
+    assert routing_table.owner("b").address == "10.0.0.1:1"
 
 
 def test_an_invalid_cursor_is_rejected():
@@ -121,6 +146,7 @@ ROWS = st.one_of(
 @given(st.lists(st.tuples(KEYS, ROWS), max_size=30), st.data())
 def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
     """Read a server's history at random revisions, and apply old responses again in between."""
+    # `history[revision]` is the server's row for each key at that revision.
     owners, history = {}, [{}]
     for epoch, (key, row) in enumerate(changes, 1):
         owners = owners | {key: (*row, epoch)}
@@ -136,24 +162,25 @@ def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
         return routing_response(
             "snapshot" if base is None else "delta",
             revision,
-            owners={k: (r[1], r[3]) for k, r in owned.items()},
-            moving={k: r[2] for k, r in owned.items() if r[2]},
+            owners={key: (executor, epoch) for key, (_, executor, _, epoch) in owned.items()},
+            moving={key: target for key, (_, _, target, _) in owned.items() if target},
             parked=[k for k, r in changed.items() if r[0] == "parked"],
             removed=[k for k, r in changed.items() if r[0] == "gone" and base is not None],
         )
 
-    routes, reads, applied_revision = RoutingTable(), [], None
+    routing_table, reads, applied_revision = RoutingTable(), [], None
     for revision in range(len(history)):
+        # Skip revisions at random, but never the last.
         if not data.draw(st.booleans()) and revision < len(history) - 1:
             continue
         reads.append(read(applied_revision, revision))
-        assert routes.apply(reads[-1])
+        assert routing_table.apply(reads[-1])
         applied_revision = revision
-        routes.apply(data.draw(st.sampled_from(reads)))
+        routing_table.apply(data.draw(st.sampled_from(reads)))
     from_snapshot = RoutingTable()
     from_snapshot.apply(read(None, len(history) - 1))
-    assert routes.owners() == from_snapshot.owners()
-    assert [k for k in "abcd" if routes.is_parked(k)] == [
+    assert routing_table.owners() == from_snapshot.owners()
+    assert [k for k in "abcd" if routing_table.is_parked(k)] == [
         k for k in "abcd" if from_snapshot.is_parked(k)
     ]
 
@@ -161,7 +188,7 @@ def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
 def test_owners_can_be_listed_while_another_thread_updates_them():
     routing_table = RoutingTable()
     routing_table.apply(
-        routing_response("snapshot", 1, owners={str(key): ("e1", 1) for key in range(200)})
+        routing_response("snapshot", revision=1, owners={str(key): ("e1", 1) for key in range(200)})
     )
     is_over = threading.Event()
 

@@ -22,8 +22,17 @@ from tests.store.encoding import decode_snapshot
 
 SEEDS = 25
 STEPS = 150
-RING_NAMES = 12
+CHANGE_HISTORY_MAX = 12
 """A short change history, so that readers often need a snapshot."""
+ACTION_WEIGHTS = {
+    "change": 60,
+    "read": 25,
+    "repeat an old response": 5,
+    "let a node lag": 3,
+    "read from the lagging node": 5,
+    "restart": 1,
+    "replace the cluster": 1,
+}
 
 
 class Server:
@@ -62,7 +71,9 @@ class Server:
         own_id = f"c{self._clusters}"
         namespace = namespace_of(self.behind if is_behind else self.state)
         after = int(revision) if cluster_id == own_id else None
-        table = await RoutingCache().get(namespace, own_id, RoutingCacheKey(after, False, False))
+        table = await RoutingCache().get(
+            namespace, own_id, RoutingCacheKey(after, as_msgpack=False, as_gzip=False)
+        )
         self.responses.append(table.body)
         return table.body
 
@@ -81,7 +92,7 @@ class Server:
 
     def _set_state(self, state: ClusterState) -> None:
         self.state = state
-        namespace_of(state).ring._names_max = RING_NAMES
+        namespace_of(state).ring._names_max = CHANGE_HISTORY_MAX
 
 
 def view_of(table: RoutingTable) -> object:
@@ -100,31 +111,22 @@ def apply_response(table: RoutingTable, body: bytes) -> bool:
 
 
 async def test_the_routers_table_converges_to_the_servers() -> None:
-    kinds = {"snapshot": 0, "delta": 0}
+    responses_by_kind = {"snapshot": 0, "delta": 0}
     for seed in range(SEEDS):
         rng = random.Random(seed)
         server, table = Server(seed), RoutingTable()
         for _ in range(STEPS):
-            match rng.choices(
-                (
-                    "change",
-                    "read",
-                    "repeat an old response",
-                    "let a node lag",
-                    "read from the lagging node",
-                    "restart",
-                    "replace the cluster",
-                ),
-                (60, 25, 5, 3, 5, 1, 1),
-            )[0]:
+            (action,) = rng.choices([*ACTION_WEIGHTS], [*ACTION_WEIGHTS.values()])
+            match action:
                 case "change":
                     server.change()
                 case "read":
                     cursor = None if table.cursor is None else str(table.cursor)
                     body = await server.respond(cursor)
-                    kinds[msgspec.json.decode(body, type=RoutingAnswer).kind] += 1
+                    responses_by_kind[msgspec.json.decode(body, type=RoutingAnswer).kind] += 1
                     assert apply_response(table, body)
                     assert view_of(table) == server.expected_view()
+                    # Forgetting executors that own nothing must not change any owner.
                     table.prune()
                     assert view_of(table) == server.expected_view()
                 case "repeat an old response" if server.responses:
@@ -146,8 +148,8 @@ async def test_the_routers_table_converges_to_the_servers() -> None:
         assert apply_response(table, await server.respond(cursor))
         assert view_of(table) == server.expected_view()
     # Both kinds of response were exercised, and snapshots not only as each seed's first response.
-    assert kinds["delta"] > SEEDS
-    assert kinds["snapshot"] > 2 * SEEDS
+    assert responses_by_kind["delta"] > SEEDS
+    assert responses_by_kind["snapshot"] > 2 * SEEDS
 
 
 def _has_gone_back(before, table: RoutingTable) -> bool:

@@ -18,7 +18,10 @@ NO_TIME = pytest.approx(0.0, abs=1e-6)
 
 
 class Fleet:
-    """Processes that are executors and routers, and that count their requests to the node."""
+    """Processes that are each an executor and a router.
+
+    The fleet is also their transport, and counts their `requests` by the last part of the path.
+    """
 
     def __init__(self, cluster):
         self.cluster, self.inner = cluster, cluster.transport()
@@ -46,8 +49,8 @@ class Fleet:
         router = await stack.enter_async_context(Router(self.cluster.endpoints, **options))
         self.switchboards[name] = Switchboard(await stack.enter_async_context(executor), router)
 
-    async def ask(self, name, key, work_s=0.0):
-        """Return how long the request waited, and the epoch that served it."""
+    async def send_request(self, name, key, work_s=0.0):
+        """Send a request through process `name`. Return its wait and the epoch that served it."""
         began_at = self.cluster.now()
 
         async def here(shard):
@@ -77,7 +80,7 @@ async def fleet():
 async def test_a_first_request_waits_only_for_the_start(fleet, load_s):
     fleet.load_s = load_s
     for number in range(40):  # more than the rate limit of polls allows at once
-        waited_s, _ = await fleet.ask("a", f"k{number}")
+        waited_s, _ = await fleet.send_request("a", f"k{number}")
         assert waited_s - load_s == NO_TIME
     assert fleet.requests["owner"] == 40  # one lookup per key
 
@@ -85,7 +88,7 @@ async def test_a_first_request_waits_only_for_the_start(fleet, load_s):
 async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rate(fleet):
     # Polls for these waiting requests skip the rate limit. That must not disable it afterwards.
     for number in range(60):
-        await fleet.ask("a", f"asked{number}")
+        await fleet.send_request("a", f"asked{number}")
     fleet.requests.clear()
     began_at = fleet.cluster.now()
     for number in range(200):
@@ -93,7 +96,10 @@ async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rat
     took_s = fleet.cluster.now() - began_at
     # Each of 3 executors may poll 8 times at once and then 50 times per second. They reach at least
     # half of that rate.
-    assert 3 * 50 * took_s / 2 < fleet.requests["assignments"] <= 3 * (8 + 50 * took_s)
+    executors, burst, polls_per_s = 3, 8, 50
+    polls = fleet.requests["assignments"]
+    assert polls <= executors * (burst + polls_per_s * took_s)
+    assert polls > executors * polls_per_s * took_s / 2
 
 
 @pytest.mark.parametrize("caller", ["a", "b", "c"], ids=["old owner", "new owner", "neither"])
@@ -101,11 +107,12 @@ async def test_a_handoff_pauses_only_for_the_last_request_the_save_and_the_load(
     cluster = fleet.cluster
     await cluster.place({"x": "a"})
     fleet.save_s, fleet.load_s = 0.047, 0.033
-    last = asyncio.create_task(fleet.ask("a", "x", work_s=0.013))
+    last = asyncio.create_task(fleet.send_request("a", "x", work_s=0.013))
     await cluster.operator().move_shard("test", "x", "b", reason="test")
     await cluster.advance(0.001)
-    waited_s, epoch = await fleet.ask(caller, "x")
-    assert epoch > (await last)[1]
+    waited_s, epoch = await fleet.send_request(caller, "x")
+    _, old_epoch = await last
+    assert epoch > old_epoch
     # The remaining 12 ms of the last request, then the save, then the load.
     assert waited_s - (0.012 + 0.047 + 0.033) == NO_TIME
 
@@ -116,15 +123,16 @@ async def test_handoffs_in_quick_succession_do_not_wait_for_rate_limits(fleet):
     fleet.load_s = 0.002
 
     async def longest_wait_s(name, old_epoch):
+        """Send requests until the new owner serves one, and return the longest wait."""
         waits_s, epoch = [], old_epoch
         while epoch == old_epoch:
             await asyncio.sleep(0.001)
-            waited_s, epoch = await fleet.ask(name, "x")
+            waited_s, epoch = await fleet.send_request(name, "x")
             waits_s.append(waited_s)
         return max(waits_s)
 
     for target in "ba" * 20:
-        _, epoch = await fleet.ask("a", "x")
+        _, epoch = await fleet.send_request("a", "x")
         await operator.move_shard("test", "x", target, reason="test")
         waits_s = await asyncio.gather(*(longest_wait_s(name, epoch) for name in "abc"))
         assert max(waits_s) <= 0.01 + 1e-6  # one retry, if the new owner's table was behind

@@ -61,6 +61,7 @@ async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, capl
         async with Router([settings.api_url], namespace="routed") as router:
             await router.ready(30)
         async with new_executor(settings, started):
+            # None of the namespaces has an open claim window.
             windows = {view.namespace: view.recovering for view in await operator.namespaces()}
             assert windows == dict.fromkeys(["declared", "jobs", "other", "routed"], False)
             await operator.declare_shards("jobs", ["acme"])
@@ -69,7 +70,8 @@ async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, capl
 
 
 @pytest.mark.parametrize("loss", [None, "journal", "namespace"])
-async def test_a_restart_respects_the_leases_of_running_executors(settings, loss):
+async def test_a_restarted_node_opens_a_claim_window_only_if_it_lost_the_owners(settings, loss):
+    """The node restarts while an executor runs. `loss` is what is deleted before the restart."""
     started = asyncio.Queue()
     async with contextlib.AsyncExitStack() as node:
         operator = await node.enter_async_context(running(settings))
@@ -84,6 +86,7 @@ async def test_a_restart_respects_the_leases_of_running_executors(settings, loss
             operator = await node.enter_async_context(running(settings))
             if loss == "namespace":
                 await operator.declare_shards("jobs", ["acme"])
+            # Wait until the restarted node knows the executor.
             while not any(view.executors for view in await operator.namespaces()):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             # If the node no longer knows who owns the shard, it must wait for claims.

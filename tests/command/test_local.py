@@ -150,6 +150,7 @@ asyncio.run(main())
     argv = [sys.executable, "-c", program]
     result = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True)
     assert result.stdout.split() == [await fetch_cluster_id()] * 20, result.stderr
+    # No attempt to start a second node logged an error.
     assert (folder / "node.log").read_text() == ""
     # The node exits when its folder is deleted.
     pid = node_pid(folder)
@@ -185,6 +186,8 @@ asyncio.run(main())
     )
     try:
         assert await first.stdout.readline() == b"acme\n"
+        # The owner is paused with a valid lease. Deleting the folder ends its node, and the second
+        # executor starts a new one.
         first.send_signal(signal.SIGSTOP)
         shutil.rmtree(folder)
         started = []
@@ -231,14 +234,16 @@ async def test_web_workers_lose_no_state_when_their_node_is_killed_or_its_folder
         await until((folder / "api.sock").exists, WAIT_S)  # a worker starts the node
         await until(have_joined, WAIT_S)
         await count_all()
-        killed = node_pid(folder)
+        first_node_pid = node_pid(folder)
         # The node is detached from the web server: it has its own session and none of its sockets.
-        assert os.getsid(killed) != os.getsid(servers.processes.running["web"].pid)
-        assert not has_tcp_socket(killed)
+        assert os.getsid(first_node_pid) != os.getsid(servers.processes.running["web"].pid)
+        assert not has_tcp_socket(first_node_pid)
         if loses_folder:
             shutil.rmtree(folder)
         else:
-            os.kill(killed, signal.SIGKILL)
+            os.kill(first_node_pid, signal.SIGKILL)
+        # A request for a new key needs a node, and must succeed once a worker has started one.
+        # Meanwhile the existing keys keep counting without a gap.
         new_key = asyncio.ensure_future(http.get(f"{servers.urls['web']}/k/new/count"))
         loop = asyncio.get_running_loop()
         until_s = loop.time() + 15  # longer than a lease, and than the new node's wait
@@ -247,14 +252,15 @@ async def test_web_workers_lose_no_state_when_their_node_is_killed_or_its_folder
             await asyncio.sleep(0.05)
         async with await new_key as response:
             assert response.status == 200
-        successor = node_pid(folder)
-        assert successor != killed
-        os.kill(successor, signal.SIGTERM)  # as a service manager does
+        second_node_pid = node_pid(folder)
+        assert second_node_pid != first_node_pid
+        # The node and the web server are stopped together. Every count must still be saved.
+        os.kill(second_node_pid, signal.SIGTERM)  # as a service manager does
         await servers.stop("web")
         saves = [(key, n) for action, key, n, _pid in read_journal(tmp_path) if action == "save"]
         assert dict(saves) == counts | {"new": 1}
         assert "deregister_failed" not in servers.log("web")
-        await until(lambda: not is_running(successor))
+        await until(lambda: not is_running(second_node_pid))
         assert not (folder / "pid").exists()  # nothing started another
 
 

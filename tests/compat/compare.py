@@ -27,7 +27,10 @@ def data_changes(old, new, path=""):
 
 
 def snapshot_tables(parts):
-    """Group snapshot rows by namespace and tag, regardless of how they are split into parts."""
+    """Group snapshot rows as "namespace:tag", regardless of how they are split into parts.
+
+    A part is an encoded `(tag, body)` pair. It belongs to the latest part tagged "namespace".
+    """
     tables, namespace = {}, ""
     for tag, body in map(msgspec.msgpack.decode, parts):
         if tag == "namespace":
@@ -50,6 +53,7 @@ def interface_breaks(old, new, path=""):
         return [
             f"{path}: lost {item!r}"
             for item in old
+            # An item is lost if every new item is an incompatible version of it.
             if item not in new and all(interface_breaks(item, other) for other in new)
         ]
     if not (isinstance(old, dict) and isinstance(new, dict)):

@@ -40,7 +40,10 @@ def syntax_nodes(modules):
 
 
 def log_facts(node):
-    """For a literal like "event key=%s", return "event" and "event key"."""
+    """Return the event name and keys in a log message's format string, given as a syntax node.
+
+    The literal "joined name=%s" gives {"joined", "joined name"}. Other nodes give an empty set.
+    """
     if not (isinstance(node, ast.Constant) and isinstance(node.value, str)):
         return set()
     event = re.match(r"[a-z_]+(?=$|:| \w+=| %)", node.value)
@@ -51,17 +54,19 @@ def log_facts(node):
 
 def parameters(function):
     """Map each parameter to its position and whether it is required or accepted by keyword."""
-    return {
-        {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(
-            parameter.kind, parameter.name
-        ): {
-            **({"position": position} if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD else {}),
-            **({"keyword": True} if parameter.kind != parameter.POSITIONAL_ONLY else {}),
-            "required": parameter.default is parameter.empty
-            and parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD},
-        }
-        for position, parameter in enumerate(inspect.signature(function).parameters.values())
-    }
+    described = {}
+    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        variadic_names = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}
+        facts = {}
+        if parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD}:
+            facts["position"] = position
+        if parameter.kind != parameter.POSITIONAL_ONLY:
+            facts["keyword"] = True
+        facts["required"] = (
+            parameter.default is parameter.empty and parameter.kind not in variadic_names
+        )
+        described[variadic_names.get(parameter.kind, parameter.name)] = facts
+    return described
 
 
 def python_interface(value):
@@ -91,12 +96,14 @@ def _members(cls):
     members = {}
     for base in cls.__mro__:
         if inspect.isfunction(base.__init__):
+            # Instance attributes exist only as assignments in the bytecode of `__init__`.
             code = dis.get_instructions(base.__init__)
             members |= {step.argval: {} for step in code if step.opname == "STORE_ATTR"}
     for name in set(dir(cls)) - set(dir(Exception)):
         member = getattr(cls, name, None)
         is_public = not name.startswith("_") and not inspect.isclass(member)
         members[name] = python_interface(member) if is_public else {}
+    # Keep names without an underscore, and the special methods that callers rely on.
     public = re.compile(r"[^_].*|__(a?(enter|exit|iter|next)|len|call|contains|getitem)__")
     return {name: member for name, member in members.items() if public.fullmatch(name)}
 
@@ -159,6 +166,7 @@ def settings_keys(cls):
 
 
 def metric_labels(prefix, **tables):
+    """Map each metric type to its metrics' full names and their label names."""
     return {
         kind: {prefix + name: list(labels) for name, (_, labels) in table.items()}
         for kind, table in tables.items()

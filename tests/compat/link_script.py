@@ -61,15 +61,22 @@ class _Socket:
 
 
 async def exchange_frames(name):
+    """Run `EXCHANGES[name]`, and return the frames that the caller and the owner sent."""
     scope, requests, responses = EXCHANGES[name]
-    to_owner, to_caller, unread, opened = (asyncio.Queue() for _ in range(4))
-    sockets = _Socket(to_caller, to_owner), _Socket(to_owner, to_caller)
-    caller, owner = Link(sockets[0]), Link(sockets[1], lambda *frame: opened.put_nowait(frame))
+    to_owner, to_caller, client_messages, opened_channels = (asyncio.Queue() for _ in range(4))
+    caller_socket = _Socket(incoming=to_caller, outgoing=to_owner)
+    owner_socket = _Socket(incoming=to_owner, outgoing=to_caller)
+    caller, owner = (
+        Link(caller_socket),
+        Link(owner_socket, lambda *frame: opened_channels.put_nowait(frame)),
+    )
+    # `forward` is given the client's first message, and reads the others from this queue.
     for message in requests[1:]:
-        unread.put_nowait(message)
+        client_messages.put_nowait(message)
 
     async def serve():
-        channel, payload = await opened.get()
+        """Act as the owner's application: read the request, respond, and end the link."""
+        channel, payload = await opened_channels.get()
         request = ForwardedRequest(channel, payload, {})
         assert [await request.receive() for _ in requests] == requests
         for message in responses:
@@ -77,11 +84,14 @@ async def exchange_frames(name):
         channel.close(Kind.END)
         owner.say_goodbye()
 
-    tasks = [asyncio.create_task(work) for work in (owner.run(), caller.run(), serve())]
-    await forward(
-        caller, "zürich", SCOPE | scope, unread.get, asyncio.Queue().put, first=requests[0]
+    owner_task, caller_task, serve_task = (
+        asyncio.create_task(work) for work in (owner.run(), caller.run(), serve())
     )
-    await asyncio.gather(*tasks[1:])
+    await forward(
+        caller, "zürich", SCOPE | scope, client_messages.get, asyncio.Queue().put, first=requests[0]
+    )
+    await asyncio.gather(caller_task, serve_task)
+    # The owner's side runs until its socket closes.
     to_owner.put_nowait(aiohttp.WSMessage(aiohttp.WSMsgType.CLOSED, None, None))
-    await tasks[0]
-    return {"caller": sockets[0].frames, "owner": sockets[1].frames}
+    await owner_task
+    return {"caller": caller_socket.frames, "owner": owner_socket.frames}

@@ -19,7 +19,8 @@ from tests.ports import free_port
 from tests.rig.nodes import Nodes
 from tests.rig.releases import module_arguments
 
-pytestmark = [pytest.mark.slow, *crashes.pytestmark[1:]]  # its marks, with `slow` for `long`
+# The marks of the crash tests, with `slow` in place of the first, `long`.
+pytestmark = [pytest.mark.slow, *crashes.pytestmark[1:]]
 
 # Fixtures of other modules.
 fleet, servers, own_worker_numbers = asgi.fleet, asgi.servers, asgi.own_worker_numbers
@@ -31,11 +32,12 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
     servers, http, release
 ):
     program = module_arguments(release, "tests.system.compacting")
-    nodes = Nodes(servers.folder, servers.processes, 1, program=program)
+    nodes = Nodes(servers.folder, servers.processes, size=1, program=program)
     await nodes.start_all()
-    await nodes.close()
+    await nodes.close()  # closes only the test's connections; the node keeps running
     servers.endpoints = nodes.urls[0]
     async with Operator(nodes.urls, timeout_s=60) as operator:
+        # The namespace "crashes" has a 300 s lease, so no failover here is due to an expiry.
         await crashes.prepare(servers, operator)
         await servers.start_uvicorn("a", free_port(), "app:app")
         owner_pid, _ = await crashes.get(http, f"{servers.urls['a']}/k/x")
@@ -50,7 +52,7 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
         assert owner_pid == servers.processes.running["c"].pid
 
 
-async def test_an_older_sibling_keeps_its_number_and_its_keys(fleet, old):
+async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_sibling(fleet, old):
     await fleet.start("new", name="old")
     worker = fleet.workers["new"] = fleet.workers["old"]
     # Both workers have the base name "old". The older one holds number 0, and is not taken for

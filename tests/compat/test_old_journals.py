@@ -37,24 +37,30 @@ async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processe
 
     try:
         await nodes.start_all()
-        urls, load = list(nodes.api.values()), upgrade.Load(tmp_path, processes)
-        await load.start(release, urls)
-        await load.wait_for_progress()
-        await load.stop_traffic()
+        urls, clients = list(nodes.api.values()), upgrade.ReleasedClients(tmp_path, processes)
+        await clients.start(release, urls)
+        await clients.wait_for_progress()
+        await clients.stop_traffic()
         await restart(shutil.copytree)  # saves the copies
         await nodes.ready(nodes.names)
         async with Operator(urls) as operator, Router(urls, namespace="jobs") as router:
+            # Move every shard to "b". The copies do not know of this.
             await operator.drain_executor("jobs", "a", reason="lost", force=True)
-            await until(lambda: {owner.executor for owner in router.owners().values()} == {"b"}, 60)
+            await until(
+                lambda: {owner.executor for owner in router.owners().values()} == {"b"}, within_s=60
+            )
             before, cluster_id = router.owners(), router.cursor.cluster_id
             # Wait until every shard is running again.
-            await until(lambda: len(load.events("start")) - len(load.events("stop")) == len(before))
-            stops = load.events("stop")
+            await until(
+                lambda: len(clients.events("start")) - len(clients.events("stop")) == len(before)
+            )
+            stops = clients.events("stop")
+            # Restart from the outdated copies. The router reloads, and no shard stops or moves.
             await restart(put_back)
-            await until(lambda: router.cursor.cluster_id != cluster_id, 60)
+            await until(lambda: router.cursor.cluster_id != cluster_id, within_s=60)
             for key, owner in before.items():
                 assert router.owners()[key].executor == "b"
                 assert router.owners()[key].epoch >= owner.epoch
-            assert load.events("stop") == stops
+            assert clients.events("stop") == stops
     finally:
         await nodes.close()

@@ -32,6 +32,7 @@ kind = "open"
 policy = { heartbeat_interval_s = 0.5, balancer = { mode = "off" } }
 """
 NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2}
+"""The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 
 
@@ -76,7 +77,7 @@ async def nodes(request, tmp_path, processes, release):
         await cluster.close()
 
 
-class Load:
+class ReleasedClients:
     """Released executors that write to a fenced store, and a released operator and router."""
 
     def __init__(self, folder, processes):
@@ -108,7 +109,7 @@ class Load:
     async def wait_for_progress(self):
         """Wait until the released operator and router have created and routed ten more shards."""
         target = len(self.keys) + 10
-        await until(lambda: len(self.keys) >= target or self.reader.done(), 60)
+        await until(lambda: len(self.keys) >= target or self.reader.done(), within_s=60)
         assert not self.reader.done(), f"the released kit failed; see the logs in {self.folder}"
 
     async def stop_traffic(self):
@@ -122,6 +123,7 @@ class Load:
 
 
 async def restart(nodes, name, program):
+    """Restart a node with `program`, the released or the current server."""
     assert await nodes.terminate(name) == 0
     nodes.program = program
     await nodes.start(name)
@@ -151,19 +153,19 @@ async def write_until_snapshot(nodes, operator):
         status = await nodes.view(leader)
         return status and status.snapshot_index > before.applied_index
 
-    await until(has_snapshot, 60)
+    await until(has_snapshot, within_s=60)
 
 
 async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
     tmp_path, processes, nodes, release, version
 ):
     released_server, last = nodes.program, nodes.names[-1]
-    load = Load(tmp_path, processes)
+    clients = ReleasedClients(tmp_path, processes)
     with FencingStore(tmp_path / "store.sqlite") as store:
         async with Operator(nodes.urls) as operator:
             await write_until_snapshot(nodes, operator)
-            await load.start(release, nodes.urls)
-            await load.wait_for_progress()
+            await clients.start(release, nodes.urls)
+            await clients.wait_for_progress()
             if version != "0.1.0":  # makes the cluster use format 2
                 await operator.change_policy("jobs", {"mass_failure_hold_s": 90})
             cluster_id = (await operator.cluster()).cluster_id
@@ -176,26 +178,29 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
                 await write_until_snapshot(nodes, operator)
                 await restart(nodes, last, released_server)
                 await operator.create_namespace(f"created-by-{name}")
-                await load.wait_for_progress()
+                await clients.wait_for_progress()
+                # An upgraded node must also follow a released leader.
                 await make_leader(nodes, operator, last)
                 await write_until_snapshot(nodes, operator)
-                await load.wait_for_progress()
+                await clients.wait_for_progress()
                 assert (await operator.cluster()).format == NEWEST_FORMAT[version]
 
             # From here on the cluster may raise its format.
             await restart(nodes, last, CURRENT_SERVER)
             await operator.create_namespace("created-after-upgrade")
-            await load.wait_for_progress()
-            await load.stop_traffic()
+            await clients.wait_for_progress()
+            await clients.stop_traffic()
             assert (await operator.cluster()).cluster_id == cluster_id
 
+        # All nodes reach the same state.
         await until(lambda: agree(nodes))
         # Outlast the 10 s lease: only renewals by upgraded nodes can keep the shards running.
         await asyncio.sleep(11)
+        # Every shard is still being written to, and each was started exactly once.
         written = len(store.accepted())
-        await until(lambda: {write.shard for write in store.accepted()[written:]} == load.keys)
-        assert load.events("stop") == []
-        assert sorted(load.events("start")) == sorted(load.keys)
+        await until(lambda: {write.shard for write in store.accepted()[written:]} == clients.keys)
+        assert clients.events("stop") == []
+        assert sorted(clients.events("start")) == sorted(clients.keys)
         assert store.refused() == []
         async with Router(nodes.urls, namespace="jobs") as router:
             await router.ready(timeout_s=20)

@@ -49,8 +49,12 @@ def without_message(outcome):
 
 
 def assert_replayed_state(version, recorded, machine):
+    """Check that `machine` holds everything in the `recorded` snapshot, and no extra rows.
+
+    Tables that the release did not have are ignored.
+    """
     expected, actual = snapshot_tables(recorded), snapshot_tables(machine.parts())
-    # The stored outcomes of commands with an idempotency key.
+    # The table ":once" stores the outcomes of commands with an idempotency key.
     for row in expected.get(":once", ()):
         row["refused"] = row["refused"] and without_message(row["refused"])
     # Empty tables are not written, and must stay empty.
@@ -64,8 +68,8 @@ def assert_replayed_state(version, recorded, machine):
 @pytest.mark.parametrize(("version", "tag"), cases(COMMANDS))
 def test_command_keeps_its_format_tag_and_fields(version, tag):
     for payload in COMMANDS[version][tag]:
-        number, entry = FORMATS.decode(payload)
-        written = FORMATS.encode(entry, number)
+        format_number, entry = FORMATS.decode(payload)
+        written = FORMATS.encode(entry, format_number)
         assert data_changes(msgspec.msgpack.decode(payload), msgspec.msgpack.decode(written)) == []
 
 
@@ -117,6 +121,7 @@ def test_entries_replay_to_the_recorded_outcomes_and_state(version, name):
 
 
 def restore_journal(version, folder, ending):
+    """Write the files that the recorded node left when it "stopped" or "crashed" (`ending`)."""
     folder.mkdir(mode=0o700, exist_ok=True)
     for name, data in JOURNALS[version]["files"][ending].items():
         (folder / name).touch(0o600)
@@ -135,6 +140,7 @@ async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
     node = ConsensusNode(config, machine, rng=random.Random())
     await node.start()
     try:
+        # The node elects itself and commits a new entry, so it has replayed all recorded ones.
         await until(lambda: node.status().applied_index > JOURNALS[version]["applied_index"])
         # The node continued from the stored term.
         assert node.status().term > JOURNALS[version]["term"]
@@ -146,7 +152,7 @@ async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
 @each_release
 async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version):
     async with Processes(tmp_path) as processes:
-        nodes = Nodes(tmp_path, processes, 1, has_journal=True)
+        nodes = Nodes(tmp_path, processes, size=1, has_journal=True)
         restore_journal(version, nodes.journal("n1"), "stopped")
         try:
             # The journal records that it was already forced with this ID, so the option must
@@ -169,8 +175,14 @@ async def test_router_serves_the_table_file_during_an_outage(tmp_path, version):
         unreachable.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
         async with Router([url], namespace="jobs", table_file=path) as router:
-            # Key, executor, epoch, address, host, zone, and the handoff target with its address.
             assert router.owner("zürich") == Owner(
-                "zürich", "a", 2**53 - 1, "a:80", "host-a", "zone-a", "b", "b:80"
+                key="zürich",
+                executor="a",
+                epoch=2**53 - 1,
+                address="a:80",
+                host="host-a",
+                zone="zone-a",
+                moving_to="b",
+                moving_to_address="b:80",
             )
             assert router.is_parked("parked")

@@ -56,6 +56,7 @@ async def old(fleet, processes, release):
 
 async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(fleet, old):
     """Sticky routing keeps each session on one worker. Release 0.2.0 does not support it."""
+    # Only "new" has sticky routing, so it must serve every session, known or not.
     await sticky.start_worker(fleet, "new")
     assert {(await sticky.begin_session(fleet, "new"))[0] for _ in range(5)} == {"new"}
     for value in "abcdefgh":  # unknown ids, for some of which the old worker is tried first
@@ -70,6 +71,7 @@ async def test_each_version_forwards_to_the_other(fleet, processes, old):
     # Send each request to the worker that does not own the key, then move the key there.
     for url, owner, successor in ((new, "old", "new"), (old, "new", "old")):
         assert await owner_of(http, url) == owner
+        # A large body, an application error, a stream and a WebSocket are all forwarded.
         async with http.post(f"{url}/digest", data=bytes(10**6)) as response:
             assert await response.json() == hashlib.sha256(bytes(10**6)).hexdigest()
         async with http.get(f"{url}/fail") as response:
@@ -84,5 +86,6 @@ async def test_each_version_forwards_to_the_other(fleet, processes, old):
             assert await stream.read() == b"\n"
         assert await owner_of(http, url) == successor
 
+    # "old" owns the key again, and hands it over when it exits.
     await processes.terminate("old")
     assert await owner_of(http, new) == "new"

@@ -3,6 +3,9 @@
 The nodes use the files that the `init` command writes. `facts()` returns everything that operators
 can set, as a dict from `(namespace, subject, name)` to a value, so that `session.py` can compare
 the state before and after a command.
+
+A key of `facts()` is, for example, `("jobs", "pin", "a")`. Members of the cluster have the
+namespace "". The executors e1 to e3 belong to the namespace `SERVED`.
 """
 
 import asyncio
@@ -78,6 +81,11 @@ class SessionCluster:
         self.endpoints = [f"https://{address}" for address in addresses[:3]]
         self.raft = dict(zip(("n1", "n2", "n3", "n4"), addresses[3:], strict=False))
         self.free_addresses = addresses[6:]
+        self._write_node_files(addresses)
+
+    @staticmethod
+    def _write_node_files(addresses):
+        """Run `init`, and give n1 to n3 the API `addresses[:3]` and the Raft `addresses[3:6]`."""
         # `init` gets placeholder ports and folders, which are then replaced in its files. The Raft
         # port is the API port plus one.
         hosts = [f"127.0.0.1:{port}" for port in (7070, 7080, 7090)]
@@ -86,19 +94,21 @@ class SessionCluster:
             file = Path(f"cluster/n{number + 1}/node.toml").absolute()
             text = file.read_text().replace('"/N/', f'"{file.parent}/')
             for index, host in enumerate(hosts):
+                raft_placeholder = f"{host[:-1]}1"  # port 7070 becomes 7071
                 text = text.replace(f'{host}"', f'{addresses[index]}"')
-                text = text.replace(f'{host[:-1]}1"', f'{addresses[3 + index]}"')
+                text = text.replace(f'{raft_placeholder}"', f'{addresses[3 + index]}"')
             file.write_text(text)
 
     @staticmethod
-    def loader(node):
+    def settings_loader(node):
         return partial(load_settings, Path(f"cluster/{node}/node.toml"), {})
 
     @contextlib.asynccontextmanager
     async def running(self):
+        """Start the nodes, create both namespaces, start the executors and declare the shards."""
         tls = ssl.create_default_context(cafile="cluster/clients/api-ca.pem")
         async with contextlib.AsyncExitStack() as stack:
-            settings = (self.loader(name)() for name in ("n1", "n2", "n3"))
+            settings = (self.settings_loader(name)() for name in ("n1", "n2", "n3"))
             self.nodes += await stack.enter_async_context(running(*settings))
             await until(lambda: self.leader)
             token = "cluster/clients/operator.token"
@@ -128,6 +138,7 @@ class SessionCluster:
                     await asyncio.Future()
 
     async def shardctl(self, line, role="operator"):
+        """Run a `shardctl` command line with the token of `role`."""
         access = f"--ca-file cluster/clients/api-ca.pem --token-file cluster/clients/{role}.token"
         line = f"--endpoints {','.join(self.endpoints)} --request-timeout 30 {access} {line}"
         return await asyncio.to_thread(run, *line.split())
@@ -145,6 +156,7 @@ class SessionCluster:
         return self.leader.store.state
 
     def facts(self):
+        """Return the members' Raft addresses and the facts of every namespace."""
         settings = self.leader.settings.node
         members = {peer.name: peer.address for peer in self.leader.consensus.status().peers}
         members[settings.name] = settings.peers[settings.name]
@@ -155,8 +167,8 @@ class SessionCluster:
             if value is not None
         }
 
-    def actions(self):
-        """Return the IDs of the operators' events."""
+    def action_event_ids(self):
+        """Return the IDs of the events that record an operator's action."""
         return {
             e.id for namespace in self.state.namespaces.values() for e in namespace.events if e.by
         }
@@ -166,6 +178,7 @@ class SessionCluster:
         return {name: set(member.running()) for name, member in self.executors.items()}
 
     def epochs(self):
+        """Return the epoch of every running shard."""
         return [
             epoch for executor in self.executors.values() for epoch in executor.running().values()
         ]
@@ -178,6 +191,11 @@ class SessionCluster:
         await until(self._is_settled)
 
     async def _is_settled(self):
+        """Whether the cluster is at rest.
+
+        If it is not, this also helps it along: it stops a removed node, or closes a claim window
+        that would otherwise stay open for a whole lease.
+        """
         if self.leader is None:
             return False
         members = {name for _, subject, name in self.facts() if subject == "member"}
@@ -191,13 +209,18 @@ class SessionCluster:
         if served.info.window is not None and not served.info.is_restoring:
             await close_window(self.nodes, SERVED)
             return False
-        records = served.executors.values()
+        applied_indexes = {node.consensus.status().applied_index for node in self.nodes}
+        current_incarnations = sum(
+            not (record.evicted or record.predecessor) for record in served.executors.values()
+        )
         return (
-            # All nodes have applied the same entries, the controller is idle, no handoff is in
-            # progress, and all three executors have joined and run exactly what they own.
-            len({node.consensus.status().applied_index for node in self.nodes}) == 1
+            # All nodes have applied the same entries.
+            len(applied_indexes) == 1
+            # The controller found nothing to do at the current revision.
             and self.leader.leader.current().soft_state(served, 0).idle_revision == served.revision
+            # No handoff is in progress.
             and not served.in_flight
-            and sum(not (record.evicted or record.predecessor) for record in records) == len(ZONES)
+            # All three executors have joined, and run exactly what they own.
+            and current_incarnations == len(ZONES)
             and self.placement() == {name: set(served.owned(name)) for name in ZONES}
         )

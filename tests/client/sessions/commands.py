@@ -4,6 +4,10 @@ Each function in `COMMANDS` takes a `Draw`, the source of random choices, and re
 arguments and what the command must do. The cluster is modelled as *facts*, a dict from `(namespace,
 subject, name)` to a value, such as `("jobs", "park", "a"): True`. An *effect* is the facts that a
 command sets, with None for those that it removes.
+
+The subjects are "shard", "park", "pin", "drain", "cordon", "pause", "policy", "pool", "restore" and
+"member"; `cluster.py` reads them from the real state. A plan describes success only. The cluster
+may refuse the command, and must then change nothing.
 """
 
 import random
@@ -14,6 +18,8 @@ from functools import partial
 SERVED, SPARE = NAMESPACES = ("jobs", "spare")
 """Only the first has executors."""
 ZONES = {"e1": "eu", "e2": "eu", "e3": "us"}
+"""The zone of each executor."""
+# The pool "europe", if it exists, confines the keys with the prefix "eu/" to one zone.
 KEYS = ("a", "b", "c", "d", "eu/a", "eu/b")
 BACKUPS, EXPORTS = ("monday", "tuesday"), ("shards.csv", "shards.jsonl")
 # The values to choose from. Some are invalid or too small, so that the command is refused.
@@ -23,6 +29,7 @@ POLICY_VALUES = {
     "max_shards": (5, 100, 200, 300),
 }
 MISTAKE_RATIO = 0.1
+"""Scales how often a name is misspelt (half of it) or a file is of the wrong kind (twice)."""
 
 
 @dataclass
@@ -40,7 +47,11 @@ class Plan:
 
 
 class Draw:
-    """The random choices of one command. The same seed and `known` facts repeat them."""
+    """The random choices of one command.
+
+    Choices depend only on the seed and on `known`, the facts before the command's first attempt, so
+    a repeated command gets the same arguments. `facts` are the facts now.
+    """
 
     def __init__(self, seed, cluster, known):
         self.rng, self.cluster, self.known = random.Random(seed), cluster, known
@@ -50,13 +61,14 @@ class Draw:
 
     def name(self, names, likely=()):
         """Pick a name, preferably a likely one, and sometimes misspell it."""
-        name = self.rng.choice(sorted(likely if likely and self.flip(0.8) else names))
-        if self.flip(MISTAKE_RATIO / 2):
+        name = self.rng.choice(sorted(likely if likely and self.chance(0.8) else names))
+        if self.chance(MISTAKE_RATIO / 2):
             self.has_typo = True
             return name + "x"
         return name
 
-    def flip(self, probability=0.5):
+    def chance(self, probability=0.5):
+        """Return True with this probability."""
         return self.rng.random() < probability
 
     def names_with(self, subject):
@@ -69,7 +81,7 @@ class Draw:
 
     def file(self, usual, other):
         """Pick a file name, sometimes one of the wrong kind."""
-        return self.rng.choice(other if self.flip(2 * MISTAKE_RATIO) else usual)
+        return self.rng.choice(other if self.chance(2 * MISTAKE_RATIO) else usual)
 
     def expiry(self, option="--expires-in"):
         """Pick an expiry, and return it as a fact's value and as arguments."""
@@ -82,19 +94,19 @@ class Draw:
         target = self.name(targets, self.names_with(likely))
         return target, "--{} {}".format(*target.split("/"))
 
-    def sets(self, subject, name, value):
+    def effect_of_setting(self, subject, name, value):
         """Return the effect that sets one fact in this namespace."""
         return {(self.namespace, subject, name): value}
 
 
 def drain_or_cordon(draw, subject):
     (target, arguments), (hours, expiry) = draw.target(), draw.expiry()
-    return Plan(f"{arguments} {expiry} --reason r", draw.sets(subject, target, hours))
+    return Plan(f"{arguments} {expiry} --reason r", draw.effect_of_setting(subject, target, hours))
 
 
 def undrain_or_uncordon(draw, subject):
     target, arguments = draw.target(subject)
-    return Plan(arguments, draw.sets(subject, target, None))
+    return Plan(arguments, draw.effect_of_setting(subject, target, None))
 
 
 def evict(draw):
@@ -118,17 +130,19 @@ def move(draw):
 
 def pin(draw):
     key, target, (hours, expiry) = draw.key(), draw.name(ZONES), draw.expiry()
-    return Plan(f"{key} --to {target} {expiry}", draw.sets("pin", key, (target, hours)))
+    return Plan(
+        f"{key} --to {target} {expiry}", draw.effect_of_setting("pin", key, (target, hours))
+    )
 
 
 def park(draw):
     key = draw.key()
-    return Plan(f"{key} --reason r", draw.sets("park", key, value=True))
+    return Plan(f"{key} --reason r", draw.effect_of_setting("park", key, value=True))
 
 
 def unpark_or_unpin(draw, subject):
     key = draw.key(subject)
-    return Plan(key, draw.sets(subject, key, None))
+    return Plan(key, draw.effect_of_setting(subject, key, None))
 
 
 def declare(draw):
@@ -154,20 +168,22 @@ def export(draw):
 
 def import_(draw):
     """Import an old export, or a file that pins many shards to one executor."""
-    if draw.flip(0.4):
+    if draw.chance(0.4):
         file, keys, target = "pins.csv", draw.rng.sample(KEYS, 5), draw.rng.choice([*ZONES])
         draw.cluster.write(file, "key,pinned_to\n" + "".join(f"{key},{target}\n" for key in keys))
+        # `saved` holds the file's facts by subject and name, without a namespace.
         saved = {("shard", key): True for key in keys}
         saved |= {("pin", key): (target, "never") for key in keys}
     else:
         file = draw.file(EXPORTS, BACKUPS)
         source, facts = draw.cluster.files.get(file, (None, {}))
         saved = {fact[1:]: value for fact, value in facts.items() if fact[0] == source}
+    # An import creates shards, replaces their pins and adds parks. It never unparks.
     effect = {}
     for key in (name for subject, name in saved if subject == "shard"):
-        effect |= draw.sets("shard", key, value=True)
-        effect |= draw.sets("pin", key, saved.get(("pin", key)))
-        effect |= draw.sets("park", key, value=True) if ("park", key) in saved else {}
+        effect |= draw.effect_of_setting("shard", key, value=True)
+        effect |= draw.effect_of_setting("pin", key, saved.get(("pin", key)))
+        effect |= draw.effect_of_setting("park", key, value=True) if ("park", key) in saved else {}
     return Plan(file, effect)
 
 
@@ -178,9 +194,14 @@ def restore(draw, file=None, *, replace=None):
     and the shards of the namespace with executors remain even then.
     """
     file = file or draw.file(BACKUPS, EXPORTS)
-    replace = draw.flip() if replace is None else replace
+    replace = draw.chance() if replace is None else replace
     _, facts = draw.cluster.files.get(file, (None, {}))
-    saved = {fact: value for fact, value in facts.items() if fact[0] and fact[1] != "restore"}
+    # A backup has no members (their namespace is "") and no mark of an unfinished restore.
+    saved = {
+        (namespace, subject, name): value
+        for (namespace, subject, name), value in facts.items()
+        if namespace and subject != "restore"
+    }
     namespaces, effect = {namespace for namespace, *_ in saved}, {}
     for fact, value in draw.facts.items():
         namespace, subject, _ = fact
@@ -189,14 +210,15 @@ def restore(draw, file=None, *, replace=None):
             effect[fact] = None
         elif subject in {"drain", "cordon", "pause"}:
             saved.pop(fact, value)  # a newer action keeps its expiry
-    return Plan(f"{file} {'--replace' * replace}", effect | saved)
+    return Plan(f"{file} {'--replace' if replace else ''}", effect | saved)
 
 
-def abandon(draw):
-    return Plan("--yes", draw.sets("restore", "unfinished", None))
+def abandon_restore(draw):
+    return Plan("--yes", draw.effect_of_setting("restore", "unfinished", None))
 
 
 def policy_change(draw):
+    """Pick a policy field and a value, and return both and their `--set` option."""
     name = draw.rng.choice([*POLICY_VALUES])
     value = draw.rng.choice(POLICY_VALUES[name])
     return name, value, f"--set {name}={'null' if value is None else value}"
@@ -206,13 +228,14 @@ def create_namespace(draw):
     name, (setting, value, option) = draw.rng.choice(NAMESPACES), policy_change(draw)
     effect = {(name, "policy", key): default for key, default in draw.cluster.DEFAULTS.items()}
     effect[name, "policy", setting] = value
+    # Creating a namespace that exists changes nothing.
     exists = (name, "policy", "max_shards") in draw.facts
     return Plan(f"{name} {option}", {} if exists else effect)
 
 
 def update_namespace(draw):
     setting, value, option = policy_change(draw)
-    return Plan(f"{draw.namespace} {option}", draw.sets("policy", setting, value))
+    return Plan(f"{draw.namespace} {option}", draw.effect_of_setting("policy", setting, value))
 
 
 def delete_namespace(draw):
@@ -222,48 +245,52 @@ def delete_namespace(draw):
 
 def set_pool(draw):
     zone = draw.name(["eu", "us"])
-    return Plan(f"europe --prefix eu/ --zone {zone}", draw.sets("pool", "europe", zone))
+    return Plan(
+        f"europe --prefix eu/ --zone {zone}", draw.effect_of_setting("pool", "europe", zone)
+    )
 
 
 def delete_pool(draw):
     name = draw.name(["europe"])
-    return Plan(name, draw.sets("pool", name, None))
+    return Plan(name, draw.effect_of_setting("pool", name, None))
 
 
 def pause(draw):
     hours, expiry = draw.expiry("--for")
-    return Plan(f"--reason r {expiry}", draw.sets("pause", "balancer", hours))
+    return Plan(f"--reason r {expiry}", draw.effect_of_setting("pause", "balancer", hours))
 
 
 def undo(draw):
     """Undo one of the latest actions, by the effect that was recorded when it was taken."""
     inverses = draw.cluster.inverses[draw.namespace]
+    # Without a recorded action, use event 1 and expect no effect.
     event = draw.rng.choice([*inverses][-3:] or [1])
     effect, moves = inverses.get(event, ({}, Plan.moves))
     return Plan(str(event), effect, moves)
 
 
-def raise_floor(draw):
+def raise_epoch_floor(draw):
     # A floor that is already exceeded, a higher one, or an absurdly high one.
     floor = draw.cluster.state.next_epoch + draw.rng.choice((-1, 1000, 2**62))
     return Plan(str(floor), is_done=lambda: all(epoch > floor for epoch in draw.cluster.epochs()))
 
 
-def transfer(draw):
+def transfer_leader(draw):
     target = draw.name(draw.cluster.raft)
     return Plan(f"--to {target}", is_done=lambda: draw.cluster.leader.settings.node.name == target)
 
 
-def place_member(draw):
+def add_or_move_member(draw):
     """Add or move a member: n4 never starts, and the others are running."""
     cluster, node = draw.cluster, draw.name(draw.cluster.raft, ["n4"])
+    # One time in five, pick the address of n2, which is in use.
     raft = draw.rng.choice([*cluster.free_addresses, *cluster.free_addresses, cluster.raft["n2"]])
     arguments = f"{node} --api https://{cluster.free_addresses[0]} --raft {raft}"
     return Plan(arguments, {("", "member", node): raft})
 
 
 def add_member(draw):
-    plan = place_member(draw)
+    plan = add_or_move_member(draw)
     draw.has_typo = False  # any new name is valid
     return plan
 
@@ -274,17 +301,17 @@ def remove_member(draw):
 
 
 COMMANDS = {
-    "backup abandon": abandon,
+    "backup abandon": abandon_restore,
     "backup restore": restore,
     "backup save": save,
     "balance now": lambda _: Plan(""),
     "balance pause": pause,
-    "balance resume": lambda draw: Plan("", draw.sets("pause", "balancer", None)),
+    "balance resume": lambda draw: Plan("", draw.effect_of_setting("pause", "balancer", None)),
     "cluster add-member": add_member,
-    "cluster move-member": place_member,
-    "cluster raise-epoch-floor": raise_floor,
+    "cluster move-member": add_or_move_member,
+    "cluster raise-epoch-floor": raise_epoch_floor,
     "cluster remove-member": remove_member,
-    "cluster transfer-leader": transfer,
+    "cluster transfer-leader": transfer_leader,
     "events undo": undo,
     "executor cordon": partial(drain_or_cordon, subject="cordon"),
     "executor drain": partial(drain_or_cordon, subject="drain"),
@@ -317,6 +344,8 @@ def displaces(facts, executor, key, count):
 
     targets = (f"executor/{executor}", f"host/host-{executor}", f"zone/{ZONES[executor]}")
     pool_zone = fact("pool", "europe")
+    # It is deleted, parked or pinned elsewhere; its executor is drained; it is on the wrong side of
+    # the pool; or its executor is above the ceiling.
     return bool(
         not fact("shard", key)
         or fact("park", key)

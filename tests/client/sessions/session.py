@@ -78,41 +78,42 @@ def inject_fault(fault, number):
         yield
 
 
-def changes(before, after):
+def changed_facts(before, after):
     """Return the effect that turns one set of facts into another."""
     return {fact: after.get(fact) for fact in before | after if before.get(fact) != after.get(fact)}
 
 
-def contents(files):
+def read_files(files):
     return {file: Path(file).read_bytes() for file in files}
 
 
-def notes(result):
+def warnings_and_differences(result):
     """Return the warnings, and the differences that a restore lists."""
     return re.findall(r"^(?:warning:|[! ] \S+:) .*", result.err, re.MULTILINE)
 
 
 @dataclass
 class Step:
-    """A command, and what was observed."""
+    """A command, its dry run if it has one, and the facts before and after it."""
 
     name: str
     plan: Plan
-    preview: cli_run.Run | None
+    dry_run: cli_run.Run | None
     result: cli_run.Run
     before: dict
     after: dict
     placement: dict
     """The running shards before the command, by executor."""
     stops: list
+    """The executor and key of each shard that stopped during the command."""
 
     def check_effect(self):
         """Success has the whole effect, a refusal none, and an interruption at most the effect."""
         status, output = self.result.status, self.result.err
-        actual = changes(self.before, self.after)
+        actual = changed_facts(self.before, self.after)
         assert "internal error" not in output
         if status == errors.DONE:
-            expected = changes(self.before, self.before | self.plan.effect)
+            expected = changed_facts(self.before, self.before | self.plan.effect)
             assert actual == expected, "exit 0 without the expected effect"
         elif status != errors.INTERRUPTED:
             assert not actual, "a refused command changed something"
@@ -121,24 +122,29 @@ class Step:
             assert counts, "an interrupted command did not say how much it applied"
             keys = {(space, key) for space, subject, key in actual if subject in {"shard", "pin"}}
             # No more shards changed than it reported as applied or possibly applied.
-            assert "--replace" in self.plan.arguments or len(keys) <= sum(
-                map(int, counts.groups(0))
-            )
+            # `--replace` also removes pins and shards, so the bound is not checked with it.
+            reported = sum(map(int, counts.groups(default=0)))
+            assert "--replace" in self.plan.arguments or len(keys) <= reported
+            # Only planned facts changed, apart from the mark of an unfinished restore.
             assert {fact for fact in actual if fact[1] != "restore"} <= self.plan.effect.keys()
         else:
+            # An interrupted command with a single write has all of its effect or none.
             assert "may have been applied" in output
-            assert actual in ({}, changes(self.before, self.before | self.plan.effect))
+            assert actual in ({}, changed_facts(self.before, self.before | self.plan.effect))
 
-    def check_preview(self, *, had_fault):
+    def check_dry_run(self, *, had_fault):
         """The dry run must predict the real run's exit status, warnings and destructive changes."""
-        if self.preview is None or self.result.status == errors.INTERRUPTED:
+        if self.dry_run is None or self.result.status == errors.INTERRUPTED:
             return
-        assert self.preview.status == self.result.status, "the dry run had another exit code"
-        assert had_fault or notes(self.preview) == notes(self.result)
+        assert self.dry_run.status == self.result.status, "the dry run had another exit code"
+        predicted, actual = map(warnings_and_differences, (self.dry_run, self.result))
+        assert had_fault or predicted == actual
         if self.name == "backup restore":
-            lost = [f for f in changes(self.before, self.after) if self.before.get(f)]
+            # A restore that stopped a shard or overwrote a fact must have been announced by a line
+            # that begins with "!".
+            lost = [f for f in changed_facts(self.before, self.after) if self.before.get(f)]
             if self.stops or any(subject != "restore" for _, subject, _ in lost):
-                assert "\n! " in f"\n{self.preview.err}", "the dry run showed nothing destructive"
+                assert "\n! " in f"\n{self.dry_run.err}", "the dry run showed nothing destructive"
 
     def check_stops(self):
         """Every shard that stopped must have a reason in the command or in the cluster state."""
@@ -164,9 +170,11 @@ class Session:
         command = RecordFailedStops(namespace=SERVED, executor="e1", stops=(), at_ms=0)
         await until(lambda: cluster.leader.consensus.format_for_all >= 3)
         await cluster.leader.store.execute(command)
+        # Save the files that later commands restore or import.
         for file in ("first", *BACKUPS, *EXPORTS):
             name = "shard export" if file in EXPORTS else "backup save"
-            await self.command(name, SERVED, Plan(file, writes=file))
+            await self.run_command(name, SERVED, Plan(file, writes=file))
+        # Some commands appear twice, to run more often.
         names = [*COMMANDS, *BATCHED, "backup save", "cluster add-member", "shard pin"] * rounds
         rng.shuffle(names)
         # Split the commands among the bad files. Five of each part run while the file is bad.
@@ -174,46 +182,54 @@ class Session:
             part = names[index :: len(self.bad_files)]
             async with self.bad_file(description):
                 for name in part[:5]:
-                    await self.random_command(name)
+                    await self.run_random_command(name)
             for name in part[5:]:
-                await self.random_command(name)
+                await self.run_random_command(name)
+        # Whatever the session did, the first backup must bring every shard back.
         plan = restore(Draw(0, cluster, {}), "first", replace=True)
-        assert (await self.command("backup restore", SERVED, plan)).status == errors.DONE
+        assert (await self.run_command("backup restore", SERVED, plan)).status == errors.DONE
         await until(lambda: set().union(*cluster.placement().values()) == set(KEYS))
 
-    async def random_command(self, name):
+    async def run_random_command(self, name):
         """Run a command, perhaps with a fault. Repeat it after a fault, and sometimes without."""
         rng, known = self.rng, self.cluster.facts()
+        # One run per entry of `faults`, with the same random choices. None means no fault.
         seed, faults = rng.random(), [None]
         if rng.random() < 0.45:
             faults.insert(0, rng.choice([*FAULTS, None]))
-        write = rng.randint(1, BATCHED.get(name, 1))
+        faulty_write = rng.randint(1, BATCHED.get(name, 1))
         for fault in faults:
             draw = Draw(seed, self.cluster, known)
-            result = await self.command(name, draw.namespace, COMMANDS[name](draw), fault, write)
+            result = await self.run_command(
+                name, draw.namespace, COMMANDS[name](draw), fault, faulty_write
+            )
             if draw.has_typo and draw.namespace in NAMESPACES and not fault:
-                assert result.status or notes(result), "a misspelt name was accepted silently"
+                assert result.status or warnings_and_differences(result), (
+                    "a misspelt name was accepted silently"
+                )
 
-    async def command(self, name, namespace, plan, fault=None, write=0):
+    async def run_command(self, name, namespace, plan, fault=None, faulty_write=0):
         """Run a command after its dry run, and check both."""
         cluster, log = self.cluster, self.cluster.callbacks.lines
         line = f"{name} {plan.arguments}" + ("" if name == "backup restore" else f" -n {namespace}")
-        print(f"$ shardctl {line}", f"# with {fault} ({write})" if fault else "")
-        before, placement, events = cluster.facts(), cluster.placement(), cluster.actions()
-        files, logged = contents(cluster.files), len(log)
-        preview = None
+        print(f"$ shardctl {line}", f"# with {fault} ({faulty_write})" if fault else "")
+        before, placement, events = cluster.facts(), cluster.placement(), cluster.action_event_ids()
+        files, logged = read_files(cluster.files), len(log)
+        dry_run = None
         if any(option.name == "dry_run" for option in cli_run.commands()[name].params):
-            preview = await cluster.shardctl(f"{line} --dry-run")
+            dry_run = await cluster.shardctl(f"{line} --dry-run")
             await cluster.settle()
-            assert (cluster.facts(), cluster.actions()) == (before, events), "a dry run had effects"
-        with inject_fault(fault, write):
+            assert (cluster.facts(), cluster.action_event_ids()) == (before, events), (
+                "a dry run had effects"
+            )
+        with inject_fault(fault, faulty_write):
             result = await cluster.shardctl(line)
         print(f"{result.err}exit {result.status}")
         await cluster.settle()
         stops = [(executor, key) for executor, event, key in log[logged:] if event == "stop"]
-        step = Step(name, plan, preview, result, before, cluster.facts(), placement, stops)
+        step = Step(name, plan, dry_run, result, before, cluster.facts(), placement, stops)
         step.check_effect()
-        step.check_preview(had_fault=bool(fault))
+        step.check_dry_run(had_fault=bool(fault))
         step.check_stops()
         if result.status == errors.DONE:
             await until(plan.is_done)
@@ -221,13 +237,15 @@ class Session:
                 self.record_file(plan.writes, namespace if name == "shard export" else None)
                 files.pop(plan.writes, None)
         # No other saved file has changed.
-        assert files == contents(files)
+        assert files == read_files(files)
+        # Record what undoing each new action would do, for a later `events undo`.
         if name not in BATCHED:
-            for event in sorted(cluster.actions() - events):
-                cluster.inverses[namespace][event] = changes(step.after, before), plan.moves
+            for event in sorted(cluster.action_event_ids() - events):
+                cluster.inverses[namespace][event] = changed_facts(step.after, before), plan.moves
         return result
 
     def record_file(self, file, exported):
+        """Remember the facts in a saved file. `exported` is its namespace, or None for a backup."""
         files = self.cluster.files
         if file in files:
             assert bool(exported) == bool(files[file][0]), "a file of the other kind was replaced"
@@ -247,12 +265,13 @@ class Session:
         await self.reload(originals, is_refused=False)
 
     async def reload(self, texts, *, is_refused):
-        cluster, callbacks = self.cluster, len(self.cluster.callbacks.lines)
+        """Write the files, reload every node, and check that all or none report a refusal."""
+        cluster, callbacks_before = self.cluster, len(self.cluster.callbacks.lines)
         for path, text in texts.items():
             path.write_text(text)
         for node in cluster.nodes:
             options = StartOptions(
-                settings=node.settings, load=cluster.loader(node.settings.node.name)
+                settings=node.settings, load=cluster.settings_loader(node.settings.node.name)
             )
             with patch("coordinator.process.set_up_logs"):
                 await Reloader(node, options, Notifier({})).reload()
@@ -261,7 +280,7 @@ class Session:
             result = await cluster.shardctl("cluster check")
             assert result.status < 2, f"a reload locked the operator out: {result.out}"
             reported = set(re.findall(r"(n\d): reload[\w ]* refused", result.out))
-            return len(reported) == len(cluster.nodes) * is_refused
+            return len(reported) == (len(cluster.nodes) if is_refused else 0)
 
         await until(is_reported)
-        assert len(cluster.callbacks.lines) == callbacks  # no shard started or stopped
+        assert len(cluster.callbacks.lines) == callbacks_before  # no shard started or stopped

@@ -24,8 +24,7 @@ READ_ONLY = {
 
 def test_sessions_use_every_command_that_is_not_read_only():
     everything = cli_run.commands()
-    names = {name: command.name for name, command in everything.items()}
-    changing = {everything[name] for name in names if names[name] not in READ_ONLY}
+    changing = {command for command in everything.values() if command.name not in READ_ONLY}
     assert changing == {everything[name] for name in COMMANDS}
 
 

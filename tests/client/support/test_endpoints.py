@@ -2,8 +2,8 @@
 
 Reads stay with one node until it fails. Requests that need the leader follow the *leader hint*, the
 URL that nodes put in their responses. A *failure* is a connection error or timeout, and a *refusal*
-is a response that the node cannot serve right now. The last argument of `observe_leader` and
-`observe_failure` is the time in seconds.
+is a response that the node cannot serve right now. For `AVOID_S` after a node's failure, hints
+that name it are ignored.
 """
 
 import random
@@ -34,69 +34,69 @@ def test_reads_stay_with_a_node_until_it_fails():
     nodes = three_endpoints()
     first = nodes.pick(needs_leader=False)
     assert nodes.pick(needs_leader=False) == first
-    nodes.observe_failure(first, 0.0)
+    nodes.observe_failure(first, now=0.0)
     assert nodes.pick(needs_leader=False) != first
 
 
 def test_leader_requests_follow_the_leader_hint():
     nodes = three_endpoints()
     assert nodes.pick(needs_leader=True) == nodes.pick(needs_leader=False)
-    nodes.observe_leader(C + "/", 0.0)
+    nodes.observe_leader(C + "/", now=0.0)
     assert nodes.leader == C
     assert nodes.pick(needs_leader=True) == C
 
 
 def test_a_leader_may_be_a_node_that_was_not_configured():
     nodes = three_endpoints()
-    nodes.observe_leader("http://d:7070", 0.0)
+    nodes.observe_leader("http://d:7070", now=0.0)
     assert nodes.pick(needs_leader=True) == "http://d:7070"
     assert nodes.pick(needs_leader=False) in {A, B, C}
 
 
 def test_a_failed_leader_is_not_retried_at_once():
     nodes = three_endpoints()
-    nodes.observe_leader(C, 0.0)
-    nodes.observe_failure(C, 0.0)
-    nodes.observe_leader(C, AVOID_S - 0.1)
+    nodes.observe_leader(C, now=0.0)
+    nodes.observe_failure(C, now=0.0)
+    nodes.observe_leader(C, now=AVOID_S - 0.1)
     assert nodes.leader is None
-    nodes.observe_leader(C, AVOID_S)
+    nodes.observe_leader(C, now=AVOID_S)
     assert nodes.leader == C
 
 
 def test_a_leader_that_refuses_is_forgotten_until_the_next_hint():
     nodes = three_endpoints()
-    nodes.observe_leader(C, 0.0)
+    nodes.observe_leader(C, now=0.0)
     nodes.observe_refusal(C)
     assert nodes.leader is None
-    nodes.observe_leader(C, 0.0)
+    nodes.observe_leader(C, now=0.0)
     assert nodes.leader == C
 
 
 def test_failures_of_another_node_do_not_move_reads():
     nodes = three_endpoints()
     chosen = nodes.pick(needs_leader=False)
-    nodes.observe_failure(next(url for url in (A, B, C) if url != chosen), 0.0)
+    nodes.observe_failure(next(url for url in (A, B, C) if url != chosen), now=0.0)
     assert nodes.pick(needs_leader=False) == chosen
 
 
 def test_a_tls_client_is_not_redirected_to_plain_http():
     nodes = Endpoints(["https://a", "https://b"], random.Random(0))
-    nodes.observe_leader("http://b", 0.0)
+    nodes.observe_leader("http://b", now=0.0)
     assert nodes.leader is None
-    nodes.observe_leader("https://b", 0.0)
+    nodes.observe_leader("https://b", now=0.0)
     assert nodes.leader == "https://b"
 
 
 def test_an_invalid_leader_hint_is_ignored():
     nodes = three_endpoints()
-    nodes.observe_leader("javascript:alert(1)", 0.0)
+    nodes.observe_leader("javascript:alert(1)", now=0.0)
     assert nodes.leader is None
 
 
 def test_memory_of_failed_nodes_is_bounded():
     nodes = three_endpoints()
     for number in range(3 * AVOIDED_MAX):
-        nodes.observe_failure(f"http://gone-{number}", 0.0)
+        nodes.observe_failure(f"http://gone-{number}", now=0.0)
     assert len(nodes._avoid_until) == AVOIDED_MAX
 
 

@@ -2,7 +2,7 @@
 
 `RetryBudget` is a token bucket: a retry spends one token, and each new request (`earn`) and each
 second add a fraction of one. `PollLimiter` is a token bucket that returns how long the next poll
-must wait. The argument of `earn`, `spend` and `delay_s` is the time in seconds.
+must wait. `now` is the time in seconds.
 """
 
 import random
@@ -18,6 +18,7 @@ from shard_coordinator._support.retry import (
 
 def test_delays_are_jittered_below_a_doubling_capped_bound():
     rng = random.Random(1)
+    # The bound starts at 0.1 s and doubles with each failure. Samples reach both ends of it.
     for failures, bound in ((1, 0.1), (2, 0.2), (4, 0.8), (7, CAP_S), (10_000, CAP_S)):
         waits = [full_jitter_s(failures, rng) for _ in range(500)]
         assert 0.0 <= min(waits) < bound / 10
@@ -36,30 +37,31 @@ def test_retry_after_is_respected_and_jittered():
 
 def test_the_retry_budget_allows_a_burst_and_then_a_ratio():
     budget = RetryBudget(burst=3, per_request=0.5, per_s=0.0)
-    assert [budget.spend(0.0) for _ in range(4)] == [True, True, True, False]
-    budget.earn(0.0)
-    assert not budget.spend(0.0)
-    budget.earn(0.0)
-    assert budget.spend(0.0)
+    assert [budget.spend(now=0.0) for _ in range(4)] == [True, True, True, False]
+    # Each request earns half a token, so two of them allow one retry.
+    budget.earn(now=0.0)
+    assert not budget.spend(now=0.0)
+    budget.earn(now=0.0)
+    assert budget.spend(now=0.0)
 
 
 def test_the_retry_budget_refills_over_time():
     budget = RetryBudget(burst=1, per_request=0.0, per_s=0.5)
-    assert budget.spend(0.0)
-    assert not budget.spend(1.0)
-    assert budget.spend(3.0)
+    assert budget.spend(now=0.0)
+    assert not budget.spend(now=1.0)
+    assert budget.spend(now=3.0)
 
 
 def test_the_budget_never_exceeds_its_burst():
     budget = RetryBudget(burst=2, per_request=1.0, per_s=1.0)
     for second in range(100):
-        budget.earn(float(second))
-    assert [budget.spend(100.0) for _ in range(3)] == [True, True, False]
+        budget.earn(now=float(second))
+    assert [budget.spend(now=100.0) for _ in range(3)] == [True, True, False]
 
 
 def test_the_poll_limiter_allows_bursts_and_slows_floods():
-    pace = PollLimiter(burst=2, per_s=10)
-    assert pace.delay_s(0.0) == 0.0
-    assert pace.delay_s(0.0) == 0.0
-    assert pace.delay_s(0.0) > 0.09  # one token at 10 per second
-    assert pace.delay_s(100.0) == 0.0
+    limiter = PollLimiter(burst=2, per_s=10)
+    assert limiter.delay_s(now=0.0) == 0.0
+    assert limiter.delay_s(now=0.0) == 0.0
+    assert limiter.delay_s(now=0.0) > 0.09  # one token at 10 per second
+    assert limiter.delay_s(now=100.0) == 0.0

@@ -2,6 +2,9 @@
 
 `measure(key, coroutine)` and `call(key, function)` measure thread CPU time. The process's remaining
 CPU time goes to `busy(key)` sections, or else to the measured shards in proportion.
+
+A *tenant* is a shard. `burn_cpu` and `compute` return the CPU seconds that they used, which the
+tests pass to `assert_shares` as the expected amounts.
 """
 
 import asyncio
@@ -17,7 +20,7 @@ from shard_coordinator._support.thread_cpu import ThreadCpu
 from shard_coordinator.testing import LocalCluster
 
 
-def burn(seconds):
+def burn_cpu(seconds):
     """Use this much CPU time without yielding, and return the exact amount."""
     started_at = time.thread_time()
     while (used := time.thread_time() - started_at) < seconds:
@@ -29,7 +32,7 @@ async def compute(seconds):
     """Use this much CPU time, yielding to the event loop in between."""
     used = 0.0
     while used < seconds:
-        used += burn(0.005)
+        used += burn_cpu(0.005)
         await asyncio.sleep(0)
     return used
 
@@ -42,6 +45,7 @@ def assert_shares(recorder, **used):
     window = recorder.window()
     shares = {key: share / window.cpu_s for (_, key), share in window.shares.items()}
     total = sum(used.values())
+    # The tolerance of 0.1 allows for CPU that the event loop and the test itself use.
     assert shares == pytest.approx({key: cpu_s / total for key, cpu_s in used.items()}, abs=0.1)
     assert sum(shares.values()) == pytest.approx(1)
 
@@ -71,7 +75,9 @@ def test_child_tasks_are_charged_to_their_shard_and_other_tasks_are_not(run):
 
     async def main():
         recorder = LoadRecorder()
+        # The child task is part of "a".
         a = await recorder.measure("a", parent())
+        # The second `compute` is not measured, and must not be charged to "b".
         b, _ = await asyncio.gather(recorder.measure("b", compute(0.1)), compute(0.3))
         assert_shares(recorder, a=a, b=b)
 
@@ -83,11 +89,11 @@ async def test_nested_work_threads_and_busy_sections_are_each_charged_once():
 
     async def outer():
         inner = await recorder.measure("inner", compute(0.15))
-        thread = await asyncio.to_thread(recorder.call, "thread", burn, seconds=0.15)
-        return {"inner": inner, "thread": thread, "outer": burn(0.15)}
+        thread = await asyncio.to_thread(recorder.call, "thread", burn_cpu, seconds=0.15)
+        return {"inner": inner, "thread": thread, "outer": burn_cpu(0.15)}
 
     with recorder.busy("section"):
-        used = await recorder.measure("outer", outer()) | {"section": burn(0.15)}
+        used = await recorder.measure("outer", outer()) | {"section": burn_cpu(0.15)}
     assert_shares(recorder, **used)
 
 
@@ -96,17 +102,19 @@ def test_a_call_that_has_not_returned_is_charged_once():
     recorder, has_worked, may_end = LoadRecorder(), threading.Event(), threading.Event()
 
     def worker():
-        burn(0.2)
+        burn_cpu(0.2)
         has_worked.set()
         may_end.wait(50)
 
     thread = threading.Thread(target=recorder.call, args=("a", worker), daemon=True)
     thread.start()
     assert has_worked.wait(50)
-    assert_shares(recorder, a=0.2, b=recorder.call("b", burn, 0.1))
+    # "a" is charged its 0.2 s while its call is still running.
+    assert_shares(recorder, a=0.2, b=recorder.call("b", burn_cpu, 0.1))
     may_end.set()
     thread.join()
-    assert_shares(recorder, a=0, b=recorder.call("b", burn, 0.2))
+    # It is not charged again when the call returns.
+    assert_shares(recorder, a=0, b=recorder.call("b", burn_cpu, 0.2))
 
 
 async def test_errors_and_cancellations_pass_through_and_cleanup_is_charged():
@@ -116,7 +124,7 @@ async def test_errors_and_cancellations_pass_through_and_cleanup_is_charged():
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            burn(0.1)
+            burn_cpu(0.1)
             raise KeyError("cleanup") from None
 
     task = asyncio.create_task(recorder.measure("a", work()))
@@ -126,8 +134,8 @@ async def test_errors_and_cancellations_pass_through_and_cleanup_is_charged():
     task.cancel()
     with pytest.raises(KeyError, match="cleanup"):
         await task
-    burn(0.1)  # after the task has ended, so not measured as "a"
-    assert_shares(recorder, a=0.1, b=recorder.call("b", burn, 0.1))
+    burn_cpu(0.1)  # after the task has ended, so not measured as "a"
+    assert_shares(recorder, a=0.1, b=recorder.call("b", burn_cpu, 0.1))
 
 
 async def test_a_task_cancelled_before_its_first_step_closes_the_coroutine():
@@ -140,6 +148,7 @@ async def test_a_task_cancelled_before_its_first_step_closes_the_coroutine():
 
 
 async def test_the_previous_task_factory_still_runs_and_is_wrapped_once():
+    """`measure` installs a task factory, so that child tasks are charged to the same shard."""
     loop, created = asyncio.get_running_loop(), []
 
     def factory(loop, work, **options):
@@ -157,7 +166,7 @@ async def test_the_previous_task_factory_still_runs_and_is_wrapped_once():
 
 def test_the_error_for_the_wrong_kind_of_work_names_the_right_method():
     with pytest.raises(TypeError, match=r"recorder\.call"):
-        LoadRecorder().measure("a", burn)
+        LoadRecorder().measure("a", burn_cpu)
     with pytest.raises(TypeError, match=r"recorder\.measure"):
         LoadRecorder().call("a", compute, 1)
 

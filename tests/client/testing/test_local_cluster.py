@@ -4,6 +4,11 @@ It runs the real leader and API without Raft or sockets, and switches the event 
 time. The tests cover its placement helpers and each fault that it injects. `wire` is its simulated
 network. Leases last 10 s, and `callback_log.of(key)` lists a shard's callbacks as `(executor,
 "start" or "stop")`.
+
+The faults: `cut` and `drop_heartbeats` drop an executor's requests until `heal`, and `expire` drops
+its heartbeats until its lease has ended. `down` and `up` stop and resume the coordinator, `elect`
+replaces the leader, and `forget` loses all its data. `until` advances time until a condition holds,
+and fails after 60 virtual seconds.
 """
 
 import asyncio
@@ -110,14 +115,16 @@ async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
         assert states[:2] == [LeaseState.SUSPENDED, LeaseState.LOST]
         assert callback_log.of("orders") == [("e1", "stop"), ("e2", "start")]
         assert cluster.owners() == {"orders": "e2"}
+        # The expired executor joins again as a new incarnation.
         await cluster.advance(10)
         assert instance.lease_state is LeaseState.CONNECTED
         assert instance.incarnation != before
 
 
-async def test_lost_heartbeats_suspend_and_heal():
+async def test_dropped_heartbeats_suspend_the_lease_until_the_executor_is_healed():
     async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as instance:
         cluster.drop_heartbeats("e1")
+        # Several heartbeats are missed, but the 10 s lease has not ended.
         await cluster.advance(6)
         assert instance.lease_state is LeaseState.SUSPENDED
         cluster.heal("e1")
@@ -136,12 +143,13 @@ async def test_a_partitioned_executor_receives_no_updates():
         cluster.cut("e1")
         await cluster.operator().pin_shard("test", "orders", "e1", reason="test")
         await cluster.advance(5)
+        # The old owner has released the shard, but e1 has not heard that it should start it.
         assert callback_log.of("orders") == [("e2", "stop")]
         cluster.heal("e1")
         await cluster.until(lambda: ("e1", "start") in callback_log.of("orders"))
 
 
-async def test_routers_go_on_while_the_coordinator_is_down_and_executors_stop_in_time():
+async def test_during_an_outage_routers_keep_their_table_and_executors_lose_their_leases():
     callback_log = CallbackLog()
     async with (
         LocalCluster() as cluster,
@@ -166,7 +174,7 @@ async def test_an_election_moves_nothing_and_ends_no_lease():
     callback_log = CallbackLog()
     async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as instance:
         await cluster.declare("orders")
-        election = asyncio.create_task(cluster.elect(1.5))
+        election = asyncio.create_task(cluster.elect(seconds=1.5))
         await cluster.advance(0.5)
         with pytest.raises(NoLeader):
             await cluster.operator(timeout_s=0.5).drain_executor("test", "e1", reason="x")
@@ -202,6 +210,7 @@ async def test_several_namespaces_share_a_cluster():
 
 
 async def test_the_balancer_works_when_it_is_switched_on():
+    # Remove the delays and budgets that would slow the moves down.
     quick = {"mode": "on", "interval_s": 1, "cooldown_s": 0, "move_budget_ratio": 1}
     policy = {"initial_hold_s": 0, "join_ramp_ratio": 1, "balancer": quick}
     loads, callback_log = dict.fromkeys("01234567", 0.1), CallbackLog()
@@ -256,6 +265,7 @@ async def test_exit_disconnects_clients_and_restores_the_lease_clock():
         assert shard_coordinator.executor.executor.lease_now_s() == cluster.now()
     assert abs(shard_coordinator.executor.executor.lease_now_s() - real_time_s) < 5
     with pytest.raises(Unreachable):
+        # The endpoints of an exited cluster no longer lead anywhere.
         async with Operator(endpoints, timeout_s=0.5) as operator:
             await operator.namespaces()
 
@@ -326,7 +336,7 @@ async def test_until_fails_at_its_deadline():
             await cluster.until(lambda: False, within_s=5)
 
 
-def test_a_test_that_waits_forever_is_ended():
+def test_a_test_that_waits_forever_fails_at_the_time_limit():
     async def main():
         async with (
             LocalCluster(time_limit_s=60) as cluster,
@@ -347,6 +357,12 @@ async def test_latency_passes_in_virtual_time():
 
 
 def test_a_start_retry_due_within_a_rounding_error_runs_on_a_busy_loop():
+    """A timer that is due in 1e-12 s must fire although the loop is never idle.
+
+    The executor retries a failed start after `START_RETRY_S`. Virtual time jumps only on an idle
+    loop, so a remainder that small could otherwise stay forever.
+    """
+
     async def main():
         # A small clock value, at which a float can still represent a difference of 1e-12 s.
         asyncio.get_running_loop().time = lambda: 100.0

@@ -4,6 +4,10 @@ A backup holds each namespace's policy, shards and operator actions. A restore a
 cluster, and with `replace=True` also removes actions that the backup lacks. It returns the
 *differences* that it applied, or with `dry_run` would apply. `ShardRecord(key, executor, load)` is
 one shard of an export or import; its `parked` is the reason for parking, so even "" means parked.
+
+`cluster.forget()` loses all of the coordinator's data, and `cluster.elect()` replaces the leader.
+Backups and exports are read in pages from one copy of the state; a node keeps at most `READS_MAX`
+such reads open.
 """
 
 import asyncio
@@ -75,7 +79,9 @@ async def test_a_version_1_backup_restores():
 def test_an_extra_byte_a_missing_line_a_truncation_or_a_flipped_bit_is_detected(file):
     valid = VERSION_1_BACKUP.read_bytes()
     lines = valid.splitlines(keepends=True)
+    # An extra byte, and each line left out in turn.
     damaged = [valid + b"x", *(b"".join(lines[:n] + lines[n + 1 :]) for n in range(len(lines)))]
+    # At every seventh byte, a truncation and a flipped bit.
     for at in range(0, len(valid), 7):
         damaged += [valid[:at], valid[:at] + bytes([valid[at] ^ (1 << at % 8)]) + valid[at + 1 :]]
     for data in damaged:
@@ -103,8 +109,8 @@ async def test_refused_restore_changes_nothing(file):
         assert await operator.namespaces() == before
 
 
-@pytest.mark.parametrize("is_lost", [False, True])
-async def test_running_executors_keep_their_shards(file, is_lost):
+@pytest.mark.parametrize("is_lost", [False, True], ids=["live cluster", "after a state loss"])
+async def test_running_executors_keep_their_shards_through_a_repeated_restore(file, is_lost):
     log = CallbackLog()
     async with (
         LocalCluster() as cluster,
@@ -123,10 +129,13 @@ async def test_running_executors_keep_their_shards(file, is_lost):
         for _ in range(2):
             await operator.restore_backup(file)
             await cluster.advance(30)
+        # No shard started or stopped, although the backup has an older placement.
         assert log.lines == callbacks
         assert cluster.owners() == {"a": "e2", "b": "e2", "later": "e1"}
-        # After a state loss the shard gets a higher epoch without a restart.
-        assert second.running()["a"] > epoch if is_lost else second.running()["a"] == epoch
+        if is_lost:  # the shard gets a higher epoch without a restart
+            assert second.running()["a"] > epoch
+        else:
+            assert second.running()["a"] == epoch
 
 
 async def test_interrupted_restore_starts_nothing_and_can_be_repeated(file):
@@ -166,11 +175,12 @@ async def test_epochs_end_above_those_of_the_backup(file, is_same_cluster):
         saved, _ = read_backup(file)
         # Epochs derive from the clock at 2**20 per second, so this backup is ten minutes ahead.
         ahead = saved.next_epoch + (600 << 20)
-        name = saved.cluster_id if is_same_cluster else "old"
-        write_backup(file, Backup(name, saved.saved_at, ahead, saved.parts), force=True)
+        cluster_id = saved.cluster_id if is_same_cluster else "old"
+        write_backup(file, Backup(cluster_id, saved.saved_at, ahead, saved.parts), force=True)
         summary = await operator.restore_backup(file)
-        # The raise is listed as a difference only for a backup of another cluster.
-        assert any("epochs" in change for change in differences_of(summary)) != is_same_cluster
+        # The higher epochs are listed as a difference only for a backup of another cluster.
+        lists_epochs = any("epochs" in change for change in differences_of(summary))
+        assert lists_epochs == (not is_same_cluster)
         assert (await operator.shard(NS, "a")).epoch >= ahead
 
 
@@ -185,8 +195,10 @@ async def test_a_refused_or_failed_save_keeps_the_earlier_file(file, monkeypatch
         assert (await operator.save_backup(file)).shards == 1
         valid = file.read_bytes()
         await lose_everything(cluster)
+        # The empty cluster must not overwrite the good backup.
         with pytest.raises(BadFile, match="may have lost its state"):
             await operator.save_backup(file)
+        # `force` overrides that check, but then the disk is full.
         monkeypatch.setattr(os, "fsync", disk_full)
         with pytest.raises(OSError, match="No space"):
             await operator.save_backup(file, force=True)
@@ -240,6 +252,7 @@ async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
         # Open as many unfinished reads as a node allows.
         for _ in range(READS_MAX):
             token = (await get("/v1/backup"))["next_page"]
+        # A page can be read twice, but not under another path, and no further read can begin.
         assert await get("/v1/backup", token) == await get("/v1/backup", token)
         with pytest.raises(errors.Conflict):
             await get(f"/v1/namespaces/{NS}/export", token)
@@ -326,6 +339,7 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
         await operator.pin_shard(NS, "b", "e1", reason="", expires_in_s=2)
         await operator.drain_host(NS, "h1", reason="")
         await operator.save_backup(file)
+        # Make the cluster differ from the backup in every kind of record.
         await operator.undrain_shard(NS, "a")
         await operator.undrain_host(NS, "h1")
         await operator.retire_shard(NS, "c")
@@ -350,12 +364,15 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
             if not difference.is_destructive
         ]
         assert harmless == ["create shards"]
+        # The dry run changed nothing, and the real run does what it predicted.
         assert await saved_state(operator) == before
         assert await operator.restore_backup(file) == predicted
+        # `replace` also removes the newer park. After that, nothing differs.
         assert differences_of(await operator.restore_backup(file, replace=True)) == {
             "unpark": ["d"]
         }
         assert differences_of(await operator.restore_backup(file, replace=True)) == {}
+        # A shard that is newer than the backup keeps running throughout.
         assert ("e1", "stop", "later") not in log.lines
 
 
@@ -397,6 +414,7 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
             await operator.drain_host(NS, "h1", reason="", expires_in_s=3600)
             await operator.pause_balance(NS, reason="")
             await operator.save_backup(first)
+            # Reverse each action or change its expiry, and save the newer backup.
             await operator.undrain_shard(NS, "a")
             await operator.unpin_shard(NS, "a")
             await operator.retire_shard(NS, "deleted")
@@ -407,11 +425,13 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
             await operator.pause_balance(NS, reason="", expires_in_s=3600)
             await operator.save_backup(second)
             expected = await saved_state(operator)
+        # The emptied cluster plays the standby.
         await lose_everything(cluster)
         await operator.restore_backup(first)
         writes = []
 
         async def fail(call):
+            # Count the real writes. Dry runs have a query.
             if NS in call.path and call.method != "GET" and not call.query:
                 writes.append(call)
             if len(writes) > fails_after:
@@ -432,6 +452,7 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
 
 @pytest.mark.parametrize("target", ["e1", "absent"])
 async def test_the_pins_of_an_import_are_checked_as_a_whole(target):
+    """2,000 pins exceed the ceiling of 600 shards, so no batch of the import may be applied."""
     pins = [ShardRecord(str(number), pin=target) for number in range(2000)]
     async with (
         LocalCluster(policy={"max_shards_per_executor": 600}) as cluster,
@@ -459,7 +480,7 @@ async def test_an_import_places_pinned_shards_before_others_can_fill_their_execu
         assert cluster.owners() == dict.fromkeys("abc", "e1")
 
 
-async def test_import_checks_every_batch_first():
+async def test_an_import_applies_nothing_if_a_later_batch_would_be_refused():
     async with LocalCluster(policy={"max_shards": 600}) as cluster:
         operator = cluster.operator()
         with pytest.raises(errors.RateLimited, match="601 new shards"):
@@ -479,9 +500,11 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
         operator = cluster.operator()
         await cluster.settle()
         # Executor e3 never joins, so this shard stays unassigned and keeps its imported record.
-        waiting = ShardRecord("waiting", "e3", 0.5)
+        waiting = ShardRecord("waiting", executor="e3", load=0.5)
         light = [ShardRecord(key, load=0.125) for key in "abc"]
-        await operator.import_shards(NS, [ShardRecord("heavy", "e1", 0.75), *light, waiting])
+        await operator.import_shards(
+            NS, [ShardRecord("heavy", executor="e1", load=0.75), *light, waiting]
+        )
         await cluster.advance(5)
         assert cluster.owners() == {"heavy": "e1", "a": "e2", "b": "e2", "c": "e2"}
         await cluster.elect()
@@ -523,5 +546,7 @@ async def test_pools_and_ceilings_are_restored_and_override_a_saved_owner(file):
             log.executor(cluster.endpoints, NS, "e2", labels={"tier": "gold"}),
         ):
             await cluster.advance(30)
+            # The backup names e1 for all three shards. The pool sends "gold-1" to e2, and the
+            # ceiling lets e1 take only one of the others.
             assert cluster.owners()["gold-1"] == "e2"
             assert sorted(cluster.owners().values()) == ["e1", "e2"]

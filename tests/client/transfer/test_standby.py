@@ -35,7 +35,9 @@ async def younger_cluster():
     """Yield a cluster with another ID than a new `LocalCluster`, and higher initial epochs."""
     async with LocalCluster() as cluster:
         await cluster.advance(5)
+        # Losing the state founds a new cluster, whose epochs derive from the later clock.
         await cluster.forget()
+        # Wait out the new cluster's claim window, which lasts one lease.
         await cluster.advance(1.1 * LEASE_S)
         yield cluster
 
@@ -52,12 +54,12 @@ async def three_executors(cluster, log):
         yield transports
 
 
-async def assert_one_owner(cluster, log, seconds):
+async def advance_and_assert_one_owner(cluster, log, seconds):
     """Advance time, and check every 0.1 s that no two executors may act on the same shard."""
     for _ in range(round(seconds * 10)):
         await cluster.advance(0.1)
         acting = [key for (_, key), shard in log.shards.items() if shard.may_act()]
-        assert len(acting) == len(set(acting))
+        assert len(acting) == len(set(acting)), f"a shard has two owners: {acting}"
 
 
 @pytest.mark.parametrize("has_election", [False, True])
@@ -70,14 +72,15 @@ async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_pa
     ):
         await first.operator().save_backup(tmp_path / "backup")
         await standby.operator().restore_backup(tmp_path / "backup")
+        # Idle time before any executor arrives must not count as the wait.
         await standby.advance(3 * LEASE_S)
         callbacks_before = len(log.lines)
         first.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
-        await assert_one_owner(standby, log, 3)
+        await advance_and_assert_one_owner(standby, log, seconds=3)
         if has_election:
             await standby.elect()
-        await assert_one_owner(standby, log, 2 * LEASE_S)
+        await advance_and_assert_one_owner(standby, log, seconds=2 * LEASE_S)
         target = standby.owners()["c"]
         # e1 and e2 kept their shards. e3 never arrived, and stopped "c" before it started
         # elsewhere.
@@ -97,7 +100,7 @@ async def test_a_new_executor_on_a_standby_gets_shards_only_after_the_old_leases
         await standby.advance(3 * LEASE_S)
         first.down()
         async with log.executor(standby.endpoints, NS, "e4"):
-            await assert_one_owner(standby, log, 1.2 * LEASE_S)
+            await advance_and_assert_one_owner(standby, log, seconds=1.2 * LEASE_S)
             assert standby.owners() == dict.fromkeys("abc", "e4")
         for transport in transports.values():  # so that they can leave
             transport.cluster = standby
@@ -114,12 +117,12 @@ async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
         highest = log.shards["e3", "c"].epoch
         first.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
-        await assert_one_owner(standby, log, 2 * LEASE_S)
+        await advance_and_assert_one_owner(standby, log, seconds=2 * LEASE_S)
         assert log.shards[standby.owners()["c"], "c"].epoch > highest
         transports["e3"].cluster = standby  # so that it can leave
 
 
-@pytest.mark.parametrize("is_in_service", [False, True])
+@pytest.mark.parametrize("is_in_service", [False, True], ids=["idle", "already running the shard"])
 async def test_epochs_rise_after_a_restore_into_an_older_cluster(tmp_path, is_in_service):
     log = CallbackLog()
     async with LocalCluster() as older, contextlib.AsyncExitStack() as stack:

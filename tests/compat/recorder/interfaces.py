@@ -57,11 +57,13 @@ def record_openapi():
 
 
 def record_kit():
+    """Describe the public names of each public module of the Python package."""
     modules = describe.import_modules("shard_coordinator")
     return {one.__name__: _exports(one) for one in modules if PUBLIC_MODULE.fullmatch(one.__name__)}
 
 
 def _exports(module):
+    """Describe the names that a module lists in `__all__` or defines. Examples have none."""
     if ".examples" in module.__name__:
         return {}
     names = list(getattr(module, "__all__", ()))

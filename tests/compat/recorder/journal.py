@@ -4,6 +4,8 @@ The journal gets a vote, a snapshot, every command after that snapshot, and ever
 named value such as the cluster ID. To produce them, three members found a cluster and one is moved.
 Then n1 is forced to continue as a single node. n4 is added before the snapshot. After it, n4 is
 removed, and n5 is added and removed.
+
+This runs inside an unpacked release. `aimed` adapts a random command to the current state.
 """
 
 import contextlib
@@ -72,9 +74,15 @@ async def _cluster(peers):
     async with contextlib.AsyncExitStack() as stack:
         members = [await stack.enter_async_context(_member(name, peers)) for name in peers]
         leaders = await until(
-            lambda: [one for one in members if one[0].consensus._raft.is_ready_leader], 60
+            lambda: [
+                (store, machine)
+                for store, machine in members
+                if store.consensus._raft.is_ready_leader
+            ],
+            60,
         )
         yield leaders[0]
+        # Stop only when all members have the same state.
         await until(lambda: len({machine.digest() for _, machine in members}) == 1, 60)
 
 
@@ -90,26 +98,32 @@ async def _extra_member(leader, peers, name):
 
 
 async def record_journal():
+    """Return the journal's files after a clean stop and a crash, and what they must contain."""
     rng = random.Random(1)
     peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
     bootstrap = c.Bootstrap(cluster_id="cluster", epoch_base=1000)
     move = c.MoveMember(node="n3", raft=peers["n3"], api=f"http://{peers['n3']}")
+    # Three members found the cluster, move n3 and apply random commands.
     async with _cluster(peers) as (leader, _):
         for entry in (bootstrap, create(NamespaceKind.FIXED, 3), move):
             await leader.execute(entry)
-        for entry in random_commands(leader.state, rng, 300):
+        for entry in random_commands(leader.state, rng, count=300):
             await leader.execute(entry)
-    alone = {"n1": peers["n1"]}
-    recover_from_journal(_config("n1", alone), FORMATS, "cluster", SystemClock(), rng)
-    async with _cluster(alone) as (leader, machine):
-        async with _extra_member(leader, alone, "n4"):
-            index = leader.consensus.status().applied_index
-            for entry in random_commands(leader.state, rng, 5000):
+    # n1 is forced to continue alone.
+    only_n1 = {"n1": peers["n1"]}
+    recover_from_journal(_config("n1", only_n1), FORMATS, "cluster", SystemClock(), rng)
+    async with _cluster(only_n1) as (leader, machine):
+        # Write until a snapshot is taken, so that it lists n4 as a member.
+        async with _extra_member(leader, only_n1, "n4"):
+            index_with_n4 = leader.consensus.status().applied_index
+            for entry in random_commands(leader.state, rng, count=5000):
                 await leader.execute(entry)
-                if leader.consensus.status().snapshot_index > index:
+                if leader.consensus.status().snapshot_index > index_with_n4:
                     break
-        async with _extra_member(leader, alone, "n5"):
+        # These member changes come after the snapshot, so they stay in the log.
+        async with _extra_member(leader, only_n1, "n5"):
             pass
+        # So does an entry of each remaining command type, whether it is applied or refused.
         for entry in (
             bootstrap,
             move,
@@ -122,13 +136,13 @@ async def record_journal():
         ):
             await leader.execute(aimed(entry, leader.state))
         # Copied while the node runs, as after a crash: the newest entries are in the WAL only.
-        crashed = _files()
+        crashed = _read_journal_files()
         status = leader.consensus.status()
-    stopped = _files()
+    stopped = _read_journal_files()
     with contextlib.closing(sqlite3.connect("n1/journal.sqlite")) as database:
         notes = dict(database.execute("select name, value from note"))
     assert set(notes) == NOTES, notes
-    assert index < status.snapshot_index < status.applied_index
+    assert index_with_n4 < status.snapshot_index < status.applied_index
     return {
         "files": {"stopped": stopped, "crashed": crashed},
         "notes": notes,
@@ -138,5 +152,5 @@ async def record_journal():
     }
 
 
-def _files():
+def _read_journal_files():
     return {path.name: path.read_bytes() for path in Path("n1").glob("journal.*")}

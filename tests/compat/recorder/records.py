@@ -25,7 +25,10 @@ VARIANTS = len(EventKind)
 
 
 def sample(kind, variant):
-    """Build a value with distinct numbers and strings. The variant selects enums and booleans."""
+    """Build a value of type `kind`, in which all numbers and strings are distinct.
+
+    `variant` selects the enum values. Successive booleans take its four low bits in turn.
+    """
     numbers = itertools.count(1000 * (variant + 1))
     bits = itertools.cycle(range(4))
 
@@ -60,6 +63,7 @@ def sample(kind, variant):
 
 
 def record_commands():
+    """Return encoded samples of each command type, by its tag in the log."""
     recorded = {}
     for kind in get_args(Command):
         # Booleans come from the four low bits of the variant, so 16 give all their combinations.
@@ -70,11 +74,18 @@ def record_commands():
 
 
 def record_snapshot():
+    """Return a snapshot with samples of every part, and the decoded values to compare with.
+
+    A part is a `(tag, body)` pair. The samples are decoded and encoded again, so that the result is
+    what the release itself writes. Shards and tenures (past ownerships) are stored without field
+    names, so they are also listed with them.
+    """
     parts = [("head", msgspec.structs.replace(sample(codec._Header, 0), format=2))]
     for variant in range(VARIANTS):
         for tag, kind in codec._PARTS.items():
             body = sample(kind, variant)
-            # A stored outcome is either applied or refused. Include one refusal.
+            # "once" holds the outcomes of commands with an idempotency key. Each is either applied
+            # or refused, so make the second a refusal.
             if tag == "once":
                 body = [body[0], msgspec.structs.replace(body[1], applied=None)]
             if tag not in {"head", "end"}:

@@ -29,16 +29,18 @@ def random_commands(state, rng, count):
         if hasattr(command, "at_ms"):
             command = replace(command, at_ms=AT_MS + step)
         command = aimed(command, state)
+        # Every 25th command gets an idempotency key. The keys repeat after 400 steps.
         yield command if step % 25 else c.Once(key=f"k{step % 400}", digest="d", command=command)
 
 
 def _random_history(state, seed):
+    """Yield a new cluster and namespace, random namespace commands, then cluster commands."""
     rng = random.Random(seed)
     # The two low bits of the seed select the kind of namespace and its policy.
     kind, count = (NamespaceKind.OPEN, 0) if seed & 1 else (NamespaceKind.FIXED, 3)
     yield c.Bootstrap(cluster_id="cluster", epoch_base=1000)
     yield create(kind, count, policy=WARM if seed & 2 else PLAIN)
-    yield from random_commands(state, rng, 498)
+    yield from random_commands(state, rng, count=498)  # 500 entries with the two above
     for _ in range(10):
         yield any_command(rng.choice, CLUSTER_KINDS)
 
@@ -49,6 +51,7 @@ def _scripted_history(state):
     common = {"namespace": NS, "at_ms": AT_MS}
     joining = join("a")
     lost = {"executor": "a", "incarnation": joining.incarnation, "placements": (), **common}
+    # Executor "a" gets 3,000 shards and expires. Its removal takes a second command.
     yield c.Bootstrap(cluster_id="cluster", epoch_base=1000)
     yield create(NamespaceKind.FIXED, count)
     yield c.CloseWindow(created_revision=1, **common)
@@ -57,6 +60,8 @@ def _scripted_history(state):
     yield c.AssignShards(placements=placements, cause=Cause.PLACED, **common)
     yield c.CloseIncarnation(cause=CloseCause.EXPIRED, **lost)
     yield c.ContinueRemoval(**lost)
+    # In another namespace, "a" leaves twice with a reservation. It returns after the first, and the
+    # second ends without it.
     yield c.CreateNamespace(
         namespace="small", kind=NamespaceKind.FIXED, shard_count=1, policy=PLAIN, at_ms=AT_MS
     )
@@ -76,10 +81,12 @@ def _scripted_history(state):
 def _format_2_history(state):
     """Cover a prepared namespace, a reservation in batches, and member changes."""
     count, common = 2500, {"namespace": "batched", "at_ms": AT_MS}
+    # A large fixed namespace, whose shards each node builds in advance.
     yield c.PrepareShards(count=count)
     yield c.CreateNamespace(kind=NamespaceKind.FIXED, shard_count=count, policy=PLAIN, **common)
     revision = state.namespaces["batched"].info.created_revision
     yield c.CloseWindow(created_revision=revision, **common)
+    # "a" gets every shard and leaves with a reservation, which is recorded in batches.
     executor = {"executor": "a", "incarnation": "first", **common}
     leaving = replace(join("a").profile, status=ExecutorStatus.LEAVING, back_within_s=5.0)
     yield c.JoinExecutor(profile=join("a").profile, **executor)
@@ -91,6 +98,7 @@ def _format_2_history(state):
     )
     for _ in range(count // 200 + 1):
         yield c.ContinueRemoval(placements=(), **executor)
+    # "a" returns, and is granted two of the reserved shards.
     yield c.JoinExecutor(profile=join("a").profile, **executor | {"incarnation": "second"})
     yield c.SettleReserved(executor="a", keys=("0", "1"), **common)
     yield c.MoveMember(node="n2", raft="10.0.0.2:1", api="http://10.0.0.2")
@@ -98,12 +106,17 @@ def _format_2_history(state):
 
 
 def _record(machine, entries):
-    """Return the steps, and the command types that changed the state."""
+    """Apply the entries. Return the steps, and the command types that changed the state.
+
+    A step holds an encoded entry and its outcome. Every 250th and the last also hold a snapshot.
+    """
     steps, effective, before = [], set(), None
     for entry in entries:
-        payload, stored_format = compress_entry(encode_entry(entry), 2), machine.state.format
+        payload = compress_entry(encode_entry(entry), readable=2)
+        stored_format = machine.state.format
         steps.append({"entry": payload, "outcome": machine.apply(len(steps) + 1, payload)})
         parts = list(machine.parts())
+        # A rise of the format changes the snapshot too, but is not the command's own effect.
         if parts != before and machine.state.format == stored_format:
             effective.add(type(entry))
         before = parts
@@ -121,6 +134,7 @@ def record_replays():
     for seed in range(200):
         machine = StateMachine()
         steps, effective = _record(machine, _random_history(machine.state, seed))
+        # Keep the first eight histories, and later ones only if they cover a new command type.
         if seed < 8 or effective - covered:
             replays[f"seed {seed}"] = steps
         covered |= effective
