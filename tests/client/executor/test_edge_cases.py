@@ -313,13 +313,11 @@ async def test_rejected_acknowledgements_are_not_retried_forever(
         b'{"lease_ttl_s": 0, "heartbeat_interval_s": 1, "cursor": "c1:9"}',
     ],
 )
-async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(
-    fake, callback_log, run_executor
-):
+async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(fake, callback_log, body):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
-        fake.heartbeat_error = Response(200, {}, run_executor)
+        fake.heartbeat_error = Response(200, {}, body)
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) >= count_before + 2)
         assert callback_log.shards["e1", "a"].lease_left_s < TTL_S
