@@ -39,7 +39,10 @@ TIMEOUT_S: Final = 30.0
 
 
 async def lose_leader(nodes: Nodes, registers: Registers, failure: signal.Signals) -> float:
-    """Signal the leader and return the seconds until a new write succeeds. Then restart it."""
+    """Signal the leader and return the seconds until a new write succeeds. Then restart it.
+
+    `registers` are replicated values that background clients keep overwriting through every node.
+    """
     leader = await nodes.leader()
     os.kill(nodes.pid(leader), failure)
     failed_at = time.monotonic()
@@ -55,17 +58,17 @@ async def measure(folder: Path, rounds: int) -> Result:
     samples, failures, rng = Samples(), [], random.Random(1)
     async with running_nodes(folder, has_journal=True) as nodes:
         await create_namespace(nodes, SHARDS)
-        group = Group(nodes.urls, NAMESPACE, SURVIVORS + rounds, join_s=0.5)
+        group = Group(nodes.urls, NAMESPACE, executors=SURVIVORS + rounds, join_s=0.5)
         async with simulate(group) as executors, Registers(nodes) as registers:
             await until_they_own(executors, SHARDS)
             running = list(executors)
             for _ in range(rounds):
-                epochs = [dict(one.epochs) for one in running]
+                epochs_before = [dict(one.epochs) for one in running]
                 for label, failure in LEADER_FAILURES.items():
                     await asyncio.sleep(rng.uniform(*PAUSE_S))
                     samples.add(label, "Time", await lose_leader(nodes, registers, failure), "s")
-                    failures += await registers.faults()
-                if epochs != [one.epochs for one in running]:
+                    failures += await registers.faults()  # such as a lost write
+                if epochs_before != [one.epochs for one in running]:
                     failures.append("the loss of a leader moved a shard")
                 await asyncio.sleep(rng.uniform(*PAUSE_S))
                 crashed = max(running, key=lambda one: len(one.epochs))

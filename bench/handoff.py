@@ -64,6 +64,8 @@ class Ownership:
 
 @contextlib.asynccontextmanager
 async def on_coordinator(folder: Path, ownership: Ownership) -> AsyncIterator[Move]:
+    """Run three nodes and two executors, and yield the function that moves a shard."""
+
     async def start(name: str, shard: Shard) -> None:
         ownership.record_start(name, shard.key)
 
@@ -86,13 +88,18 @@ async def on_coordinator(folder: Path, ownership: Ownership) -> AsyncIterator[Mo
 
 @contextlib.asynccontextmanager
 async def on_etcd(folder: Path, ownership: Ownership) -> AsyncIterator[Move]:
+    """Run etcd and two executors that watch it, and yield the function that moves a shard.
+
+    A shard's value is `{"owner": NAME}`, with an added `moving_to` while a move is requested.
+    """
+
     async def run_executor(name: str, changes: AsyncIterator[list[etcd.Entry]]) -> None:
         async for entries in changes:
             for entry in entries:
                 key = entry.key.removeprefix("/shards/")
                 if entry.value == {"owner": name}:
                     ownership.record_start(name, key)
-                elif entry.value["owner"] == name:
+                elif entry.value["owner"] == name:  # the value also has `moving_to`
                     ownership.record_stop(key)
                     await cluster.replace(entry, {"owner": entry.value["moving_to"]})
 

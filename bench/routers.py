@@ -39,11 +39,11 @@ RETRY_S: Final = 0.4
 """The longest delay before a router tries another node."""
 TIMEOUT_S: Final = 120.0
 
-Record = Callable[[int], None]
+ReportRevision = Callable[[int], None]
 """Called by a router with each revision that it receives, starting when it is connected."""
-Follow = Callable[[int, Record], Coroutine[None, None, None]]
+RunRouter = Callable[[int, ReportRevision], Coroutine[None, None, None]]
 """Runs the router with this number until it is cancelled."""
-Change = Callable[[int], Awaitable[int]]
+ChangeShard = Callable[[int], Awaitable[int]]
 """Changes the shard with this number and returns the new revision."""
 
 
@@ -54,9 +54,9 @@ class Routers:
         self._revisions: list[int] = []
         self._last_arrival = 0.0
 
-    def add(self) -> Record:
+    def add(self) -> ReportRevision:
         """Add a router, and return the function to which it reports."""
-        self._revisions.append(-1)
+        self._revisions.append(-1)  # not yet connected
         return partial(self._record, len(self._revisions) - 1)
 
     def _record(self, router: int, revision: int) -> None:
@@ -72,7 +72,7 @@ class Routers:
 
 
 @contextlib.asynccontextmanager
-async def running_routers(size: int, follow: Follow) -> AsyncIterator[Routers]:
+async def running_routers(size: int, follow: RunRouter) -> AsyncIterator[Routers]:
     """Run routers until the context exits. Waits until all are connected."""
     routers = Routers()
     tasks: list[asyncio.Task[None]] = []
@@ -80,24 +80,26 @@ async def running_routers(size: int, follow: Follow) -> AsyncIterator[Routers]:
         for first in range(0, size, CONNECTS_AT_ONCE):
             numbers = range(first, min(size, first + CONNECTS_AT_ONCE))
             tasks += [group.create_task(follow(number, routers.add())) for number in numbers]
-            await routers.all_reached(0)
+            await routers.all_reached(revision=0)  # each has reported, so it is connected
         gc.freeze()  # scanning thousands of tasks would pause this process during a change
         yield routers
         for task in tasks:
             task.cancel()
 
 
-async def time_changes(routers: Routers, change: Change) -> float:
+async def time_changes(routers: Routers, change: ChangeShard) -> float:
     """Return the median time from a change's request until the last router has it."""
     times_s = []
     for shard in range(CHANGES):
         await asyncio.sleep(PAUSE_S)
         began = time.monotonic()
-        times_s.append(await routers.all_reached(await change(shard)) - began)
+        revision = await change(shard)
+        times_s.append(await routers.all_reached(revision) - began)
     return median(times_s)
 
 
-async def long_poll(urls: list[str], cursor: str, number: int, record: Record) -> None:
+async def long_poll(urls: list[str], cursor: str, number: int, record: ReportRevision) -> None:
+    """Act as router `number`: poll the routing table from `cursor`, and report each revision."""
     rng = random.Random(number)
     wait_s = 0  # the first response only shows that the router is connected
     with contextlib.closing(Client(urls, rng, source=str(FIRST_ADDRESS + number))) as client:
@@ -118,6 +120,7 @@ async def read_cursor(nodes: Nodes) -> str:
 
 
 def revision_of(cursor: str) -> int:
+    """Return the revision, which is the part of a cursor after its last colon."""
     return int(cursor.rpartition(":")[2])
 
 
@@ -136,14 +139,15 @@ async def on_coordinator(folder: Path, size: int) -> tuple[float, float]:
             await asyncio.sleep(PAUSE_S)
             leader, killed_at = await nodes.leader(), time.monotonic()
             await nodes.kill(leader)
-            return change_s, await routers.all_reached(await park(CHANGES)) - killed_at
+            revision = await park(shard=CHANGES)  # the first shard that is not yet parked
+            return change_s, await routers.all_reached(revision) - killed_at
 
 
 async def on_etcd(folder: Path, size: int) -> float:
     """Return the time for a change."""
     async with etcd.running_cluster(folder) as cluster:
 
-        async def follow(number: int, record: Record) -> None:
+        async def follow(number: int, record: ReportRevision) -> None:
             async for entries in etcd.watch(cluster.urls[number % len(cluster.urls)], "/shards/"):
                 record(entries[-1].revision if entries else 0)
 

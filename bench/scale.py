@@ -59,13 +59,13 @@ async def declare(nodes: Nodes, shards: int) -> None:
 async def restart_follower(nodes: Nodes) -> None:
     """Kill and start a follower, and wait until it has applied what the leader had before."""
     leader = await nodes.leader()
-    wanted = json.loads(await nodes.request_ok("GET", "/v1/cluster"))["applied_index"]
+    leader_index = json.loads(await nodes.request_ok("GET", "/v1/cluster"))["applied_index"]
     follower = next(name for name in nodes.names if name != leader)
     await nodes.kill(follower)
     await nodes.start(follower)
     await nodes.ready([follower], TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
-        while (view := await nodes.view(follower)) is None or view.applied_index < wanted:  # noqa: ASYNC110 - another process
+        while (view := await nodes.view(follower)) is None or view.applied_index < leader_index:  # noqa: ASYNC110 - another process
             await asyncio.sleep(0.1)
 
 
@@ -80,8 +80,8 @@ def peak_memory_mb(nodes: Nodes) -> float:
 async def run_round(folder: Path, shards: int, size: int) -> AsyncIterator[tuple[str, float, str]]:
     """Yield the label, value and unit of each measurement with `size` executors."""
     async with running_nodes(folder, has_journal=True) as nodes:
-        await create_namespace(nodes, None, POLICY)
-        first_terms = len(leaders_by_term(folder, nodes.names))
+        await create_namespace(nodes, shards=None, timing=POLICY)
+        terms_at_start = len(leaders_by_term(folder, nodes.names))
         yield "Declare all shards", await timed(declare(nodes, shards)), "s"
         load = UTILIZATION * size / shards
         group = Group(nodes.urls, NAMESPACE, size, shard_load=load, join_s=JOIN_S)
@@ -99,7 +99,7 @@ async def run_round(folder: Path, shards: int, size: int) -> AsyncIterator[tuple
             yield "Restart a follower from its journal", await timed(restart_follower(nodes)), "s"
             await until_they_own(running, shards)  # raises if the restart cost a lease
             yield "Peak memory of a node", peak_memory_mb(nodes), "MB"
-            yield "Leader changes", len(leaders_by_term(folder, nodes.names)) - first_terms, ""
+            yield "Leader changes", len(leaders_by_term(folder, nodes.names)) - terms_at_start, ""
 
 
 async def measure(root: Path, rounds: int, shard_counts: Sequence[int], size: int) -> Result:

@@ -38,8 +38,9 @@ class Target:
 
 @contextlib.asynccontextmanager
 async def on_coordinator(folder: Path) -> AsyncIterator[Target]:
+    """Yield pins for `KEYS` shards, whose executors send no heartbeats during the measurement."""
     async with running_nodes(folder, has_journal=True) as nodes:
-        executors = await create_silent_fleet(nodes, 64, 100)
+        executors = await create_silent_fleet(nodes, size=64, shards_each=100)
         pins: list[tuple[str, object]] = [
             (f"{PATH}/shards/{key}/pin", {"executor": executor.name})
             for executor in executors

@@ -298,9 +298,9 @@ def test_nodes_can_decode_every_client_request(
 ) -> None:
     sent_fields, read_fields = wire_fields(sent), wire_fields(read)
     assert sent_fields.keys() == read_fields.keys() - unsent
-    for name, (possible, is_always_sent) in sent_fields.items():
-        accepted, is_needed = read_fields[name]
-        assert possible <= accepted, name
+    for name, (sent_types, is_always_sent) in sent_fields.items():
+        accepted_types, is_needed = read_fields[name]
+        assert sent_types <= accepted_types, name
         assert is_always_sent or not is_needed, name
     for name in unsent:
         _, is_needed = read_fields[name]
@@ -312,11 +312,11 @@ def test_clients_can_decode_every_node_response(read: Record, sent: Record) -> N
     read_fields, sent_fields = wire_fields(read), wire_fields(sent)
     omits_defaults = sent.__struct_config__.omit_defaults
     assert read_fields.keys() <= sent_fields.keys(), "the client reads a field that no node sends"
-    for name, (accepted, is_needed) in read_fields.items():
-        possible, is_required = sent_fields[name]
-        assert possible <= accepted, name
-        # A node sends a field always, unless it has a default and the record omits defaults.
-        assert not is_needed or is_required or not omits_defaults, name
+    for name, (accepted_types, is_needed) in read_fields.items():
+        sent_types, is_required = sent_fields[name]
+        assert sent_types <= accepted_types, name
+        is_always_sent = is_required or not omits_defaults
+        assert is_always_sent or not is_needed, name
 
 
 def test_every_client_record_is_covered_by_these_tests() -> None:
@@ -347,4 +347,4 @@ def test_a_client_reads_every_field_of_a_policy(read: Record, sent: type) -> Non
     info = shapes.type_info(sent)
     assert isinstance(info, shapes.DataclassType)
     sent_fields = {field.encode_name: json_types(field.type) for field in info.fields}
-    assert {name: possible for name, (possible, _) in wire_fields(read).items()} == sent_fields
+    assert {name: types for name, (types, _) in wire_fields(read).items()} == sent_fields

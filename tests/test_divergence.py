@@ -7,7 +7,7 @@ it.
 The tests cause real divergence with the `ExpireActions` entry of earlier releases, which does not
 name its pins. A node then expires them in the order of an index, and that order changes when the
 node restarts from a snapshot. Log format 3 names the pins. `FORMATS` is what this version can read,
-and `FORMAT_2` stands for an older version.
+and `OLDER_FORMATS` stands for a version that reads only up to format 2.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from tests.windows import close_window
 pytestmark = pytest.mark.long
 
 JOBS = "/v1/namespaces/jobs"
-FORMAT_2 = Formats(dict.fromkeys(ALL_COMMANDS, 1), field_format=2)
+OLDER_FORMATS = Formats(dict.fromkeys(ALL_COMMANDS, 1), field_format=2)
 HOUR_MS = 3_600_000
 
 
@@ -62,6 +62,7 @@ class Cluster(Fleet):
         await self.request("n1", "POST", f"{JOBS}/balance/pause", {})
 
     def jobs(self, name="n1"):
+        """Return a node's replica of the namespace "jobs"."""
         return self.nodes[name].store.state.namespaces["jobs"]
 
     def comparison(self, name):
@@ -81,6 +82,7 @@ class Cluster(Fleet):
         return until_ms
 
     async def restart_from_snapshot(self, name, formats=FORMATS):
+        """Let a node catch up with n1 and take a snapshot, and restart it with these formats."""
         consensus = self.nodes[name].consensus
         index = self.nodes["n1"].consensus.status().applied_index
         await until(lambda: consensus.status().applied_index >= index)
@@ -93,7 +95,7 @@ class Cluster(Fleet):
 
         The nodes in `reloaded` first restart from a snapshot.
         """
-        until_ms = await self.import_pins(8)
+        until_ms = await self.import_pins(count=8)
         for name in reloaded:
             await self.restart_from_snapshot(name)
         await self.led_by("n1")
@@ -150,12 +152,19 @@ def set_wall_clock(monkeypatch, at_ms):
 
 
 @pytest.mark.parametrize(
-    ("n3_formats", "pins", "expected_format"), [(FORMATS, 6_000, 3), (FORMAT_2, 1_500, 2)]
+    ("n3_formats", "pins", "expected_format"),
+    [
+        pytest.param(FORMATS, 6_000, 3, id="all nodes current"),
+        pytest.param(OLDER_FORMATS, 1_500, 2, id="one older node"),
+    ],
 )
 async def test_moves_while_pins_expire_keep_the_nodes_equal(
     cluster, monkeypatch, n3_formats, pins, expected_format
 ):
-    """The pins need several entries to expire. A move is valid only where its pin is gone."""
+    """The pins expire in several log entries, and moves are committed between those entries.
+
+    A node refuses to move a pinned shard, so nodes that expired different pins would diverge.
+    """
     await cluster.begin(n3_formats)
     until_ms = await cluster.import_pins(pins)
     await cluster.restart_from_snapshot("n3", n3_formats)
@@ -251,6 +260,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await until(lambda: cluster.leader() in ("n2", "n3"))
     assert cluster.comparison("n1").is_outvoted
     await until(lambda: cluster.nodes["n1"].consensus.status().leader == cluster.leader())
+    # n1 responds with the new leader's events, not with its own.
     events = [(await cluster.request(name, "GET", f"{JOBS}/events")).body for name in ("n1", "n2")]
     assert events[0] == events[1]
 
@@ -266,6 +276,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await cluster.start("n3", FORMATS)
     await until(lambda: cluster.leader() == "n3")
     assert "late" in cluster.jobs("n3").shards
+    # Even a transfer of leadership to n1 does not make it act as the leader.
     with contextlib.suppress(TransferFailed):
         await cluster.nodes["n3"].consensus.transfer_leadership("n1")
     await until(lambda: cluster.leader() == "n3")
@@ -282,10 +293,12 @@ async def test_three_different_states_all_serve_and_repairs_converge_on_the_lead
     for name in ("n2", "n3"):
         cluster.nodes[name].store.state.former[name] = 1.0
     await until(lambda: all(len(cluster.comparison(name).differing) == 2 for name in cluster.nodes))
+    # The check is critical, but without a majority no node is outvoted.
     assert (await cluster.check()).status == 2
     for name in cluster.nodes:
         assert await cluster.status_of(name, "/readyz") == 200
         assert await cluster.status_of(name, f"{JOBS}/routing") == 200
+    # The repaired n2 copies the leader's state, and the two then outvote n3.
     await cluster.repair("n2")
     await until(lambda: cluster.comparison("n3").is_outvoted)
     await cluster.repair("n3")

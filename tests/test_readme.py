@@ -58,12 +58,14 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
             output, errors = await process.communicate()
         assert process.returncode == 0, errors.decode()
         responses = [json.loads(line) for line in output.splitlines() if line]
+        # An error response has both of these fields.
         problems = [
             response for response in responses if "reason" in response and "status" in response
         ]
         assert problems == []
         # The owner before and after the move.
         assert [reply["executor"] for reply in responses if "address" in reply] == ["e1", "e2"]
+        # The routing table's update announces the move.
         (delta,) = [reply for reply in responses if reply.get("kind") == "delta"]
         assert delta["moving"] == {"orders": "e2"}
         # e1 is told to run the shard and then to release it. The drain tells e2 to release it.
@@ -103,6 +105,7 @@ async def test_the_quickstart_executors_run_and_a_drain_moves_a_shard(cluster, t
     )
     try:
         async with asyncio.timeout(90):
+            # Wait until both executors run a shard. Then answer `read`, to start the drain.
             output = ""
             while "a starts acme" not in output or "b starts globex" not in output:
                 line = await shell.stdout.readline()

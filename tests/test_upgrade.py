@@ -2,7 +2,8 @@
 
 Each log entry has a format number, and a node's `Formats` says which it can read. The leader uses a
 new format only once every node can read it. The tests invent two versions: `OLD` reads format 1
-(`FORMAT`) and lacks `ResumeBalancer`, and `NEW` adds that command in format 2.
+(`FORMAT`) and lacks `ResumeBalancer`, and `NEW` adds that command in format 2. The route
+`balance/resume` issues it.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ class Fleet:
     """Three nodes whose versions can differ."""
 
     def __init__(self):
-        self.settings = {settings.node.name: settings for settings in settings_of(3)}
+        self.settings = {settings.node.name: settings for settings in settings_of(count=3)}
         self.nodes = {}
 
     async def start(self, name, formats):
@@ -103,9 +104,8 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
 
     # Upgrade one node at a time. Old commands keep working.
     for upgraded_count, name in enumerate(names):
-        if (
-            upgraded_count
-        ):  # even an upgraded leader refuses the new command while an old node remains
+        if upgraded_count > 0:
+            # Even an upgraded leader refuses the new command while an old node remains.
             leader = await fleet.led_by(*names[:upgraded_count])
             response = await fleet.request(leader, "POST", f"{ns}/balance/resume", {})
             assert (response.status, response.reason) == (409, "conflict")
@@ -124,10 +124,13 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 409
     await fleet.start(follower, NEW)
     await fleet.is_ready(follower)
+
+    # With all three nodes upgraded and running, the command succeeds and raises the format.
     leader = await fleet.led_by(*names)
     assert (await fleet.request(leader, "POST", f"{ns}/balance/resume", {})).status == 200
     current = (await fleet.request(leader, "GET", "/v1/cluster")).body
     assert current["format"] == FORMAT + 1
+    # Each node reports the oldest and the newest format that it reads.
     assert [node["formats"] for node in current["nodes"]] == [[FORMAT, FORMAT + 1]] * 3
 
     # All nodes hold the same bytes, including those that caught up from a snapshot.

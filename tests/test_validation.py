@@ -6,8 +6,8 @@ an intact copy, and `other/` the files of an unrelated cluster. `api.*` and `api
 HTTP API, and `n1.*` and `ca.pem` the Raft port. A running node rereads changed files by itself.
 
 `write`, `copy`, `issue` and `edit_tokens` return a function that makes the change, so that tables
-can list them. `shardctl cluster check` exits with 1 for a warning, and `--check` with 2 for an
-error.
+can list them. A test that makes the change at once calls the result, as in `copy("api.key")()`.
+`shardctl cluster check` exits with 1 for a warning, and `--check` with 2 for an error.
 """
 
 import asyncio
@@ -133,6 +133,7 @@ async def running_leader():
 
 
 def reported_faults(node):
+    """Return the problems with its files that a node reports to `cluster check`, as one text."""
     return "; ".join(node.store.stats.config_faults())
 
 
@@ -148,16 +149,22 @@ UNUSABLE = {
     "no Raft key": ((NODE / "n1.key").unlink, "n1.key: No such file"),
     "zero-byte Raft CA": (write("ca.pem", ""), "must contain the CA"),
     "foreign Raft certificate": (copy("n1.key", "n1.pem"), "failed verification"),
-    "expired Raft certificate": (issue("n1", "n1", authority.PEER, -1), "has expired"),
-    "Raft certificate of n2": (issue("n1", "n2", authority.PEER, 1), "is for n2"),
+    "expired Raft certificate": (issue("n1", "n1", authority.PEER, days=-1), "has expired"),
+    "Raft certificate of n2": (issue("n1", "n2", authority.PEER, days=1), "is for n2"),
 }
 # With these, a node starts and votes but reports that it cannot serve clients.
 FAULTY = {
     "no tokens": (write("tokens.toml", "[tokens]\n"), "has no unexpired entry"),
     "expired tokens": (edit_tokens("expires_at = 2020-01-01T00:00:00Z"), "no unexpired entry"),
-    "expired API certificate": (issue("api", "localhost", authority.SERVER, -1), "has expired"),
-    "wrong host": (issue("api", "n2.example", authority.SERVER, 1), "not valid for 'localhost'"),
-    "client certificate": (issue("api", "localhost", "clientAuth", 1), "certificate purpose"),
+    "expired API certificate": (
+        issue("api", "localhost", authority.SERVER, days=-1),
+        "has expired",
+    ),
+    "wrong host": (
+        issue("api", "n2.example", authority.SERVER, days=1),
+        "not valid for 'localhost'",
+    ),
+    "client certificate": (issue("api", "localhost", "clientAuth", days=1), "certificate purpose"),
     "foreign API certificate": (copy("api.key", "api.pem"), "must contain its CA"),
     "foreign API CA": (copy("api-ca.pem"), "must contain its CA"),
 }
@@ -247,11 +254,11 @@ async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_th
 
 
 async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_new_one_has_expired():
-    issue("api", "proxy.example", authority.SERVER, 1)()
+    issue("api", "proxy.example", authority.SERVER, days=1)()
     async with running(settings()) as (node,):
-        issue("api", "proxy.example", authority.SERVER, 30)()
+        issue("api", "proxy.example", authority.SERVER, days=30)()
         await until(lambda: node.store.stats.api_certificate_left_s() > DAY_S)
-        issue("api", "proxy.example", authority.SERVER, -1)()
+        issue("api", "proxy.example", authority.SERVER, days=-1)()
         await until(
             lambda: "reload refused: n1/api.pem: certificate has expired" in reported_faults(node)
         )
@@ -259,13 +266,14 @@ async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_ne
 
 
 async def test_an_expired_certificate_can_be_replaced_together_with_its_ca():
-    issue("api", "localhost", authority.SERVER, -1)()
+    issue("api", "localhost", authority.SERVER, days=-1)()
     async with running(settings()) as (node,):
         copy("api-ca.pem", "api.key", "api.pem")()
         await until(lambda: not reported_faults(node))
 
 
 async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private_one(monkeypatch):
+    """A reload refuses it, as clients of the system's CAs would fail. A start accepts it."""
     monkeypatch.setenv("SSL_CERT_FILE", "clients/api-ca.pem")
     edit(CONFIG, 'api_ca = "n1/api-ca.pem"', "")
     async with running(settings()) as (node,):
@@ -318,19 +326,21 @@ async def test_settings_that_would_not_start_are_refused_by_a_reload(monkeypatch
 async def test_check_compares_the_settings_with_the_journal_of_a_running_node(check):
     async with running_leader():
         assert check() == (0, "")
+        # A peer that the journal does not list as a member is only a warning.
         edit(CONFIG, "peers = {", 'peers = { n2 = "localhost:1",')
         status, output = check()
         assert status == 0
         assert "warning: node.peers lists nodes that are not members: n2" in output
+    # Another node name is an error, even with a certificate for that name.
     edit(CONFIG, 'name = "n1"', 'name = "n2"')
-    issue("n1", "n2", authority.PEER, 1)()
+    issue("n1", "n2", authority.PEER, days=1)()
     status, output = check()
     assert status == 2
     assert "belongs to node 'n1', not 'n2'" in output
 
 
 async def test_cluster_check_says_why_a_node_gave_no_status():
-    issue("api", "localhost", authority.SERVER, -1)()
+    issue("api", "localhost", authority.SERVER, days=-1)()
     async with running(settings()) as (node,):
         # A scripted node "a" responds, and lists the real n1 as its peer.
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]

@@ -56,12 +56,8 @@ def test_the_watchdog_is_pinged_several_times_per_timeout() -> None:
 def test_stalled_consensus_stops_the_pings() -> None:
     """Consensus counts as stalled after one ping interval, which is a third of the timeout."""
     notifier = FakeNotifier()
-    assert (
-        tick_and_count_pings(
-            make_watchdog(notifier, stepped_age_s=WATCHDOG_S / 3), notifier, WATCHDOG_S
-        )
-        == 0
-    )
+    stalled = make_watchdog(notifier, stepped_age_s=WATCHDOG_S / 3)
+    assert tick_and_count_pings(stalled, notifier, WATCHDOG_S) == 0
 
 
 def test_pings_continue_without_peers_leader_or_disk() -> None:

@@ -1,4 +1,8 @@
-"""Closes a claim window early, for tests in which no executor has anything to claim."""
+"""Closes a claim window early, for tests in which no executor has anything to claim.
+
+A new namespace assigns no shards for one lease, so that executors of a lost cluster can first claim
+the shards that they still run. That period is the claim window.
+"""
 
 import asyncio
 import time

@@ -21,6 +21,7 @@ class Fleet:
         for key in sorted(owners, key=lambda key: (loads[key], key)):
             self.shards[owners[key]].append((loads[key], key))
         self.totals = [fsum(load for load, _ in shards) for shards in self.shards]
+        """Each executor's total load."""
         self.moves = 0
 
     @classmethod

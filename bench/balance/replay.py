@@ -40,23 +40,31 @@ def read_flights() -> Series:
 
 
 def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> tuple[float, int]:
-    """Return how far the hottest executor is above the best possible on average, and the moves."""
+    """Run a rule over the series, and return its mean excess and its number of moves.
+
+    The excess is the fraction by which the hottest executor is above the best possible placement.
+    Loads are smoothed over `horizon_h`, and a moved shard stays in place for `cooldown_h`.
+    """
     fleet = Fleet.hashed(series[0], EXECUTORS)
     tracker = LoadTracker(horizon_h * HOUR_S, HOUR_S)
     past_day = dict.fromkeys(series[0], 0.0)
     moved_at: dict[str, int] = {}
     excess, moves = [], 0
     for hour, loads in enumerate(series):
+        # Each executor reports this hour's loads to the tracker.
         for number, shards in enumerate(fleet.shards):
             report = {key: loads[key] for _, key in shards}
             tracker.record_loads(executor_name(number), report, report, (hour + 1) * HOUR_S)
+        # Keep each shard's sum over the last 24 hours.
         for key, load in loads.items():
             past_day[key] += load - (series[hour - DAY_H][key] if hour >= DAY_H else 0.0)
         if hour < DAY_H:
             continue
+        # Score the placement that the earlier cycles left.
         if hour >= 2 * DAY_H:
             best = best_possible(past_day, [1.0] * EXECUTORS).max
             excess.append(Fleet(past_day, fleet.owners, EXECUTORS).hottest / best - 1.0)
+        # Run one cycle on the smoothed loads.
         fleet = Fleet(tracker.means(), fleet.owners, EXECUTORS)
         in_cooldown = {key for key, moved in moved_at.items() if hour - moved < cooldown_h}
         moved_at.update(dict.fromkeys(rule.cycle(fleet, in_cooldown), hour))
@@ -69,7 +77,8 @@ def compare(series: Series) -> Table:
     lines = []
     for horizon_h in HORIZONS_H:
         # The rules' published cooldowns end before the next cycle.
-        results = [replay(series, rule, horizon_h, 0) for rule in (Hashing(), Uber(), Mergify())]
+        other_rules = (Hashing(), Uber(), Mergify())
+        results = [replay(series, rule, horizon_h, cooldown_h=0) for rule in other_rules]
         results.append(replay(series, Ours(), horizon_h, cooldown_h=horizon_h / 4))
         cells = [f"{100 * excess:.1f} % ({moves})" for excess, moves in results]
         lines.append([f"Smoothed over {horizon_h} h", *cells])

@@ -1,7 +1,11 @@
 """Two published balancing rules, reimplemented from their descriptions.
 
-Each runs one cycle at a time, as in the original, on the same fleet model as our planner but
-independently of it. Unspecified details are resolved in the rule's favour and documented here.
+`Uber` is the rule of Cadence's shard manager, and `Mergify` that of Mergify's worker balancer. The
+benchmark compares them with our planner, whose code they do not use. A cycle is one run of a rule,
+with a limited number of moves. "Hot" and "cold" mean high and low load.
+
+Where a description leaves a detail open, the class docstring states our choice, which favours that
+rule.
 """
 
 from collections.abc import Collection
@@ -33,7 +37,7 @@ def run(rule: Rule, fleet: Fleet) -> Fleet:
 
 
 class Hashing:
-    """Keeps the initial placement."""
+    """The baseline. Every fleet starts with a hashed placement, so this rule moves nothing."""
 
     def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:  # noqa: ARG002 - a Rule
         return []
@@ -41,17 +45,20 @@ class Hashing:
 
 @dataclass(slots=True)
 class Uber:
-    """Cadence's shard manager: moves from hot hosts to the coldest, using bands around the mean.
+    """Moves shards from hot executors to the coldest, up to 1 % of all shards per cycle.
 
-    The description does not cover a hot host when none is cold. As in Cadence's published code, any
-    host may then receive shards once the hottest is at 1.3 times the mean. `is_guarded` prevents a
-    move from making the cold host hot; that rule is in the description but not in the code.
+    It acts while an executor is cold. The description does not cover a hot executor when none is
+    cold. As in Cadence's published code, the rule then acts once the hottest has reached `severe`.
     """
 
     upper: float = 1.15
+    """An executor is hot above this multiple of the mean load."""
     lower: float = 0.90
+    """An executor is cold below this multiple of the mean load."""
     severe: float = 1.30
+    """From this multiple of the mean load, shards move even if no executor is cold."""
     is_guarded: bool = True
+    """Forbids a move that makes its target hot. Cadence describes this, but its code lacks it."""
 
     def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         budget = max(1, ceil(len(fleet.owners) / 100))
@@ -66,49 +73,58 @@ class Uber:
         return moved
 
     def _move_one(self, fleet: Fleet, excluded: Collection[str]) -> str | None:
+        """Move a shard off the hottest executor that has a suitable one, and return its key."""
         totals, mean = fleet.totals, fleet.mean
         hot = [number for number, load in enumerate(totals) if load > self.upper * mean]
         coldest = min(range(len(totals)), key=totals.__getitem__)
         if totals[coldest] >= self.lower * mean and max(totals) < self.severe * mean:
             return None
         for source in sorted(hot, key=lambda number: (-totals[number], number)):
-            key = self._pick(fleet, source, coldest, mean, excluded)
+            key = self._best_shard_to_move(fleet, source, coldest, mean, excluded)
             if key is not None:
                 fleet.move(key, coldest)
                 return key
         return None
 
-    def _pick(
+    def _best_shard_to_move(
         self, fleet: Fleet, source: int, target: int, mean: float, excluded: Collection[str]
     ) -> str | None:
-        """Return the shard that most reduces the gap between the two hosts, if any."""
+        """Return the shard that most reduces the gap between the two executors, if any."""
         gap = fleet.totals[source] - fleet.totals[target]
+        # The most load that the target may receive.
         room = self.upper * mean - fleet.totals[target] if self.is_guarded else gap
-        ideal = min(gap / 2.0, room)
-        fitting = [
-            # Proportional to the drop in the sum of squared host loads.
+        # Moving half of the gap would make the two executors equal.
+        ideal_load = min(gap / 2.0, room)
+        gains_and_keys = [
+            # The gain is proportional to the drop in the sum of squared executor loads.
             (load * (gap - load), key)
-            for load, key in fleet.nearest(source, ideal, excluded)
+            for load, key in fleet.nearest(source, ideal_load, excluded)
             if 0.0 < load < gap and load <= room
         ]
-        return max(fitting)[1] if fitting else None
+        if not gains_and_keys:
+            return None
+        _, best_key = max(gains_and_keys)
+        return best_key
 
 
 @dataclass(slots=True)
 class Mergify:
-    """Mergify's balancer: unloads a process above a high threshold until it is below a low one.
+    """Unloads an executor that has exceeded `high`, over several cycles, until it reaches `low`.
 
-    Thresholds are fractions of the mean load, or of `mean` if given. The description does not say
-    which tenant moves. We pick the one that minimizes the higher of the source and destination
-    loads, and skip a process that cannot be unloaded.
+    Shards go to the coldest executor. The description does not say which shard moves. We pick the
+    one that minimizes the higher of the two resulting loads, and skip an executor that has none.
     """
 
     high: float = 1.25
     low: float = 1.10
     improvement: float = 0.035
+    """A move must leave both executors at least this far below the source's present load."""
     mean: float | None = None
+    """The unit of the three thresholds above. If None, it is the fleet's mean load."""
     moves_max: int = 2
+    """The most moves in one cycle."""
     overloaded: set[int] = field(default_factory=set)
+    """The executors that have exceeded `high` and are not yet down to `low`."""
 
     def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         mean = fleet.mean if self.mean is None else self.mean
@@ -126,17 +142,19 @@ class Mergify:
         return moved
 
     def _move_one(self, fleet: Fleet, mean: float, excluded: Collection[str]) -> str | None:
+        """Move a shard off the hottest overloaded executor that allows it, and return its key."""
         totals = fleet.totals
         coldest = min(range(len(totals)), key=totals.__getitem__)
         for source in sorted(self.overloaded, key=lambda number: (-totals[number], number)):
-            ideal = (totals[source] - totals[coldest]) / 2.0
-            result = [
+            ideal_load = (totals[source] - totals[coldest]) / 2.0
+            # For each candidate shard, the higher of the two executors' loads after its move.
+            peaks_and_keys = [
                 (max(totals[source] - load, totals[coldest] + load), key)
-                for load, key in fleet.nearest(source, ideal, excluded)
+                for load, key in fleet.nearest(source, ideal_load, excluded)
             ]
-            if result:
-                worst, key = min(result)
-                if worst <= totals[source] - self.improvement * mean:
+            if peaks_and_keys:
+                peak, key = min(peaks_and_keys)
+                if peak <= totals[source] - self.improvement * mean:
                     fleet.move(key, coldest)
                     return key
         return None

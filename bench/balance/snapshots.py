@@ -23,7 +23,7 @@ METHODS: Final[Mapping[str, Callable[[], Rule]]] = {
     "Uber, no guard": lambda: Uber(is_guarded=False),
     "Mergify rule": Mergify,
     "Ours": Ours,
-    "Ours, tight": lambda: Ours(TIGHT_GAP, TIGHT_GAP),
+    "Ours, tight": lambda: Ours(start_gap=TIGHT_GAP, stop_gap=TIGHT_GAP),
 }
 
 
@@ -56,8 +56,10 @@ def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
     lines = []
     for case in cases:
         hottest = [*(fleet.hottest for fleet in case.fleets), case.best]
-        lines.append([case.label, *(f"{load / case.fleets[0].mean:.3f}" for load in hottest)])
+        mean = case.fleets[0].mean  # the same for every placement
+        lines.append([case.label, *(f"{load / mean:.3f}" for load in hottest)])
     methods = range(len(METHODS))
+    # For each method and case, the fraction by which the hottest executor is above the best.
     excess = [[case.fleets[one].hottest / case.best - 1.0 for case in cases] for one in methods]
     moves = [sum(case.fleets[one].moves for case in cases) for one in methods]
     lines += [

@@ -22,12 +22,16 @@ _RETRY_S: Final = 0.01
 
 
 async def crash(servers: Servers, sizes: Sizes) -> Measurements:
-    """Each kill gets a new server, because repeated crashes make the coordinator back off."""
+    """Yield the outage after a kill, first with a replacement worker and then without one.
+
+    Each kill gets a new server, because repeated crashes make the coordinator back off.
+    """
     for _ in range(sizes.rounds):
         async with serve(servers, "sharded") as server:
-            killed_at, victim_pid, before = await _kill_a_worker(server)
+            killed_at, victim_pid, responses_before = await _kill_a_worker(server)
             served_at, started_at = await asyncio.gather(
-                _serve_keys(server, victim_pid, before), _replacement_started(servers, server)
+                _serve_keys(server, victim_pid, responses_before),
+                _replacement_started(servers, server),
             )
         yield Measurement(
             "`kill -9` of a worker, until its keys are served",
@@ -45,8 +49,8 @@ async def crash(servers: Servers, sizes: Sizes) -> Measurements:
         for app in ("sharded", "redis"):
             async with serve(servers, app) as server:
                 servers.processes.send(server.name, signal.SIGSTOP)  # so it replaces no worker
-                killed_at, victim_pid, before = await _kill_a_worker(server)
-                served_at = await _serve_keys(server, victim_pid, before)
+                killed_at, victim_pid, responses_before = await _kill_a_worker(server)
+                served_at = await _serve_keys(server, victim_pid, responses_before)
             yield Measurement(
                 "`kill -9` without a replacement, until served", app, served_at - killed_at, "s"
             )
@@ -58,27 +62,30 @@ async def _kill_a_worker(server: Server) -> tuple[float, int, list[Response]]:
     Return the time of the kill, that worker's PID and the responses so far.
     """
     async with server.callers(2) as callers:
-        before = [
+        responses_before = [
             await callers[index % 2].count(f"{server.name}-{key}") for index, key in enumerate(KEYS)
         ]
-    check_counts(before)
-    victim_pid, killed_at = before[0].worker, time.monotonic()
+    check_counts(responses_before)
+    victim_pid, killed_at = responses_before[0].worker, time.monotonic()
     os.kill(victim_pid, signal.SIGKILL)
-    return killed_at, victim_pid, before
+    return killed_at, victim_pid, responses_before
 
 
 async def _replacement_started(servers: Servers, server: Server) -> float:
+    """Wait until one more worker than the original ones has logged its start. Return the time."""
     await servers.wait_for_log(server.name, _STARTED, server.workers + 1)
     return time.monotonic()
 
 
-async def _serve_keys(server: Server, victim_pid: int, before: list[Response]) -> float:
-    """Return when every key had been served again, and check the counts."""
+async def _serve_keys(server: Server, victim_pid: int, responses_before: list[Response]) -> float:
+    """Request every key until it is served again, check the counts, and return the time."""
     async with asyncio.timeout(WAIT_S):
-        after = await asyncio.gather(*(_count_with_retries(server, old.name) for old in before))
+        after = await asyncio.gather(
+            *(_count_with_retries(server, old.name) for old in responses_before)
+        )
     served_at = time.monotonic()
     # The README's counter saves only when a key stops, so the victim's counts start again.
-    kept = [old for old in before if server.app == "redis" or old.worker != victim_pid]
+    kept = [old for old in responses_before if server.app == "redis" or old.worker != victim_pid]
     check_counts(kept + after)
     return served_at
 

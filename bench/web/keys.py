@@ -28,10 +28,11 @@ class Batch:
 
     responses: list[Response]
     per_s: float
+    """Requests per second."""
     forwarded_share: float
     """The fraction served by a worker other than the one that received the request."""
     worker_cpu_s: float
-    """Per request, in all workers together."""
+    """The CPU time per request, in all workers together."""
 
 
 async def first_request(servers: Servers, sizes: Sizes) -> Measurements:
@@ -76,7 +77,8 @@ async def warm_keys(servers: Servers, sizes: Sizes, *, workers: int) -> Measurem
         for server in running:
             async with server.callers(CALLERS) as callers:
                 responses[server] = (await _send(callers, keys * 5)).responses  # warm up
-        for _ in range(2 * sizes.rounds - 1):  # throughput varies more than the other figures
+        # Throughput varies more than the other figures, so it gets more rounds: 5 instead of 3.
+        for _ in range(2 * sizes.rounds - 1):
             batches = {}
             for server in running:
                 async with server.callers(CALLERS) as callers:
@@ -116,6 +118,7 @@ async def _send(callers: list[Caller], keys: Iterable[str]) -> Batch:
 
 
 def _rates(figure: str, batches: dict[str, Batch]) -> Iterator[Measurement]:
+    """Yield each application's requests per second, and its ratio to that of Redis."""
     for app, batch in batches.items():
         yield Measurement(figure, app, batch.per_s, "/s")
         if app != "redis":

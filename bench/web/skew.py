@@ -51,13 +51,14 @@ http {{
 async def skew(servers: Servers, sizes: Sizes) -> Measurements:
     """Measure the hottest worker's CPU over the mean, and latencies."""
     async with (
-        _fleet(servers, "tenants", "hash $key consistent;") as hashed,
-        _fleet(servers, "sharded_tenants", "") as sharded,
+        _fleet(servers, app="tenants", rule="hash $key consistent;") as hashed,
+        _fleet(servers, app="sharded_tenants", rule="") as sharded,
         aiohttp.ClientSession(
             raise_for_status=True, connector=aiohttp.TCPConnector(limit=0)
         ) as http,
     ):
         tenants = await _median_naming(http, hashed.url, sizes.skew_namings)
+        # Let the balancer learn the loads, from unmeasured traffic with a seed that no round uses.
         await _send(http, sharded.url, tenants, sizes.skew_settle_s, seed=sizes.rounds)
         for number in range(sizes.rounds):
             for app, fleet in {"sharded": sharded, "nginx": hashed}.items():
@@ -103,16 +104,22 @@ async def _fleet(servers: Servers, app: str, rule: str) -> AsyncIterator[Fleet]:
 
 
 async def _median_naming(http: aiohttp.ClientSession, url: str, namings: int) -> list[str]:
-    """Try `namings` sets of tenant names. Return the one with the median imbalance in nginx."""
+    """Return the tenant names, busiest first, that give nginx's hash a typical imbalance.
+
+    The hash's balance depends on the names. This tries `namings` sets of names, and picks the one
+    whose hottest worker has the median load.
+    """
     ranked = []
     for naming in range(namings):
         tenants = [f"tenant-{naming}-{rank}" for rank in range(TENANTS)]
         loads: dict[int, float] = collections.defaultdict(float)
         for tenant, weight in zip(tenants, WEIGHTS, strict=True):
             async with http.get(f"{url}/tenants/{tenant}") as response:
-                loads[await response.json()] += weight
+                worker_pid = await response.json()
+                loads[worker_pid] += weight
         ranked.append((max(loads.values()), tenants))
-    return sorted(ranked)[namings // 2][1]
+    _, median_tenants = sorted(ranked)[namings // 2]
+    return median_tenants
 
 
 async def _send(

@@ -32,9 +32,9 @@ def count_woken(watches: list[Watch]) -> int:
 
 
 async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_them() -> None:
-    state, watches = fleet(2, 2), Watches()
-    routers = begin_watches(watches, ROUTERS, state, 3 * WOKEN_MAX)
-    (executor,) = begin_watches(watches, (NS, "e1"), state, 1)
+    state, watches = fleet(executors=2, shards=2), Watches()
+    routers = begin_watches(watches, ROUTERS, state, count=3 * WOKEN_MAX)
+    (executor,) = begin_watches(watches, (NS, "e1"), state, count=1)
     start(state, "0", "e2")
     watches.wake(state)
     assert executor.result.done()
@@ -46,9 +46,11 @@ async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_th
 
 
 async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_routers() -> None:
-    state, watches = fleet(3, 3 * SHARDS_MAX), Watches()
-    executors = [begin_watches(watches, (NS, name), state, 1)[0] for name in ("e1", "e2", "e3")]
-    routers = begin_watches(watches, ROUTERS, state, 2)
+    state, watches = fleet(executors=3, shards=3 * SHARDS_MAX), Watches()
+    executors = [
+        begin_watches(watches, (NS, name), state, count=1)[0] for name in ("e1", "e2", "e3")
+    ]
+    routers = begin_watches(watches, ROUTERS, state, count=2)
     for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
         start(state, key, target)
     watches.wake(state)
@@ -60,11 +62,11 @@ async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_
 
 
 async def test_a_change_between_batches_loses_no_waiter() -> None:
-    state, watches = fleet(2, 2), Watches()
-    routers = begin_watches(watches, ROUTERS, state, 2 * WOKEN_MAX)
+    state, watches = fleet(executors=2, shards=2), Watches()
+    routers = begin_watches(watches, ROUTERS, state, count=2 * WOKEN_MAX)
     start(state, "0", "e2")
     watches.wake(state)
-    (late,) = begin_watches(watches, ROUTERS, state, 1)
+    (late,) = begin_watches(watches, ROUTERS, state, count=1)
     routers[-1].end()  # gone before its turn
     start(state, "1", "e1")
     watches.wake(state)
@@ -78,23 +80,26 @@ async def test_a_change_between_batches_loses_no_waiter() -> None:
 
 
 async def test_a_watch_wakes_only_for_its_topic() -> None:
-    state, watches = fleet(3, 3), Watches()
-    (executor,) = begin_watches(watches, (NS, "e3"), state, 1)
-    (gone,) = begin_watches(watches, ("elsewhere", None), state, 1)
-    (events,) = begin_watches(watches, (NS, EVENTS), state, 1)
+    state, watches = fleet(executors=3, shards=3), Watches()
+    (executor,) = begin_watches(watches, (NS, "e3"), state, count=1)
+    # This topic's namespace does not exist, as after a deletion.
+    (gone,) = begin_watches(watches, ("elsewhere", None), state, count=1)
+    (events,) = begin_watches(watches, (NS, EVENTS), state, count=1)
     start(state, "0", "e2")
     watches.wake(state)
     assert not executor.result.done()
     assert gone.result.done(), "its namespace was deleted"
+    # The handoff added an event.
     assert events.result.done()
     watches.close()
     assert executor.result.result() is False
 
 
 async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -> None:
-    state, watches = fleet(2, 2), Watches()
+    state, watches = fleet(executors=2, shards=2), Watches()
     short_watches = [
-        watches.begin(ROUTERS, namespace_of(state).revision, 0.0) for _ in range(4 * WOKEN_MAX)
+        watches.begin(ROUTERS, namespace_of(state).revision, timeout_s=0.0)
+        for _ in range(4 * WOKEN_MAX)
     ]
     start(state, "0", "e2")
     watches.wake(state)
@@ -102,9 +107,9 @@ async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -
 
 
 async def test_a_watch_that_waits_for_its_batch_is_still_woken_by_its_own_timeout() -> None:
-    state, watches = fleet(2, 2 * SHARDS_MAX), Watches()
-    others = begin_watches(watches, (NS, "e1"), state, 200)
-    short_watch = watches.begin((NS, "e1"), namespace_of(state).revision, 0.01)
+    state, watches = fleet(executors=2, shards=2 * SHARDS_MAX), Watches()
+    others = begin_watches(watches, (NS, "e1"), state, count=200)
+    short_watch = watches.begin((NS, "e1"), namespace_of(state).revision, timeout_s=0.01)
     start(state, "0", "e2")
     watches.wake(state)
     assert await short_watch.result
@@ -112,26 +117,28 @@ async def test_a_watch_that_waits_for_its_batch_is_still_woken_by_its_own_timeou
     watches.close()
 
 
-@pytest.mark.parametrize("is_finished", [True, False])
+@pytest.mark.parametrize("is_failover_finished", [True, False])
 async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_passes(
-    *, is_finished: bool
+    *, is_failover_finished: bool
 ) -> None:
-    state, watches = fleet(3, 3 * (BATCH_SHARDS + 1)), Watches()
-    (executor,) = begin_watches(watches, (NS, "e1"), state, 1)
-    (router,) = begin_watches(watches, ROUTERS, state, 1)
+    state, watches = fleet(executors=3, shards=3 * (BATCH_SHARDS + 1)), Watches()
+    (executor,) = begin_watches(watches, (NS, "e1"), state, count=1)
+    (router,) = begin_watches(watches, ROUTERS, state, count=1)
     # e3's lease expires. It has more shards than one command can release, so its failover stays
     # unfinished until `ContinueRemoval`.
     applied(state, close("e3"))
     start(state, "0", "e2")
     watches.wake(state)
     watches.wake(state)
-    assert (executor.result.done(), router.result.done()) == (False, True)
-    if is_finished:
+    assert not executor.result.done()
+    assert router.result.done()
+    if is_failover_finished:
         command = ContinueRemoval(
             namespace=NS, executor="e3", incarnation="e3-1", placements=(), at_ms=0
         )
         applied(state, command)
         watches.wake(state)
         assert executor.result.done()
+    # If the failover stays unfinished, a timer wakes the executor long before its timeout.
     assert await asyncio.wait_for(executor.result, LONG_S / 4)
     assert (watches._due, watches._delayed) == ({}, {})

@@ -29,12 +29,12 @@ from tests.rig.results import percentile, progress
 
 WRITERS = 8
 WRITE_PAUSE_S = (0.0, 0.02)
-LOAD_S = (0.15, 1.2)
+WRITING_S = (0.15, 1.2)
 """How long writes run before the kill. The maximum spans several compactions."""
 RETRY_S = 0.05
-READY_S = 30.0
+READY_TIMEOUT_S = 30.0
 """Startup takes a second or two, or ten on a busy machine."""
-AGREE_S = 15.0
+AGREEMENT_TIMEOUT_S = 15.0
 PORT_IN_USE = "address already in use"
 CHECK_KEYS_MAX = 500
 ROUNDS_KEPT = 15
@@ -59,7 +59,9 @@ class Results:
     unknown: int = 0
     """Writes that got no response, and so may or may not have been applied."""
     compactions_seen: int = 0
+    """Distinct snapshot indexes among the nodes, summed over the rounds."""
     terms: int = 0
+    """Raft terms in which a leader was elected."""
     back_s: list[float] = field(default_factory=list)
     """Time from the first restart until every node is ready again."""
     broken: str | None = None
@@ -80,8 +82,10 @@ class Rounds:
             program=("-m", "tests.system.compacting"),
         )
         self.acknowledged: dict[str, list[str]] = defaultdict(list)
+        """The keys whose declaration was acknowledged, by namespace."""
         self.cluster_id: str | None = None
         self.digests: dict[int, str] = {}
+        """The first state hash that any node reported at each applied log index."""
 
     async def begin(self) -> None:
         """Bootstrap the cluster."""
@@ -100,7 +104,7 @@ class Rounds:
             asyncio.create_task(self._write_until_stopped(namespace, w, stop))
             for w in range(WRITERS)
         ]
-        await asyncio.sleep(self.rng.uniform(*LOAD_S))
+        await asyncio.sleep(self.rng.uniform(*WRITING_S))
         victims = self.nodes.names
         if self.results.mode == "memory":
             victims = [self.rng.choice(self.nodes.names)]
@@ -109,7 +113,7 @@ class Rounds:
         if self.results.mode == "memory":
             await asyncio.sleep(self.rng.uniform(0.0, 0.8))  # let the others continue or elect
         else:
-            stop.set()
+            stop.set()  # no node is left to write to
         started_at = time.monotonic()
         await self._restart(victims)
         self.results.back_s.append(time.monotonic() - started_at)
@@ -131,20 +135,22 @@ class Rounds:
             await self.nodes.start(name)
         for _ in range(3):
             try:
-                await self.nodes.ready(self.nodes.names, READY_S)
+                await self.nodes.ready(self.nodes.names, READY_TIMEOUT_S)
             except TimeoutError as late:
                 # Another program may have taken the port for an outgoing connection. That is not a
                 # failure of the node, so retry.
-                port_lost = [name for name in names if PORT_IN_USE in self._log_tail(name).lower()]
-                if not port_lost:
+                nodes_without_port = [
+                    name for name in names if PORT_IN_USE in self._log_tail(name).lower()
+                ]
+                if not nodes_without_port:
                     logs = "; ".join(self._log_tail(name) for name in names)
                     raise CheckFailed(f"{late}: {logs}") from late
-                for name in port_lost:
+                for name in nodes_without_port:
                     await self.nodes.kill(name)
                     await self.nodes.start(name)
             else:
                 return
-        raise CheckFailed("no ports to be had")
+        raise CheckFailed("the nodes' ports were still in use after three attempts")
 
     def _log_tail(self, name: str) -> str:
         lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
@@ -173,7 +179,7 @@ class Rounds:
                 if status in {200, 201, 204} or (method == "DELETE" and status == 404):
                     return
             await asyncio.sleep(RETRY_S)
-        raise CheckFailed(f"{method} {path} is not carried out")
+        raise CheckFailed(f"{method} {path} did not succeed")
 
     async def _write_until_stopped(self, namespace: str, writer: int, stop: asyncio.Event) -> None:
         rng = random.Random(f"{namespace} {writer}")
@@ -241,24 +247,26 @@ class Rounds:
 
     async def _wait_for_equal_replicas(self) -> None:
         """Wait until all nodes reach one index, checking that equal indexes have equal digests."""
-        end = time.monotonic() + AGREE_S
+        end = time.monotonic() + AGREEMENT_TIMEOUT_S
         while True:
             views = [await self._view(name) for name in self.nodes.names]
             for entry in views:
                 if entry.cluster_id != self.cluster_id:
                     raise CheckFailed(
-                        f"{entry.node} is of cluster {entry.cluster_id}, not {self.cluster_id}"
+                        f"{entry.node} belongs to cluster {entry.cluster_id}, not {self.cluster_id}"
                     )
                 known = self.digests.setdefault(entry.applied_index, entry.digest)
                 if known != entry.digest:
                     raise CheckFailed(
-                        f"{entry.node} holds other bytes at index {entry.applied_index}"
+                        f"{entry.node} has a different state at index {entry.applied_index}"
                     )
             if len({view.applied_index for view in views}) == 1:
                 self.results.compactions_seen += len({view.snapshot_index for view in views} - {0})
                 return
             if time.monotonic() > end:
-                raise CheckFailed(f"the nodes stay apart: {[view.applied_index for view in views]}")
+                raise CheckFailed(
+                    f"the applied indexes still differ: {[view.applied_index for view in views]}"
+                )
             await asyncio.sleep(RETRY_S)
 
 
@@ -272,7 +280,7 @@ def leaders_by_term(folder: Path, names: list[str]) -> dict[int, list[str]]:
     return leaders
 
 
-def tracebacks(folder: Path, names: list[str]) -> list[str]:
+def error_lines(folder: Path, names: list[str]) -> list[str]:
     """Return the log lines that indicate a bug."""
     markers = ("Traceback", "CRITICAL", "node_failed", "truncating already-applied")
     return [
@@ -284,7 +292,7 @@ def tracebacks(folder: Path, names: list[str]) -> list[str]:
 
 
 def _check_logs(folder: Path, names: list[str]) -> None:
-    if errors := tracebacks(folder, names):
+    if errors := error_lines(folder, names):
         raise CheckFailed(f"{len(errors)} faults in the logs, first {errors[0]}")
 
 

@@ -57,7 +57,7 @@ async def running(
             # Assignment precedes the start. An owner killed in between would never have run the
             # shard.
             assert await fleet.until(
-                lambda: {tenure.key for tenure in fleet.tenures()} == set(keys), 20
+                lambda: {tenure.key for tenure in fleet.tenures()} == set(keys), timeout_s=20
             )
             if routers:
                 await fleet.start_routers()

@@ -44,20 +44,20 @@ async def test_draining_a_healthy_fleet_fires_no_alert(
 ) -> None:
     async with (
         LocalCluster(namespace="orders", shard_count=12, policy=LONG_LEASE) as cluster,
-        fleet(cluster, 4),
+        fleet(cluster, count=4),
     ):
         recording = Recording(cluster)
-        await recording.advance(5)
+        await recording.advance(minutes=5)
         await cluster.operator().drain_executor("orders", "e1", reason="kernel")
         await cluster.until(lambda: "e1" not in cluster.owners().values())
-        await recording.advance(15)
-        recording.assert_firing(tmp_path)
+        await recording.advance(minutes=15)
+        recording.assert_firing(tmp_path)  # no alert is named, so none may fire
 
 
 async def test_shards_without_executors_fire_unassigned(tmp_path: Path) -> None:
     async with LocalCluster(namespace="orders", shard_count=3) as cluster:
         recording = Recording(cluster)
-        await recording.advance(4)
+        await recording.advance(minutes=4)
         recording.assert_firing(tmp_path, "Unassigned")
 
 
@@ -67,13 +67,13 @@ async def test_half_of_a_fleet_gone_silent_fires_mass_failure_and_heartbeats_lat
     policy = LONG_LEASE | {"mass_failure_hold_s": 600}
     async with (
         LocalCluster(namespace="orders", shard_count=8, policy=policy) as cluster,
-        fleet(cluster, 6),
+        fleet(cluster, count=6),
     ):
         recording = Recording(cluster)
-        await recording.advance(2)
+        await recording.advance(minutes=2)
         for name in ("e1", "e2", "e3"):
             cluster.drop_heartbeats(name)
-        await recording.advance(4)
+        await recording.advance(minutes=4)
         recording.assert_firing(tmp_path, "MassFailure", "HeartbeatsLate")
         for name in ("e1", "e2", "e3"):
             cluster.heal(name)
@@ -86,14 +86,14 @@ async def test_gradual_executor_loss_fires_only_executors_lost(
         LocalCluster(
             namespace="orders", shard_count=12, policy={"poison_threshold": None}
         ) as cluster,
-        fleet(cluster, 8),
+        fleet(cluster, count=8),
     ):
         recording = Recording(cluster)
-        await recording.advance(2)
+        await recording.advance(minutes=2)
         for name in ("e1", "e2", "e3", "e4"):
             await cluster.expire(name)
-            await recording.advance(1)
-        await recording.advance(3)
+            await recording.advance(minutes=1)
+        await recording.advance(minutes=3)
         recording.assert_firing(tmp_path, "ExecutorsLost")
 
 
@@ -106,13 +106,13 @@ async def test_hung_stop_fires_handoff_stuck(tmp_path: Path) -> None:
     policy = {"handoff": {"release_timeout_s": 600}}
     async with (
         LocalCluster(namespace="orders", shard_count=2, policy=policy) as cluster,
-        fleet(cluster, 2, on_stop=hang),
+        fleet(cluster, count=2, on_stop=hang),
     ):
         recording = Recording(cluster)
         source = cluster.owners()["0"]
         target = "e2" if source == "e1" else "e1"
         await cluster.operator().move_shard("orders", "0", target, reason="test")
-        await recording.advance(5)
+        await recording.advance(minutes=5)
         recording.assert_firing(tmp_path, "HandoffStuck")
         stuck.set()
 
@@ -124,10 +124,10 @@ async def test_shard_that_never_starts_fires_poison(tmp_path: Path) -> None:
 
     async with (
         LocalCluster(namespace="orders", shard_count=30, policy=LONG_LEASE) as cluster,
-        fleet(cluster, 3, on_start=start),
+        fleet(cluster, count=3, on_start=start),
     ):
         recording = Recording(cluster)
-        await recording.advance(15)
+        await recording.advance(minutes=15)
         assert "3" not in cluster.owners()
         recording.assert_firing(tmp_path, "Poison")
 
@@ -143,10 +143,10 @@ async def test_oversized_shard_fires_blocked_by_floor_and_executors_saturated(
     loads = {str(number): 0.05 for number in range(9)} | {"0": 2.0}
     async with (
         LocalCluster(namespace="orders", shard_count=9, policy=policy, seed=1) as cluster,
-        fleet(cluster, 3, loads=lambda: loads),
+        fleet(cluster, count=3, loads=lambda: loads),
     ):
         recording = Recording(cluster)
-        await recording.advance(25)
+        await recording.advance(minutes=25)
         # More executors would not help, so CapacityShort must not fire.
         recording.assert_firing(tmp_path, "BlockedByFloor", "ExecutorsSaturated")
 
@@ -157,8 +157,8 @@ async def test_undersized_fleet_fires_capacity_short(tmp_path: Path) -> None:
     loads = {str(number): 0.1 for number in range(30)}
     async with (
         LocalCluster(namespace="orders", shard_count=30, policy=policy) as cluster,
-        fleet(cluster, 4, loads=lambda: loads),
+        fleet(cluster, count=4, loads=lambda: loads),
     ):
         recording = Recording(cluster)
-        await recording.advance(22)
+        await recording.advance(minutes=22)
         recording.assert_firing(tmp_path, "CapacityShort")

@@ -26,7 +26,7 @@ SLACK_S = 10.0
 """For three interpreters to start and a leader to be elected on a busy machine."""
 
 
-class SeededNodes(Nodes):
+class NodesWithNamespace(Nodes):
     """Nodes with the namespace in their configuration, so that a new cluster recreates it."""
 
     lease_s = 2.0
@@ -46,7 +46,7 @@ async def fleet_with_running_shards(folder, lease_s):
     """Yield a fleet that runs every shard, with the balancer off."""
     series = read_series()
     async with Processes(folder) as processes:
-        nodes = SeededNodes(folder, processes)
+        nodes = NodesWithNamespace(folder, processes)
         nodes.lease_s = lease_s
         fleet = Fleet(
             folder,
@@ -58,7 +58,7 @@ async def fleet_with_running_shards(folder, lease_s):
             nodes=nodes,
         )
         try:
-            await fleet.start_nodes({})
+            await fleet.start_nodes({})  # the policy is in the nodes' settings
             await fleet.start_executors()
             await fleet.place(SLACK_S + lease_s)
             assert await fleet.until(lambda: len(running_owners(fleet)) == SHARDS, SLACK_S)
@@ -85,11 +85,11 @@ async def restart_nodes_empty(fleet, *, for_s):
 async def wait_for_recovery(fleet, old_cluster_id, keys, lease_s):
     """Return whether a new cluster's routing table gets an owner for each shard in time."""
 
-    def is_known():
+    def has_recovered():
         cursor = fleet.router.cursor
         return cursor.cluster_id != old_cluster_id and set(keys) <= set(fleet.router.owners())
 
-    return await fleet.until(is_known, lease_s + SLACK_S)
+    return await fleet.until(has_recovered, lease_s + SLACK_S)
 
 
 @pytest.mark.slow
@@ -113,6 +113,7 @@ async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(tmp_path):
+    """A paused executor cannot claim its shards, yet none may start elsewhere within its lease."""
     lease_s = 10.0
     async with fleet_with_running_shards(tmp_path, lease_s) as fleet:
         paused = "executor-4"
@@ -135,6 +136,7 @@ async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(t
             (only,) = tenures_by_key[key]  # it was never stopped
             assert (only.executor, only.ended_at) == (name, None)
             assert only.epoch_last > only.epoch_first  # the new cluster raised the epoch in place
+        # Only the paused executor's shards may have moved.
         paused_keys = [key for key in before if key not in unmoved]
         assert {tenures_by_key[key][0].executor for key in paused_keys} == {paused}
         assert moves(tenures, since, lease_now_s()) <= len(paused_keys)

@@ -75,6 +75,7 @@ async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
             for name in ("orders", "mail"):
                 body = {"kind": "fixed", "shard_count": 3}
                 await nodes.request("PUT", f"{api}/v1/namespaces/{name}", body=body, timeout_s=10)
+            # Drain a host and park a shard. The backup must keep both.
             for path, body in (
                 ("hosts/h2/drain", {"reason": "kernel"}),
                 ("shards/1/drain", {"reason": "it crashes"}),
@@ -83,6 +84,7 @@ async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
                 status, response = await nodes.request("POST", url, body=body, timeout_s=10)
                 assert status in {200, 202}, response
             await run_script(block("Save", "backup save", BACKUP), tmp_path, SHARDCTL_ENDPOINTS=api)
+            # Delete both namespaces, and restore them from the backup.
             delete_namespaces = (
                 "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
             )
@@ -95,11 +97,8 @@ async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
                 assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
                 for name, reason in (("orders", "it crashes"), ("mail", None)):
                     shards = await operator.export_shards(name)
-                    assert [shard.parked for shard in shards] == [
-                        None,
-                        reason,
-                        None,
-                    ]  # only shard 1
+                    # `parked` holds the reason. Only shard 1 of "orders" was parked.
+                    assert [shard.parked for shard in shards] == [None, reason, None]
         finally:
             await nodes.close()
 
@@ -157,11 +156,12 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_valid(tmp_path):
+    """Strict TLS clients reject a CA without that extension. docs/upgrade.md has the repair."""
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout api-ca.key"
     await run_script(
         f"openssl req -x509 {key} -subj '/CN=coordinator api' -out api-ca.pem", tmp_path
     )
-    authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, 1)
+    authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, days=1)
     verify = "openssl verify -x509_strict -CAfile api-ca.pem api.pem"
     assert "key usage" in await run_script(f"! {verify} 2>&1", tmp_path)
     await run_script(block("From 0.1.0", "-new -key api-ca.key", UPGRADE), tmp_path)
@@ -186,6 +186,7 @@ async def test_documented_install_on_a_machine_starts_a_node_from_the_files_that
     """The steps run in a temporary root as `nobody`. tests/installed covers pip and systemd."""
     unit = (ROOT / "configs/systemd/shard-coordinator.service").read_text()
     steps = block("On machines", "systemctl enable").splitlines()
+    # Leave out the systemctl and pip steps, and start the node with the unit's own command.
     assert steps[-1].startswith("systemctl daemon-reload")
     install = "\n".join(line for line in steps[:-1] if "venv" not in line and "pip" not in line)
     start = "runuser -u shard-coordinator -- " + re.search(r"ExecStart=(.*)", unit)[1]

@@ -45,7 +45,7 @@ async def test_planned_move_keeps_one_owner_with_a_gap_under_a_second(tmp_path):
             targets[key] = names[(names.index(owner) + 1) % len(names)]
             await fleet.operator.move_shard("flights", key, targets[key], reason="test")
         assert await fleet.until(
-            lambda: all(fleet.owner_of(key) == targets[key] for key in moved), 5.0
+            lambda: all(fleet.owner_of(key) == targets[key] for key in moved), timeout_s=5.0
         )
         await asyncio.sleep(0.3)
         tenures = await check_ownership(fleet)
@@ -88,7 +88,9 @@ async def test_a_restarted_executor_with_a_lock_file_does_not_wait_for_its_old_l
         await fleet.processes.kill(name)
         killed_at = lease_now_s()
         await fleet.start_executor(name, lock_dir=locks)
-        assert await fleet.until(lambda: _has_restarted_shards(fleet, name, owned, killed_at), 10.0)
+        assert await fleet.until(
+            lambda: _has_restarted_shards(fleet, name, owned, killed_at), timeout_s=10.0
+        )
         await asyncio.sleep(0.3)
         # The killed process recorded no stops, so its tenures would count until its lease ends.
         # End them at the kill instead.

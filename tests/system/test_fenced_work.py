@@ -107,7 +107,7 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
         processes.send("one", signal.SIGCONT)
         await until(
             lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, events_before)),
-            5.0,
+            within_s=5.0,
         )
         callbacks = [
             event

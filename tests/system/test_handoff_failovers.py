@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import random
 import time
+from dataclasses import dataclass
 
 import pytest
 
@@ -34,6 +35,17 @@ KILL_DELAY_S = (0.0, 0.02)
 """The delay between the move request and the kill, within an unblocked handoff."""
 
 
+@dataclass
+class Span:
+    """One executor's run of the shard."""
+
+    executor: str
+    epoch: int
+    started_at: float
+    ended_at: float | None = None
+    """When the executor could no longer act on the shard."""
+
+
 class RecordingExecutor:
     """An executor that records when it ran the shard, with callbacks that the test can block."""
 
@@ -43,7 +55,7 @@ class RecordingExecutor:
         for gate in self.gates.values():
             gate.set()
         self.reached = {callback: asyncio.Event() for callback in self.gates}
-        self.spans = []  # [epoch, start time, time when it could no longer act]
+        self.spans = []
         self.shard = None
         self.executor = Executor(
             endpoints,
@@ -66,14 +78,14 @@ class RecordingExecutor:
     async def _start(self, shard):
         self.shard = shard
         await self._pass_gate("start")
-        self.spans.append([shard.epoch, time.monotonic(), None])
+        self.spans.append(Span(self.name, shard.epoch, started_at=time.monotonic()))
 
     async def _stop(self, _):
         try:
             await self._pass_gate("stop")
         finally:
-            if self.spans and self.spans[-1][2] is None:
-                self.spans[-1][2] = time.monotonic()
+            if self.spans and self.spans[-1].ended_at is None:
+                self.spans[-1].ended_at = time.monotonic()
 
     @property
     def is_running(self):
@@ -95,6 +107,7 @@ async def cluster_with_two_executors(folder):
                 await until(lambda: one.is_running, SETTLED_S)
                 async with two.executor:
                     yield nodes, operator, one, two
+                    # Unblock all callbacks, so that the executors can leave.
                     for member in (one, two):
                         for gate in member.gates.values():
                             gate.set()
@@ -117,21 +130,11 @@ async def wait_until_owned(operator):
 
 def assert_one_at_a_time(one, two):
     """Check that, in the order of epochs, each run of the shard ended before the next began."""
-    spans = sorted(
-        [epoch, entered_at, left_at, member.name]
-        for member in (one, two)
-        for epoch, entered_at, left_at in member.spans
-    )
-    for span, next_span in itertools.pairwise(spans):
-        epoch, _, ended_at, holder = span
-        next_epoch, started_at, _, next_holder = next_span
-        assert next_epoch > epoch
-        assert ended_at is not None, (
-            f"{holder} still runs what {next_holder} has under {next_epoch}"
-        )
-        assert started_at >= ended_at, (
-            f"{next_holder} began {ended_at - started_at:.3f} s before {holder} ended"
-        )
+    spans = sorted(one.spans + two.spans, key=lambda span: span.epoch)
+    for earlier, later in itertools.pairwise(spans):
+        assert later.epoch > earlier.epoch
+        assert earlier.ended_at is not None, f"{earlier} had not ended when {later} began"
+        assert later.started_at >= earlier.ended_at, f"{later} began before {earlier} ended"
 
 
 async def check_handoff(operator, one, two):
@@ -180,15 +183,15 @@ async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
         one.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
         await until(one.reached["stop"].is_set, SETTLED_S)
-        one.spans[-1][2] = time.monotonic()
-        await asyncio.sleep(1.3)  # beyond the deadline: the release is overdue
+        one.spans[-1].ended_at = time.monotonic()
+        await asyncio.sleep(1.3)  # longer than the policy's `release_timeout_s`
         await nodes.kill(await nodes.leader())
         # The stop still hangs and records no end, so its span lasts as long as its lease.
         async with asyncio.timeout(SETTLED_S):
             while not two.is_running:
                 now = time.monotonic()
                 if one.shard.lease_left_s > 0.0:
-                    one.spans[-1][2] = now
+                    one.spans[-1].ended_at = now
                 await asyncio.sleep(0.01)
         assert not one.is_running
         assert one.shard.lease_left_s == 0.0

@@ -45,13 +45,15 @@ class Kubernetes:
     def __init__(self, folder, processes):
         self.folder, self.processes = folder, processes
         self.ports = {pod: free_ports(2) for pod in PODS}
+        """Each pod's API port and Raft port."""
 
     async def start(self):
+        """Start etcd, the API server and the controller manager, and write a kubeconfig."""
         folder, token = self.folder, secrets.token_hex()
         client, peer, port = free_ports(3)
         authority.create_ca(folder / "kube-ca.pem", "kubernetes")
         authority.issue(
-            folder / "kube-ca.pem", folder / "kube.pem", ["127.0.0.1"], authority.SERVER, 1
+            folder / "kube-ca.pem", folder / "kube.pem", ["127.0.0.1"], authority.SERVER, days=1
         )
         (folder / "users.csv").write_text(f"{token},admin,admin,system:masters\n")
         server = {"server": f"https://127.0.0.1:{port}", "certificate-authority": "kube-ca.pem"}
@@ -111,12 +113,14 @@ class Kubernetes:
         def relocated(text):
             return re.sub(r"/(etc|var/lib)/shard-coordinator", rf"{root}\g<0>", text)
 
+        # Write the files of each mounted volume.
         for mount in container["volumeMounts"]:
             folder = root / mount["mountPath"].lstrip("/")
             folder.mkdir(parents=True, exist_ok=True)
             for file, text in files_of(volumes[mount["name"]], objects).items():
                 (folder / file).write_text(relocated(text))
                 (folder / file).chmod(0o600)
+        # Resolve the variables as a kubelet would: pod fields, and `$(NAME)` references.
         environ = {}
         for variable in container["env"]:
             if "valueFrom" in variable:
@@ -125,6 +129,7 @@ class Kubernetes:
             else:
                 value = re.sub(r"\$\((\w+)\)", lambda match: environ[match[1]], variable["value"])
                 environ[variable["name"]] = self.with_local_port(relocated(value))
+        # The pods share one machine, so each gets its own loopback ports.
         api, raft = self.ports[name]
         peers = ", ".join(f'{pod} = "127.0.0.1:{self.ports[pod][1]}"' for pod in PODS)
         environ["SHARD_COORDINATOR__API__BIND"] = f"127.0.0.1:{api}"
@@ -177,6 +182,7 @@ async def test_the_generated_manifests_run_a_cluster_that_recovers_from_two_lost
         assert container["image"] == "registry.example/shard-coordinator:0.3.0"
         uploaded = {file for item in objects.values() for file in item.get("data", ())}
         assert not uploaded & {"ca.key", "api-ca.key", "operator.token"}
+        # Connect as a client would: with the published endpoints, CA and router token.
         client = objects["ConfigMap", "shard-coordinator-client"]["data"]
         urls = kube.with_local_port(client["SHARDCTL_ENDPOINTS"]).split(",")
         dns = StubDns(monkeypatch)
@@ -224,9 +230,8 @@ async def test_the_generated_manifests_run_a_cluster_that_recovers_from_two_lost
                     return status and status.leader and status.cluster_id not in {None, former_id}
 
                 await until(has_recovered, WAIT_S)
-                assert [namespace.namespace for namespace in await operator.namespaces()] == [
-                    "jobs"
-                ]
+                namespaces = await operator.namespaces()
+                assert [view.namespace for view in namespaces] == ["jobs"]
 
         # Applying again removes --force-new-cluster. Renewed certificates leave the pod spec as it
         # was, so no pod restarts. Changed settings do change it.

@@ -32,10 +32,10 @@ async def incarnation_of(fleet, name):
 
 
 async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_entries(tmp_path):
-    """The successor is the second incarnation of executor-1.
+    """executor-1 crashes and restarts. Its new incarnation, the successor, gets no shards at first.
 
-    It gets its shards once the first one's lease expires. n3 is down by then, and the cluster is
-    later recovered from n3 alone.
+    It must wait until the crashed incarnation's lease expires. n3 is down by then, so it misses
+    those assignments, and the cluster is later recovered from n3 alone.
     """
     options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
@@ -63,11 +63,13 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
                 if tenure.executor == "executor-1" and tenure.incarnation != crashed_incarnation
             }
 
+        # n3 records that the successor has joined, and is killed before any shard is assigned.
         await until(has_restarted, WITHIN_S)
         await until(lambda: agree(nodes), WITHIN_S)
         await nodes.kill("n3")
         assert not shards_of_successor(), "n3 must know the successor only as waiting"
         await until(shards_of_successor, WITHIN_S)
+        # n3 also misses a move from executor-2 to the successor.
         key = next(key for key in fleet.keys if fleet.owner_of(key) == "executor-2")
         await operator.move_shard(fleet.namespace, key, "executor-1", reason="test")
         await until(lambda: key in shards_of_successor(), WITHIN_S)
@@ -83,6 +85,7 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
         await nodes.ready(nodes.names, WITHIN_S)
         await until(lambda: can_be_looked_up(fleet), WITHIN_S)
 
+        # The cluster accepted the successor's claims, and no shard was stopped or restarted.
         assert (await operator.shard(fleet.namespace, key)).executor == "executor-1"
         assert running_shards(fleet) == before
         live = [tenure for tenure in fleet.tenures() if tenure.incarnation != crashed_incarnation]
@@ -110,6 +113,7 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
         async def has_rejoined():
             return await incarnation_of(fleet, "executor-1") not in (paused_incarnation, None)
 
+        # Once the shard is deleted, restart all nodes from their journals and resume the owner.
         await until(is_deleted, WITHIN_S)
         for name in nodes.names:
             await nodes.kill(name)

@@ -47,7 +47,7 @@ async def check_replaced_process_is_rejected(folder, processes, nodes, name, api
     argv = [sys.executable, "-m", "coordinator", "--config", str(folder / f"former-{name}.toml")]
     await processes.start(f"former-{name}", argv)
     log = folder / f"former-{name}.log"
-    await until(lambda: log.exists() and "is obsolete; stop it" in log.read_text(), 20.0)
+    await until(lambda: log.exists() and "is obsolete; stop it" in log.read_text(), within_s=20.0)
     status, _ = await nodes.request("GET", f"{api}/readyz", timeout_s=5.0)
     assert status == 503
     await processes.kill(f"former-{name}")

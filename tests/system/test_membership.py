@@ -43,7 +43,7 @@ async def serving(nodes):
                 return {**one.running(), **two.running()}
 
             await operator.declare_shards("jobs", [f"first-{number}" for number in range(20)])
-            await until(lambda: len(running_epochs()) == 20, 60)
+            await until(lambda: len(running_epochs()) == 20, within_s=60)
             yield operator, running_epochs
             assert [key for _, callback, key in log.lines if callback == "stop"] == []
             assert len(log.lines) == len(running_epochs())  # each shard started once
@@ -57,6 +57,7 @@ async def shardctl(nodes, *arguments):
 
 
 async def wait_for_voters(nodes, names):
+    """Wait until each of these nodes lists exactly these members, all as leader or follower."""
     async with asyncio.timeout(60):
         for name in names:
             while True:
@@ -68,6 +69,7 @@ async def wait_for_voters(nodes, names):
 
 
 async def declare_until(operator, stop):
+    """Keep declaring new shards until `stop` is set, and return their keys."""
     keys = []
     while not stop.is_set():
         keys.append(f"key-{len(keys)}")
@@ -78,9 +80,9 @@ async def declare_until(operator, stop):
 
 async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
-        nodes = Nodes(tmp_path, processes, 5, has_journal=True)
+        nodes = Nodes(tmp_path, processes, size=5, has_journal=True)
         stack.push_async_callback(nodes.close)
-        spare = {name: nodes.raft.pop(name) for name in nodes.names[1:]}
+        spare_addresses = {name: nodes.raft.pop(name) for name in nodes.names[1:]}
         await nodes.start("n1")
         await nodes.ready(["n1"])
         operator, running_epochs = await stack.enter_async_context(serving(nodes))
@@ -88,13 +90,15 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
         writing = asyncio.create_task(declare_until(operator, stop))
         try:
             # A member that was added with the wrong address can be removed again.
-            await operator.add_member("n2", api=nodes.api["n2"], raft=spare["n3"])
+            await operator.add_member("n2", api=nodes.api["n2"], raft=spare_addresses["n3"])
             await operator.remove_member("n2")
-            for name, raft in spare.items():
+            # Grow to five members.
+            for name, raft in spare_addresses.items():
                 await shardctl(nodes, "add-member", name, "--raft", raft, "--api", nodes.api[name])
                 nodes.raft[name] = raft
                 await nodes.start(name)
                 await wait_for_voters(nodes, nodes.raft)
+            # Shrink to one member, removing the leader and a follower in turn.
             for removes_leader in (True, False, True, False):
                 leader = await nodes.leader()
                 name = leader if removes_leader else max(nodes.raft.keys() - {leader})
@@ -106,7 +110,7 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
         finally:
             stop.set()
             keys = await writing
-        await until(lambda: running_epochs().keys() == {*before, *keys}, 30)
+        await until(lambda: running_epochs().keys() == {*before, *keys}, within_s=30)
         assert before.items() <= running_epochs().items()  # no epoch changed
 
 
@@ -124,7 +128,7 @@ async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses
         await asyncio.sleep(2)  # until its links are closed
         async with Operator([nodes.api[leader]]) as direct:
             await direct.declare_shards("jobs", ["unseen"])
-        await until(lambda: "unseen" in running_epochs(), 30)
+        await until(lambda: "unseen" in running_epochs(), within_s=30)
         before = running_epochs()
         for name in lost:
             await nodes.kill(name)
@@ -133,9 +137,9 @@ async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses
             await nodes.start(name, "--bootstrap")
         await nodes.ready(nodes.names)
         # The shard is recovered from its executor's claim, with an epoch above all earlier ones.
-        await until(lambda: running_epochs().get("unseen", 0) > max(before.values()), 30)
+        await until(lambda: running_epochs().get("unseen", 0) > max(before.values()), within_s=30)
         assert running_epochs().keys() == before.keys()
-        # The new cluster's ID extends the old one, and the recovery opened a claim window.
+        # The new cluster's ID extends the old one, and it opened a period for executors' claims.
         assert (await operator.cluster()).cluster_id.startswith(f"{former_id}.")
         url = f"{nodes.api[survivor]}/v1/namespaces/jobs/events"
         assert b"claims_opened" in (await nodes.request("GET", url, timeout_s=10))[1]

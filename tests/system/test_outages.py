@@ -18,7 +18,7 @@ from tests.system.running import running
 
 LEASE_S = 3.0
 NAMES = [f"executor-{number}" for number in range(1, 13)]
-LOST = NAMES[:6]
+FAILING = NAMES[:6]
 GAUGE = 'shard_coordinator_mass_failure{namespace="flights"}'
 
 
@@ -78,27 +78,25 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
     async with running(tmp_path, executors=12, routers=False, lease_s=LEASE_S) as fleet:
         # Six of twelve executors are paused for several leases, yet no shard moves.
         before = await owners(fleet)
-        for name in LOST:
+        for name in FAILING:
             fleet.processes.send(name, signal.SIGSTOP)
         await until_state(fleet, "holding", 2 * LEASE_S)
         await asyncio.sleep(2 * LEASE_S)
         assert await owners(fleet) == before
 
         # Metrics, events and the CLI all report it.
-        assert await gauges(fleet) == ["1.0"] * 3
+        assert await gauges(fleet) == ["1.0"] * 3  # set on all three nodes
         assert await failure_events(fleet) == ["mass_failure_raised"]
         warned = await shardctl(fleet, "cluster", "check")
-        assert warned.status == 1
+        assert warned.status == 1  # a warning
         assert "in flights: many executors are unresponsive and failover is paused" in warned.out
         result = await shardctl(fleet, "mass-failure", "status", "-o", "json")
-        assert (result.json["silent"], result.json["total"], result.json["executors"]) == (
-            6,
-            12,
-            sorted(LOST),
-        )
+        assert result.json["silent"] == len(FAILING)
+        assert result.json["total"] == len(NAMES)
+        assert result.json["executors"] == sorted(FAILING)
 
         # They return, one after the other, and nothing has moved.
-        for name in LOST:
+        for name in FAILING:
             fleet.processes.send(name, signal.SIGCONT)
             await asyncio.sleep(0.4)
         await until_state(fleet, "none", 2 * LEASE_S)
@@ -108,7 +106,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert await gauges(fleet) == ["0.0"] * 3
 
         # Kill the executors and then the leader. The alarm survives the election.
-        for name in LOST:
+        for name in FAILING:
             await fleet.processes.kill(name)
         await until_state(fleet, "holding", 2 * LEASE_S)
         await fleet.nodes.kill(await fleet.nodes.leader())
@@ -124,13 +122,15 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert outcome.status == 0, outcome.err
         await until_state(fleet, "none", 2 * LEASE_S)
         after = await owners(fleet)
-        assert {executor for executor, _ in after.values()} == set(NAMES[6:])
-        unmoved = {key: record for key, record in before.items() if record[0] not in LOST}
+        assert {executor for executor, _ in after.values()} == set(NAMES) - set(FAILING)
+        unmoved = {
+            key: (name, epoch) for key, (name, epoch) in before.items() if name not in FAILING
+        }
         assert {key: after[key] for key in unmoved} == unmoved
         # The first two events are those of the pause above.
         event_kinds = await failure_events(fleet)
         assert event_kinds[2:4] == ["mass_failure_raised", "mass_failure_proceeded"]
-        assert sorted(event_kinds[4:]) == ["executor_lost"] * 6 + ["mass_failure_over"]
+        assert sorted(event_kinds[4:]) == ["executor_lost"] * len(FAILING) + ["mass_failure_over"]
         healthy = await shardctl(fleet, "cluster", "check")
         assert "mass_failure" not in healthy.out
 

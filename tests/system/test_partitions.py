@@ -81,6 +81,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         leader, others = await leader_and_followers(nodes)
         term = await term_of(nodes, leader)
 
+        # Isolate the leader, and send it heartbeats and writes for three seconds.
         network.cut(leader, *others)
         cut_at = time.monotonic()
         statuses, timings = [], []
@@ -89,7 +90,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
             status, _ = await sender.send(leader)
             statuses.append(status)
             timings.append((sent_at, time.monotonic() - cut_at))
-            await registers.write(0, leader)  # to register 0
+            await registers.write(number=0, node=leader)
             await asyncio.sleep(0.02)
 
         assert set(statuses) == {503}
@@ -100,6 +101,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
             ended_at - sent for sent, ended_at in timings if sent > STEP_DOWN_S + SLACK_S
         ]
         assert max(late_durations_s) < SLACK_S
+        # It acknowledged no write. Once it had stepped down, it rejected each one definitely.
         assert acknowledged_by(registers, leader, cut_at) == []
         rejected = [
             attempt
@@ -107,10 +109,10 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
             if attempt.node == leader and attempt.began_at > cut_at + STEP_DOWN_S + SLACK_S
         ]
         assert rejected
-        assert {(attempt.status, attempt.reason in DEFINITE) for attempt in rejected} == {
-            (503, True)
-        }
+        assert {attempt.status for attempt in rejected} == {503}
+        assert all(attempt.reason in DEFINITE for attempt in rejected)
 
+        # Meanwhile the other two nodes elected a leader and acknowledged writes.
         first = await registers.first_after(cut_at, ELECTED_S)
         assert first.node in others
         assert first.ended_at - cut_at < ELECTED_S
@@ -161,8 +163,8 @@ async def test_partition_between_leader_and_one_follower_costs_at_most_one_elect
         leaders = await observe_leaders(nodes, registers, nodes.names, seconds)
         assert len(leaders) <= 2  # the first leader and at most one successor
         network.heal()
-        leaders_after_healing = await observe_leaders(nodes, registers, nodes.names, 3.0)
-        assert leaders_after_healing == leaders[-1:]
+        leaders_after_healing = await observe_leaders(nodes, registers, nodes.names, seconds=3.0)
+        assert leaders_after_healing == leaders[-1:]  # healing causes no election
         await wait_until_stable(nodes, registers)
         # One election, and at most one split vote.
         assert await term_of(nodes, leaders[-1]) - term <= 2

@@ -40,7 +40,7 @@ async def cluster_under_writes(folder):
                 await nodes.ready(nodes.names)
                 assert await registers.faults() == []
                 await registers.stop()
-                await until(lambda: agree(nodes), 10.0)
+                await until(lambda: agree(nodes), within_s=10.0)
         finally:
             await nodes.close()
     assert election_conflicts(folder, nodes.names) == []
@@ -75,13 +75,15 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
             asyncio.create_task(sender.send(leader, timeout_s=RESPONSE_TIMEOUT_S + stopped_s))
             for _ in range(5)
         ]
+        # The other two nodes elect a successor and acknowledge writes.
         first = await registers.first_after(stopped_at, ELECTED_S)
         assert first.node in others
         await asyncio.sleep(stopped_at + stopped_s - time.monotonic())
         successor = await nodes.leader()
         assert successor in others
-        view = await nodes.view(successor)
+        new_term = (await nodes.view(successor)).term
 
+        # Resume the old leader, and keep sending it writes and heartbeats for a second.
         processes.send(leader, signal.SIGCONT)
         woken_at = time.monotonic()
         while time.monotonic() - woken_at < 1.0:
@@ -97,8 +99,8 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         # Each heartbeat is rejected or forwarded to the new leader, as the response's term shows.
         # A request forwarded over a link that closed during the pause has an unknown outcome.
         assert {status for status, _ in responses} <= {200, 409, 503, 504}
-        assert {term for status, term in responses if status == 200} <= {view.term}
-        assert view.term > old_term
+        assert {term for status, term in responses if status == 200} <= {new_term}
+        assert new_term > old_term
         for attempt in attempts:
             assert attempt.is_acknowledged or attempt.reason in {*DEFINITE, "outcome_unknown"}, (
                 attempt
@@ -118,7 +120,7 @@ async def test_paused_follower_does_not_delay_writes(tmp_path):
         processes.send(paused, signal.SIGSTOP)
         since = time.monotonic()
         while time.monotonic() - since < 3.0:
-            attempt = await registers.write(0, leader)
+            attempt = await registers.write(number=0, node=leader)
             assert attempt.is_acknowledged
             assert attempt.ended_at - attempt.began_at < 0.4
             await asyncio.sleep(0.05)

@@ -77,7 +77,7 @@ async def test_node_refuses_to_start_if_others_can_read_its_key(tmp_path):
     make_certs(tmp_path / "certs", "n1")
     (tmp_path / "certs" / "n1.key").chmod(0o644)
     async with Processes(tmp_path) as processes:
-        nodes = SecuredNodes(tmp_path, processes, 1)
+        nodes = SecuredNodes(tmp_path, processes, size=1)
         await nodes.start("n1")
-        assert await processes.finish("n1", 20.0) == 2  # the exit status for bad settings
+        assert await processes.finish("n1", timeout_s=20.0) == 2  # the exit status for bad settings
         assert "can be read by others (mode 0644): chmod 600" in (tmp_path / "n1.log").read_text()

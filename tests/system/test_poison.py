@@ -93,7 +93,7 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
                 NAMESPACE, kind="fixed", shard_count=SHARDS, policy=POLICY
             )
             supervising = [asyncio.create_task(supervisor.keep_running(name)) for name in NAMES]
-            await wait_until_owned(operator, 30)
+            await wait_until_owned(operator, within_s=30)
             assert supervisor.crashes == 0
 
             # Shard 7 is already running, so move it to make an executor start it.
@@ -105,19 +105,20 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
             async def is_parked():
                 return (await operator.shard(NAMESPACE, "7")).state == "parked"
 
-            await until(is_parked, 60.0)
+            await until(is_parked, within_s=60.0)
             assert 3 <= supervisor.crashes <= CRASHES_MAX
             view = await operator.shard(NAMESPACE, "7")
             assert view.parked.startswith("poison: present at")
+            # A strike is a failure that the leader counted against the shard.
             assert {strike.kind for strike in view.strikes} == {"crash"}
             crashes = supervisor.crashes
-            shards = await wait_until_owned(operator, 30, but=["7"])
+            shards = await wait_until_owned(operator, within_s=30, but=["7"])
             assert [key for key, record in shards.items() if record.state == "parked"] == ["7"]
 
             # Once repaired and unparked, it runs without another crash.
             supervisor.set_poison_shards()
             await operator.undrain_shard(NAMESPACE, "7", reason="repaired")
-            await wait_until_owned(operator, 15)
+            await wait_until_owned(operator, within_s=15)
             assert supervisor.crashes == crashes
         finally:
             for task in supervising:

@@ -80,8 +80,8 @@ async def site(request, tmp_path, monkeypatch):
         pytest.skip(f"{request.param} is not installed")
     ca, keys = make_certificate(tmp_path), Keys(tmp_path, admin={"role": "operator"})
     settings = settings_of(
-        3,
-        f'trusted_proxies = ["127.0.0.1"]\n{keys.settings}api_ca = "{ca}"\n'
+        count=3,
+        extra=f'trusted_proxies = ["127.0.0.1"]\n{keys.settings}api_ca = "{ca}"\n'
         f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"',
     )
     address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca)
@@ -119,11 +119,13 @@ async def site(request, tmp_path, monkeypatch):
 
 async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
     async with Executor(**EXECUTOR) as executor, Router(namespace="jobs") as router:
+        # Keys with slashes and other reserved characters pass through the proxy unchanged.
         for key in ("plain", "a/b//c", "50% ü?#"):
             assert (await router.lookup(key)).key == key
         await until(lambda: len(router) == len(executor.running()) == 3)
         assert (await asyncio.to_thread(run, "cluster", "check")).out.startswith("OK: 3 nodes")
     async with site.browser() as session, session.get(site.url) as page:
+        # The dashboard's links to its assets resolve under the prefix.
         assets = re.findall(r'(?:src|href)="([^"]*assets/[^"]+)"', await page.text())
         assert assets
         for asset in assets:

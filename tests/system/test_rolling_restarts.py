@@ -100,13 +100,9 @@ async def test_each_executor_restart_fails_no_call_and_moves_a_shard_at_most_onc
 async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
     # The balancer is on and would otherwise correct the imbalance after each restart.
     policy = POLICY | {"balancer": {"interval_s": 0.2, "smoothing_horizon_s": 2.0}}
-    async with fleet_under_traffic(
-        tmp_path, executors=8, policy=policy, linger_s=LINGER_S, version="v1"
-    ) as (
-        fleet,
-        traffic,
-    ):
-        replaced: set[str] = set()
+    options = {"policy": policy, "linger_s": LINGER_S, "version": "v1"}
+    async with fleet_under_traffic(tmp_path, executors=8, **options) as (fleet, traffic):
+        upgraded_names: set[str] = set()
         for name in fleet.names:
             before = {key: len(owners) for key, owners in fleet.owners.items()}
             await asyncio.sleep(0.5)
@@ -119,9 +115,9 @@ async def test_rollout_moves_shards_only_to_upgraded_executors(tmp_path):
             receivers = {owner for owners in new_owners for owner in owners}
             assert receivers
             # No upgraded executor exists during the first restart.
-            assert not replaced or receivers <= replaced
-            replaced.add(name)
-            if len(replaced) == len(fleet.names) - 1:
+            assert not upgraded_names or receivers <= upgraded_names
+            upgraded_names.add(name)
+            if len(upgraded_names) == len(fleet.names) - 1:
                 break  # replacing the last executor would end the rollout
     assert traffic.failed == []
     assert traffic.sent_max <= 2

@@ -6,7 +6,7 @@ tests.system.rounds` runs any number of rounds.
 
 import pytest
 
-from tests.system.rounds import LOAD_S, leaders_by_term, run
+from tests.system.rounds import WRITING_S, leaders_by_term, run
 
 
 @pytest.mark.timeout(120)
@@ -16,7 +16,7 @@ async def test_nothing_acknowledged_is_lost_and_no_term_has_two_leaders(tmp_path
     assert results.broken is None  # or it names the failed check
     assert (results.rounds, results.kills) == (5, 15 if mode == "journal" else 5)
     # The rounds did write: at least 20 writes a second, even if each was as short as possible.
-    shortest_round_s, _ = LOAD_S
+    shortest_round_s, _ = WRITING_S
     assert results.acknowledged > 5 * shortest_round_s * 20
     # The first election, and one more each time that all nodes were killed.
     assert results.terms >= (6 if mode == "journal" else 1)

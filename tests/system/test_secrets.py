@@ -51,7 +51,9 @@ class RecordingClient:
 
 def secrets_of(nodes):
     """Return the tokens, with and without their prefix, and the lines of the private keys."""
-    secrets = {token for secret in nodes.secrets.values() for token in (secret, secret[4:])}
+    secrets = {
+        token for secret in nodes.secrets.values() for token in (secret, secret[len("shc_") :])
+    }
     for key in nodes.certs.glob("*.key"):
         secrets |= {line for line in key.read_text().splitlines() if len(line) > 40}
     assert len(secrets) > 10  # more than the tokens, so the keys were found
@@ -165,12 +167,14 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             ]
             assert printed[0].returncode == 0, printed[0].stderr
             arguments = command_lines_of(processes, nodes.names)
-            # Put a plaintext secret in the tokens file by mistake, then revoke a token.
+            # Put a plaintext secret in the tokens file by mistake. Each node refuses the reload,
+            # and logs that it keeps its tokens.
             nodes.write(appended=f'"spare" = "{nodes.secrets["admin"]}"\n')
             for name in nodes.names:
                 processes.send(name, signal.SIGHUP)
                 log = tmp_path / f"{name}.log"
                 await until(lambda log=log: "tokens_kept" in log.read_text())
+            # Revoke a token, and use it until every node rejects it.
             nodes.revoke("worker")
             for api in nodes.urls:
                 path = f"{api}/v1/namespaces/{NAMESPACE}/executors/w-1/assignments?incarnation=i"
@@ -179,6 +183,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
                         401, client.request(path, token=nodes.secrets["worker"])
                     )
                 )
+            # Include the log lines of a clean shutdown.
             leader = await nodes.leader()
             assert await nodes.terminate(leader) == 0
     secrets = secrets_of(nodes)

@@ -48,7 +48,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         old_cluster_id = (await nodes.view("n1")).cluster_id
         before = running_shards(fleet)
         assert len(before) == 30
-        await until(lambda: agree(nodes), 10.0)
+        await until(lambda: agree(nodes), within_s=10.0)
         for name in nodes.names:
             await nodes.kill(name)
         shutil.copytree(nodes.journal("n2"), tmp_path / "old-n2")
@@ -76,7 +76,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         assert views[0].cluster_id != old_cluster_id
         _, body = await nodes.request("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
-        await until(lambda: agree(nodes), 10.0)
+        await until(lambda: agree(nodes), within_s=10.0)
 
         # The new cluster assigns nothing until the old one's leases could have expired.
         await until(lambda: can_be_looked_up(fleet), 2 * LEASE_S)

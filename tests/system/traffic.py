@@ -46,16 +46,19 @@ class Caller:
         self._session = session
 
     async def call(self, key: str) -> Call:
-        """Call a shard. A failure is returned in `error`."""
+        """Call a shard. A failure is returned in `error`.
+
+        `Router.misdirected` tells the router of a rejection, and returns the owner to try next.
+        """
         began_at = lease_now_s()
         sent = 0
         error = "no owner"
-        destination, min_epoch = self._destination(self._router.owner(key), 0)
+        destination, min_epoch = self._destination(self._router.owner(key), rejected_epoch=0)
         for _ in range(TRIES_MAX):
             if destination is None:
                 await asyncio.sleep(RETRY_S)
                 destination, min_epoch = self._destination(
-                    await self._router.misdirected(key, min_epoch), 0
+                    await self._router.misdirected(key, min_epoch), rejected_epoch=0
                 )
                 continue
             executor, address = destination
@@ -69,7 +72,7 @@ class Caller:
             if epoch is not None:
                 return Call(key, began_at, lease_now_s(), executor, epoch, sent)
             destination, min_epoch = self._destination(
-                await self._router.misdirected(key, min_epoch), min_epoch
+                await self._router.misdirected(key, min_epoch), rejected_epoch=min_epoch
             )
         return Call(key, began_at, lease_now_s(), "", min_epoch, sent, error)
 
@@ -88,11 +91,15 @@ class Caller:
     def _destination(
         self, owner: Owner | None, rejected_epoch: int
     ) -> tuple[tuple[str, str] | None, int]:
-        """Return the next executor's name and address, if known, and the epoch to ask it for."""
+        """Return the next executor's name and address, if known, and the epoch to ask it for.
+
+        `rejected_epoch` is the epoch of the last rejected attempt, or 0 to try any owner.
+        """
         if owner is None:
             return None, rejected_epoch
         if owner.epoch > rejected_epoch:
             return (owner.executor, owner.address), owner.epoch
+        # The owner has released the shard. The handoff's target will get a higher epoch.
         if owner.moving_to is not None:
             return (owner.moving_to, owner.moving_to_address), owner.epoch + 1
         return None, rejected_epoch

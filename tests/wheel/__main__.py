@@ -84,18 +84,16 @@ def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
     # uv lowers only what its command line names, so the wheel's requirements are repeated there.
     requirements = requirements_of(wheel, extras)
     # A release older than the interpreter has no wheel for it, and often does not compile.
-    binary = [
+    only_binary_options = [
         f"--only-binary={requirement.name}"
         for requirement in requirements
         if requirement.name != "pysyncobj"
     ]
     run(
         *(*UV, "pip", "install", "--python", venv, "--resolution", RESOLUTIONS[resolution]),
-        *(
-            *binary,
-            wheel,
-            *(f"{requirement.name}{requirement.specifier}" for requirement in requirements),
-        ),
+        *only_binary_options,
+        wheel,
+        *(f"{requirement.name}{requirement.specifier}" for requirement in requirements),
     )
     names = {requirement.name for requirement in requirements}
     pins = run(*UV, "pip", "freeze", "--python", venv).stdout.splitlines()
@@ -112,7 +110,8 @@ def check_clients(full: Path, base: Path, url: str) -> None:
     run(*shardctl, "namespace", "create", "other")  # retries until the node is the leader
     for scripts in (full, base):
         run(scripts / "python", "service.py", url)
-    run(full / "python", "service.py")
+    run(full / "python", "service.py")  # without an endpoint, it starts its own `LocalCluster`
+    # shardctl shows the shard and the executor that service.py created.
     shards = json.loads(run(*shardctl, "-o", "json", "shard", "list").stdout)["shards"]
     assert [shard["key"] for shard in shards] == ["acme"], shards
     events = run(*shardctl, "events", "list", "--since", "10m").stdout
@@ -190,8 +189,10 @@ def check_import_names(scripts: Path) -> None:
     that name.
     """
     here = Path(__file__).parent
+    # The types are the same under both names.
     typed = shutil.copy(here / "both_names.py", ".")
     run(sys.executable, "-m", "mypy", "--strict", "--python-executable", scripts / "python", typed)
+    # The pytest plugin loads under the second name.
     shutil.copy(here.parent / "client" / "testing" / "user_tests.py", ".")
     run(
         scripts / "pytest",
@@ -200,6 +201,7 @@ def check_import_names(scripts: Path) -> None:
         "client.testing.plugin",
         "user_tests.py",
     )
+    # A user's own `client` wins the import, and the kit still works.
     for own_client in (Path("module/client.py"), Path("package/client/__init__.py")):
         own_client.parent.mkdir(parents=True)
         own_client.write_text("IS_OWN = True\n")

@@ -55,6 +55,7 @@ def check_example(scripts: Path) -> None:
         )
         try:
             deadline = time.monotonic() + WAIT_S
+            # Wait until the server responds.
             while shell("curl -sf 127.0.0.1:8000/docs").returncode:
                 assert server.poll() is None
                 assert time.monotonic() < deadline
@@ -62,7 +63,8 @@ def check_example(scripts: Path) -> None:
             result = shell(TRY)
             assert result.returncode == 0, result.stderr
             first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
-            assert (first["count"], second) == (1, first | {"count": 2})
+            assert first["count"] == 1
+            assert second == first | {"count": 2}  # the same name and worker
             # shardctl's output follows the two JSON responses, and lists the key.
             assert "acme" in result.stdout.rpartition("}")[2]
             os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
@@ -77,6 +79,7 @@ def check_example(scripts: Path) -> None:
             server.wait()
         with contextlib.closing(sqlite3.connect(Path(folder, "counts.db"))) as database:
             assert database.execute("SELECT * FROM counts").fetchall() == [("acme", 2)]
+        # The manual's test of the same application passes too.
         manual = (ROOT / "docs/web.md").read_text().partition("## Test")[2]
         test = re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1]
         Path(folder, "test_app.py").write_text(test)
