@@ -83,7 +83,7 @@ class Register:
     newest: Attempt | None = None
     """The acknowledged write that started last."""
 
-    def fault(self, newest: Attempt | None, value: int) -> str | None:
+    def read_error(self, newest: Attempt | None, value: int) -> str | None:
         """Return the error, if any, in a value read after `newest` was acknowledged.
 
         A value is stale if its write completed before a later acknowledged write began.
@@ -146,17 +146,17 @@ class Registers:
                 raise ended
 
     async def _write_forever(self, number: int) -> None:
-        at = number  # writers start on different nodes and move to the next on an error
+        node_index = number  # writers start on different nodes and move to the next on an error
         names = self._nodes.names
         # With equal timeouts, writers blocked on a frozen node would retry together and quantize
         # the measured outage.
         timeout_s = TIMEOUT_S * (1.0 - number / len(self.registers) / 2)
         while True:
-            attempt = await self.write(number, names[at % len(names)], timeout_s)
+            attempt = await self.write(number, names[node_index % len(names)], timeout_s)
             if attempt.is_acknowledged:
                 await asyncio.sleep(self._pause_s)
             else:
-                at += 1
+                node_index += 1
                 await asyncio.sleep(RETRY_S)
 
     async def write(self, number: int, node: str, timeout_s: float = TIMEOUT_S) -> Attempt:
@@ -213,7 +213,7 @@ class Registers:
         for register in self.registers:
             newest = register.newest
             value = await self._read(register.name)
-            if (fault := register.fault(newest, value)) is not None:
+            if (fault := register.read_error(newest, value)) is not None:
                 faults.append(fault)
         return faults
 

@@ -1,10 +1,10 @@
-"""Executors that send the kit's requests but run no shards.
+"""Executors that send the same requests as the client library (the kit) but run no shards.
 
 10,000 executors built on the kit need about ten cores; these share one. They join, renew their
 leases, report constant loads and poll for assignments, with the kit's schedules and retry delays
 under the namespace's policy. They never acknowledge a release, nor rejoin after an expiry.
 
-Use `simulate` in a running event loop, or run this module as a process (`drivers.Driver`) with the
+Use `simulate` in a running event loop, or run this module as a process, with the
 path of a `Group` in JSON. The process then answers each line on stdin with its `Counts`.
 """
 
@@ -181,7 +181,8 @@ class SimulatedExecutor:
             failures = 0
             if has_report:
                 schedule.record_sent(report, sent_at)
-            if has_report or renewal.report_interval_s:  # else the leader wants a report now
+            # A report interval of 0 asks for a load report. If none was sent, send one at once.
+            if has_report or renewal.report_interval_s:
                 pause_s = interval_s * self._rng.uniform(0.9, 1.0)
                 await asyncio.sleep(sent_at + pause_s - time.monotonic())
 
@@ -217,7 +218,7 @@ class SimulatedExecutor:
                 await asyncio.sleep(timing.retry_s(error, failures, self._rng))
 
     def _apply(self, response: AssignmentsAnswer) -> None:
-        if response.removed is None:
+        if response.removed is None:  # a full list of assignments, and not only the changes
             self.epochs.clear()
         for key in response.removed or ():
             self.epochs.pop(key, None)

@@ -1,6 +1,6 @@
 """Tests of `tests.rig.registers`, which detects lost writes in a cluster.
 
-A register holds one number: 0 at first, then 1, 2, 3 and so on. `Register.fault(newest, value)`
+A register holds one number: 0 at first, then 1, 2, 3 and so on. `read_error(newest, value)`
 judges a read that began after the write `newest` was acknowledged and that returned `value`. It
 returns an error message, or None if the value is valid.
 """
@@ -16,13 +16,19 @@ from tests.rig.registers import Attempt, Register, Registers
 
 
 def acknowledged_write(number, began_at, ended_at):
-    return Attempt(0, number, "n1", began_at, ended_at, 200)
+    return Attempt(
+        register=0, number=number, node="n1", began_at=began_at, ended_at=ended_at, status=200
+    )
 
 
 def register(*attempts, refused=(), unknown=()):
     """Build the history of a register from its acknowledged writes and other values sent."""
     made = Register(
-        "r", 9, {one.number: one.ended_at for one in attempts}, set(refused), set(unknown)
+        "r",
+        sent=9,
+        acknowledged={one.number: one.ended_at for one in attempts},
+        refused=set(refused),
+        unknown=set(unknown),
     )
     made.newest = max(attempts, key=lambda one: one.began_at, default=None)
     return made
@@ -36,27 +42,27 @@ FOUR, FIVE = (
 
 def test_the_newest_acknowledged_value_is_valid():
     history = register(FOUR, FIVE)
-    assert history.fault(FIVE, 5) is None
-    assert history.fault(FOUR, 5) is None  # 5 was acknowledged during the read
-    assert register().fault(None, 0) is None
+    assert history.read_error(newest=FIVE, value=5) is None
+    assert history.read_error(newest=FOUR, value=5) is None  # 5 was acknowledged during the read
+    assert register().read_error(newest=None, value=0) is None
 
 
 def test_an_older_or_missing_value_is_a_lost_write():
-    assert "5 was acknowledged" in register(FOUR, FIVE).fault(FIVE, 4)
-    assert "5 was acknowledged" in register(FOUR, FIVE).fault(FIVE, 0)
+    assert "5 was acknowledged" in register(FOUR, FIVE).read_error(newest=FIVE, value=4)
+    assert "5 was acknowledged" in register(FOUR, FIVE).read_error(newest=FIVE, value=0)
 
 
 def test_either_of_two_concurrent_writes_may_win():
     overlaps_five = acknowledged_write(3, began_at=1.0, ended_at=3.5)
-    assert register(overlaps_five, FIVE).fault(FIVE, 3) is None
+    assert register(overlaps_five, FIVE).read_error(newest=FIVE, value=3) is None
 
 
 def test_a_write_with_an_unknown_outcome_may_apply_late():
-    assert register(FIVE, unknown=[4]).fault(FIVE, 4) is None
+    assert register(FIVE, unknown=[4]).read_error(newest=FIVE, value=4) is None
 
 
 def test_a_refused_value_must_never_be_read():
-    assert "was refused" in register(FIVE, refused=[6]).fault(FIVE, 6)
+    assert "was refused" in register(FIVE, refused=[6]).read_error(newest=FIVE, value=6)
 
 
 class FakeNodes:
@@ -108,8 +114,8 @@ async def registers(server):
 async def test_responses_are_classified_as_acknowledged_refused_or_unknown(server, registers):
     _, responses = server
     responses += [(200, ""), (503, "no_leader"), (503, "outcome_unknown")]
-    first, refused, unknown = [await registers.write(0, "n1") for _ in range(3)]
-    unreachable = await registers.write(0, "n2")
+    first, refused, unknown = [await registers.write(number=0, node="n1") for _ in range(3)]
+    unreachable = await registers.write(number=0, node="n2")
     assert (first.is_acknowledged, refused.is_acknowledged, unreachable.is_acknowledged) == (
         True,
         False,
@@ -127,6 +133,6 @@ async def test_responses_are_classified_as_acknowledged_refused_or_unknown(serve
 async def test_first_after_returns_an_acknowledged_write_that_began_after_the_given_time(registers):
     async with registers:
         since = time.monotonic() + 0.05
-        first = await registers.first_after(since, 5.0)
+        first = await registers.first_after(since, timeout_s=5.0)
         assert first.began_at >= since
         assert first.is_acknowledged

@@ -3,7 +3,7 @@
 The collector never scans a frozen object (`gc.freeze`), so a frozen cycle would leak. The tuner
 therefore counts the frozen *foreign* objects, whose types are not from `coordinator`. Above
 `FOREIGN_OBJECTS_MAX` it runs a *memory check*: if more memory is allocated than the live objects
-explain, it unfreezes everything for one collection. Its argument is a function that estimates the
+explain, it unfreezes everything for one collection. `count_live` is a function that estimates the
 number of live objects.
 
 The collector is global, so each test runs a script in a new process and checks what it prints.
@@ -23,19 +23,19 @@ import gc, weakref
 import coordinator.node
 from coordinator.runtime.gc_tuning import GcTuner
 
-held = len(gc.get_objects())
+tracked_before = len(gc.get_objects())
 GcTuner().install()
-left = len(gc.get_objects())
+tracked_after = len(gc.get_objects())
 
 class Cycle:
     pass
 
-ring = Cycle()
-ring.itself = ring
-gone = weakref.ref(ring)
-del ring
+cycle = Cycle()
+cycle.itself = cycle
+cycle_ref = weakref.ref(cycle)
+del cycle
 gc.collect()
-print(gc.isenabled(), left * 20 < held, gone() is None)
+print(gc.isenabled(), tracked_after * 20 < tracked_before, cycle_ref() is None)
 """
 
 
@@ -73,15 +73,15 @@ import gc
 from coordinator.core.model.shard import Marks
 from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
 
-looked = []
-GcTuner(lambda: looked.append(1) or 0).install()
+estimate_calls = []
+GcTuner(count_live=lambda: estimate_calls.append(1) or 0).install()
 kept = [Marks(note=str(number)) for number in range(2 * FOREIGN_OBJECTS_MAX)]
 # A type whose `__module__` is not a string must not break the count.
 nameless = type("Nameless", (), {"__module__": property(str), "__slots__": ("__dict__",)})()
 gc.collect()
-print(looked == [])
+print(estimate_calls == [])
 """
-    # The memory check would have asked for the estimate, and so appended to `looked`.
+    # The memory check would have asked for the estimate, and so appended to `estimate_calls`.
     assert run_script(script) == ["True"]
 
 
@@ -90,7 +90,7 @@ def test_survivors_of_a_full_collection_are_scanned_once():
 import gc
 from coordinator.runtime.gc_tuning import GcTuner
 
-GcTuner(lambda: 0).install()
+GcTuner(count_live=lambda: 0).install()
 before = gc.get_freeze_count()
 live = [[] for _ in range(10_000)]
 gc.collect()
@@ -105,7 +105,9 @@ print(gc.get_freeze_count() <= frozen - 10_000)
 
 
 @pytest.mark.parametrize(
-    ("live_estimate", "is_collected"), [(0, "True"), (2 * FOREIGN_OBJECTS_MAX, "False")]
+    ("live_estimate", "is_collected"),
+    [(0, "True"), (2 * FOREIGN_OBJECTS_MAX, "False")],
+    ids=["memory unexplained", "memory explained by live objects"],
 )
 def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(live_estimate, is_collected):
     script = f"""
@@ -115,27 +117,27 @@ from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
 class Cycle:
     pass
 
-GcTuner(lambda: {live_estimate}).install()
+GcTuner(count_live=lambda: {live_estimate}).install()
 cycles = [Cycle() for _ in range(FOREIGN_OBJECTS_MAX // 3)]
-for ring in cycles:
-    ring.itself = ring
+for cycle in cycles:
+    cycle.itself = cycle
 gc.collect()
-gone = weakref.ref(cycles[0])
+cycle_ref = weakref.ref(cycles[0])
 cycles.clear()
-del ring
+del cycle
 gc.collect()
-print(gone() is None)
+print(cycle_ref() is None)
 more = [[] for _ in range(FOREIGN_OBJECTS_MAX)]
 gc.collect()
 gc.collect()
-print(gone() is None)
+print(cycle_ref() is None)
 """
     # The frozen cycles survive at first. `more` then triggers the memory check, which frees them
     # unless the estimate of live objects explains the memory.
     assert run_script(script) == ["False", is_collected]
 
 
-def test_the_memory_check_repeats_only_when_live_data_cannot_explain_it():
+def test_objects_are_unfrozen_for_each_round_of_garbage_but_not_for_live_data():
     script = """
 import gc
 from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
@@ -145,13 +147,13 @@ class Cycle:
 
 def cycles():
     for _ in range(FOREIGN_OBJECTS_MAX + 1):
-        ring = Cycle()
-        ring.itself = ring
-        yield ring
+        cycle = Cycle()
+        cycle.itself = cycle
+        yield cycle
 
-unfrozen = []
+unfreeze_calls = []
 unfreeze = gc.unfreeze
-gc.unfreeze = lambda: (unfrozen.append(1), unfreeze())
+gc.unfreeze = lambda: (unfreeze_calls.append(1), unfreeze())
 tuner = GcTuner()
 tuner.install()
 gc.disable()
@@ -160,11 +162,11 @@ for _ in range(3):
     gc.collect()
     del kept
     gc.collect()  # collects the unfrozen objects
-print(len(unfrozen))
+print(len(unfreeze_calls))
 live = [[] for _ in range(FOREIGN_OBJECTS_MAX + 1)]
 tuner._count_live = lambda: FOREIGN_OBJECTS_MAX
 gc.collect()
-print(len(unfrozen))
+print(len(unfreeze_calls))
 """
     # Each of the three rounds of garbage unfreezes once. The live data that follows does not.
     assert run_script(script) == ["3", "3"]

@@ -69,7 +69,8 @@ def test_a_root_owned_key_may_be_group_readable_unless_running_as_root(
 def test_a_file_of_token_hashes_may_be_group_readable(tmp_path: Path) -> None:
     assert read_secure_file(create_file(tmp_path, 0o640), forbidden=WRITABLE_BY_OTHERS, bytes_max=6)
     stat = Path(create_file(tmp_path, 0o640)).stat()
-    assert forbidden_bits(stat, WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS  # no exception is needed
+    # The file passed without the allowance for root-owned files: no forbidden bit was waived.
+    assert forbidden_bits(stat, WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS
 
 
 @NEEDS_ROOT

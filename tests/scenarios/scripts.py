@@ -12,6 +12,10 @@ commands are:
 - `events` prints the event log, `lose-cluster SECONDS` wipes the state of all nodes, and `proceed`
   lets the failover of a mass failure go ahead.
 - The remaining ones act on the modelled leader and executors; see `Script._act_on_world`.
+
+In a trace, `#3` is a shard's epoch. A shard is `overdue` if its owner missed the release timeout,
+`kept for` an executor with a reservation, and has `strikes` for the failures that count against it.
+An executor `waits for` its previous incarnation until that one can no longer act.
 """
 
 from collections.abc import Callable
@@ -67,17 +71,17 @@ class Script:
             if not command.startswith("#"):
                 verb, *args = command.split()
                 lines += self._run_command(verb, args)
-        lines += self._changes()
+        lines += self._describe_changes()
         namespace = self.state.namespaces.get(b.NS)
         return "\n".join([*lines, f"revision {namespace.revision if namespace else 'none'}"])
 
     def _run_command(self, verb: str, args: list[str]) -> list[str]:
         match verb:
             case "fleet" | "world":
-                self._begin(verb, dict(word.partition("=")[::2] for word in args))
+                self._create_state(verb, dict(word.partition("=")[::2] for word in args))
                 return []
             case "run":
-                return self._run(float(args[0]))
+                return self._advance_clock(float(args[0]))
             case "events":
                 return self._events()
             case "lose-cluster":
@@ -107,7 +111,7 @@ class Script:
                 assert check_invariants(self.state) == []
                 return [_format_outcome(outcome)]
 
-    def _begin(self, verb: str, settings: dict[str, str]) -> None:
+    def _create_state(self, verb: str, settings: dict[str, str]) -> None:
         policy = Policy(
             lease_ttl_s=float(settings.get("lease", "10")),
             handoff=HandoffPolicy(
@@ -131,14 +135,14 @@ class Script:
         self.world.lose_cluster(back_after_s=back_after_s)
         self.state, self._last_event_id = self.world.state, 0
 
-    def _run(self, seconds: float) -> list[str]:
+    def _advance_clock(self, seconds: float) -> list[str]:
         assert self.world is not None
         started_at, log_start = self.world.now, len(self.world.log)
-        commands = len(self.world.commands)
+        commands_start = len(self.world.commands)
         self.world.run(seconds)
         lines = [
             f"{at - started_at:.1f} s: leader: {type(command).__name__} {_format_outcome(outcome)}"
-            for at, command, outcome in self.world.commands[commands:]
+            for at, command, outcome in self.world.commands[commands_start:]
         ]
         lines += [
             f"{at - started_at:.1f} s: {key} to {owner or 'nobody'}"
@@ -193,17 +197,17 @@ class Script:
                 self.world.elect()
             case "arrive":
                 self.world.add(name).version = key
-            case "supervise":
+            case "supervise":  # `name` holds the seconds
                 for item in self.world.members.values():
                     item.restarts_after_s, item.proves_death = float(name), True
-            case "poison" | "repair":
+            case "poison" | "repair":  # `name` holds the shard
                 for item in self.world.members.values():
                     item.dies_of = {name} if verb == "poison" else set()
                     if name in item.dies_of & item.running.keys():
                         item.die(self.world.now)
             case "leave" if member is not None:
                 member.announce_leaving(float(key or 0))
-                if key:
+                if key:  # here the seconds until it is back
                     self.world.tick()
                     self.world.leave(name)
             case "gone" if member is not None:
@@ -223,7 +227,7 @@ class Script:
             case _:
                 raise ValueError(f"{verb} {name}?")
 
-    def _changes(self) -> list[str]:
+    def _describe_changes(self) -> list[str]:
         """Describe each executor and shard that changed since the previous block."""
         namespace = self.state.namespaces.get(b.NS)
         statuses: dict[str, str] = {}
@@ -291,7 +295,7 @@ def _move(state: ClusterState, key: str, target: str, cause: str) -> c.Command:
     return c.StartHandoffs(namespace=b.NS, moves=(move,))
 
 
-def _finish(state: ClusterState, key: str) -> c.Command:
+def _finish_overdue(state: ClusterState, key: str) -> c.Command:
     claims = (Claim(key, b.epoch(state, key)),)
     return c.FinishOverdue(namespace=b.NS, claims=claims, at_ms=b.AT_MS)
 
@@ -301,7 +305,7 @@ def _assign(_state: ClusterState, *args: str) -> c.Command:
     return c.AssignShards(namespace=b.NS, placements=placements, cause=Cause.PLACED, at_ms=b.AT_MS)
 
 
-def _close(_state: ClusterState, name: str, cause: str, *args: str) -> c.Command:
+def _close_incarnation(_state: ClusterState, name: str, cause: str, *args: str) -> c.Command:
     """End an incarnation. `args` are `SHARD=NEW_OWNER` pairs, and optionally `reserve=SECONDS`."""
     executor, _, number = name.partition("/")
     pairs = dict(word.split("=") for word in args)
@@ -320,7 +324,7 @@ def _join(_state: ClusterState, name: str, dead: str = "") -> c.Command:
     return b.join(executor, f"{executor}-{number or 1}", dead=dead)
 
 
-def _lease(state: ClusterState, seconds: str) -> c.Command:
+def _set_lease(state: ClusterState, seconds: str) -> c.Command:
     policy = b.namespace_of(state).info.policy
     return b.set_policy(replace(policy, lease_ttl_s=float(seconds)))
 
@@ -329,14 +333,14 @@ _COMMANDS: dict[str, Callable[..., c.Command]] = {
     "join": _join,
     "leaving": lambda _s, name, back_within_s="0": b.leaving(name, float(back_within_s)),
     "end-reservation": lambda _s, name: b.end_reservation(name),
-    "close": _close,
+    "close": _close_incarnation,
     "inherit": lambda _s, name, predecessor: b.inherit(name, predecessor),
     "evict": lambda _s, name: b.evict(name),
     "assign": _assign,
     "handoff": _move,
     "abort": _handoff_command_builder(c.AbortHandoffs),
     "overdue": _handoff_command_builder(c.MarkOverdue),
-    "finish": _finish,
+    "finish": _finish_overdue,
     "released": _ack_builder("released"),
     "prepared": _ack_builder("prepared"),
     "failed": _ack_builder("failed"),
@@ -351,5 +355,5 @@ _COMMANDS: dict[str, Callable[..., c.Command]] = {
     "undrain": lambda _s, kind, name: b.undrain(name, TargetKind(kind)),
     "cordon": lambda _s, kind, name: b.cordon(name, TargetKind(kind)),
     "uncordon": lambda _s, kind, name: b.uncordon(name, TargetKind(kind)),
-    "lease": _lease,
+    "lease": _set_lease,
 }

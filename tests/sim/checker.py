@@ -30,7 +30,7 @@ class ConsensusChecker:
         """The log index of each acknowledged command."""
         self.refused: set[int] = set()
         self.highest_acknowledged = 0
-        self.confirmed_terms: int = 0
+        self.confirmations: int = 0
         """How many leadership confirmations were checked."""
         self.members = Membership(0, {})
         """The newest applied member list."""
@@ -57,11 +57,11 @@ class ConsensusChecker:
         if previous != node_id:
             raise Violation(f"two leaders in term {term}: {previous} and {node_id}")
 
-    def is_ready(self, term: int, now_s: float) -> None:
-        """Record the time at which a term's leader became able to commit. Returns nothing."""
+    def record_ready_leader(self, term: int, now_s: float) -> None:
+        """Record the time at which a term's leader became able to commit."""
         self.ready_s.setdefault(term, now_s)
 
-    def applied(self, node_id: str, index: int, entry: Any) -> None:
+    def record_applied(self, node_id: str, index: int, entry: Any) -> None:
         """Record an applied entry. Check that no other was applied at its index.
 
         If the entry is a member list, also check that it changes at most one voter.
@@ -99,19 +99,21 @@ class ConsensusChecker:
         self.refused.add(command)
 
     def check_confirmation(
-        self, node_id: str, term: int, *, requested_s: float, must_hold: int, applied: int
+        self, node_id: str, term: int, *, requested_s: float, acknowledged_index: int, applied: int
     ) -> None:
         """Check a node that confirmed its leadership of `term`, for a read sent at `requested_s`.
 
-        No leader of a later term may have been ready by then. `must_hold` is the highest log index
-        that had been acknowledged by then, which the node's `applied` index must have reached.
+        No leader of a later term may have been ready by then. The node's `applied` index must have
+        reached `acknowledged_index`, the highest log index that had been acknowledged by then.
         """
         later = [t for t, at in self.ready_s.items() if t > term and at < requested_s]
         if later:
             raise Violation(f"{node_id} confirmed term {term} when term {min(later)} was leading")
-        if applied < must_hold:
-            raise Violation(f"{node_id} confirmed at {applied}, but {must_hold} was acknowledged")
-        self.confirmed_terms += 1
+        if applied < acknowledged_index:
+            raise Violation(
+                f"{node_id} confirmed at {applied}, but {acknowledged_index} was acknowledged"
+            )
+        self.confirmations += 1
 
     def check_final_commands(self, node_id: str, commands: set[int]) -> None:
         """Check that the final state has every acknowledged command and no rejected one."""

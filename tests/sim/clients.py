@@ -85,6 +85,7 @@ class Clients:
         self._set_up(_setup_commands())
 
     def _set_up(self, left: list[c.Command]) -> None:
+        """Commit the commands in `left` one after the other, then start the clients."""
         if not left:
             for number in range(CLIENTS):
                 self.world.after(self.rng.uniform(*PAUSE_S), self._start_operation, f"c{number}")
@@ -113,12 +114,16 @@ class Clients:
             return
         self._count += 1
         kind = self.rng.choice(("pin", "drain", "own"))
-        call = {"pin": self._pin, "drain": self._drain, "own": self._own}[kind](client)
+        call = {
+            "pin": self._build_pin_call,
+            "drain": self._build_drain_call,
+            "own": self._build_own_call,
+        }[kind](client)
         if len(self.history.get(call.register, ())) < OPERATIONS_MAX:
             self._calls.append(call)
             self._send_attempt(call)
 
-    def _write(
+    def _build_write(
         self, client: str, register: str, name: str, argument: Any, command: c.Command
     ) -> Call:
         has_key = self.rng.random() < 0.7
@@ -132,7 +137,9 @@ class Clients:
 
         return Call(client, register, name, argument, self.world.now, send, has_key)
 
-    def _look_up(self, client: str, register: str, read: Callable[[SimStateMachine], Any]) -> Call:
+    def _build_read(
+        self, client: str, register: str, read: Callable[[SimStateMachine], Any]
+    ) -> Call:
         def send(node: SimNode, call: Call, attempt: int) -> None:
             # After a loss of committed entries, the namespace may be gone. The read then times out.
             if (
@@ -143,26 +150,26 @@ class Clients:
 
         return Call(client, register, "read", None, self.world.now, send, may_repeat=True)
 
-    def _pin(self, client: str) -> Call:
+    def _build_pin_call(self, client: str) -> Call:
         key = self.rng.choice(PINNED_SHARDS)
         register = f"pin:{key}"
         command: c.Command
-        match self.rng.choices(("pin", "unpin", "read"), (4, 1, 4))[0]:
+        match self.rng.choices(("pin", "unpin", "read"), weights=(4, 1, 4))[0]:
             case "pin":
                 executor, note = self.rng.choice(OWNER_EXECUTORS), f"note {self._count}"
                 command = c.PinShard(namespace=NAMESPACE, key=key, executor=executor, note=note)
-                return self._write(client, register, "pin", (executor, note), command)
+                return self._build_write(client, register, "pin", (executor, note), command)
             case "unpin":
                 command = c.UnpinShard(namespace=NAMESPACE, key=key)
-                return self._write(client, register, "unpin", None, command)
+                return self._build_write(client, register, "unpin", None, command)
             case _:
-                return self._look_up(client, register, partial(_read_pin, key))
+                return self._build_read(client, register, partial(_read_pin, key))
 
-    def _drain(self, client: str) -> Call:
+    def _build_drain_call(self, client: str) -> Call:
         target = self.rng.choice(DRAINED_EXECUTORS)
         register = f"drain:{target}"
         command: c.Command
-        match self.rng.choices(("drain", "undrain", "read"), (3, 2, 4))[0]:
+        match self.rng.choices(("drain", "undrain", "read"), weights=(3, 2, 4))[0]:
             case "drain":
                 name = f"drain-{self._count}"
                 command = c.StartDrain(
@@ -174,26 +181,26 @@ class Clients:
                     by=client,
                     at_ms=self._count,
                 )
-                return self._write(client, register, "drain", name, command)
+                return self._build_write(client, register, "drain", name, command)
             case "undrain":
                 command = c.EndDrain(namespace=NAMESPACE, kind=TargetKind.EXECUTOR, target=target)
-                return self._write(client, register, "undrain", target, command)
+                return self._build_write(client, register, "undrain", target, command)
             case _:
-                return self._look_up(client, register, partial(_read_drain, target))
+                return self._build_read(client, register, partial(_read_drain, target))
 
-    def _own(self, client: str) -> Call:
+    def _build_own_call(self, client: str) -> Call:
         """Build a move, a read, or the release of the owner and epoch that were last read."""
         key = self.rng.choice(MOVED_SHARDS)
         register = f"own:{key}"
         command: c.Command
         reads = [o for o in self.history.get(register, ())[-8:] if o.name == "read"]
-        match self.rng.choices(("move", "release", "read"), (3, 3 if reads else 0, 5))[0]:
+        match self.rng.choices(("move", "release", "read"), weights=(3, 3 if reads else 0, 5))[0]:
             case "move":
                 target = self.rng.choice(OWNER_EXECUTORS)
                 command = c.MoveShard(
                     namespace=NAMESPACE, key=key, target=target, at_ms=self._count
                 )
-                return self._write(client, register, "move", target, command)
+                return self._build_write(client, register, "move", target, command)
             case "release":
                 executor, _, epoch = reads[-1].result
                 command = c.Acknowledge(
@@ -205,9 +212,9 @@ class Clients:
                     failed=(),
                     at_ms=self._count,
                 )
-                return self._write(client, register, "release", (executor, epoch), command)
+                return self._build_write(client, register, "release", (executor, epoch), command)
             case _:
-                return self._look_up(client, register, partial(_read_owner, key))
+                return self._build_read(client, register, partial(_read_owner, key))
 
     # Retries.
 
@@ -253,6 +260,7 @@ class Clients:
                 self._on_timeout(call, attempt)
 
     def _on_timeout(self, call: Call, attempt: int) -> None:
+        # Ignore the timer of an earlier attempt. If all were rejected, a retry is already due.
         if call.is_over or attempt != call.tries or call.refused == call.tries:
             return
         if call.may_repeat and self.rng.random() < 0.8:

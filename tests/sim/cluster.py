@@ -20,11 +20,11 @@ from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.world import World
 
-POWER_BACK_S = 0.3
+RESTART_DELAY_S = 0.3
 """Default restart delay after a power cut."""
 
 
-class SmallParts(RaftPatch):
+class SmallBatchesAndChunks(RaftPatch):
     """A test-only patch that shrinks batches and chunks, so that a short run has many."""
 
     def __init__(self, batch_bytes: int, chunk_bytes: int) -> None:
@@ -96,13 +96,13 @@ class SimCluster:
         """Return a machine's clock, which survives process restarts."""
         return self.world.clock(self.rates[name], self._offsets_s[name])
 
-    def compose(self, name: str) -> list[RaftPatch]:
-        """Return this run's patches, with the node's disk and `SmallParts`."""
+    def build_patches(self, name: str) -> list[RaftPatch]:
+        """Return this run's patches, with the node's disk and `SmallBatchesAndChunks`."""
         disk = self.disks.get(name)
         patches = [
             patch(disk) if disk and patch is DurableLog else patch() for patch in self._patches
         ]
-        return [*patches, SmallParts(*self._part_sizes)]
+        return [*patches, SmallBatchesAndChunks(*self._part_sizes)]
 
     def boot(self, name: str) -> None:
         """Start a new process, with the node's disk if it has one."""
@@ -138,7 +138,7 @@ class SimCluster:
         if name in self.nodes:
             self.kill(name)
         self.provision(name)
-        self.world.after(POWER_BACK_S, self.boot, name)
+        self.world.after(RESTART_DELAY_S, self.boot, name)
 
     def kill(self, name: str) -> None:
         """Kill the process and discard its in-memory state."""
@@ -150,9 +150,9 @@ class SimCluster:
     def lose_power(self, name: str) -> None:
         """Kill the process in the middle of a step and schedule its restart."""
         self.kill(name)
-        self.world.after(POWER_BACK_S, self.boot, name)
+        self.world.after(RESTART_DELAY_S, self.boot, name)
 
-    def breaks_disk(self, name: str) -> None:
+    def expect_disk_failure(self, name: str) -> None:
         """Record that the node's next disk commit is expected to be fatal."""
         self._broken_disks.add(name)
 
@@ -170,7 +170,7 @@ class SimCluster:
         if node is not None and node.is_paused:
             node.is_paused = False
             self.network.resumed(name)
-            node.kick()
+            node.schedule_step()
 
     def is_settled(self) -> bool:
         """Whether all members vote, follow one leader and have applied the same entries."""

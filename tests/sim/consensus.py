@@ -18,10 +18,13 @@ from tests.sim.cluster import SimCluster
 from tests.sim.faults import Event, Injector, draw
 
 FAULTS_S = 14.0
-CALM_S = 12.0
+"""The length of the phase with faults."""
+CATCH_UP_S = 12.0
 """The time that the nodes get to catch up after the faults."""
-REST_S = 1.0
+STEP_DOWN_S = 1.0
+"""The wait after the faults, in which a leader that was cut off steps down."""
 BOOT_S = 1.0
+"""All nodes have started by this time. The workload then begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,17 +37,18 @@ class Outcome:
     crashes: int
     partitions: int
     terms: int
+    """The highest term that had a leader."""
     committed: int
-    confirmed: int
-    """The leadership confirmations for linearizable reads."""
-    losses: int
+    """The highest committed log index."""
+    confirmations: int
+    """How often a leader checked with a majority that it still led, in order to serve a read."""
+    wipes: int
     """How often a node lost all its state, including its disk."""
     operations: int
     """The length of the clients' history."""
     recoveries: int
     """How often a new leader reported that committed entries may be lost."""
-    changes: int
-    """Committed member lists."""
+    member_changes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +56,21 @@ class SimConfig:
     """The random parameters of one seed."""
 
     delay_s: tuple[float, float]
+    """The range of a message's network delay."""
     batch_bytes: int
+    """The size of one Raft append."""
     chunk_bytes: int
+    """The size of one snapshot chunk."""
     compaction_entries: int
+    """How many log entries cause a snapshot."""
     size: int
+    """The number of machines."""
     fault_every_s: tuple[float, float]
-    burst: int
+    burst_size_max: int
     """The maximum number of commands that a client sends at once."""
     has_crashes: bool
-    is_reckless: bool
+    """Whether a node may lose its state."""
+    may_lose_majority: bool
     """Whether, without disks, all nodes but one may lose their state at once. Committed entries may
     then be lost, but only if no surviving node has them."""
     has_disks: bool
@@ -86,20 +96,21 @@ def draw_config(seed: int) -> SimConfig:
         compaction_entries=rng.choice([10, 40, 40, 150, 100_000]),
         size=(size := rng.choice([3] * 7 + [5] * 3)),
         fault_every_s=rng.choice([(0.1, 0.6), (0.3, 1.5), (0.3, 1.5)]),
-        burst=rng.choice([3, 20, 40]),
+        burst_size_max=rng.choice([3, 20, 40]),
         has_crashes=rng.random() < 0.7,
-        is_reckless=rng.random() < 0.4,
+        may_lose_majority=rng.random() < 0.4,
         has_disks=rng.random() < 0.5,
         skew=rng.choice([0.0, 0.01, 0.01, 0.1]),
         stray_ratio=rng.choice(stray_ratios_by_size[size]),
     )
+    # Most seeds with disks also add and remove members.
     if config.has_disks and rng.random() < 0.6:
         return replace(config, size=5, founders=rng.choice([1, 3, 3, 5]), fault_every_s=(0.1, 0.6))
     return config
 
 
 class Scenario:
-    """A run of one seed, with its whole fault script or only selected lines."""
+    """A run of one seed, with its whole fault script or only the lines numbered in `only`."""
 
     def __init__(
         self, seed: int, patches: Sequence[type[RaftPatch]], only: Collection[int] | None = None
@@ -121,11 +132,12 @@ class Scenario:
         )
         self.world, self.network = self.cluster.world, self.cluster.network
         self.injector = Injector(
-            self.cluster, is_reckless=config.is_reckless, has_crashes=config.has_crashes
+            self.cluster, may_lose_majority=config.may_lose_majority, has_crashes=config.has_crashes
         )
         self.clients = Clients(self.cluster, seed)
         self.script = [e for e in self._draw_script() if only is None or e.number in only]
-        self.command = 0
+        self.last_command_number = 0
+        """Commands are numbered 1, 2, 3 and so on. Applying one only records its number."""
         self.have_faults_ended = False
 
     def _draw_script(self) -> tuple[Event, ...]:
@@ -153,11 +165,11 @@ class Scenario:
             partitions=self.injector.partitions,
             terms=max(checker.leaders, default=0),
             committed=max(checker.entries),
-            confirmed=checker.confirmed_terms,
-            losses=self.injector.losses,
+            confirmations=checker.confirmations,
+            wipes=self.injector.wipes,
             operations=self.clients.operations,
             recoveries=len(checker.recoveries),
-            changes=checker.members.version,
+            member_changes=checker.members.version,
         )
 
     def _run(self) -> None:
@@ -172,37 +184,43 @@ class Scenario:
         world.run_until(BOOT_S + FAULTS_S)
         self.have_faults_ended = True
         self.injector.end()
-        world.run_until(world.now + REST_S)  # lets a partitioned leader step down
+        world.run_until(world.now + STEP_DOWN_S)
         self.clients.close()
-        self._settle()
-        self._commit_last_command()
-        self._settle()
+        self._wait_until_caught_up()
+        self._check_commit_succeeds()
+        self._wait_until_caught_up()
         self._check_final_state()
 
-    def _settle(self) -> None:
-        self.world.run_until(self.world.now + CALM_S, self.cluster.is_settled)
+    def _wait_until_caught_up(self) -> None:
+        self.world.run_until(self.world.now + CATCH_UP_S, stop_when=self.cluster.is_settled)
         if not self.cluster.is_settled():
-            raise Violation(f"not caught up after {CALM_S} s of calm: {self._positions()}")
+            raise Violation(
+                f"not caught up after {CATCH_UP_S} s of calm: {self._describe_log_positions()}"
+            )
 
     def _check_final_state(self) -> None:
         nodes = [self.cluster.nodes[name] for name in self.cluster.members]
         for node in nodes:
             self.cluster.checker.check_final_commands(node.node_id, set(node.machine.commands))
         if len({node.machine.registry.digest() for node in nodes}) != 1:
-            raise Violation(f"the states differ at one index: {self._positions()}")
+            raise Violation(f"the states differ at one index: {self._describe_log_positions()}")
+        # Once committed entries were lost with a majority, the history cannot be linearizable.
         if self.cluster.checker.lost_from is None:
             self.clients.check_final_state(nodes[0].machine)
 
-    def _positions(self) -> str:
+    def _describe_log_positions(self) -> str:
         return ", ".join(node.position() for node in self.cluster.nodes.values())
 
-    def _commit_last_command(self) -> None:
+    def _check_commit_succeeds(self) -> None:
+        """Propose one more command, which must be acknowledged within a second."""
         leader = next(n for n in self.cluster.nodes.values() if n.raft.is_ready_leader)
-        self.command += 1
-        leader.propose(self.command)
+        self.last_command_number += 1
+        leader.propose(self.last_command_number)
         acknowledged = self.cluster.checker.acknowledged
-        self.world.run_until(self.world.now + 1.0, lambda: self.command in acknowledged)
-        if self.command not in acknowledged:
+        self.world.run_until(
+            self.world.now + 1.0, stop_when=lambda: self.last_command_number in acknowledged
+        )
+        if self.last_command_number not in acknowledged:
             raise Violation("a command in calm is not applied within a second")
 
     def _send_bursts(self) -> None:
@@ -213,9 +231,9 @@ class Scenario:
         self.world.after(rng.uniform(0.02, 0.4), self._send_bursts)
         for node in list(self.cluster.nodes.values()):
             if node.is_listening and node.raft.engine.is_leader and rng.random() < 0.7:
-                for _ in range(rng.randint(1, self.config.burst)):
-                    self.command += 1
-                    node.propose(self.command)
+                for _ in range(rng.randint(1, self.config.burst_size_max)):
+                    self.last_command_number += 1
+                    node.propose(self.last_command_number)
 
 
 def run_seed(

@@ -10,13 +10,13 @@ Usage:
     disk.is_full = True                     commits raise DiskUnwritable until this is reset
     disk.wipe()                             the node loses all stored state
 
-`PowerCut` propagates out of `RaftMember.step`. The driver catches it and kills the node without
+`PowerCut` propagates out of `RaftMember.step`. The caller catches it and kills the node without
 sending messages or responses. A crash between steps needs no disk fault, because a step's changes
 are stored before its messages are sent. The exception is `RaftMember.send_early`, which production
 sets: a leader then sends entries before storing them, so after CUT_BEFORE followers may have
 entries that the leader lost.
 
-After DiskFailed the member sets `fatal`, and the driver kills it, as the real process would exit.
+After DiskFailed the member sets `fatal`, and the caller kills it, as the real process would exit.
 While the disk is full, the member sets `disk_fault` and drops all messages.
 
 Torn writes are not simulated: each frame of SQLite's write-ahead log has a checksum, and only a
@@ -80,7 +80,8 @@ class SimDisk:
     def load(self) -> RecoveredState:
         """Return the stored state."""
         indexes = sorted(self.entries)
-        assert indexes == list(range(indexes[0], indexes[-1] + 1)) if indexes else True, indexes
+        if indexes:  # the stored log must have no gaps
+            assert indexes == list(range(indexes[0], indexes[-1] + 1)), indexes
         term, vote = self.term_and_vote
         return RecoveredState(
             term=term,
@@ -125,6 +126,7 @@ class SimDisk:
         if batch.delete_from is not None:
             for index in [index for index in self.entries if index >= batch.delete_from]:
                 del self.entries[index]
+        # An entry is (payload, index, term).
         self.entries.update((entry[1], entry) for entry in batch.entries)
         if batch.delete_before is not None:
             for index in [index for index in self.entries if index < batch.delete_before]:

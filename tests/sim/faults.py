@@ -100,16 +100,16 @@ class Injector:
     """Injects a script's faults, skipping those outside the supported fault model.
 
     It never pauses two nodes at once, and half of the voters always keep their state. With
-    `is_reckless` and no disks, only one node has to. Without `has_crashes`, no node loses its
-    state.
+    `may_lose_majority` and no disks, only one node has to. Without `has_crashes`, no node loses its
+    state. To *wipe* a node is to restart it without its state.
     """
 
-    def __init__(self, cluster: SimCluster, *, is_reckless: bool, has_crashes: bool) -> None:
+    def __init__(self, cluster: SimCluster, *, may_lose_majority: bool, has_crashes: bool) -> None:
         self.cluster = cluster
-        self.is_reckless = is_reckless
+        self.may_lose_majority = may_lose_majority
         self.has_crashes = has_crashes
         self.crashes = 0
-        self.losses = 0
+        self.wipes = 0
         self.partitions = 0
         self.is_over = False
 
@@ -223,9 +223,9 @@ class Injector:
         cluster, nodes = self.cluster, self.cluster.nodes
         if not self.has_crashes or name not in nodes:
             return False
-        if self.losses == 0 and self.crashes == 0 and not cluster.checker.leaders:
+        if self.wipes == 0 and self.crashes == 0 and not cluster.checker.leaders:
             return True
-        if self.is_reckless and not cluster.disks:
+        if self.may_lose_majority and not cluster.disks:
             return any(node.has_state for node in nodes.values() if node.name != name)
         return self._half_has_state(name)
 
@@ -244,7 +244,7 @@ class Injector:
     def _wipe_and_restart(self, event: Event) -> None:
         (name,) = event.names
         if self._may_wipe(name):
-            self.losses += 1
+            self.wipes += 1
             self._kill_and_restart(name, event.span_s / 2)
             self.cluster.provision(name)
             if self.cluster.checker.leaders and not self._half_has_state(name):
@@ -287,7 +287,7 @@ class Injector:
         (name,) = event.names
         if name in self.cluster.nodes:
             self.crashes += 1
-            self.cluster.breaks_disk(name)
+            self.cluster.expect_disk_failure(name)
             self.cluster.disks[name].arm(Fault.BROKEN, keeps=event.share < 0.5)
 
     def _disk_full(self, event: Event) -> None:

@@ -52,7 +52,7 @@ class Connection:
     sides: tuple[str, str]
     open: set[str] = field(default_factory=set)
     is_broken: bool = False
-    last_s: dict[str, float] = field(default_factory=dict)
+    last_arrival_s: dict[str, float] = field(default_factory=dict)
     """The latest arrival time per sender, used to keep messages in order."""
     held: dict[str, list[bytes | None]] = field(default_factory=dict)
     """Messages per sender that a partition or pause holds back. None marks end of stream."""
@@ -91,20 +91,20 @@ class Network:
         for name in names:
             for other in names:
                 if name > other:
-                    self.world.after(self._jitter(), self._dial, name, other)
+                    self.world.after(self._redial_delay(), self._dial, name, other)
             self.world.after(IDLE_CHECK_S, self._close_idle_connections, name)
 
     def _delay(self) -> float:
         return self.world.rng.uniform(*self.delay_s)
 
-    def _jitter(self) -> float:
+    def _redial_delay(self) -> float:
         return self.world.rng.uniform(0.02, 0.3)
 
     # Connections.
 
     def _dial(self, dialler: str, acceptor: str) -> None:
         """Connect the pair if it has no connection and can have one. Repeats for the whole run."""
-        self.world.after(self._jitter(), self._dial, dialler, acceptor)
+        self.world.after(self._redial_delay(), self._dial, dialler, acceptor)
         if (dialler, acceptor) in self._links or self._is_cut(dialler, acceptor):
             return
         ends = (self.endpoints.get(dialler), self.endpoints.get(acceptor))
@@ -114,7 +114,7 @@ class Network:
         self.connections[frozenset(connection.sides)] = connection
         self._open(connection, acceptor)
         delay_s = self._delay()
-        connection.last_s[acceptor] = self.world.now + delay_s
+        connection.last_arrival_s[acceptor] = self.world.now + delay_s
         self.world.after(delay_s, self._open, connection, dialler)
 
     def _is_cut(self, first: str, other: str) -> bool:
@@ -151,9 +151,11 @@ class Network:
     def _break(self, connection: Connection) -> None:
         connection.is_broken = True
         for side in connection.sides:
-            self.world.after(self.world.rng.uniform(0.0, NOTICE_S), self._notice, connection, side)
+            self.world.after(
+                self.world.rng.uniform(0.0, NOTICE_S), self._detect_break, connection, side
+            )
 
-    def _notice(self, connection: Connection, side: str) -> None:
+    def _detect_break(self, connection: Connection, side: str) -> None:
         """Let one side detect a broken connection, or queue that until it resumes."""
         node = self.endpoints.get(side)
         if node is not None and node.is_alive and not node.is_listening:
@@ -211,8 +213,8 @@ class Network:
     def _post(self, connection: Connection, sender: str, frame: bytes | None) -> None:
         """Schedule the arrival of a frame, or with None, of the end of the stream."""
         delay_s = self._delay() + self._retransmissions(sender, connection.other(sender))
-        arrival_s = max(self.world.now + delay_s, connection.last_s.get(sender, 0.0))
-        connection.last_s[sender] = arrival_s
+        arrival_s = max(self.world.now + delay_s, connection.last_arrival_s.get(sender, 0.0))
+        connection.last_arrival_s[sender] = arrival_s
         self.world.at(arrival_s, self._arrive, connection, sender, frame)
 
     def _retransmissions(self, sender: str, receiver: str) -> float:

@@ -48,7 +48,7 @@ class SimNode:
         self.raft = RaftMember(
             cluster.config(name),
             self.machine,
-            cluster.compose(name),
+            cluster.build_patches(name),
             rng=random.Random(f"{cluster.seed} {self.node_id}"),
             clock=clock,
         )
@@ -83,13 +83,13 @@ class SimNode:
     def on_open(self, peer: str) -> None:
         """Handle a new connection."""
         self.raft.link_opened(peer)
-        self.kick()
+        self.schedule_step()
 
     def on_close(self, peer: str) -> None:
         """Handle a closed connection."""
         self.raft.link_closed(peer)
         if not self.is_paused:
-            self.kick()
+            self.schedule_step()
 
     def on_message(self, peer: str, frame: bytes) -> None:
         """Handle a message."""
@@ -100,16 +100,16 @@ class SimNode:
         except Exception as error:  # a real node would close the connection
             raise Violation(f"{self.node_id} cannot digest a message: {error!r}") from error
         self._check()
-        self.kick()
+        self.schedule_step()
 
     # Steps.
 
     def _tick(self) -> None:
         if self.is_alive:
             self._cluster.world.after(self._tick_s, self._tick)
-            self.kick()
+            self.schedule_step()
 
-    def kick(self) -> None:
+    def schedule_step(self) -> None:
         """Schedule a step right after the current event."""
         if not self._is_scheduled:
             self._is_scheduled = True
@@ -153,6 +153,7 @@ class SimNode:
                 self._cluster.network.sever(self.name, peer)
 
     def _check(self) -> None:
+        """Report this node's leadership and newly applied entries to the checker."""
         raft, checker = self.raft, self._cluster.checker
         engine = raft.engine
         if raft.fatal is not None:
@@ -160,7 +161,7 @@ class SimNode:
         if engine.is_leader:
             checker.check_leader(self.node_id, engine.term)
             if raft.is_ready_leader:
-                checker.is_ready(engine.term, self._cluster.world.now)
+                checker.record_ready_leader(engine.term, self._cluster.world.now)
         applied = engine.applied_index
         if applied == self._seen_applied:
             return
@@ -168,7 +169,7 @@ class SimNode:
             raise Violation(f"{self.node_id} applied {applied} above commit {engine.commit_index}")
         first = engine.first_index
         for index in range(max(first, self._seen_applied + 1), applied + 1):
-            checker.applied(self.node_id, index, engine.log[index - first])
+            checker.record_applied(self.node_id, index, engine.log[index - first])
             # An entry is (data, index, term), and the first byte of its data gives its type.
             if engine.log[index - first][0][1:] == RECOVERY_PAYLOAD:
                 checker.recoveries.add(index)
@@ -199,7 +200,7 @@ class SimNode:
         except ConsensusError as error:
             raise Violation(f"{self.node_id} refuses a small command: {error}") from error
         else:
-            self.kick()
+            self.schedule_step()
 
     def propose(self, command: int) -> None:
         """Propose a numbered command and record the response in the checker."""
@@ -207,6 +208,7 @@ class SimNode:
 
         def on_result(kind: str, result: Any) -> None:
             if kind == "done":
+                # `result` is the log index. An index below a loss was committed before that loss.
                 if result >= (checker.lost_from or 0):
                     checker.check_loss_reported(self.node_id)
                 checker.record_acknowledged(command, result)
@@ -219,7 +221,7 @@ class SimNode:
         """Transfer leadership, if this node leads and the target has caught up."""
         if target in self.raft.peers:
             self.raft.offer_leadership(target)
-            self.kick()
+            self.schedule_step()
 
     def change_member(self, name: str) -> None:
         """Remove `name` if it is a member, and add it otherwise. Raises if that is refused."""
@@ -229,19 +231,19 @@ class SimNode:
         else:
             planned = changes.plan_add(name, f"{name}:1")
         changes.append(planned, b"", lambda _result, _error: None)
-        self.kick()
+        self.schedule_step()
 
     def compact(self) -> None:
         """Take a snapshot now, regardless of work in progress."""
         if not self.raft.snapshots.is_creating:
             self.raft.engine.forceLogCompaction()
-            self.kick()
+            self.schedule_step()
 
     def look_up(self, read: Callable[[SimStateMachine], Any], callback: ResultCallback) -> None:
         """Perform a linearizable read: confirm leadership, then read the local state."""
         checker, world = self._cluster.checker, self._cluster.world
         # The read must include every log index that was acknowledged before it began.
-        requested_s, must_hold = world.now, checker.highest_acknowledged
+        requested_s, acknowledged_index = world.now, checker.highest_acknowledged
 
         def answer(term: int) -> None:
             checker.check_confirmation(
@@ -249,7 +251,7 @@ class SimNode:
                 term,
                 requested_s=requested_s,
                 # A loss of committed entries during the read lowers that index.
-                must_hold=min(must_hold, checker.highest_acknowledged),
+                acknowledged_index=min(acknowledged_index, checker.highest_acknowledged),
                 applied=self.raft.engine.applied_index,
             )
             callback("done", read(self.machine))
@@ -261,4 +263,4 @@ class SimNode:
                 self._pending_callbacks.append(lambda: answer(term))
 
         self.raft.confirm(confirmed)
-        self.kick()
+        self.schedule_step()

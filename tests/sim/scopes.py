@@ -62,7 +62,15 @@ CONSENSUS: Final = Scope(
         consensus.Scenario(seed, _patches_without(without), only).script
     ),
     outcome=consensus.Outcome,
-    counted=("committed", "terms", "confirmed", "losses", "operations", "recoveries", "changes"),
+    counted=(
+        "committed",
+        "terms",
+        "confirmations",
+        "wipes",
+        "operations",
+        "recoveries",
+        "member_changes",
+    ),
     sources=(
         "coordinator/consensus",
         "coordinator/core",

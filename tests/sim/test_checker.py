@@ -20,9 +20,9 @@ def test_two_leaders_in_one_term_are_detected():
 
 def test_replaced_entry_is_detected():
     checker = ConsensusChecker()
-    checker.applied("n1.1", index=5, entry=(b"a", 5, 1))  # records the entry
+    checker.record_applied("n1.1", index=5, entry=(b"a", 5, 1))
     with pytest.raises(Violation, match="committed entry 5"):
-        checker.applied("n2.1", index=5, entry=(b"b", 5, 2))
+        checker.record_applied("n2.1", index=5, entry=(b"b", 5, 2))
 
 
 def test_different_states_at_one_index_are_detected():
@@ -48,15 +48,17 @@ def test_applying_a_rejected_command_is_detected():
 
 def test_confirmation_by_a_deposed_leader_is_detected():
     checker = ConsensusChecker()
-    checker.is_ready(term=4, now_s=10.0)  # records that term 4 has a working leader from 10 s on
+    checker.record_ready_leader(term=4, now_s=10.0)
     # A read that began before then may still be served in term 3.
-    checker.check_confirmation("n1.1", term=3, requested_s=9.0, must_hold=0, applied=1)
+    checker.check_confirmation("n1.1", term=3, requested_s=9.0, acknowledged_index=0, applied=1)
     with pytest.raises(Violation, match="term 4 was leading"):
-        checker.check_confirmation("n1.1", term=3, requested_s=11.0, must_hold=0, applied=1)
+        checker.check_confirmation(
+            "n1.1", term=3, requested_s=11.0, acknowledged_index=0, applied=1
+        )
 
 
 def test_confirmed_leader_missing_an_acknowledged_entry_is_detected():
     checker = ConsensusChecker()
     with pytest.raises(Violation, match="8 was acknowledged"):
-        # `must_hold` is the highest log index that was acknowledged before the read began.
-        checker.check_confirmation("n1.1", term=3, requested_s=1.0, must_hold=8, applied=7)
+        # `acknowledged_index` is the highest log index that was acknowledged before the read began.
+        checker.check_confirmation("n1.1", term=3, requested_s=1.0, acknowledged_index=8, applied=7)

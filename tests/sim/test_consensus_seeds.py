@@ -31,13 +31,13 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
     assert summary["seeds"] == 200
     # Lower bounds on the totals of all seeds, so that a simulation that does little cannot pass.
     assert summary["crashes"] > 400
-    assert summary["losses"] > 115  # nodes that lost all their state
+    assert summary["wipes"] > 115  # nodes that lost all their state
     assert summary["recoveries"] > 15  # elections that reported a possible loss of entries
-    assert summary["changes"] > 400  # membership changes
+    assert summary["member_changes"] > 400
     assert summary["partitions"] > 800
     assert summary["terms"] > 600
     assert summary["committed"] > 60_000
-    assert summary["confirmed"] > 8000  # leadership confirmations for reads
+    assert summary["confirmations"] > 8000  # leadership confirmations for reads
     assert summary["operations"] > 20_000
 
 
@@ -45,7 +45,9 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 
 
 @pytest.mark.parametrize(
-    ("without", "expected"), [((), None), (("ack-term",), "two leaders in term")]
+    ("without", "expected"),
+    [((), None), (("ack-term",), "two leaders in term")],
+    ids=["all patches", "without ack-term"],
 )
 def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, expected):
     # Five nodes, with 15 % of the messages duplicated up to 1 s later. Without the `ack-term`
@@ -54,7 +56,10 @@ def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, exp
     monkeypatch.setattr(consensus, "draw_config", lambda _seed: config)
     monkeypatch.setattr(network, "STRAY_S", 1.0)
     violation = run_seed(9, without).violation
-    assert violation is None if expected is None else expected in violation
+    if expected is None:
+        assert violation is None
+    else:
+        assert expected in violation
 
 
 def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
@@ -67,6 +72,7 @@ def test_a_seed_repeats_exactly_in_another_process(seed):
         "import json, logging; from dataclasses import asdict; logging.disable(50);"
         f"from tests.sim.consensus import run_seed; print(json.dumps(asdict(run_seed({seed}))))"
     )
+    # Another hash seed exposes any dependence on the order of a set.
     output = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "PYTHONHASHSEED": "7"},

@@ -25,7 +25,7 @@ def start_cluster(*without, skew=0.0):
     for name in cluster.names:
         cluster.boot(name)
     cluster.network.start(cluster.names)
-    cluster.world.run_until(10.0, cluster.is_settled)
+    cluster.world.run_until(10.0, stop_when=cluster.is_settled)
     assert cluster.is_settled()
     cluster.world.run_until(cluster.world.now + 1.0)
     leader = next(name for name, node in cluster.nodes.items() if node.raft.is_ready_leader)
@@ -36,7 +36,11 @@ def leadership_and_term(cluster, leader):
     return cluster.nodes[leader].raft.is_ready_leader, max(cluster.checker.leaders)
 
 
-@pytest.mark.parametrize(("without", "keeps_leader"), [((), True), (("pre-vote",), False)])
+@pytest.mark.parametrize(
+    ("without", "keeps_leader"),
+    [((), True), (("pre-vote",), False)],
+    ids=["pre-vote", "no pre-vote"],
+)
 @pytest.mark.parametrize("cut", ["from everyone", "from the leader", "one way, from the leader"])
 def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, keeps_leader, cut):
     cluster, leader, (flapping, third) = start_cluster(*without)
@@ -46,7 +50,7 @@ def test_a_flapping_minority_changes_no_leader_only_with_pre_vote(without, keeps
         pairs += [(flapping, leader)]
     if cut == "from everyone":
         pairs += [(flapping, third), (third, flapping)]
-    for _ in range(10):
+    for _ in range(10):  # cut the follower off and reconnect it
         for pair in pairs:
             cluster.network.block(*pair)
         cluster.world.run_until(cluster.world.now + 1.7)  # longer than an election timeout
@@ -63,7 +67,7 @@ def test_a_cluster_whose_clocks_differ_by_a_tenth_keeps_its_leader():
     assert leadership_and_term(cluster, leader) == before
 
 
-def test_paused_leader_acknowledges_nothing_on_resume():
+def test_a_leader_replaced_while_paused_serves_no_write_or_read_on_resume():
     cluster, leader, _ = start_cluster()
     node = cluster.nodes[leader]
     responses = []

@@ -48,13 +48,14 @@ def start_cluster(seed, entries=20, compaction=100_000):
     run_until_true(cluster, cluster.is_settled)
     for node in cluster.nodes.values():  # real nodes take this from the replicated state
         node.raft.engine.log.note("cluster_id", OLD)
-        node.kick()
+        node.schedule_step()
     cluster.world.run_until(cluster.world.now + 0.2)
     return cluster
 
 
 def run_until_true(cluster, condition, within_s=20.0):
-    cluster.world.run_until(cluster.world.now + within_s, condition)
+    """Run the simulation until the condition holds. Fail if that takes longer than `within_s`."""
+    cluster.world.run_until(cluster.world.now + within_s, stop_when=condition)
     assert condition()
 
 
@@ -62,7 +63,7 @@ def resource_of(outcome):
     return outcome.resource
 
 
-def force(cluster, name, former_id=OLD, cluster_id=NEW):
+def force_recovery(cluster, name, former_id=OLD, cluster_id=NEW):
     """Force a new cluster on a stopped node. Return the new id, or None if already forced."""
     command = ForceNewCluster(
         cluster_id=cluster_id, former_id=former_id, epoch_base=1 << 40, at_ms=1
@@ -78,7 +79,7 @@ def force(cluster, name, former_id=OLD, cluster_id=NEW):
     )
 
 
-def lose_two(cluster, survivor):
+def lose_two_disks(cluster, survivor):
     """Kill all nodes and wipe two disks. Return the wiped nodes and the survivor's commands."""
     lost = [name for name in cluster.names if name != survivor]
     survivor_commands = cluster.nodes[survivor].machine.commands[:]
@@ -96,8 +97,8 @@ def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     rng = random.Random(seed)
     cluster = start_cluster(seed, compaction=rng.choice([10, 100_000]))
     survivor = rng.choice(cluster.names)
-    lost, survivor_commands = lose_two(cluster, survivor)
-    assert force(cluster, survivor) == NEW
+    lost, survivor_commands = lose_two_disks(cluster, survivor)
+    assert force_recovery(cluster, survivor) == NEW
     names = [survivor, *lost]
     for name in names:
         cluster.world.after(rng.uniform(0, 2.0), cluster.boot, name)
@@ -109,29 +110,31 @@ def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     cluster.world.run_until(cluster.world.now + 5.0)
     run_until_true(cluster, cluster.is_settled)
     leader = next(n for n in cluster.nodes.values() if n.raft.is_ready_leader)
-    leader.propose(99)
+    leader.propose(99)  # one more write, to show that the new cluster can commit
     run_until_true(cluster, lambda: 99 in cluster.checker.acknowledged)
     run_until_true(cluster, cluster.is_settled)
     for node in cluster.nodes.values():
         assert node.machine.commands == [*survivor_commands, 99]
         assert node.machine.registry.state.cluster_id == NEW
-        assert node.machine.registry.state.next_epoch == 1 << 40  # the epoch base that `force` set
+        assert (
+            node.machine.registry.state.next_epoch == 1 << 40
+        )  # the epoch base of the forced cluster
         # No node is marked as the only survivor any more.
         assert node.raft.engine.log.notes.get("sole", "") == ""
 
 
 def test_new_members_form_no_cluster_without_the_survivor():
-    cluster = start_cluster(1)
-    lost, _ = lose_two(cluster, "n2")
+    cluster = start_cluster(seed=1)
+    lost, _ = lose_two_disks(cluster, survivor="n2")
     for name in lost:
         cluster.boot(name)
     cluster.world.run_until(cluster.world.now + 20.0)
     assert not any(node.is_admitted for node in cluster.nodes.values())
 
 
-def test_a_survivor_that_was_not_forced_waits_for_the_lost_ones():
-    cluster = start_cluster(1)
-    lose_two(cluster, "n2")
+def test_a_survivor_that_was_not_forced_admits_no_empty_node_and_no_leader_is_elected():
+    cluster = start_cluster(seed=1)
+    lose_two_disks(cluster, survivor="n2")
     for name in cluster.names:
         cluster.boot(name)
     cluster.world.run_until(cluster.world.now + 20.0)
@@ -141,13 +144,14 @@ def test_a_survivor_that_was_not_forced_waits_for_the_lost_ones():
 
 def test_each_member_name_is_adopted_only_once():
     """A second empty process under an adopted name is not admitted: the first may have voted."""
-    cluster = start_cluster(1)
-    (first, _), _ = lose_two(cluster, "n2")
-    force(cluster, "n2")
+    cluster = start_cluster(seed=1)
+    (first, _), _ = lose_two_disks(cluster, survivor="n2")
+    force_recovery(cluster, "n2")
     cluster.boot("n2")
     cluster.boot(first)
-    # Until n2 has stored the adoption.
+    # Run until n2 has stored the adoption.
     run_until_true(cluster, lambda: cluster.disks["n2"].notes["adopted"] != "{}")
+    # The adopted node loses its disk again.
     cluster.kill(first)
     cluster.disks[first].wipe()
     cluster.boot(first)
@@ -155,7 +159,9 @@ def test_each_member_name_is_adopted_only_once():
     assert not cluster.nodes[first].is_admitted
     for name in list(cluster.nodes):
         cluster.kill(name)
-    assert force(cluster, "n2", NEW, "newer") == "newer"  # the remedy is to force again
+    assert (
+        force_recovery(cluster, "n2", former_id=NEW, cluster_id="newer") == "newer"
+    )  # the remedy is to force again
     cluster.checker = ConsensusChecker()
     for name in cluster.names:
         cluster.boot(name)
@@ -167,16 +173,16 @@ def test_forcing_can_be_retried_after_a_power_cut_at_any_point(fault):
     # Cut the power at the first disk commit, then at the second, and so on until forcing finishes.
     commits_before_cut = 0
     while True:
-        cluster = start_cluster(1, entries=3)
-        _, survivor_commands = lose_two(cluster, "n1")
+        cluster = start_cluster(seed=1, entries=3)
+        _, survivor_commands = lose_two_disks(cluster, survivor="n1")
         disk = cluster.disks["n1"]
         before = disk.commits
         disk.commit = commit_failing_at(disk, disk.commit, before + commits_before_cut, fault)
         try:
-            force(cluster, "n1")
+            force_recovery(cluster, "n1")
         except PowerCut:
             del disk.commit  # restore the normal method
-            force(cluster, "n1")
+            force_recovery(cluster, "n1")
         else:
             break
         commits_before_cut += 1
@@ -200,12 +206,12 @@ def commit_failing_at(disk, commit, number, fault):
     return commit_or_fail
 
 
-def test_forcing_is_idempotent_across_restarts():
-    cluster = start_cluster(1)
-    lose_two(cluster, "n1")
-    assert force(cluster, "n1") == NEW
+def test_forcing_a_second_time_leaves_the_journal_unchanged():
+    cluster = start_cluster(seed=1)
+    lose_two_disks(cluster, survivor="n1")
+    assert force_recovery(cluster, "n1") == NEW
     before = cluster.disks["n1"].load()
-    assert force(cluster, "n1", cluster_id="other") is None
+    assert force_recovery(cluster, "n1", cluster_id="other") is None
     assert cluster.disks["n1"].load() == before
 
 
@@ -218,28 +224,28 @@ def test_forcing_is_idempotent_across_restarts():
     ],
 )
 def test_wrong_or_incomplete_journal_is_left_unchanged(notes, former_id, reason):
-    cluster = start_cluster(1)
-    lose_two(cluster, "n1")
+    cluster = start_cluster(seed=1)
+    lose_two_disks(cluster, survivor="n1")
     disk = cluster.disks["n1"]
     disk.notes.update(notes)
     before = disk.load()
     with pytest.raises(ConsensusError, match=reason):
-        force(cluster, "n1", former_id)
+        force_recovery(cluster, "n1", former_id)
     assert disk.load() == before
 
 
 def test_empty_journal_is_rejected():
-    cluster = start_cluster(1)
-    lose_two(cluster, "n1")
+    cluster = start_cluster(seed=1)
+    lose_two_disks(cluster, survivor="n1")
     with pytest.raises(ConsensusError, match="belongs to no cluster yet"):
-        force(cluster, "n2")
+        force_recovery(cluster, "n2")  # one of the two wiped nodes
 
 
-def test_forcing_fails_on_an_unwritable_disk():
-    cluster = start_cluster(1)
-    lose_two(cluster, "n1")
+def test_forcing_fails_on_a_full_disk_and_succeeds_once_it_has_space():
+    cluster = start_cluster(seed=1)
+    lose_two_disks(cluster, survivor="n1")
     cluster.disks["n1"].is_full = True
     with pytest.raises(ConsensusError, match="no space left"):
-        force(cluster, "n1")
+        force_recovery(cluster, "n1")
     cluster.disks["n1"].is_full = False
-    assert force(cluster, "n1") == NEW
+    assert force_recovery(cluster, "n1") == NEW

@@ -103,12 +103,12 @@ BAD = {
 
 @pytest.mark.parametrize("rows", GOOD.values(), ids=GOOD)
 def test_linearizable_history_is_accepted(rows):
-    assert explain(history(*rows), register, 0) is None
+    assert explain(history(*rows), register, initial=0) is None
 
 
 @pytest.mark.parametrize("rows", BAD.values(), ids=BAD)
 def test_non_linearizable_history_is_rejected(rows):
-    violation = explain(history(*rows), register, 0)
+    violation = explain(history(*rows), register, initial=0)
     assert violation is not None
     assert "nothing explains" in violation
 
@@ -123,6 +123,7 @@ def is_linearizable_by_brute_force(operations, initial):
                 latest = -1.0
                 state = initial
                 for operation in ordering:
+                    # It cannot follow an operation that was called after it had returned.
                     if operation.returned_s < latest:
                         break
                     latest = max(latest, operation.called_s)
@@ -161,8 +162,8 @@ def test_checker_agrees_with_brute_force():
     verdicts = {True: 0, False: 0}
     for _ in range(600):
         operations = random_history(rng)
-        expected = is_linearizable_by_brute_force(operations, 0)
-        assert (explain(operations, register, 0) is None) == expected, operations
+        expected = is_linearizable_by_brute_force(operations, initial=0)
+        assert (explain(operations, register, initial=0) is None) == expected, operations
         verdicts[expected] += 1
     assert min(verdicts.values()) > 100  # both verdicts were common
 
@@ -190,15 +191,17 @@ def long_history(rng, count, unknown):
 
 def test_three_hundred_operations_are_judged_within_the_step_limit():
     rng = random.Random(2)
-    operations = long_history(rng, 300, 0.02)
-    assert explain(operations, register, 0) is None
+    operations = long_history(rng, count=300, unknown=0.02)
+    assert explain(operations, register, initial=0) is None
     reads = [o for o in operations if o.name == "read" and o.result is not UNKNOWN]
     # Near the end of the 150 s, read the value that the very first read returned.
-    stale_read = Operation("liar", "read", None, 148.0, reads[0].result, 149.0)
-    assert explain([*operations, stale_read], register, 0) is not None
+    stale_read = Operation(
+        "stale", "read", None, called_s=148.0, result=reads[0].result, returned_s=149.0
+    )
+    assert explain([*operations, stale_read], register, initial=0) is not None
 
 
 def test_search_raises_undecided_at_the_step_limit(monkeypatch):
     monkeypatch.setattr(linearizable, "STEPS_MAX", 100)
     with pytest.raises(Undecided, match="300 operations"):
-        explain(long_history(random.Random(3), 300, 0.0), register, 0)
+        explain(long_history(random.Random(3), count=300, unknown=0.0), register, initial=0)

@@ -81,6 +81,7 @@ def test_resume_skips_saved_outcomes(tmp_path, capsys):
     assert json.loads(capsys.readouterr().out)["committed"] == second["committed"]
     # The truncated line and seed 2 were added.
     assert len(resume_file.read_text().splitlines()) == 5
+    # With the patch "once" disabled, seed 0 runs again.
     main(["--seeds", "0-0", "--json", "--resume", str(resume_file), "--without", "once"])
     assert len(resume_file.read_text().splitlines()) == 6  # outcomes are saved per set of patches
 
@@ -92,7 +93,9 @@ def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys)
     output = capsys.readouterr().err
     assert "commit c0ffee" in output
     assert "begin another file" in output
-    # The source hash is stable, and depends on which files it covers.
+
+
+def test_the_source_hash_is_stable_and_depends_on_the_files_that_it_covers():
     current = runner.source(CONSENSUS)
     assert current == runner.source(CONSENSUS)
     elsewhere = replace(CONSENSUS, sources=("tests/sim/world.py",))
@@ -112,8 +115,10 @@ def test_two_jobs_give_the_same_summary_as_one(capsys):
 def test_progress_bar_shows_count_and_time_left():
     bar = ProgressBar(total=100, done=40, out=io.StringIO())
     # 40 seeds were resumed. Another 30 took 30 s, so the remaining 30 will too.
-    assert bar.text(70, 30.0) == "[################        ] 70 of 100 seeds, 0:30 left"
-    assert bar.text(40, 0.0).endswith("40 of 100 seeds, 0:00 left")
+    assert (
+        bar.text(done=70, elapsed_s=30.0) == "[################        ] 70 of 100 seeds, 0:30 left"
+    )
+    assert bar.text(done=40, elapsed_s=0.0).endswith("40 of 100 seeds, 0:00 left")
 
 
 def test_invalid_arguments_exit_with_status_two():

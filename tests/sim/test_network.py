@@ -99,8 +99,8 @@ def test_killed_nodes_messages_arrive_before_the_disconnect():
 
 
 def test_lost_segments_come_late_and_in_order():
-    world, network, _, b = connected_pair((0.001, 0.002))
-    network.lose("a", "b", 0.6)
+    world, network, _, b = connected_pair(delay_s=(0.001, 0.002))
+    network.lose("a", "b", ratio=0.6)
     for number in range(20):
         network.send("a", "b", [b"%d" % number])
     world.run_until(world.now + 0.1)
@@ -108,7 +108,7 @@ def test_lost_segments_come_late_and_in_order():
     assert arrived < 15  # many of the 20 still wait for a retransmission
     world.run_until(world.now + 10)
     assert b.events[1:] == [b"%d" % number for number in range(20)]
-    network.lose("a", "b", 0.0)
+    network.lose("a", "b", ratio=0.0)
     network.send("a", "b", [b"soon"])
     world.run_until(world.now + 0.01)
     assert b.events[-1] == b"soon"

@@ -18,7 +18,7 @@ from coordinator.consensus.storage.disk import JournalRefused
 from coordinator.core.commands import Bootstrap
 from tests.sim.checker import ConsensusChecker
 from tests.sim.cluster import SimCluster
-from tests.sim.test_forced_recovery import OLD, force, run_until_true
+from tests.sim.test_forced_recovery import OLD, force_recovery, run_until_true
 from tests.store.encoding import encode_entry
 
 
@@ -41,6 +41,7 @@ def start_cluster(seed=0, **options):
 
 
 def start_all(cluster):
+    """Start the stopped nodes, and wait until all members vote and have the same entries."""
     for name in cluster.names:
         cluster.boot(name)
     run_until_true(cluster, cluster.is_settled)
@@ -55,6 +56,7 @@ def followers(cluster):
 
 
 def write(cluster, *commands):
+    """Propose these numbered commands, and wait until the last one is acknowledged."""
     for command in commands:
         leader(cluster).propose(command)
     run_until_true(cluster, lambda: commands[-1] in cluster.checker.acknowledged)
@@ -65,6 +67,7 @@ def wait(cluster, seconds):
 
 
 def wipe(cluster, names):
+    """Kill these nodes and erase their state. They stay down."""
     for name in names:
         cluster.kill(name)
         cluster.provision(name)
@@ -104,19 +107,22 @@ def test_two_empty_nodes_of_three_continue_from_the_survivor(seed, bootstrap):
 def test_recovery_waits_for_every_member_and_uses_the_longest_log():
     cluster = start_cluster(size=5)
     first, (behind, ahead, *rest) = leader(cluster).name, followers(cluster)
+    # `behind` misses command 2, which `ahead` receives.
     cluster.pause(behind)
-    wait(cluster, 2)
+    wait(cluster, seconds=2)
     write(cluster, 2)
-    wait(cluster, 1)
+    wait(cluster, seconds=1)
+    # The other three restart empty. While `ahead` is paused, nobody may be elected.
     cluster.pause(ahead)
     wipe(cluster, [first, *rest])
     cluster.resume(behind)
     for name in cluster.names:
         cluster.boot(name)
-    wait(cluster, 10)
+    wait(cluster, seconds=10)
     assert not any(node.raft.engine.is_leader for node in cluster.nodes.values())
-    # The others are paused or quarantined.
+    # `available` lists the nodes that are connected and not quarantined.
     assert cluster.nodes[behind].raft.available() == {behind}
+    # With `ahead` back, the recovery uses its log, which has command 2.
     cluster.resume(ahead)
     start_all(cluster)
     assert histories(cluster) == {(1, 2, 0)}
@@ -134,8 +140,10 @@ def test_a_member_that_never_starts_costs_no_quorum_and_can_be_removed():
     cluster = start_cluster(size=5, founders=3, has_disks=True)
     lost = followers(cluster)[0]
     leader(cluster).change_member("n4")  # add n4, which never starts
+    # No other change is accepted until that one is committed.
     with pytest.raises(ChangeRefused, match="being committed"):
         leader(cluster).change_member(lost)
+    # Two nodes still commit, so n4 does not count towards the quorum.
     wipe(cluster, [lost])
     write(cluster, 2)
     with pytest.raises(ChangeRefused, match="n4 is still joining"):
@@ -151,10 +159,12 @@ def test_membership_changes_are_refused_while_a_needed_member_is_down_or_outdate
     cluster = start_cluster(size=5, founders=3, has_disks=True)
     down, up = followers(cluster)
     cluster.kill(down)
-    wait(cluster, 1)
+    wait(cluster, seconds=1)
+    # Removing the running follower and adding n4 are both refused.
     for name, reason in ((up, "no quorum"), ("n4", "must reach every voter")):
         with pytest.raises(ChangeRefused, match=reason):
             leader(cluster).change_member(name)
+    # Even the stopped follower cannot be removed while the running one has an older version.
     leader(cluster).raft.is_upgraded = lambda _peer: False
     with pytest.raises(ChangeRefused, match=f"upgrade these members first: {up}"):
         leader(cluster).change_member(down)
@@ -165,7 +175,7 @@ def test_an_uncommitted_removal_is_undone_when_a_new_leader_truncates_it():
     old, others = leader(cluster), followers(cluster)
     old.change_member(others[0])
     cluster.pause(old.name)
-    wait(cluster, 3)
+    wait(cluster, seconds=3)
     assert len(old.raft.quorum.voters) == 2  # a change applies as soon as it is appended
     cluster.resume(old.name)
     run_until_true(cluster, cluster.is_settled)
@@ -177,11 +187,12 @@ def test_members_survive_snapshots_restarts_and_a_lost_journal_with_old_settings
     for name in cluster.names[1:]:
         add(cluster, name)
     write(cluster, *range(2, 40))
-    wait(cluster, 1)
+    wait(cluster, seconds=1)
     for name in cluster.names:
         # A snapshot has replaced the membership entries.
         assert cluster.nodes[name].raft.engine.first_index > 20
         cluster.kill(name)
+    # n2 restarts empty, with settings that list only two of the five members.
     cluster.disks["n2"].wipe()
     assert cluster.peers["n2"] == ["n1", "n2"]  # as when n2 joined
     start_all(cluster)
@@ -196,11 +207,13 @@ def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
     add(cluster, "n3")
     for name in cluster.names:
         cluster.kill(name)
+    # Force a new cluster on n3, whose settings list only itself. A real node would already have
+    # noted the old cluster id in its journal.
     cluster.disks["n3"].notes["cluster_id"] = OLD
     cluster.peers = {"n3": ["n3"]}
-    force(cluster, "n3")
+    force_recovery(cluster, "n3")
     cluster.boot("n3")
-    cluster.checker = ConsensusChecker()
+    cluster.checker = ConsensusChecker()  # the old one knows the former members
     cluster.checker.members = cluster.nodes["n3"].raft.quorum.latest
     start_all(cluster)
     add(cluster, "n1")
@@ -215,7 +228,7 @@ def test_a_node_with_edited_peers_follows_its_journal_and_never_leads_alone(peer
         cluster.kill(name)
     cluster.peers["n1"] = peers
     cluster.boot("n1")
-    wait(cluster, 5)
+    wait(cluster, seconds=5)
     assert cluster.nodes["n1"].raft.leader is None
     assert "peers_outdated node=n1" in caplog.text
     start_all(cluster)
@@ -241,7 +254,7 @@ def test_an_empty_node_with_edited_peers_takes_the_members_from_the_cluster(peer
     cluster.peers["n1"] = peers
     cluster.pause("n3")
     cluster.boot("n1")
-    wait(cluster, 6)
+    wait(cluster, seconds=6)
     assert cluster.nodes["n1"].raft.is_quarantined  # n3 may hold a vote that n1 has forgotten
     cluster.resume("n3")
     run_until_true(cluster, cluster.is_settled)

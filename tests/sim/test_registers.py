@@ -56,21 +56,24 @@ class StubCluster:
 
 def test_real_state_machine_matches_the_models():
     node = SingleNode()
-    simulated = clients.Clients(StubCluster(), 1)
+    simulated = clients.Clients(StubCluster(), seed=1)
     for number in range(1500):
         # Send one random operation at a time, bypassing the clients' timers and retries.
         simulated.world.now = float(number)
-        call = simulated.rng.choice((simulated._pin, simulated._drain, simulated._own))("c0")
+        call = simulated.rng.choice(
+            (simulated._build_pin_call, simulated._build_drain_call, simulated._build_own_call)
+        )("c0")
         simulated._count += 1
         simulated._calls.append(call)
         call.tries = 1
-        call.send(node, call, 1)
+        call.send(node, call, call.tries)
     assert simulated.operations == 1500
     names = {operation.name for history in simulated.history.values() for operation in history}
     assert names == {"pin", "unpin", "drain", "undrain", "move", "release", "read"}
     release_results = [o.result for o in simulated.history["own:2"] if o.name == "release"]
     # Some releases completed a handoff and some had no effect.
     assert {Applied(count=0), Applied(count=1)} <= set(release_results)
+    # `_explain` returns None if a history fits its register's model.
     for register, history in simulated.history.items():
         assert simulated._explain(register.split(":")[0], history) is None
 
@@ -93,37 +96,37 @@ def test_real_state_machine_matches_the_models():
         # The owner changes without a move.
         (
             registers.owned,
-            Owned("e1", None, 4, True),
+            Owned("e1", target=None, epoch=4, is_epoch_known=True),
             operation_with("read", None, ("e2", None, 5)),
         ),
         # A new owner has the previous owner's epoch.
         (
             registers.owned,
-            Owned("e1", None, 4, False),
+            Owned("e1", target=None, epoch=4, is_epoch_known=False),
             operation_with("read", None, ("e1", None, 4)),
         ),
         # A valid release has no effect.
         (
             registers.owned,
-            Owned("e1", "e2", 4, True),
+            Owned("e1", target="e2", epoch=4, is_epoch_known=True),
             operation_with("release", ("e1", 4), Applied(count=0)),
         ),
         # A release has an effect without a handoff.
         (
             registers.owned,
-            Owned("e1", None, 4, True),
+            Owned("e1", target=None, epoch=4, is_epoch_known=True),
             operation_with("release", ("e1", 4), Applied(count=1)),
         ),
         # A move conflicts although no handoff is in progress.
         (
             registers.owned,
-            Owned("e1", None, 4, True),
+            Owned("e1", target=None, epoch=4, is_epoch_known=True),
             operation_with("move", "e2", Refused(Reason.CONFLICT, "")),
         ),
         # A move is accepted during a handoff to another target.
         (
             registers.owned,
-            Owned("e1", "e2", 4, True),
+            Owned("e1", target="e2", epoch=4, is_epoch_known=True),
             operation_with("move", "e3", Applied(resource="2")),
         ),
     ],

@@ -26,12 +26,14 @@ def test_a_few_lines_of_many_are_found_in_few_tries():
 
 
 def test_stopping_early_returns_the_shortest_script_so_far():
-    allowed = iter([True] * 3)
-    left = shorten(range(64), lambda numbers: 5 in numbers, lambda: next(allowed, False))
+    allowed = iter([True] * 3)  # three tries
+    left = shorten(
+        range(64), fails=lambda numbers: 5 in numbers, may_continue=lambda: next(allowed, False)
+    )
     assert 5 in left
     assert len(left) == 32  # the first half is needed, the second was dropped
 
 
 def test_passing_seed_is_not_shrunk():
     with pytest.raises(ValueError, match="seed 0 holds"):
-        shrink(0)
+        shrink(seed=0)

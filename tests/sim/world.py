@@ -35,11 +35,11 @@ class World:
         """Schedule a call after a delay."""
         self.at(self.now + delay_s, call, *args)
 
-    def run_until(self, end_s: float, is_over: Callable[[], bool] = lambda: False) -> None:
-        """Run the events that are due, stopping early once `is_over` is true."""
-        while self._heap and self._heap[0][0] <= end_s and not is_over():
+    def run_until(self, end_s: float, stop_when: Callable[[], bool] = lambda: False) -> None:
+        """Run events until the time is `end_s`, or stop early once `stop_when` is true."""
+        while self._heap and self._heap[0][0] <= end_s and not stop_when():
             when_s, _, call, args = heapq.heappop(self._heap)
             self.now = max(self.now, when_s)
             call(*args)
-        if not is_over():
+        if not stop_when():
             self.now = max(self.now, end_s)

@@ -158,7 +158,7 @@ class Soak:
                 await fleet.operator.undrain_executor(fleet.namespace, name, reason="calm")
         for key in list(fleet.keys):
             await self._repair(key)
-        if not await fleet.until(self._all_run, SETTLE_S):
+        if not await fleet.until(self._all_shards_have_owners, SETTLE_S):
             missing = [key for key in fleet.keys if not fleet.owner_of(key)]
             result.failures.append(f"unassigned after the churn: {missing[:5]}")
         digests = await self._digests()
@@ -173,7 +173,7 @@ class Soak:
             with contextlib.suppress(ShardCoordinatorError):
                 await undo(namespace, key, reason="calm")
 
-    def _all_run(self) -> bool:
+    def _all_shards_have_owners(self) -> bool:
         return all(self._fleet.owner_of(key) for key in self._fleet.keys)
 
     async def _digests(self) -> set[str]:
@@ -210,16 +210,16 @@ class Soak:
         samples = [sample for sample in recorded if since <= sample.at <= until]
         if not samples:
             result.failures.append(f"{name} recorded no samples")
-        for what, unit, negligible, leak in GROWTH_LIMITS:
-            line = trend([(sample.at, float(getattr(sample, what))) for sample in samples])
+        for metric, unit, negligible, leak in GROWTH_LIMITS:
+            line = trend([(sample.at, float(getattr(sample, metric))) for sample in samples])
             result.rows += [
-                Row(f"{name}_{what}", line.mean, unit),
-                Row(f"{name}_{what}_slope", line.per_hour, f"{unit}/h"),
-                Row(f"{name}_{what}_slope_error", line.error_per_hour, f"{unit}/h"),
+                Row(f"{name}_{metric}", line.mean, unit),
+                Row(f"{name}_{metric}_slope", line.per_hour, f"{unit}/h"),
+                Row(f"{name}_{metric}_slope_error", line.error_per_hour, f"{unit}/h"),
             ]
             if not line.is_flat(negligible, leak):
                 span = f"{line.per_hour:.2f} +- {line.error_per_hour:.2f}"
-                result.failures.append(f"{name}: {what} grows by {span} an hour")
+                result.failures.append(f"{name}: {metric} grows by {span} an hour")
 
 
 async def measure(folder: Path, minutes: float, seed: int) -> Measurements:

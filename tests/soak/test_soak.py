@@ -29,9 +29,9 @@ def test_a_partial_line_is_not_read(tmp_path):
 async def test_a_sampled_node_records_samples(tmp_path):
     path = tmp_path / "n1.samples"
     async with Processes(tmp_path) as processes:
-        nodes = Nodes(tmp_path, processes, 1, program=("-m", "tests.soak.node", str(path)))
+        nodes = Nodes(tmp_path, processes, size=1, program=("-m", "tests.soak.node", str(path)))
         await nodes.start("n1")
-        await until(lambda: read_samples(path), 45.0)
+        await until(lambda: read_samples(path), within_s=45.0)
     assert read_samples(path)[0].memory_mb > 0
 
 
@@ -43,6 +43,9 @@ def test_noise_is_flat_and_a_leak_is_not():
     leak = [(second, figure + second * 10.0 / 3_600.0) for second, figure in noise]
     assert trend(leak).per_hour == pytest.approx(10.0, abs=1.0)
     assert not trend(leak).is_flat(negligible_per_hour=2.0, leak_per_hour=20.0)
+
+
+def test_a_falling_series_counts_as_flat():
     falling = trend([(second, -second) for second in range(1_200)])
     assert falling.is_flat(negligible_per_hour=0.0, leak_per_hour=1.0)
 

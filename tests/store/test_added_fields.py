@@ -1,8 +1,8 @@
 """A field added in a newer storage format needs that format only if it is not at its default.
 
 Log entries and snapshots have a format number, and a node writes a format only once all nodes can
-read it. The second argument of `FORMATS.encode` is the newest such format. Added fields are omitted
-at their defaults, so data from a release (the fixtures) encodes to the same bytes as before.
+read it. `readable` is the newest such format. Added fields are omitted at their defaults, so data
+from a release (the fixtures) encodes to the same bytes as before.
 """
 
 import pytest
@@ -18,7 +18,9 @@ from tests.store.encoding import decode_snapshot
 
 def test_released_entries_keep_their_bytes():
     for payloads in read_fixture("commands.msgpack.gz").values():
-        assert [FORMATS.encode(FORMATS.decode(payload)[1], 2) for payload in payloads] == payloads
+        assert [
+            FORMATS.encode(FORMATS.decode(payload)[1], readable=2) for payload in payloads
+        ] == payloads
 
 
 def test_released_snapshot_keeps_its_bytes():
@@ -40,9 +42,11 @@ def test_a_non_default_value_needs_format_2_and_survives_a_snapshot(path, policy
     # Without and with an idempotency key.
     for entry in (command, Once(key="k", digest="d", command=command)):
         with pytest.raises(NotReadableYetError, match=f"policy.{path} needs format 2"):
-            FORMATS.encode(entry, 1)
-        assert FORMATS.decode(FORMATS.encode(entry, 2)) == (2, entry)
-    assert added_fields.limited_to(policy, 1) == Policy()  # resets the fields that format 1 lacks
+            FORMATS.encode(entry, readable=1)
+        # `decode` returns the entry's format and the entry.
+        assert FORMATS.decode(FORMATS.encode(entry, readable=2)) == (2, entry)
+    # `limited_to` resets the fields that format 1 lacks.
+    assert added_fields.limited_to(policy, readable=1) == Policy()
     state = empty()
     # The second change resets the policy. The value then remains only in the event log, for undo.
     for change in (command, SetPolicy(namespace=NS, policy=Policy(), expected_version=None)):

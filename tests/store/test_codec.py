@@ -4,7 +4,7 @@ An entry is the msgpack of `[format, command name, fields]`; `Once` wraps a comm
 idempotency key. A snapshot is a sequence of small parts `[tag, body]`. `FORMAT` is the oldest
 format, 1. `MalformedError` is the subclass for data that no version can read, as opposed to data
 from a newer version. `state.image()` copies a state into a comparable value, and `state.view()`
-gives the same content lazily. `fleet(executors, shards)` builds a state with assigned shards.
+gives the same content lazily. `fleet` builds a state with assigned shards.
 """
 
 import random
@@ -59,8 +59,8 @@ DEEPLY_NESTED = b"\x91" * 100_000 + b"\xc0"
 
 def populated_state() -> ClusterState:
     """A state with something in every table."""
-    state = fleet(3, 6)
-    start(state, "0", "e2")
+    state = fleet(executors=3, shards=6)
+    start(state, "0", "e2")  # a handoff of shard 0 to e2
     for action in (park("1"), pin("2", "e3"), drain("e1"), cordon("e2"), evict("e3")):
         applied(state, action)
     applied(state, c.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=2))
@@ -114,7 +114,7 @@ def test_invalid_entries_raise_one_error_type(payload: bytes) -> None:
 
 
 # Formats. Two imaginary versions differ in one command, ResumeBalancer, which the new version adds
-# in format 2. The second argument of `encode` is the newest format that all nodes can read.
+# in format 2. `readable` is the newest format that all nodes can read.
 
 ALL_COMMANDS = (*CLUSTER_KINDS, *NAMESPACE_KINDS)
 OLD_CODEC = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not c.ResumeBalancer})
@@ -130,26 +130,28 @@ def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
 
 def test_a_command_is_written_in_the_format_that_introduced_it() -> None:
     for entry in (RESUME, c.Once(key="k", digest="d", command=RESUME)):
-        assert NEW_CODEC.decode(NEW_CODEC.encode(entry, FORMAT + 1)) == (FORMAT + 1, entry)
+        assert NEW_CODEC.decode(NEW_CODEC.encode(entry, readable=FORMAT + 1)) == (FORMAT + 1, entry)
     for entry in (declare("a"), c.Once(key="k", digest="d", command=declare("a"))):
-        assert NEW_CODEC.encode(entry, FORMAT + 1) == OLD_CODEC.encode(entry, FORMAT)
-        assert OLD_CODEC.decode(NEW_CODEC.encode(entry, FORMAT + 1)) == (FORMAT, entry)
+        assert NEW_CODEC.encode(entry, readable=FORMAT + 1) == OLD_CODEC.encode(
+            entry, readable=FORMAT
+        )
+        assert OLD_CODEC.decode(NEW_CODEC.encode(entry, readable=FORMAT + 1)) == (FORMAT, entry)
 
 
 def test_a_command_that_some_nodes_cannot_read_is_refused_with_advice() -> None:
     with pytest.raises(NotReadableYetError, match=r"needs format 2.*Upgrade every node first"):
-        NEW_CODEC.encode(RESUME, FORMAT)
+        NEW_CODEC.encode(RESUME, readable=FORMAT)
     with pytest.raises(NotReadableYetError):
-        NEW_CODEC.encode(c.Once(key="k", digest="d", command=RESUME), FORMAT)
+        NEW_CODEC.encode(c.Once(key="k", digest="d", command=RESUME), readable=FORMAT)
 
 
 def test_an_older_version_distinguishes_newer_entries_from_invalid_bytes() -> None:
     with pytest.raises(UnknownFormatError) as newer:
-        OLD_CODEC.decode(NEW_CODEC.encode(RESUME, FORMAT + 1))
+        OLD_CODEC.decode(NEW_CODEC.encode(RESUME, readable=FORMAT + 1))
     assert not isinstance(newer.value, MalformedError)
     with pytest.raises(MalformedError):
         OLD_CODEC.decode(b"junk")
-    with pytest.raises(MalformedError):  # every version that reads format 1 refuses it alike
+    with pytest.raises(MalformedError):  # a known format, but a field has the wrong type
         OLD_CODEC.decode(packed([FORMAT, "DeclareShards", {"namespace": 1, "keys": []}]))
 
 
@@ -157,12 +159,14 @@ def test_a_snapshot_of_a_newer_format_is_read_only_by_a_version_that_knows_it() 
     state = populated_state()
     state.format = FORMATS.newest + 1
     parts = [*encode_snapshot(state.image())]
-    reading = read_snapshot(parts, FORMATS.newest + 1)
+    # A version that knows the format reads one part per step, and then returns the state.
+    reading = read_snapshot(parts, newest=FORMATS.newest + 1)
     for _ in parts:
         next(reading)
     with pytest.raises(StopIteration) as raised:
         next(reading)
     assert raised.value.value.image() == state.image()  # the generator returns the state
+    # This version rejects it as too new, and not as malformed.
     with pytest.raises(UnknownFormatError) as newer:
         decode_snapshot(parts)
     assert not isinstance(newer.value, MalformedError)
@@ -179,7 +183,7 @@ def test_arbitrary_bytes_decode_or_are_rejected(junk: bytes, at: int) -> None:
     for payload in (junk, content[:at] + junk, content[:at] + junk + content[at + len(junk) :]):
         try:
             decode_entry(payload)
-        except UnknownFormatError:
+        except UnknownFormatError:  # any other exception fails the test
             continue
 
 
@@ -201,6 +205,7 @@ def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
     state = fleet()
     # Two chunks complete one load checkpoint. The third begins the next, which stays partial.
     chunks = [bytes([number]) * CHUNK_BYTES_MAX for number in range(3)]
+    # The values of this point of the balance history do not matter.
     point = BalancePoint(7, 2.0, 1.0, 0.5, 0.3, executors=4, static_hash=3.0)
     for number, (chunk, is_last) in enumerate(zip(chunks, (False, True, False), strict=True)):
         record = c.RecordLoads(
@@ -213,11 +218,13 @@ def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
         )
         assert isinstance(state.apply(record), c.Applied)
     parts = [*encode_snapshot(state.image())]
-    assert max(map(len, parts)) < CHUNK_BYTES_MAX + 100
+    assert max(map(len, parts)) < CHUNK_BYTES_MAX + 100  # one chunk and its framing
     restored = decode_snapshot(parts).namespaces[NS].saved_loads
-    # The complete checkpoint, the partial one, and the balance history.
+    # `past` is the balance history, to which each complete checkpoint adds a point.
     assert restored == SavedLoads(
-        LoadCheckpoint(7, tuple(chunks[:2])), LoadCheckpoint(7, tuple(chunks[2:])), past=(point,)
+        complete=LoadCheckpoint(at_ms=7, chunks=tuple(chunks[:2])),
+        partial=LoadCheckpoint(at_ms=7, chunks=tuple(chunks[2:])),
+        past=(point,),
     )
 
 
@@ -229,24 +236,26 @@ def test_an_empty_state_has_a_valid_snapshot() -> None:
 
 # "tenures" are the records of the ownership history, here one per shard.
 @pytest.mark.parametrize(("tag", "bytes_max"), [("shards", 60), ("tenures", 24)])
-def test_a_snapshot_uses_few_bytes_per_shard_and_owner(tag: str, bytes_max: int) -> None:
-    parts = [*encode_snapshot(fleet(2, 1000).image())]
+def test_a_snapshot_uses_few_bytes_per_shard_record_and_history_record(
+    tag: str, bytes_max: int
+) -> None:
+    parts = [*encode_snapshot(fleet(executors=2, shards=1000).image())]
     bytes_of = [len(part) for part in parts if msgspec.msgpack.decode(part)[0] == tag]
     assert 0 < sum(bytes_of) / 1000 < bytes_max
 
 
 def test_no_part_of_a_snapshot_has_more_records_than_a_slice() -> None:
-    state = fleet(2, 3 * SLICE_RECORDS + 5)
+    state = fleet(executors=2, shards=3 * SLICE_RECORDS + 5)
     rows = [
         len(body)
         for tag, body in map(msgspec.msgpack.decode, encode_snapshot(state.image()))
         if tag == "shards"
     ]
-    assert rows == [SLICE_RECORDS] * 3 + [5]
+    assert rows == [SLICE_RECORDS] * 3 + [5]  # three full parts and the remainder
 
 
 def test_snapshot_parts_ignore_changes_made_after_they_began() -> None:
-    state = fleet(2, 3 * SLICE_RECORDS)
+    state = fleet(executors=2, shards=3 * SLICE_RECORDS)
     before = [*encode_snapshot(state.image())]
     parts = encode_snapshot(state.view())
     first_parts = [next(parts) for _ in range(6)]  # some of the shards are written, others are not
@@ -257,7 +266,7 @@ def test_snapshot_parts_ignore_changes_made_after_they_began() -> None:
 
 
 def test_a_snapshot_is_read_one_part_per_step() -> None:
-    parts = [*encode_snapshot(fleet(2, 2 * SLICE_RECORDS).image())]
+    parts = [*encode_snapshot(fleet(executors=2, shards=2 * SLICE_RECORDS).image())]
     parts_read: list[bytes] = []
 
     def recording_parts() -> Iterator[bytes]:
@@ -272,7 +281,7 @@ def test_a_snapshot_is_read_one_part_per_step() -> None:
 
 
 def test_a_restored_state_keeps_one_string_object_per_executor_name() -> None:
-    state = decode_snapshot(encode_snapshot(fleet(2, 100).image()))
+    state = decode_snapshot(encode_snapshot(fleet(executors=2, shards=100).image()))
     owners = {id(shard.executor) for shard in state.namespaces[NS].shards.values()}
     assert len(owners) == 2
     assert owners == {id(tenure.executor) for tenure in state.namespaces[NS].tenures.kept()}

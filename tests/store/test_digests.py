@@ -22,6 +22,7 @@ from coordinator.store.store import StateMachine, digest_marker
 from tests.core.builders import NS, applied, fleet, pin
 
 VOTERS = ("n1", "n2", "n3")
+# Three digests that differ only in `records`.
 A, B, C = (Digest(records, "history") for records in "abc")
 
 
@@ -33,21 +34,24 @@ def test_digest_of_a_view_ignores_later_changes():
     state = fleet()
     expected, view = digest_of(state.image()), state.view()
     applied(state, pin("0", "e1"))
-    assert digest_of(view) == expected != digest_of(state.view())
+    assert digest_of(view) == expected
+    assert digest_of(state.view()) != expected
 
 
 def test_history_is_hashed_apart_from_records():
     image = fleet().image()
-    (space,), full = image.namespaces, digest_of(image)
+    (namespace,), full = image.namespaces, digest_of(image)
     for changed in (
-        replace(image, namespaces=(replace(space, events=space.events[::-1]),)),
-        replace(image, namespaces=(replace(space, tenures=space.tenures[1:]),)),
+        replace(image, namespaces=(replace(namespace, events=namespace.events[::-1]),)),
+        replace(image, namespaces=(replace(namespace, tenures=namespace.tenures[1:]),)),
         replace(image, once=(("key", "request", c.Applied()),)),
     ):
         assert digest_of(changed).records == full.records
         assert digest_of(changed).history != full.history
-    fewer = replace(image, namespaces=(replace(space, shards=space.shards[1:]),))
-    assert digest_of(fewer).records != full.records
+    without_one_shard = replace(
+        image, namespaces=(replace(namespace, shards=namespace.shards[1:]),)
+    )
+    assert digest_of(without_one_shard).records != full.records
 
 
 def test_digest_covers_the_reason_of_a_stored_refusal_but_not_its_wording():
@@ -62,9 +66,9 @@ def test_marker_has_format_1_and_changes_nothing():
     machine, rounds = StateMachine(), []
     machine.state, machine.on_marker = fleet(), rounds.append
     before = machine.state.image()
-    machine.apply(7, FORMATS.encode(digest_marker("label"), 1))
+    machine.apply(7, FORMATS.encode(digest_marker("label"), readable=1))
     # A marker is a ResumeBalancer with an empty namespace name. This ordinary one starts no round.
-    machine.apply(8, FORMATS.encode(c.ResumeBalancer(namespace=NS, reason="label"), 1))
+    machine.apply(8, FORMATS.encode(c.ResumeBalancer(namespace=NS, reason="label"), readable=1))
     # A round is named by its log index and label.
     assert (rounds, machine.state.image()) == (["7-label"], before)
 
@@ -94,13 +98,13 @@ def test_only_a_majority_of_voters_outvotes(digests, differing, is_outvoted):
     assert (comparison.differing, comparison.is_outvoted) == (differing, is_outvoted)
 
 
-def test_outvoted_node_stays_so_until_it_agrees_with_a_majority():
+def test_an_outvoted_node_stays_outvoted_until_it_agrees_with_a_majority():
     comparison = run_round(Comparison("n1"), n1=A, n2=B, n3=B)
     assert run_round(comparison, n1=A, n2=B).is_outvoted
     assert not run_round(comparison, n1=B, n2=B).is_outvoted
 
 
-def test_a_differing_peer_is_remembered_for_one_round_without_its_report():
+def test_a_differing_peer_is_remembered_for_one_round_in_which_it_does_not_report():
     comparison = run_round(Comparison("n1"), n1=A, n2=A, n3=B)
     assert run_round(comparison, n1=A, n2=A).differing == ["n3"]
     assert run_round(comparison, n1=A, n2=A).differing == []
@@ -113,7 +117,9 @@ def test_recovery_waits_until_the_differing_node_is_out_of_service_and_happens_o
     assert run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=C).needs_recovery("first")
     # The recovery changes the cluster id from "first" to "second".
     assert not comparison.needs_recovery("second")
-    assert not run_round(comparison, "second", ["n3"], n1=A, n2=A, n3=C).needs_recovery("second")
+    assert not run_round(
+        comparison, cluster_id="second", outvoted=["n3"], n1=A, n2=A, n3=C
+    ).needs_recovery("second")
 
 
 def test_a_difference_only_in_history_needs_no_recovery():

@@ -110,15 +110,19 @@ async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
         await fill(leader)
         writes = []
         writing = asyncio.create_task(write_forever(leader, writes))
-        await until(lambda: leader.status().snapshot_bytes, 30.0)
+        # The writes make the leader take a snapshot.
+        await until(lambda: leader.status().snapshot_bytes, within_s=30.0)
+        # A follower restarts empty and catches up from that snapshot.
         name = cluster.followers()[0].config.name
         await cluster.kill(name)
         fresh = await cluster.boot(name)
-        await until(lambda: fresh.status().role == "follower", 30.0)
+        await until(lambda: fresh.status().role == "follower", within_s=30.0)
+        # Writes still commit afterwards.
         before = len(writes)
         await until(lambda: len(writes) > before + 5)
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
+        # All nodes end with the same state.
         nodes, machines = cluster.nodes.values(), cluster.machines.values()
         await until(lambda: len({node.status().applied_index for node in nodes}) == 1)
         assert len({machine.digest() for machine in machines}) == 1

@@ -23,7 +23,7 @@ class FakeLog:
     """Applies each proposal one loop iteration later, to `state` and to a reloaded copy."""
 
     def __init__(self):
-        self.state = fleet(2, 8)
+        self.state = fleet(executors=2, shards=8)
         # Pin shard 0 last, so that the order of pinning differs from the order of a reloaded state.
         for key in namespace_of(self.state).shards.keys() - {"0"}:
             applied(self.state, replace(pin(key, "e1"), until_ms=EXPIRES_MS))
@@ -33,7 +33,7 @@ class FakeLog:
         self.expiry = PinExpiry(self.propose, lambda: self.state)
 
     async def propose(self, command):
-        FORMATS.encode(command, 1)  # raises if the command needs a newer format
+        FORMATS.encode(command, readable=1)  # raises if the command needs a newer format
         self.expiry.before_proposal(command)
         await asyncio.sleep(0)
         self.reloaded.apply(command)
@@ -47,12 +47,13 @@ class FakeLog:
 async def test_pins_and_other_actions_expire_alike_on_a_reloaded_replica():
     log = FakeLog()
     await log.expire()
-    assert not [*namespace_of(log.state).pinned, *namespace_of(log.state).cordons]
+    assert not [*namespace_of(log.state).pinned]
+    assert not [*namespace_of(log.state).cordons]
     assert log.state.image() == log.reloaded.image()
 
 
 @pytest.mark.parametrize("renewal_delay", range(-2, 5))
-async def test_a_pin_that_is_renewed_meanwhile_stays(renewal_delay):
+async def test_a_pin_that_is_renewed_during_the_expiry_is_not_removed(renewal_delay):
     log = FakeLog()
 
     async def after(iterations, work):

@@ -11,7 +11,7 @@ from tests.core.builders import fleet, namespace_of
 
 
 def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
-    state = fleet(2, 3 * SLICE_RECORDS)
+    state = fleet(executors=2, shards=3 * SLICE_RECORDS)
     # Watch every 64th shard record. A drop in its reference count shows that it was released.
     sample = [*namespace_of(state).shards.values()][::64]
     initial_counts = [sys.getrefcount(record) for record in sample]
@@ -25,12 +25,13 @@ def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
         freed.append(
             sum(after < before for after, before in zip(counts, initial_counts, strict=True))
         )
+    # One slice frees at most `SLICE_RECORDS` records, of which every 64th is in the sample.
     assert max(after - before for before, after in pairwise(freed)) <= SLICE_RECORDS / 64
     assert freed[-1] == len(sample)
 
 
 def test_a_discarded_namespace_stays_readable():
-    state = fleet(2, 10)
+    state = fleet(executors=2, shards=10)
     reader = namespace_of(state)
     reclaimer = Reclaimer()
     reclaimer.put([reader])

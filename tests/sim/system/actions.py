@@ -60,7 +60,7 @@ class OperatorActions:
         self._pinned_or_parked: dict[str, None] = {}
         self._has_restored = False
 
-    def of(self, event: Event) -> Action:
+    def action_for(self, event: Event) -> Action:
         """Return the action for a script line.
 
         The line's two names are the executor to act on and the target of a move or pin. Its
@@ -135,7 +135,7 @@ class OperatorActions:
         if self._has_restored:
             await self._restore(operator)
 
-    def reverting(self, executors: Sequence[str]) -> list[list[Action]]:
+    def revert_steps(self, executors: Sequence[str]) -> list[list[Action]]:
         """Return the steps that revert every action. The actions of one step run concurrently."""
 
         def actions_for(verbs: Sequence[str], names: Sequence[str]) -> list[Action]:

@@ -52,7 +52,8 @@ class SimConfig:
     """The longest time that a stop needs to save its shard's state (see `counters.py`)."""
     concurrent_callbacks: int
     aim: str | None
-    """If set, node faults wait until this operation is in progress; see `script.AIMS`."""
+    """If set, node faults wait until this operation is in progress, so that they interrupt it: an
+    executor's "restart", a "handoff" or a "reservation"."""
     quiet_s: float
     """The time without faults after the start, in which shards get their first owners."""
     faults_s: float
@@ -99,7 +100,7 @@ class SimConfig:
         return 'kind = "open"' if self.is_open else f'kind = "fixed"\nshard_count = {self.shards}'
 
     @property
-    def bound_s(self) -> float:
+    def convergence_timeout_s(self) -> float:
         """The time allowed from the last fault until every shard runs again.
 
         Covers an election, the new leader's full lease, a hung release, that shard's lease,

@@ -57,7 +57,7 @@ class ConvergenceChecker:
 
     def unmet_condition(self) -> str | None:
         """Return why the system has not converged, or None if it has."""
-        if not self._operator.is_undone:
+        if not self._operator.has_reverted_actions:
             return "the operator has not reverted its actions"
         if self.leader() is None:
             return "there is not one leader"

@@ -35,11 +35,12 @@ CLOCK_MARGIN: Final = 0.98
 
 
 @dataclass(eq=False, slots=True)
-class _Run:
-    """A run of a shard, in simulation time."""
+class _CountedRun:
+    """The counter of one run of a shard, with the simulation times of its load and its stop."""
 
-    run: ShardRun
+    shard_run: ShardRun
     loaded: int
+    """The counter's value when the run began."""
     loaded_s: float
     stop_began_s: float = inf
     stop_ended_s: float = inf
@@ -47,10 +48,10 @@ class _Run:
 
     @property
     def value(self) -> int:
-        return self.loaded + self.run.increments
+        return self.loaded + self.shard_run.increments
 
     def __str__(self) -> str:
-        run = self.run
+        run = self.shard_run
         return f"{run.increments} increments of {run.shard.key} on {run.process.name} were lost"
 
 
@@ -63,13 +64,13 @@ class Counters:
         self._world = world
         self._release_timeout_s = release_timeout_s
         self._saved: dict[str, int] = defaultdict(int)
-        self._latest: dict[str, _Run] = {}
-        self._runs: dict[ShardRun, _Run] = {}
+        self._latest: dict[str, _CountedRun] = {}
+        self._runs: dict[ShardRun, _CountedRun] = {}
         self._killed: set[Process] = set()
         self._lease_lost_s: dict[Process, float] = {}
         self._errors: dict[asyncio.AbstractEventLoop, list[str]] = defaultdict(list)
         self._unjustified_loss: str | None = None
-        self._to_report: list[tuple[_Run, str]] = []
+        self._to_report: list[tuple[_CountedRun, str]] = []
         """The losses that must be reported to the operator, with their causes."""
 
     def record_kill(self, process: Process) -> None:
@@ -89,7 +90,7 @@ class Counters:
         key = run.shard.key
         if key in self._latest:
             self._check_saved(self._latest[key])
-        self._latest[key] = self._runs[run] = _Run(run, self._saved[key], self._world.now)
+        self._latest[key] = self._runs[run] = _CountedRun(run, self._saved[key], self._world.now)
 
     @contextlib.contextmanager
     def saving(self, shard_run: ShardRun) -> Iterator[None]:
@@ -107,10 +108,10 @@ class Counters:
             self._saved[key] = value
             self.saves += 1
 
-    def _check_saved(self, run: _Run) -> None:
+    def _check_saved(self, run: _CountedRun) -> None:
         """If the run lost increments, classify the loss as the module docstring describes."""
-        process = run.run.process
-        if self._saved[run.run.shard.key] == run.value or process in self._killed:
+        process = run.shard_run.process
+        if self._saved[run.shard_run.shard.key] == run.value or process in self._killed:
             return
         if self._has_lost_lease(run):
             return
@@ -120,25 +121,26 @@ class Counters:
             stop = "had not begun" if run.stop_began_s == inf else "was not given its time"
             self._unjustified_loss = f"{run} at {self._world.now:.3f} s: its stop {stop}"
 
-    def _has_lost_lease(self, run: _Run) -> bool:
-        process = run.run.process
+    def _has_lost_lease(self, run: _CountedRun) -> bool:
+        process = run.shard_run.process
         if self._lease_lost_s.get(process, -inf) >= run.loaded_s:
             return True
         # A paused process has not noticed yet.
         return process.is_alive and self.executors[process].lease_state is LeaseState.LOST
 
-    def _cause_of_loss(self, run: _Run) -> str | None:
+    def _cause_of_loss(self, run: _CountedRun) -> str | None:
         """Return a cause that excuses the loss if it is reported, or None if there is none."""
-        process, now = run.run.process, self._world.now
+        process, now = run.shard_run.process, self._world.now
         if run.has_raised:
             return "its stop raised"
         if not process.is_alive:
             return EXITED
+        # The stop may have hung itself, or have been queued behind a hung stop of its process.
         since_s = run.stop_began_s if run.stop_began_s < inf else now
         overlapping_stops = (
             other
             for other in self._runs.values()
-            if other.run.process is process and other.stop_ended_s >= since_s
+            if other.shard_run.process is process and other.stop_ended_s >= since_s
         )
         longest_s = max(
             min(now, other.stop_ended_s) - other.stop_began_s for other in overlapping_stops
@@ -146,13 +148,13 @@ class Counters:
         is_hung = longest_s >= CLOCK_MARGIN * self._release_timeout_s
         return "a stop exceeded the release timeout" if is_hung else None
 
-    def broken_promise(self, events: Sequence[Event] | None) -> str | None:
+    def first_violation(self, events: Sequence[Event] | None) -> str | None:
         """Describe the first unjustified or unreported loss, if any.
 
         `events` is the namespace's event log, or None if a fault may have erased part of it.
         """
         for run in self._latest.values():
-            if run.run.is_over:
+            if run.shard_run.is_over:
                 self._check_saved(run)
         unreported = (
             f"{run} because {cause}, and the operator was not told"
@@ -161,9 +163,9 @@ class Counters:
         )
         return self._unjustified_loss or next(unreported, None)
 
-    def _is_reported(self, run: _Run, cause: str, events: Sequence[Event] | None) -> bool:
+    def _is_reported(self, run: _CountedRun, cause: str, events: Sequence[Event] | None) -> bool:
         """Whether the event log, or the error log of an exited process, names the shard."""
-        process, key = run.run.process, run.run.shard.key
+        process, key = run.shard_run.process, run.shard_run.shard.key
         if cause != EXITED and (events is None or process in self._killed):
             return True  # the report may have been made, or been about to be sent
         if not process.is_alive:  # no node may have been reachable until the exit
@@ -171,10 +173,11 @@ class Counters:
             if any(map(pattern.search, self._errors[process.loop])):
                 return True
         since_ms = WALL_MS + 1000 * (run.loaded_s - WALL_ERROR_S)
+        # An event names one shard, or lists several as JSON in its detail.
         return any(
             key in ([event.shard] if event.shard else json.loads(event.detail or "[]"))
             for event in events or ()
             if event.kind in REPORT_EVENT_KINDS
-            and event.executor == run.run.executor
+            and event.executor == run.shard_run.executor
             and event.at_ms >= since_ms
         )

@@ -25,7 +25,7 @@ from tests.sim.system.programs import (
     Program,
 )
 from tests.sim.system.replicas import Replicas
-from tests.sim.system.script import AIMS, DISKS, MEMORY, NODES
+from tests.sim.system.script import AIMS, DISK_FAULTS, DISKLESS_FAULTS, NODE_FAULTS
 from tests.sim.world import World
 
 AIM_INTERVAL_S: Final = 0.05
@@ -56,7 +56,7 @@ class Injector:
 
     def __init__(self, targets: FaultTargets) -> None:
         self.targets = targets
-        self.changes = MemberChanges(targets.nodes, targets.operator)
+        self.member_changes = MemberChanges(targets.nodes, targets.operator)
         self.crashes = 0
         self.partitions = 0
         self.is_over = False
@@ -68,8 +68,8 @@ class Injector:
         if self.is_over:
             return
         if event.kind in ACTIONS:
-            self.targets.operator.submit(self.targets.actions.of(event))
-        elif self.targets.aim and event.kind in NODES | MEMORY | DISKS:
+            self.targets.operator.submit(self.targets.actions.action_for(event))
+        elif self.targets.aim and event.kind in NODE_FAULTS | DISKLESS_FAULTS | DISK_FAULTS:
             self._inject_during_operation(event, self.targets.world.now + 2 * self.targets.lease_s)
         else:
             getattr(self, f"_{event.kind}")(event)
@@ -105,7 +105,7 @@ class Injector:
             program.callback_faults = CallbackFaults()
             for process in list(program.alive):
                 process.resume()
-            program.ensure()
+            program.ensure_running()
 
     def _later(self, span_s: float, call: Callable[[], object]) -> None:
         """Call a function after a delay, unless the faults have ended by then."""
@@ -288,10 +288,10 @@ class Injector:
         nodes = self.targets.nodes
         copies = {name: deepcopy(host.disk) for name, host in nodes.items()}
 
-        finished = self.changes.finished
+        finished = self.member_changes.finished
 
         def restore() -> None:
-            if self.changes.started != finished:
+            if self.member_changes.started != finished:
                 return  # the copies belong to other members
             for name, disk in copies.items():
                 self._kill_and_restart(name, event.share * 4 * self.targets.lease_s)
@@ -299,11 +299,11 @@ class Injector:
                 nodes[name].disk, disk.is_full = disk, False
             self.targets.replicas.record_rollback()
 
-        if all(host.has_state for host in self.changes.members):
+        if all(host.has_state for host in self.member_changes.members):
             self._later(event.span_s * self.targets.lease_s, restore)
 
     def _change_member(self, event: Event) -> None:
-        self.changes.toggle(event.names[0])
+        self.member_changes.toggle(event.names[0])
 
     def _followers(self) -> list[str]:
         hosts = self.targets.nodes.values()

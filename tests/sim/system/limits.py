@@ -32,6 +32,7 @@ class LimitedConfig(SimConfig):
 
 def draw_limits(rng: random.Random, config: SimConfig) -> dict[str, object]:
     """Draw policy fields that range from too tight for the shards to generous."""
+    # A pool selects shards by key or prefix, and its executors by zone or label.
     pools = [
         {"name": "eu", "prefixes": ["1"], "keys": ["2", "5"], "zones": ["eu"]},
         {"name": "big", "keys": ["0", "10"], "labels": {"size": "big"}},
@@ -85,7 +86,7 @@ class LimitedScenario(Scenario):
                 "max_shards": rng.choice([None, None, 2]),
                 "max_memory": rng.choice([None, None, 60]),
             }
-        for _ in range(2):
+        for _ in range(2):  # the operator replaces the limits twice during the faults
             at_s = BOOT_S + rng.uniform(0.0, 0.75 * config.faults_s)
             self.world.at(at_s, self._change_limits, draw_limits(rng, config))
 

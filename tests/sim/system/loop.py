@@ -301,7 +301,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def listen(
         self, host: str, port: int, on_connection: Callable[[Any], None]
     ) -> asyncio.AbstractServer:
-        """Listen on behalf of a server that accepts sockets itself. It gets `network.End`s."""
+        """Listen for a server that accepts sockets itself. It gets `network.ConnectionEnd`s."""
         return self._process.network.listen(self._process, host, port, on_connection)
 
     async def connect_accepted_socket(  # type: ignore[override]

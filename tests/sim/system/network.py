@@ -20,7 +20,7 @@ END: Final = "end"
 """A connection carries *items*: bytes, END for an orderly close, or RESET for an abort."""
 
 
-class _Listening(asyncio.AbstractServer):
+class _Listener(asyncio.AbstractServer):
     """A bound address."""
 
     sockets: tuple[Any, ...] = ()
@@ -41,7 +41,7 @@ class _Listening(asyncio.AbstractServer):
         pass
 
 
-class End(asyncio.Transport):
+class ConnectionEnd(asyncio.Transport):
     """One endpoint of a connection."""
 
     def __init__(self, network: "SimNetwork", process: Process, peer: Machine) -> None:
@@ -51,15 +51,15 @@ class End(asyncio.Transport):
         self.peer_machine = peer
         self.address: tuple[str, int] | None = None
         """The listening address, on the accepting side."""
-        self.other: End
+        self.other: ConnectionEnd
         self.protocol: asyncio.Protocol | None = None
-        self.is_over = False
+        self.is_closed = False
         """Whether this side closed the connection or saw it close."""
         self.is_broken = False
         """Whether data sent by this side is dropped."""
-        self.last_s = 0.0
+        self.last_arrival_s = 0.0
         """When the last item sent from this side arrives. Later items must not overtake it."""
-        self.stuck: deque[Any] = deque()
+        self.held_back: deque[Any] = deque()
         """Outgoing data held back by a partition."""
         self._unread: list[Any] = []
         """Data received before a protocol was attached, or while reading was paused."""
@@ -92,7 +92,7 @@ class End(asyncio.Transport):
 
     def take(self, item: Any) -> None:
         """Handle data or end of stream in the receiving process."""
-        if self.is_over:
+        if self.is_closed:
             return
         if self.protocol is None or (not self._is_reading and item is not RESET):
             self._unread.append(item)
@@ -100,26 +100,26 @@ class End(asyncio.Transport):
             self.protocol.data_received(item)
         elif item is END:
             self.protocol.eof_received()
-            if not self.is_over:
-                self.is_over = True
+            if not self.is_closed:
+                self.is_closed = True
                 self._network.post(self, END)
                 self.protocol.connection_lost(None)
         else:
-            self.is_over = True
+            self.is_closed = True
             self.protocol.connection_lost(ConnectionResetError("the connection was reset"))
 
     # The transport interface.
 
     def write(self, data: Any) -> None:
-        if not self.is_over and data:
+        if not self.is_closed and data:
             self._network.post(self, bytes(data))
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
 
     def _close_with(self, item: str) -> None:
-        if not self.is_over:
-            self.is_over = True
+        if not self.is_closed:
+            self.is_closed = True
             self._network.post(self, item)
             if self.protocol is not None:
                 self.process.loop.call_soon(self.protocol.connection_lost, None)
@@ -131,7 +131,7 @@ class End(asyncio.Transport):
         self._close_with(RESET)
 
     def is_closing(self) -> bool:
-        return self.is_over
+        return self.is_closed
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return (self.peer_machine.name, 1) if name == "peername" else default
@@ -154,7 +154,7 @@ class End(asyncio.Transport):
         return self._is_reading
 
     def get_write_buffer_size(self) -> int:
-        return sum(len(item) for item in self.stuck if isinstance(item, bytes))
+        return sum(len(item) for item in self.held_back if isinstance(item, bytes))
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         pass
@@ -178,8 +178,10 @@ class SimNetwork:
         """(from, to) pairs on which sending loses the data and breaks the connection."""
         self.closed_ports: set[tuple[str, int]] = set()
         """Addresses to which a firewall drops connection attempts."""
-        self.listening: dict[tuple[str, int], tuple[_Listening, Callable[[End], None]]] = {}
-        self._ends: dict[Process, dict[End, None]] = {}
+        self.listening: dict[
+            tuple[str, int], tuple[_Listener, Callable[[ConnectionEnd], None]]
+        ] = {}
+        self._ends: dict[Process, dict[ConnectionEnd, None]] = {}
 
     # The interface used by event loops.
 
@@ -189,7 +191,7 @@ class SimNetwork:
         """Accept connections and pass each endpoint to the callback."""
         if (host, port) in self.listening:
             raise OSError(98, "address already in use")
-        server = _Listening(self, (host, port), process)
+        server = _Listener(self, (host, port), process)
         self.listening[host, port] = (server, on_connection)
         process.on_exit.append(server.close)
         return server
@@ -225,7 +227,10 @@ class SimNetwork:
             self.world.after(back_s, process.receive, _complete_dial, future, None, error)
             return
         server, on_connection = stored
-        local, remote = End(self, process, machine), End(self, server.process, process.machine)
+        local, remote = (
+            ConnectionEnd(self, process, machine),
+            ConnectionEnd(self, server.process, process.machine),
+        )
         local.other, remote.other = remote, local
         remote.address = address
         for end in (local, remote):
@@ -233,13 +238,13 @@ class SimNetwork:
                 self._ends[end.process] = {}
                 end.process.on_exit.append(lambda gone=end.process: self._process_gone(gone))
             self._ends[end.process][end] = None
-        remote.last_s = self.world.now + back_s
+        remote.last_arrival_s = self.world.now + back_s
         server.process.receive(on_connection, remote, is_io=True)
-        self.world.at(remote.last_s, self._connected, local, future)
+        self.world.at(remote.last_arrival_s, self._connected, local, future)
 
-    def _connected(self, end: End, future: "asyncio.Future[Any]") -> None:
+    def _connected(self, end: ConnectionEnd, future: "asyncio.Future[Any]") -> None:
         if future.done():
-            end.is_over = True
+            end.is_closed = True
             self.post(end, RESET)
         else:
             end.process.receive(_complete_dial, future, end, None, is_io=True)
@@ -260,32 +265,34 @@ class SimNetwork:
                 wait_s *= 2
         return delay_s
 
-    def post(self, end: End, item: Any) -> None:
+    def post(self, end: ConnectionEnd, item: Any) -> None:
         """Send an item after everything that this side sent earlier."""
         if end.is_broken:
             return
         source, target = end.process.machine.name, end.peer_machine.name
-        end.last_s = max(self.world.now + self._transit_s(source, target), end.last_s)
-        self.world.at(end.last_s, self._arrive, end, item)
+        end.last_arrival_s = max(
+            self.world.now + self._transit_s(source, target), end.last_arrival_s
+        )
+        self.world.at(end.last_arrival_s, self._arrive, end, item)
 
-    def _arrive(self, end: End, item: Any) -> None:
+    def _arrive(self, end: ConnectionEnd, item: Any) -> None:
         source, target = end.process.machine.name, end.peer_machine.name
         if end.is_broken:
             return
-        if end.stuck or (source, target) in self.blocked:
-            end.stuck.append(item)
+        if end.held_back or (source, target) in self.blocked:
+            end.held_back.append(item)
         elif (source, target) in self.swallowed and isinstance(item, bytes):
             self.sever(end)
         else:
             self._deliver(end.other, item)
 
-    def _deliver(self, end: End, item: Any) -> None:
+    def _deliver(self, end: ConnectionEnd, item: Any) -> None:
         if item in (RESET, END):
             self._ends.get(end.process, {}).pop(end, None)
-        if not end.process.is_alive or (end.is_over and item not in (RESET, END)):
+        if not end.process.is_alive or (end.is_closed and item not in (RESET, END)):
             # The kernel resets a dead process's connections. A powered-off machine does so when it
             # restarts.
-            if isinstance(item, bytes) and not end.other.is_over:
+            if isinstance(item, bytes) and not end.other.is_closed:
                 self.world.after(
                     self._transit_s(end.process.machine.name, end.peer_machine.name),
                     end.other.process.receive,
@@ -295,11 +302,11 @@ class SimNetwork:
             return
         end.process.receive(end.take, item, is_io=True)
 
-    def sever(self, end: End) -> None:
+    def sever(self, end: ConnectionEnd) -> None:
         """Break a connection and drop its data in flight. Both sides detect this soon."""
         for side in (end, end.other):
             side.is_broken = True
-            side.stuck.clear()
+            side.held_back.clear()
             self._ends.get(side.process, {}).pop(side, None)
             self.world.after(
                 self.world.rng.uniform(0.0, 0.05), side.process.receive, side.take, RESET
@@ -314,8 +321,8 @@ class SimNetwork:
 
     def _process_gone(self, process: Process) -> None:
         for end in self._ends.pop(process, {}):
-            if not end.is_over:
-                end.is_over = True
+            if not end.is_closed:
+                end.is_closed = True
                 self.post(end, RESET)
 
     # Faults.
@@ -340,11 +347,11 @@ class SimNetwork:
             for end in list(ends):
                 for side in (end, end.other):
                     if (side.process.machine.name, side.peer_machine.name) == (source, target):
-                        self._deliver_stuck(side)
+                        self._deliver_held_back(side)
 
-    def _deliver_stuck(self, end: End) -> None:
-        while end.stuck and not end.is_broken:
-            self._deliver(end.other, end.stuck.popleft())
+    def _deliver_held_back(self, end: ConnectionEnd) -> None:
+        while end.held_back and not end.is_broken:
+            self._deliver(end.other, end.held_back.popleft())
 
     def heal(self) -> None:
         """Clear all network faults."""
@@ -357,7 +364,9 @@ class SimNetwork:
         self.closed_ports.clear()
 
 
-def _complete_dial(future: "asyncio.Future[Any]", end: End | None, error: Exception | None) -> None:
+def _complete_dial(
+    future: "asyncio.Future[Any]", end: ConnectionEnd | None, error: Exception | None
+) -> None:
     if future.done():
         if end is not None:
             end.abort()

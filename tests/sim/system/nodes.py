@@ -19,7 +19,7 @@ from coordinator.consensus.node import PATCHES
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.patches.membership import REMOVED
 from coordinator.node import Node, StartError
-from tests.sim.cluster import SmallParts
+from tests.sim.cluster import SmallBatchesAndChunks
 from tests.sim.disk import SimDisk
 from tests.sim.system.loop import Machine, Process
 from tests.sim.system.network import SimNetwork
@@ -30,7 +30,7 @@ RAFT_PORT = 7071
 TICK_S = 0.05
 PING_S = 0.12
 """Ticks and pings are as rare as the timeouts allow, because they are a third of a run's work."""
-POWER_BACK_S = 0.3
+RESTART_DELAY_S = 0.3
 """Restart delay after a power cut."""
 
 
@@ -65,7 +65,7 @@ class SimPort(Acceptor):
             self._server.close()
 
 
-def consensus_of(
+def build_consensus_class(
     disk: SimDisk | None, compaction_entries: int, batch_bytes: int, chunk_bytes: int
 ) -> type[ConsensusNode]:
     """Build the production consensus class on a simulated disk.
@@ -74,7 +74,7 @@ def consensus_of(
     many.
     """
     durable: Any = partial(DurableLog, disk)
-    small: Any = partial(SmallParts, batch_bytes, chunk_bytes)
+    small: Any = partial(SmallBatchesAndChunks, batch_bytes, chunk_bytes)
     composed = [durable if disk and patch is DurableLog else patch for patch in PATCHES]
 
     class OnSimDisk(ConsensusNode):
@@ -102,7 +102,7 @@ def consensus_of(
 class NodeHost:
     """A cluster member: its machine, its disk and its current process.
 
-    `make` builds the node class for a disk, and `failed` reports a violation.
+    `build_node_class` takes the node's disk. `fail` reports a violation.
     """
 
     def __init__(
@@ -114,8 +114,8 @@ class NodeHost:
         *,
         seed: str,
         disk: SimDisk | None,
-        make: Callable[[SimDisk | None], type[Node]],
-        failed: Callable[[str], None],
+        build_node_class: Callable[[SimDisk | None], type[Node]],
+        fail: Callable[[str], None],
     ) -> None:
         self.world = world
         self.machine = machine
@@ -129,15 +129,15 @@ class NodeHost:
         self.is_being_removed = False
         self.bootstrap = False
         """Whether the next process starts with `--bootstrap`."""
-        self.past: list[tuple[Process, Node]] = []
+        self.started_processes: list[tuple[Process, Node]] = []
         """Every process started so far, with its node."""
         self.on_applied: Callable[[Node], None] = lambda _node: None
         """Called after each batch of entries that the node applies."""
         self._network = network
         self.settings = settings
         self._seed = seed
-        self._make = make
-        self._failed = failed
+        self._build_node_class = build_node_class
+        self._fail = fail
         self.is_leaving = False
         """Whether a graceful stop was requested."""
 
@@ -167,7 +167,7 @@ class NodeHost:
         self.boots += 1
         self.process = process = Process(self.machine, f"{self.name}.{self.boots}", self._network)
         process.lost_power = self._lose_power
-        process.on_error = lambda message: self._failed(f"{process.name}: {message}")
+        process.on_error = lambda message: self._fail(f"{process.name}: {message}")
         process.on_exit.append(self._on_exit)
         process.receive(lambda: process.start(self._run_until_exit(process), "life"))
 
@@ -178,12 +178,12 @@ class NodeHost:
         except StartError as error:
             message = str(error)
         if not self.has_broken_disk and not (self.is_being_removed and REMOVED in message):
-            self._failed(f"{process.name} ends itself: {message}")
+            self._fail(f"{process.name} ends itself: {message}")
         self._lose_power()
 
     async def _run_node(self, process: Process) -> str:
         """Start the node, and return the message of the fatal error that ends it."""
-        node = self._make(self.disk)(
+        node = self._build_node_class(self.disk)(
             self.settings,
             bootstrap=self.bootstrap,
             clock=NodeClock(self.machine),
@@ -192,7 +192,7 @@ class NodeHost:
         self.node = node
         node.store.on_change(lambda: self.on_applied(node))
         self.bootstrap = False
-        self.past.append((process, node))
+        self.started_processes.append((process, node))
         await node.start()
         assert node.fatal is not None
         return await node.fatal
@@ -207,7 +207,7 @@ class NodeHost:
 
     def _lose_power(self) -> None:
         self.kill()
-        self.world.after(POWER_BACK_S, self.boot)
+        self.world.after(RESTART_DELAY_S, self.boot)
 
     def stop(self) -> None:
         """Stop gracefully, as in a deploy: transfer leadership and close connections."""
@@ -235,7 +235,7 @@ class NodeHost:
 
     def clean_up(self) -> None:
         """Close the sockets that are still open after a run."""
-        for process, node in self.past:
+        for process, node in self.started_processes:
             process.loop.close_all([node.app[APP_CONTEXT].forwarder.close()])
 
     def submit(self, action: Callable[[Node], Any]) -> None:

@@ -117,7 +117,7 @@ class OwnershipChecker:
         run.is_over = False
         return run
 
-    def started(self, run: ShardRun) -> None:
+    def record_started(self, run: ShardRun) -> None:
         """Record that `on_start` has finished."""
         run.is_started = True
         self.log(f"{run.process.name} runs {run.shard.key}")

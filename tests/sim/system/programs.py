@@ -93,9 +93,9 @@ class Program:
         self.alive.remove(process)
         self.context.checker.record_exit(process)
         if not self.alive:
-            self.world.after(self.world.rng.uniform(*RESTART_S), self.ensure)
+            self.world.after(self.world.rng.uniform(*RESTART_S), self.ensure_running)
 
-    def ensure(self) -> None:
+    def ensure_running(self) -> None:
         """Start a process if none is running."""
         if self.is_wanted and not self.alive:
             self.boot()
@@ -124,6 +124,7 @@ class CallbackFaults:
     """The fraction of calls that block the whole event loop. A call that hangs only awaits."""
     block_s: float = 2.0
     slow_s: float = 0.05
+    """The longest duration of a call that neither hangs nor blocks."""
 
 
 class ExecutorProgram(Program):
@@ -140,6 +141,7 @@ class ExecutorProgram(Program):
         self.options: dict[str, Any] = {}
         """Further arguments of `Executor`."""
         self.memory: dict[str, int] = {}
+        """The memory use that each shard reports, by key."""
         self.work: Callable[[Shard, random.Random], Coroutine[Any, Any, None]] | None = None
         """Runs as a task of its own once a shard has started."""
         self._shard_loads = loads
@@ -231,14 +233,14 @@ class ExecutorProgram(Program):
         shard.set_load(self._shard_loads.get(shard.key, 1.0))
         if shard.key in self.memory:
             shard.set_memory(self.memory[shard.key])
-        checker.started(run)
+        checker.record_started(run)
         if self.work is not None:
             process.start(self.work(shard, rng), "work")
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
         checker = self.context.checker
         run = checker.run_of(process, shard)
-        if run is None:  # only prepared
+        if run is None:  # `on_prepare` ran for a handoff to this executor, but `on_start` never did
             await self._simulate_callback(process, rng)
             return
         checker.log(f"{process.name} stops {shard.key}")
@@ -278,7 +280,7 @@ class OperatorProgram(Program):
         super().__init__(context, machine, name)
         self.actions = 0
         self.refused = 0
-        self.is_undone = False
+        self.has_reverted_actions = False
         self._pending = 0
         self._operator: Operator | None = None
 
@@ -330,7 +332,7 @@ class OperatorProgram(Program):
                 await asyncio.sleep(0.1)
             for step in steps:
                 await asyncio.gather(*(until_decided(action, operator) for action in step))
-            self.is_undone = True
+            self.has_reverted_actions = True
 
         operator, process = self._operator, self.alive[-1]
         assert operator is not None

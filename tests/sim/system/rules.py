@@ -2,6 +2,10 @@
 
 Disabling a rule temporarily replaces one attribute of the product, so production code needs no
 switch. Each private function here takes the original attribute and returns its unsafe replacement.
+
+A new incarnation *supersedes* the previous one of the same name. A stop is *overdue* once it has
+exceeded the release timeout. The *claim window* is the time in which a cluster that lost its state
+collects executors' claims. *Siblings* are executors on one host that watch each other's lock files.
 """
 
 import contextlib
@@ -42,6 +46,7 @@ class Rule:
 
 def _supersede_without_waiting(original: Any) -> Any:
     def supersede(draft: Transaction, record: Executor, command: JoinExecutor) -> None:
+        # Claim to have proof that the previous incarnation is dead.
         holder = record.predecessor or record.incarnation
         original(draft, record, replace(command, predecessor_dead=holder))
 
@@ -78,7 +83,7 @@ def _treat_overdue_stops_as_finished(original: Any) -> Any:
     def track(self: SoftState, namespace: Any, now: float) -> None:
         original(self, namespace, now)
         for handoff in self.handoffs.overdue:
-            self.handoffs.overdue[handoff] = now - 1e6
+            self.handoffs.overdue[handoff] = now - 1e6  # so long ago that any lease has run out
 
     return track
 

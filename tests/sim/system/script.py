@@ -36,7 +36,7 @@ NETWORK_FAULTS: Final = EXECUTOR_NETWORK_FAULTS | {
     "slow_one_way": 4,
     "swallow_answers": 4,
 }
-NODES: Final = {
+NODE_FAULTS: Final = {
     "pause_node": 4,
     "transfer": 3,
     "compact": 1,
@@ -46,7 +46,7 @@ NODES: Final = {
     "flap": 1,
 }
 # Faults of nodes without disks, which lose their state at every restart.
-MEMORY: Final = {
+DISKLESS_FAULTS: Final = {
     "forget": 4,
     "lose_all": 1,
     "forget_two": 2,
@@ -54,7 +54,7 @@ MEMORY: Final = {
     "clocks_back": 0.3,
 }
 # Faults of nodes with disks.
-DISKS: Final = {
+DISK_FAULTS: Final = {
     "crash": 3,
     "crash_all": 4,
     "power_cut": 3,
@@ -63,12 +63,18 @@ DISKS: Final = {
     "old_journals": 1.5,
     "change_member": 5,
 }
-LOSE_STATE: Final = ("lose_all", "forget_two", "stale_survivor", "clocks_back", "old_journals")
+STATE_LOSING_FAULTS: Final = (
+    "lose_all",
+    "forget_two",
+    "stale_survivor",
+    "clocks_back",
+    "old_journals",
+)
 EPOCHS_NEED_SURVIVORS: Final = ("clocks_back", "old_journals")
 """After these faults, epochs keep rising only if an executor that knows the highest one survives.
 A random script cannot guarantee that, so it skips the epoch checks."""
 # Faults of executors, their callbacks and routers.
-PROGRAMS: Final = {
+PROGRAM_FAULTS: Final = {
     "pause_executor": 5,
     "suspend_executor": 2,
     "crash_executor": 6,
@@ -82,7 +88,7 @@ PROGRAMS: Final = {
     "block": 3,
     "crash_router": 1,
 }
-LOCKS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
+LOCK_FAULTS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
 """Every seed in which executors watch each other's locks has these."""
 
 
@@ -126,19 +132,19 @@ def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
     }
     kinds = (
         _choose(rng, NETWORK_FAULTS, rng.randint(0, 3))
-        | _choose(rng, NODES, rng.randint(0, 2))
-        | _choose(rng, DISKS if config.has_disks else MEMORY, rng.randint(1, 3))
-        | _choose(rng, PROGRAMS, rng.randint(0, 3))
+        | _choose(rng, NODE_FAULTS, rng.randint(0, 2))
+        | _choose(rng, DISK_FAULTS if config.has_disks else DISKLESS_FAULTS, rng.randint(1, 3))
+        | _choose(rng, PROGRAM_FAULTS, rng.randint(0, 3))
         | _choose(rng, actions, rng.randint(0, 4))
         | {rng.choice(MOVES): USUAL_WEIGHT}
     )
     if config.aim is not None:
         kinds[rng.choice(AIMS[config.aim].causes)] = USUAL_WEIGHT
     if config.has_locks and config.watches_siblings:
-        kinds |= LOCKS
+        kinds |= LOCK_FAULTS
     if "restore" in kinds:
         kinds["backup"] = kinds["restore"]
-        if not kinds.keys().isdisjoint(LOSE_STATE):
+        if not kinds.keys().isdisjoint(STATE_LOSING_FAULTS):
             kinds.pop("lease", None)  # a restore would lengthen it again; see `OperatorActions`
     return kinds
 
@@ -156,7 +162,7 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
         # The remote end is equally likely to be a node or an executor.
         peer = rng.choice([other, executor])
         link_ends = (node, peer) if rng.random() < 0.5 else (peer, node)
-        about_executor = kind in PROGRAMS | LOCKS | ACTIONS | EXECUTOR_NETWORK_FAULTS
+        about_executor = kind in PROGRAM_FAULTS | LOCK_FAULTS | ACTIONS | EXECUTOR_NETWORK_FAULTS
         span_s = (
             rng.choice(SPANS_IN_LEASES) * config.lease_s if about_executor else rng.choice(SPANS_S)
         )

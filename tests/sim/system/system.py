@@ -3,6 +3,10 @@
 After the faults, every shard must be owned and running within a time limit, no handoff may remain
 open, and nodes and routers must agree with the executors. The operator only reverts its own
 actions, and repairs nothing.
+
+`Scenario` wires the parts together. `OwnershipChecker` looks for concurrent owners, `Counters` for
+shard state that a stop failed to save, and `Replicas` for diverged nodes and stale reads. All
+violations end up in `checker.violation`.
 """
 
 import asyncio
@@ -31,7 +35,7 @@ from tests.sim.system.injector import FaultTargets, Injector
 from tests.sim.system.lookups import LookupWorkload, serve
 from tests.sim.system.loop import Machine
 from tests.sim.system.network import SimNetwork
-from tests.sim.system.nodes import API_PORT, NodeHost, SimPort, consensus_of, settings_of
+from tests.sim.system.nodes import API_PORT, NodeHost, SimPort, build_consensus_class, settings_of
 from tests.sim.system.ownership import OwnershipChecker
 from tests.sim.system.programs import (
     ExecutorProgram,
@@ -42,7 +46,7 @@ from tests.sim.system.programs import (
 )
 from tests.sim.system.reader import Reader
 from tests.sim.system.replicas import Replicas
-from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, LOSE_STATE, draw
+from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, STATE_LOSING_FAULTS, draw
 from tests.sim.world import World
 
 CHECK_INTERVAL_S: Final = 0.1
@@ -65,9 +69,13 @@ class Outcome:
     crashes: int
     partitions: int
     moves: int
+    """How often a shard started on another executor than before."""
     starts: int
+    """The calls of `on_start`."""
     actions: int
+    """The operator's actions."""
     responses: int
+    """The HTTP responses that clients received."""
     reads: int
     """The linearizable lookups that were checked."""
     comparisons: int
@@ -167,10 +175,10 @@ class Scenario:
     def _make_nodes(self, names: list[str], addresses: list[str]) -> dict[str, NodeHost]:
         config = self.config
 
-        def make(disk: SimDisk | None) -> type[Node]:
+        def build_node_class(disk: SimDisk | None) -> type[Node]:
             class SimulatedNode(Node):
                 port_type = SimPort
-                consensus_type = consensus_of(
+                consensus_type = build_consensus_class(
                     disk, config.compaction_entries, config.batch_bytes, config.chunk_bytes
                 )
 
@@ -188,8 +196,8 @@ class Scenario:
                 node_settings,
                 seed=f"system {self.seed}",
                 disk=SimDisk(name) if config.has_disks else None,
-                make=make,
-                failed=self.checker.fail,
+                build_node_class=build_node_class,
+                fail=self.checker.fail,
             )
         for name in names[len(names) - config.spares :]:
             # Spares start as non-members, but only nodes with disks can be added.
@@ -206,7 +214,10 @@ class Scenario:
 
     def _add_lookups(self) -> None:
         self.convergence.lookups = lookups = LookupWorkload(self.context, self._machine("v1"), "v1")
-        lookups.keys, lookups.have_faults_ended = self.keys, lambda: self.operator.is_undone
+        lookups.keys, lookups.have_faults_ended = (
+            self.keys,
+            lambda: self.operator.has_reverted_actions,
+        )
         self._clients.append(lookups)
         for program in self.executors.values():
             program.work = serve
@@ -241,7 +252,7 @@ class Scenario:
             comparisons=self.replicas.comparisons,
             saves=self.counters.saves,
             terms=terms,
-            member_changes=injector.changes.finished,
+            member_changes=injector.member_changes.finished,
             settled_s=round(self.settled_s, 3),
             digest=self.checker.digest,
         )
@@ -251,26 +262,29 @@ class Scenario:
 
     def _run(self) -> None:
         world = self.world
-        self.actions.may_lengthen_lease = not any(e.kind in LOSE_STATE for e in self.script)
+        self.actions.may_lengthen_lease = not any(
+            e.kind in STATE_LOSING_FAULTS for e in self.script
+        )
         for host in self.nodes.values():
             world.at(world.rng.uniform(0.0, 0.5), host.boot)
         for program in (*self.executors.values(), *self._clients):
-            world.at(world.rng.uniform(0.2, BOOT_S), program.ensure)
+            world.at(world.rng.uniform(0.2, BOOT_S), program.ensure_running)
         for event in self.script:
             world.at(event.at_s, self._inject, event)
-        world.run_until(BOOT_S + self.config.faults_s, self._has_violation)
+        world.run_until(BOOT_S + self.config.faults_s, stop_when=self._has_violation)
         if self._has_violation():
             return
         self.injector.end()
-        self.operator.undo(self.actions.reverting(list(self.executors)))
+        self.operator.undo(self.actions.revert_steps(list(self.executors)))
         self._settle()
         if not self._has_violation():
             self.convergence.check_final_state(event.kind for event in self.script)
+            # After a loss of state, the event log may lack reports that were made.
             events = (
                 None if self.replicas.has_lost_state else list(self.convergence.namespace().events)
             )
-            if broken := self.counters.broken_promise(events):
-                self.checker.fail(broken)
+            if violation := self.counters.first_violation(events):
+                self.checker.fail(violation)
 
     def _record_error(self, text: str, error: BaseException | None) -> None:
         """Treat a logged exception as a failure, even if the code recovers from it."""
@@ -293,18 +307,20 @@ class Scenario:
         settled_at_s: float | None = None
         while not self._has_violation():
             unmet = self.convergence.unmet_condition()
-            if self.injector.changes.started > self.injector.changes.finished:
+            if self.injector.member_changes.started > self.injector.member_changes.finished:
                 unmet = "a membership change is not finished"
             if unmet is not None:
                 settled_at_s = None
-                if world.now > faults_ended_s + self.config.bound_s:
-                    self.checker.fail(f"not settled after {self.config.bound_s:.1f} s: {unmet}")
+                if world.now > faults_ended_s + self.config.convergence_timeout_s:
+                    self.checker.fail(
+                        f"not settled after {self.config.convergence_timeout_s:.1f} s: {unmet}"
+                    )
             elif settled_at_s is None:
                 settled_at_s = world.now
             elif world.now >= settled_at_s + stable_for_s:
                 self.settled_s = max(0.0, settled_at_s - faults_ended_s)
                 return
-            world.run_until(world.now + CHECK_INTERVAL_S, self._has_violation)
+            world.run_until(world.now + CHECK_INTERVAL_S, stop_when=self._has_violation)
 
     def _inject(self, event: Event) -> None:
         self.checker.log(str(event))

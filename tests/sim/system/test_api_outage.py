@@ -10,13 +10,17 @@ import pytest
 
 from tests.sim.system.config import BOOT_S
 from tests.sim.system.system import Scenario
-from tests.sim.system.test_system import MIX
+from tests.sim.system.test_system import SINGLE_FAULT_CONFIG
 
 pytestmark = pytest.mark.long
 
 
 def test_closing_the_leaders_api_port_stops_no_shard():
-    scenario = Scenario(1, only=(), config=replace(MIX, faults_s=8.0 + 4 * MIX.lease_s))
+    scenario = Scenario(
+        seed=1,
+        only=(),
+        config=replace(SINGLE_FAULT_CONFIG, faults_s=8.0 + 4 * SINGLE_FAULT_CONFIG.lease_s),
+    )
     starts_at_closing = []
 
     def close_if_leading(node):

@@ -20,6 +20,7 @@ def test_shards_end_and_are_recreated_without_a_violation(seed):
 
 
 def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
+    # Retiring a shard now deletes it at once, instead of first asking its owner to stop it.
     def delete(txn, shard, *_, **__):
         txn.shards[shard.key] = None
 

@@ -1,14 +1,14 @@
 """Recoveries from a survivor that is far behind, and restarts that need no recovery.
 
 In a *recovery*, the cluster has lost log entries and rebuilds ownership from the executors' claims.
-`run` plays a script in the system simulation and asserts that no invariant is violated. `times`
-lists when shards started or stopped. `line(time, kind, machines)` is one fault or operator action;
-`test_rules.line` explains its arguments.
+`run_script` runs the system simulation and asserts that no invariant is violated. `shard_times`
+lists when shards started or stopped. `line(time, kind, machines)` is one fault or operator action,
+which lasts `span_s`. A drain of "e2 e1" drains e2; the second name is unused.
 """
 
 import pytest
 
-from tests.sim.system.test_recovery import recoveries, run, times
+from tests.sim.system.test_recovery import count_recoveries, run_script, shard_times
 from tests.sim.system.test_rules import line
 
 pytestmark = pytest.mark.long
@@ -26,28 +26,29 @@ def only_n3_survives(behind_s, lost_s):
     ]
 
 
-def test_an_executor_whose_restart_was_lost_is_not_superseded():
+def test_an_executor_whose_restart_was_lost_keeps_its_new_process():
     # e1 restarts while n3 is cut off, so the survivor knows only e1's previous incarnation.
-    script = [*only_n3_survives(behind_s=8.0, lost_s=13.0), line(9.5, "crash_executor", "e1 e2")]
-    scenario = run(*script, lease_s=4.0)
-    assert recoveries(scenario) == 1
+    script = [*only_n3_survives(behind_s=8.0, lost_s=13.0), line(9.5, "crash_executor", "e1")]
+    scenario = run_script(*script, lease_s=4.0)
+    assert count_recoveries(scenario) == 1
     assert scenario.executors["e1"].boots == 2  # its second process was not forced to exit
 
 
 def test_a_restarted_executor_keeps_the_shards_assigned_to_it_in_lost_entries():
     # n3 sees neither e1's new process take over nor the drain of e2.
-    crash, drain = line(8.0, "crash_executor", "e1 e2"), line(13.0, "drain", "e2 e1")
-    scenario = run(
+    crash, drain = line(8.0, "crash_executor", "e1"), line(13.0, "drain", "e2 e1")
+    scenario = run_script(
         *only_n3_survives(behind_s=10.0, lost_s=15.0), crash, drain, lease_s=4.0, faults_s=22.0
     )
-    assert recoveries(scenario) == 1
-    assert not times(scenario, "stops", since=15.0, until=23.0)
+    assert count_recoveries(scenario) == 1
+    assert not shard_times(scenario, "stops", since=15.0, until=23.0)
 
 
 @pytest.mark.parametrize("command", ["drain", "park"])
 def test_a_hung_stop_starts_no_recovery_after_a_restart_of_all_nodes(command):
     # Stops hang for 6.5 leases, so they are still running when all nodes crash at 12 s.
-    hangs = [line(7.0, "hang", f"{name} e1", span_s=2.0, share=1.0) for name in ("e1", "e2", "e3")]
+    hangs = [line(7.0, "hang", name, span_s=2.0, share=1.0) for name in ("e1", "e2", "e3")]
+    # `share` selects the shard to park.
     actions = [line(7.1, command, "e1 e2", share=n / 4) for n in range(4)]
-    scenario = run(*hangs, *actions, line(12.0, "crash_all", span_s=0.1), has_disks=True)
-    assert recoveries(scenario) == 0
+    scenario = run_script(*hangs, *actions, line(12.0, "crash_all", span_s=0.1), has_disks=True)
+    assert count_recoveries(scenario) == 0

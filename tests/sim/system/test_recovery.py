@@ -1,9 +1,10 @@
 """The simulated system recovers by itself from each node fault, and epochs never go back.
 
-`run` plays a script and asserts that no invariant is violated, which includes the epoch checks. The
+`run_script` asserts that no invariant is violated, which includes the epoch checks. The
 main fault strikes at `FAULT_S`. In a *recovery*, the cluster has lost log entries and rebuilds
 ownership from the executors' claims. A *journal* is a node's log on disk. `line(time, kind,
-machines)` is one fault or operator action; `test_rules.line` explains its arguments.
+machines)` is one fault or operator action; `span_s` is its duration and `share` its severity or
+variant. A cordon or drain of "e1 e2" applies to e1, and a pin is to e2.
 """
 
 import pytest
@@ -16,14 +17,14 @@ pytestmark = pytest.mark.long
 FAULT_S = 12.0
 
 
-def run(*script, **config):
+def run_script(*script, **config):
     """Run a script that must violate no invariant."""
-    scenario = scenario_of(RuleCase(script, config={"faults_s": 16.0, **config}), 1)
+    scenario = scenario_of(RuleCase(script, config={"faults_s": 16.0, **config}), seed=1)
     assert scenario.run().violation is None
     return scenario
 
 
-def times(scenario, verb, since=FAULT_S, until=18.0):
+def shard_times(scenario, verb, since=FAULT_S, until=18.0):
     """Return the times in a period at which a shard "starts" or "stops", as `verb` selects."""
     assert float(scenario.checker.lines[0].split()[0]) < since, "the history was truncated"
     lines = (text.split() for text in scenario.checker.lines)
@@ -32,11 +33,11 @@ def times(scenario, verb, since=FAULT_S, until=18.0):
 
 def state_of(scenario):
     """Return the final state of n1."""
-    _process, node = scenario.nodes["n1"].past[-1]
+    _process, node = scenario.nodes["n1"].started_processes[-1]
     return node.store.state
 
 
-def recoveries(scenario):
+def count_recoveries(scenario):
     """Count the recoveries, each of which opens a claim window."""
     events = state_of(scenario).namespaces["jobs"].events
     return sum(event.kind is EventKind.CLAIMS_OPENED for event in events)
@@ -49,43 +50,46 @@ def test_old_journals_cause_one_recovery(lost_change, down_leases):
     # Copy the journals at 6 s. At `FAULT_S`, stop all nodes for `down_leases` leases and restart
     # them from the copies, which lack the change made at 7 s.
     restore = line(FAULT_S - 6.0, "old_journals", span_s=6.0 / lease_s, share=down_leases / 2)
-    scenario = run(restore, line(7.0, lost_change, "e1 e2"), has_disks=True, lease_s=lease_s)
-    assert recoveries(scenario) == 1
+    scenario = run_script(restore, line(7.0, lost_change, "e1 e2"), has_disks=True, lease_s=lease_s)
+    assert count_recoveries(scenario) == 1
+    # An outage of two leases stops every shard. After an immediate restart, none may stop.
     if not down_leases:
-        assert not times(scenario, "stops", until=FAULT_S + 2 * lease_s)
+        assert not shard_times(scenario, "stops", until=FAULT_S + 2 * lease_s)
 
 
 def test_a_restart_from_current_journals_changes_nothing():
-    scenario = run(line(FAULT_S, "crash_all", span_s=0.1), has_disks=True)
-    assert recoveries(scenario) == 0
+    scenario = run_script(line(FAULT_S, "crash_all", span_s=0.1), has_disks=True)
+    assert count_recoveries(scenario) == 0
     assert state_of(scenario).format == 1  # no entry needed a newer storage format
-    assert not times(scenario, "stops")
+    assert not shard_times(scenario, "stops")
 
 
 def test_a_rolling_restart_withholds_no_assignments():
     restarts = [line(8.0 + 1.5 * n, "restart_node", f"n{n}", span_s=0.1) for n in (1, 2, 3)]
-    scenario = run(*restarts, has_disks=True)
+    scenario = run_script(*restarts, has_disks=True)
     for host in scenario.nodes.values():
-        _process, node = host.past[-1]
+        _process, node = host.started_processes[-1]
         assert host.boots == 2
         # Only a restart of all nodes at once makes the leader withhold assignments for a lease.
         assert node.leader.restart.hold_ends == {}
 
 
 def test_with_clocks_set_back_one_survivor_raises_the_epochs_of_unclaimed_shards():
-    # The highest epochs go to e2, which does not survive.
+    # The highest epochs go to e2, which does not survive. All nodes then lose their state and
+    # restart with their clocks ten minutes back, so only e1 knows how high epochs were.
     moves = [line(7.0 + n / 4, "pin", "e1 e2", share=n % 4 / 8) for n in range(4)]
     crashes = [line(FAULT_S, "crash_executor", name) for name in ("e2", "e3")]
-    scenario = run(*moves, *crashes, line(FAULT_S, "clocks_back", span_s=0.1))
+    scenario = run_script(*moves, *crashes, line(FAULT_S, "clocks_back", span_s=0.1))
     events = state_of(scenario).namespaces["jobs"].events
     assert EventKind.EPOCH_FLOOR_RAISED in {event.kind for event in events}
 
 
 def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
-    scenario = run(line(10.0, "flap"), line(FAULT_S, "isolate_executor", "e1 e2", span_s=6.0))
+    scenario = run_script(line(10.0, "flap"), line(FAULT_S, "isolate_executor", "e1", span_s=6.0))
     # "flap" changes the leader every 1.4 s. A leader waits 1 % longer than the lease of 2 s.
     term_s, lease_s = 1.4, 2.02
-    assert times(scenario, "starts", until=FAULT_S + term_s + lease_s + 0.5)
+    # e1's shards start elsewhere within one term and one lease, plus 0.5 s to place and start them.
+    assert shard_times(scenario, "starts", until=FAULT_S + term_s + lease_s + 0.5)
 
 
 @pytest.mark.parametrize(
@@ -98,11 +102,19 @@ def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
         (line(FAULT_S, "close_leader_api", span_s=3.0), 3),
         (line(FAULT_S, "freeze_follower", span_s=3.0), 3),
     ],
+    ids=[
+        "two of five empty with bootstrap",
+        "two of three empty",
+        "two of three empty with bootstrap",
+        "leader API closed for three leases",
+        "follower paused for three leases",
+    ],
 )
-def test_node_faults_stop_no_shard_and_lose_no_action(fault, nodes):
-    scenario = run(line(9.0, "cordon", "e1 e2"), fault, nodes=nodes, lease_s=4.0)
-    assert not times(scenario, "stops")
+def test_node_faults_stop_no_shard_and_keep_an_earlier_cordon(fault, nodes):
+    scenario = run_script(line(9.0, "cordon", "e1 e2"), fault, nodes=nodes, lease_s=4.0)
+    assert not shard_times(scenario, "stops")
     events = state_of(scenario).namespaces["jobs"].events
+    # The cordon from before the fault is still on record.
     assert EventKind.CORDON_STARTED in {event.kind for event in events}
 
 
@@ -110,14 +122,14 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
     # "change_member" adds a node that is not a member and removes one that is.
     names = ("n2", "n3", "n4", "n5", "n1", "n2")
     changes = [line(FAULT_S + 2.5 * n, "change_member", name) for n, name in enumerate(names)]
-    scenario = run(*changes, has_disks=True, nodes=5, spares=4, lease_s=4.0, faults_s=26.0)
-    assert [host.name for host in scenario.injector.changes.members] == ["n3", "n4", "n5"]
-    assert not times(scenario, "stops", until=30.0)
+    scenario = run_script(*changes, has_disks=True, nodes=5, spares=4, lease_s=4.0, faults_s=26.0)
+    assert [host.name for host in scenario.injector.member_changes.members] == ["n3", "n4", "n5"]
+    assert not shard_times(scenario, "stops", until=30.0)
 
 
-def test_shrinking_to_one_node_while_a_leadership_probe_waits_for_the_other():
+def test_shrinking_to_one_node_during_a_leadership_check_stops_no_shard():
     # n2's replies to the leader are slow, so a leadership check for some heartbeat is likely to be
     # waiting for n2 when n2 is removed.
     slow = line(FAULT_S - 0.5, "slow_one_way", "n2 n1", span_s=2.0, share=0.15)
     script = [line(8.0, "transfer", "n1"), slow, line(FAULT_S, "change_member", "n2")]
-    assert not times(run(*script, has_disks=True, spares=1, executors=8), "stops")
+    assert not shard_times(run_script(*script, has_disks=True, spares=1, executors=8), "stops")

@@ -23,7 +23,7 @@ from tests.sim.system.system import Scenario
 pytestmark = pytest.mark.long
 
 TESTS = Path(__file__).resolve().parents[2]
-CALM = replace(
+BASE_CONFIG = replace(
     draw_config(0),
     delay_s=(0.0002, 0.002),
     executors=3,
@@ -65,44 +65,50 @@ class RuleCase:
 def line(at_s, kind, names="", span_s=1.0, share=0.0):
     """Build one line of a script: a fault (see `injector.py`) or an operator action (`actions.py`).
 
-    `names` lists machines. Most executor faults and actions affect only the first, so "e1 e2" means
-    e1; the second is the target of a move or pin. "transfer" makes the named node the leader.
+    `names` lists machines. An operator action always takes two: the executor to act on, and the
+    target of a move or pin. So a drain of "e1 e2" drains e1, and a move of "e3 e1" moves a shard to
+    e1. "transfer" makes the named node the leader.
     `span_s` is the duration. `share` selects the shard of an action, or the severity of a fault,
     such as the delay in leases of "slow" and "slow_one_way".
     """
     return (at_s, kind, tuple(names.split()), span_s, share)
 
 
-def slow_commits(share):
-    """From 9 s on, delay what the leader, n1, sends to its followers by up to `share` leases."""
+def slow_commits(delay_leases):
+    """From 9 s on, delay what the leader, n1, sends to its followers by up to this many leases."""
     return [
-        line(9.0, "slow_one_way", f"n1 {other}", span_s=20.0, share=share) for other in ("n2", "n3")
+        line(9.0, "slow_one_way", f"n1 {other}", span_s=20.0, share=delay_leases)
+        for other in ("n2", "n3")
     ]
 
 
 # e1 is paused beyond its lease. Its clock is slow and the nodes' clocks are fast.
 SKEWED_PAUSE = RuleCase(
-    [line(8.0, "pause_executor", "e1 e2", span_s=6.0)],
+    [line(8.0, "pause_executor", "e1", span_s=6.0)],
     rates={"e1": 0.99, **dict.fromkeys(NODES, 1.01)},
 )
 # e1 is drained while its callbacks hang.
 HUNG_STOPS = RuleCase(
-    [line(9.9, "hang", "e1 e2", span_s=1.0, share=1.0), line(10.0, "drain", "e1 e2")]
+    [line(9.9, "hang", "e1", span_s=1.0, share=1.0), line(10.0, "drain", "e1 e2")]
 )
+# Executors watch each other's lock files, and report one whose lock is free as dead.
 SIBLINGS = {"has_locks": True, "watches_siblings": True}
 CASES = {
-    "sibling-lock": RuleCase([line(8.0, "pause_executor", "e1 e2", span_s=1.5)], config=SIBLINGS),
+    # e1 is paused but alive, so the others must not report it as dead.
+    "sibling-lock": RuleCase([line(8.0, "pause_executor", "e1", span_s=1.5)], config=SIBLINGS),
+    # The same, but e1's lock file is replaced by an unlocked copy.
     "lock-identity": RuleCase(
-        [line(8.0, "pause_executor", "e1 e2", span_s=1.5), line(8.01, "replace_lock", "e1 e2")],
+        [line(8.0, "pause_executor", "e1", span_s=1.5), line(8.01, "replace_lock", "e1")],
         config=SIBLINGS,
     ),
-    "supersession-wait": RuleCase([line(8.0, "twin_executor", "e1 e2")]),
+    # A second process joins as e1 while the first still runs its shards.
+    "supersession-wait": RuleCase([line(8.0, "twin_executor", "e1")]),
     "lease-stretch": SKEWED_PAUSE,
     "lease-margin": SKEWED_PAUSE,
     # The leader changes while e1 is cut off but still has its lease.
     "new-leader-lease": RuleCase(
         [
-            line(10.0, "isolate_executor", "e1 e2", span_s=1.8),
+            line(10.0, "isolate_executor", "e1", span_s=1.8),
             line(10.2, "transfer", "n1"),
             line(10.4, "transfer", "n2"),
         ],
@@ -121,20 +127,19 @@ CASES = {
     ),
     "overdue-lease": HUNG_STOPS,
     "not-renewed": HUNG_STOPS,
+    # A heartbeat arrives while the entry that ends its incarnation is still being committed.
     "closing-unanswered": RuleCase(
         [
             line(8.0, "transfer", "n1"),
-            *slow_commits(0.07),
+            *slow_commits(delay_leases=0.07),
             # Repeatedly reconnect the executors at about the time their leases expire.
             *(
                 item
                 for turn in range(6)
                 for name in ("e1", "e2")
                 for item in (
-                    line(9.0 + 3 * turn, "slow", f"{name} e3", span_s=3.0, share=1.0),
-                    line(
-                        10.0 + 3 * turn, "isolate_executor", f"{name} e3", span_s=1.7 + 0.04 * turn
-                    ),
+                    line(9.0 + 3 * turn, "slow", name, span_s=3.0, share=1.0),
+                    line(10.0 + 3 * turn, "isolate_executor", name, span_s=1.7 + 0.04 * turn),
                 )
             ),
         ],
@@ -144,7 +149,7 @@ CASES = {
     # One shard moves back and forth, and every acknowledgement is sent again later.
     "ack-epoch": RuleCase(
         [
-            line(7.9, "slow", "e1 e2", span_s=12.0, share=0.6),
+            line(7.9, "slow", "e1", span_s=12.0, share=0.6),
             *(
                 line(
                     8.0 + 0.8 * turn,
@@ -162,7 +167,7 @@ CASES = {
     # The lease is halved and the leader changes, while e1 is cut off with the longer lease.
     "lease-bound": RuleCase(
         [
-            line(10.0, "isolate_executor", "e1 e2", span_s=3.0),
+            line(10.0, "isolate_executor", "e1", span_s=3.0),
             line(10.05, "lease", "e2 e3", span_s=1.0, share=0.1),
             line(10.2, "transfer", "n1"),
             line(10.3, "transfer", "n2"),
@@ -172,11 +177,11 @@ CASES = {
     # All nodes lose their state while e1 is cut off and still runs its shards.
     "claim-window": RuleCase(
         [
-            line(10.0, "isolate_executor", "e1 e2", span_s=6.0),
+            line(10.0, "isolate_executor", "e1", span_s=6.0),
             line(10.1, "lose_all", span_s=0.2),
             # Only new processes arrive. A survivor would delay all joins even without a window.
-            line(10.1, "crash_executor", "e2 e1"),
-            line(10.1, "crash_executor", "e3 e1"),
+            line(10.1, "crash_executor", "e2"),
+            line(10.1, "crash_executor", "e3"),
         ],
         config={"lease_s": 4.0},
     ),
@@ -186,7 +191,7 @@ CASES = {
             line(8.0, "old_journals", span_s=2.0),
             line(8.1, "drain", "e1 e2"),
             # Only a new process of the former owner can reach the restored nodes.
-            line(11.5, "crash_executor", "e1 e2"),
+            line(11.5, "crash_executor", "e1"),
             *(
                 line(11.99, "isolate_executor", name, span_s=3.0)
                 for name in ("e2", "e3", "r1", "r2")
@@ -199,7 +204,7 @@ CASES = {
         # The second process inherits the shards, but dies before its join is committed.
         [
             line(7.0, "transfer", "n1"),
-            *slow_commits(0.15),
+            *slow_commits(delay_leases=0.15),
             *(line(10.0 + n, "crash_twice", f"e{n}", share=1.4 + 0.4 * n) for n in (1, 2, 3)),
         ],
         seeds=range(1, 20),
@@ -215,7 +220,8 @@ UNIT_TESTS: Mapping[str, str] = {
 
 
 def scenario_of(case: RuleCase, seed: int) -> Scenario:
-    scenario = Scenario(seed, only=(), config=replace(CALM, **case.config))
+    """Build a simulation that runs the case's script instead of the seed's random one."""
+    scenario = Scenario(seed, only=(), config=replace(BASE_CONFIG, **case.config))
     scenario.script = [
         Event(number, at_s, kind, names, span_s, share)
         for number, (at_s, kind, names, span_s, share) in enumerate(case.script)
@@ -227,10 +233,11 @@ def scenario_of(case: RuleCase, seed: int) -> Scenario:
     return scenario
 
 
-def play(case: RuleCase, seed: int, without: Sequence[str] = ()) -> str | None:
+def violation_of(case: RuleCase, seed: int, without: Sequence[str] = ()) -> str | None:
     """Run a script without the named rules. Return the violation, or None if there was none."""
     with rules.left_out(without):
         scenario = scenario_of(case, seed)
+        # Old journals may have forgotten the highest epochs, so epochs are not checked after them.
         scenario.checker.epochs_may_drop = any(e.kind == "old_journals" for e in scenario.script)
         return scenario.run().violation
 
@@ -242,7 +249,7 @@ def _passes_with_all_rules(case: RuleCase, seed: int) -> bool:
     """Run a script with all rules enabled. The result is cached, because rules share scripts."""
     name = (id(case), seed)
     if name not in _PASSES_CACHE:
-        _PASSES_CACHE[name] = play(case, seed) is None
+        _PASSES_CACHE[name] = violation_of(case, seed) is None
     return _PASSES_CACHE[name]
 
 
@@ -263,7 +270,7 @@ def test_every_rule_has_a_scenario_or_a_unit_test():
 def test_fault_script_passes_with_the_rule_and_fails_without(rule):
     case = CASES[rule]
     for seed in case.seeds:
-        if play(case, seed, (rule,)) is not None:
+        if violation_of(case, seed, without=(rule,)) is not None:
             assert _passes_with_all_rules(case, seed), f"seed {seed} fails with all rules"
             return
     pytest.fail(f"none of {list(case.seeds)} sees that {rule} is missing")
@@ -283,6 +290,6 @@ def test_cited_unit_test_exists(rule):
 @pytest.mark.timeout(120)
 def test_hung_stop_does_not_block_reassignment():
     for_ever = 1e6
-    script = [line(9.9, "hang", "e1 e2", span_s=1.0, share=for_ever), line(10.0, "drain", "e1 e2")]
+    script = [line(9.9, "hang", "e1", span_s=1.0, share=for_ever), line(10.0, "drain", "e1 e2")]
     # With seed 2, the balancer later sends a shard back to e1, where its old stop still hangs.
-    assert play(RuleCase(script), 2) is None
+    assert violation_of(RuleCase(script), seed=2) is None

@@ -45,6 +45,7 @@ def test_a_seed_repeats_exactly_in_another_process():
         "import json, logging; from dataclasses import asdict; logging.disable(50);"
         "from tests.sim.system.system import run_seed; print(json.dumps(asdict(run_seed(2))))"
     )
+    # Another hash seed exposes any dependence on the order of a set.
     output = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "PYTHONHASHSEED": "7"},
