@@ -3,22 +3,27 @@
 A lookup is *lost* if it found no owner, and *misdirected* if it named an executor or epoch that did
 not run the shard then. Either is *excused* while a crashed owner's lease runs out.
 
-`Activity(kind, at, executor, incarnation, key, epoch, until)` is an event that an executor
-recorded, where `until` is the end of its lease. A *tenure* is one executor running one shard, from
-start to stop.
+An `Activity` is a start, stop or lease renewal that an executor recorded. A *tenure* is one
+executor running one shard, from start to stop. After a handoff, a lookup may still name the
+previous owner for `HANDOFF_S`: the *handoff window*.
 """
 
 from coordinator.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, classify
 from coordinator.demo.ownership import Activity, by_key, tenures_of
 
+
+def activity(kind, executor, *, at, lease_until, key="", epoch=0):
+    return Activity(kind, at, executor, incarnation="1", key=key, epoch=epoch, until=lease_until)
+
+
 # Executor "a" hands shard "k" over to "b" at time 10.
 HANDOFF = by_key(
     tenures_of(
         [
-            Activity("start", 0.0, "a", "1", "k", 1, 3.0),
-            Activity("stop", 10.0, "a", "1", "k", 1, 12.0),
-            Activity("start", 10.1, "b", "1", "k", 2, 13.0),
-            Activity("lease", 50.0, "b", "1", "", 0, 53.0),
+            activity("start", "a", at=0.0, key="k", epoch=1, lease_until=3.0),
+            activity("stop", "a", at=10.0, key="k", epoch=1, lease_until=12.0),
+            activity("start", "b", at=10.1, key="k", epoch=2, lease_until=13.0),
+            activity("lease", "b", at=50.0, lease_until=53.0),
         ]
     )
 )
@@ -26,14 +31,14 @@ HANDOFF = by_key(
 CRASHED = by_key(
     tenures_of(
         [
-            Activity("start", 0.0, "a", "1", "k", 1, 3.0),
-            Activity("lease", 20.0, "a", "1", "", 0, 22.5),
-            Activity("start", 23.0, "b", "1", "k", 2, 26.0),
-            Activity("lease", 50.0, "b", "1", "", 0, 53.0),
+            activity("start", "a", at=0.0, key="k", epoch=1, lease_until=3.0),
+            activity("lease", "a", at=20.0, lease_until=22.5),
+            activity("start", "b", at=23.0, key="k", epoch=2, lease_until=26.0),
+            activity("lease", "b", at=50.0, lease_until=53.0),
         ]
     )
 )
-CRASH = Crash("a", 20.0, lease_s=3.0)
+CRASH = Crash("a", at=20.0, lease_s=3.0)
 
 # Results of `classify_one`: the numbers of lost, misdirected and excused lookups.
 CORRECT, LOST, MISDIRECTED, EXCUSED = (0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)
@@ -51,8 +56,8 @@ def classify_one(lookup, tenures, crashes=(), outages=()):
 
 
 def test_a_lookup_of_the_running_owner_and_epoch_is_correct():
-    assert classify_one(lookup_at(5.0, "a", 1), HANDOFF) == CORRECT
-    assert classify_one(lookup_at(20.0, "b", 2), HANDOFF) == CORRECT
+    assert classify_one(lookup_at(5.0, "a", epoch=1), HANDOFF) == CORRECT
+    assert classify_one(lookup_at(20.0, "b", epoch=2), HANDOFF) == CORRECT
 
 
 def test_a_lookup_without_an_owner_is_lost():
@@ -61,32 +66,32 @@ def test_a_lookup_without_an_owner_is_lost():
 
 
 def test_another_executor_or_another_epoch_is_misdirected():
-    assert classify_one(lookup_at(5.0, "b", 2), HANDOFF) == MISDIRECTED
-    assert classify_one(lookup_at(5.0, "a", 9), HANDOFF) == MISDIRECTED
+    assert classify_one(lookup_at(5.0, "b", epoch=2), HANDOFF) == MISDIRECTED
+    assert classify_one(lookup_at(5.0, "a", epoch=9), HANDOFF) == MISDIRECTED
 
 
 def test_the_previous_owner_is_correct_only_within_the_handoff_window():
-    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", 1), HANDOFF) == CORRECT
-    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", 1), HANDOFF) == MISDIRECTED
+    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", epoch=1), HANDOFF) == CORRECT
+    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", epoch=1), HANDOFF) == MISDIRECTED
 
 
 def test_a_leader_outage_extends_the_handoff_window():
-    late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", 1)
-    assert classify_one(late, HANDOFF, outages=[Outage(9.9, 10.5)]) == CORRECT
-    assert classify_one(late, HANDOFF, outages=[Outage(40.0, 40.6)]) == MISDIRECTED
+    late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", epoch=1)
+    assert classify_one(late, HANDOFF, outages=[Outage(since=9.9, until=10.5)]) == CORRECT
+    assert classify_one(late, HANDOFF, outages=[Outage(since=40.0, until=40.6)]) == MISDIRECTED
 
 
 def test_a_stale_table_counts_as_misdirected_for_each_lookup():
     # One record stands for 60 lookups in a local routing table, from time 9 to 15.
-    lookup = Lookup(9.0, 15.0, "k", "a", 1, "table", 60)
+    lookup = Lookup(since=9.0, until=15.0, key="k", executor="a", epoch=1, way="table", count=60)
     assert classify([lookup], HANDOFF).misdirected == 60
 
 
 def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
     over_at = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
     assert classify_one(lookup_at(21.0), CRASHED, [CRASH]) == EXCUSED
-    assert classify_one(lookup_at(over_at - 0.1, "a", 1), CRASHED, [CRASH]) == EXCUSED
-    assert classify_one(lookup_at(over_at + 0.1, "a", 1), CRASHED, [CRASH]) == MISDIRECTED
+    assert classify_one(lookup_at(over_at - 0.1, "a", epoch=1), CRASHED, [CRASH]) == EXCUSED
+    assert classify_one(lookup_at(over_at + 0.1, "a", epoch=1), CRASHED, [CRASH]) == MISDIRECTED
     assert classify_one(lookup_at(over_at + 0.1), CRASHED, [CRASH]) == LOST
 
 
@@ -95,22 +100,24 @@ def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
     given_too_late = by_key(
         tenures_of(
             [
-                Activity("start", 0.0, "c", "1", "k", 1, 3.0),
-                Activity("stop", 19.9, "c", "1", "k", 1, 22.0),
-                Activity("start", 23.0, "b", "1", "k", 3, 26.0),
+                activity("start", "c", at=0.0, key="k", epoch=1, lease_until=3.0),
+                activity("stop", "c", at=19.9, key="k", epoch=1, lease_until=22.0),
+                activity("start", "b", at=23.0, key="k", epoch=3, lease_until=26.0),
             ]
         )
     )
-    assert classify_one(lookup_at(22.0, "a", 2), given_too_late, [CRASH]) == EXCUSED
+    assert classify_one(lookup_at(22.0, "a", epoch=2), given_too_late, [CRASH]) == EXCUSED
     assert classify_one(lookup_at(22.0), given_too_late, [CRASH]) == LOST
 
 
 def test_a_crash_does_not_excuse_lookups_of_other_shards():
-    others = by_key(tenures_of([Activity("start", 0.0, "b", "1", "k", 1, 60.0)]))
+    others = by_key(
+        tenures_of([activity("start", "b", at=0.0, key="k", epoch=1, lease_until=60.0)])
+    )
     assert classify_one(lookup_at(21.0), others, [CRASH]) == LOST
 
 
 def test_a_wrong_lookup_is_reported_with_its_context():
-    (example,) = classify([lookup_at(5.0, "b", 2)], HANDOFF).examples
+    (example,) = classify([lookup_at(5.0, "b", epoch=2)], HANDOFF).examples
     assert "http k 5.000" in example
     assert "b epoch 2" in example

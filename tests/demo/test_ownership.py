@@ -26,9 +26,9 @@ def handoff_tenures(stopped_at=10.0, started_at=10.1, epochs=(1, 2)):
     """The tenures of shard "k", which "a" stops and "b" starts."""
     return tenures_of(
         [
-            activity("start", 0.0, "a", "k", epochs[0]),
-            activity("stop", stopped_at, "a", "k", epochs[0]),
-            activity("start", started_at, "b", "k", epochs[1]),
+            activity("start", 0.0, "a", key="k", epoch=epochs[0]),
+            activity("stop", stopped_at, "a", key="k", epoch=epochs[0]),
+            activity("start", started_at, "b", key="k", epoch=epochs[1]),
         ]
     )
 
@@ -37,8 +37,8 @@ def test_an_orderly_handoff_is_one_move_without_overlap():
     tenures = handoff_tenures()
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
-    assert moves(tenures, 0.0, 100.0) == 1
-    assert moves(tenures, 10.2, 100.0) == 0  # this period begins after the move
+    assert moves(tenures, since=0.0, until=100.0) == 1
+    assert moves(tenures, since=10.2, until=100.0) == 0  # this period begins after the move
 
 
 def test_a_start_before_the_stop_is_an_overlap_of_that_length():
@@ -53,18 +53,29 @@ def test_repeated_or_decreasing_epochs_are_faults():
 
 
 def test_only_an_executor_that_regains_its_lease_may_reuse_an_epoch():
-    activities = [activity("start", 0.0, "a", "k", 5), activity("stop", 1.0, "a", "k", 5)]
-    assert epoch_faults(tenures_of([*activities, activity("start", 1.3, "a", "k", 5)])) == []
-    assert len(epoch_faults(tenures_of([*activities, activity("start", 1.3, "a", "k", 4)]))) == 1
-    assert len(epoch_faults(tenures_of([*activities, activity("start", 1.3, "b", "k", 5)]))) == 1
+    activities = [
+        activity("start", 0.0, "a", key="k", epoch=5),
+        activity("stop", 1.0, "a", key="k", epoch=5),
+    ]
+    assert (
+        epoch_faults(tenures_of([*activities, activity("start", 1.3, "a", key="k", epoch=5)])) == []
+    )
+    assert (
+        len(epoch_faults(tenures_of([*activities, activity("start", 1.3, "a", key="k", epoch=4)])))
+        == 1
+    )
+    assert (
+        len(epoch_faults(tenures_of([*activities, activity("start", 1.3, "b", key="k", epoch=5)])))
+        == 1
+    )
 
 
 def test_the_next_owner_must_exceed_an_epoch_that_was_raised_during_a_tenure():
     activities = [
-        activity("start", 0.0, "a", "k", 1),
-        activity("epoch", 5.0, "a", "k", 7),
-        activity("stop", 10.0, "a", "k", 7),
-        activity("start", 10.1, "b", "k", 6),
+        activity("start", 0.0, "a", key="k", epoch=1),
+        activity("epoch", 5.0, "a", key="k", epoch=7),
+        activity("stop", 10.0, "a", key="k", epoch=7),
+        activity("start", 10.1, "b", key="k", epoch=6),
     ]
     tenures = tenures_of(activities)
     assert (tenures[0].epoch_first, tenures[0].epoch_last) == (1, 7)
@@ -73,20 +84,22 @@ def test_the_next_owner_must_exceed_an_epoch_that_was_raised_during_a_tenure():
 
 def test_a_crashed_executor_stays_valid_until_the_end_of_its_last_noted_lease():
     activities = [
-        activity("start", 0.0, "a", "k", 1, until=3.0),
+        activity("start", 0.0, "a", key="k", epoch=1, until=3.0),
         activity("lease", 2.0, "a", until=4.5),
-        activity("start", 4.4, "b", "k", 2),
+        activity("start", 4.4, "b", key="k", epoch=2),
     ]
     (overlap,) = overlaps(tenures_of(activities))
     assert round(overlap.seconds, 6) == 0.1
-    assert overlaps(tenures_of([*activities[:2], activity("start", 4.5, "b", "k", 2)])) == []
+    assert (
+        overlaps(tenures_of([*activities[:2], activity("start", 4.5, "b", key="k", epoch=2)])) == []
+    )
 
 
 def test_a_stop_after_the_lease_is_valid_only_as_long_as_the_lease():
     activities = [
-        activity("start", 0.0, "a", "k", 1, until=3.0),
-        activity("stop", 9.0, "a", "k", 1, until=3.0),
-        activity("start", 5.0, "b", "k", 2),
+        activity("start", 0.0, "a", key="k", epoch=1, until=3.0),
+        activity("stop", 9.0, "a", key="k", epoch=1, until=3.0),
+        activity("start", 5.0, "b", key="k", epoch=2),
     ]
     assert overlaps(tenures_of(activities)) == []
 
@@ -94,11 +107,11 @@ def test_a_stop_after_the_lease_is_valid_only_as_long_as_the_lease():
 def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
     tenures = tenures_of(
         [
-            activity("start", 0.0, "a", "k", 1, until=3.0),
+            activity("start", 0.0, "a", key="k", epoch=1, until=3.0),
             activity("lease", 1.0, "a", until=4.0),
             activity("lease", 16.0, "a", until=16.0),
-            activity("stop", 16.1, "a", "k", 1, until=16.1),
-            activity("start", 5.0, "b", "k", 2),
+            activity("stop", 16.1, "a", key="k", epoch=1, until=16.1),
+            activity("start", 5.0, "b", key="k", epoch=2),
         ]
     )
     # The lease of "a" ran out at 4, during its pause. "b" has the default lease: 5 + 3.
@@ -108,11 +121,11 @@ def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
 
 def test_an_overlap_with_an_earlier_but_not_the_last_tenure_is_found():
     activities = [
-        activity("start", 0.0, "a", "k", 1),
-        activity("start", 1.0, "b", "k", 2, until=1.5),
-        activity("stop", 1.5, "b", "k", 2, until=1.5),
-        activity("start", 2.0, "c", "k", 3),
-        activity("stop", 20.0, "a", "k", 1),
+        activity("start", 0.0, "a", key="k", epoch=1),
+        activity("start", 1.0, "b", key="k", epoch=2, until=1.5),
+        activity("stop", 1.5, "b", key="k", epoch=2, until=1.5),
+        activity("start", 2.0, "c", key="k", epoch=3),
+        activity("stop", 20.0, "a", key="k", epoch=1),
     ]
     pairs = [
         (overlap.earlier.executor, overlap.later.executor)
@@ -123,25 +136,28 @@ def test_an_overlap_with_an_earlier_but_not_the_last_tenure_is_found():
 
 def test_two_processes_under_one_name_overlap_like_any_others():
     activities = [
-        activity("start", 0.0, "a", "k", 1, incarnation="1"),
-        activity("start", 1.0, "a", "k", 2, incarnation="2"),
+        activity("start", 0.0, "a", key="k", epoch=1, incarnation="1"),
+        activity("start", 1.0, "a", key="k", epoch=2, incarnation="2"),
     ]
     tenures = tenures_of(activities)
     assert len(overlaps(tenures)) == 1
-    assert moves(tenures, 0.0, 100.0) == 0
+    assert moves(tenures, since=0.0, until=100.0) == 0
 
 
 def test_a_restart_of_a_shard_by_its_own_executor_is_no_overlap():
     activities = [
-        activity("start", 0.0, "a", "k", 1),
-        activity("stop", 1.0, "a", "k", 1, until=4.0),
-        activity("start", 1.5, "a", "k", 2),
+        activity("start", 0.0, "a", key="k", epoch=1),
+        activity("stop", 1.0, "a", key="k", epoch=1, until=4.0),
+        activity("start", 1.5, "a", key="k", epoch=2),
     ]
     assert overlaps(tenures_of(activities)) == []
 
 
 def test_shards_are_checked_independently():
-    activities = [activity("start", 0.0, "a", "k", 5), activity("start", 1.0, "b", "l", 4)]
+    activities = [
+        activity("start", 0.0, "a", key="k", epoch=5),
+        activity("start", 1.0, "b", key="l", epoch=4),
+    ]
     tenures = tenures_of(activities)
     assert overlaps(tenures) == []
     assert epoch_faults(tenures) == []
@@ -150,11 +166,11 @@ def test_shards_are_checked_independently():
 
 def test_the_time_without_an_owner_counts_from_the_crash_and_is_infinite_without_a_successor():
     activities = [
-        activity("start", 0.0, "a", "k", 1),
-        activity("start", 0.0, "a", "l", 2),
-        activity("start", 0.0, "a", "m", 3),
-        activity("stop", 1.0, "a", "m", 3),
-        activity("start", 8.0, "b", "k", 4),
+        activity("start", 0.0, "a", key="k", epoch=1),
+        activity("start", 0.0, "a", key="l", epoch=2),
+        activity("start", 0.0, "a", key="m", epoch=3),
+        activity("stop", 1.0, "a", key="m", epoch=3),
+        activity("start", 8.0, "b", key="k", epoch=4),
     ]
     # "k" restarts 3 s after the crash, "l" never does, and "m" had stopped before it.
     assert orphaned_s(tenures_of(activities), "a", crashed_at=5.0) == {"k": 3.0, "l": float("inf")}

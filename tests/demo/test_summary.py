@@ -5,9 +5,8 @@ shared data describe a clean run: executor-1 is killed at time 10, and executor-
 "k" at 13. Each test changes a part of it. The last two tests cover the live display and the command
 line.
 
-`Activity(kind, at, executor, incarnation, key, epoch, until)` is an event that an executor
-recorded, where `until` is the end of its lease. A *tenure* is one executor running one shard, from
-start to stop.
+An `Activity` is a start, stop or lease renewal that an executor recorded. A *tenure* is one
+executor running one shard, from start to stop. A *fault* is a failure that the summary lists.
 """
 
 import io
@@ -24,18 +23,23 @@ from coordinator.demo.summary import show, summarise
 from coordinator.demo.view import frame
 from shard_coordinator.views import ShardView
 
+
+def activity(kind, executor, *, at, lease_until, key="", epoch=0):
+    return Activity(kind, at, executor, incarnation="1", key=key, epoch=epoch, until=lease_until)
+
+
 ACTIVITIES = [
-    Activity("start", 0.0, "executor-1", "1", "k", 1, 3.0),
-    Activity("lease", 10.0, "executor-1", "1", "", 0, 12.5),
-    Activity("start", 13.0, "executor-2", "1", "k", 2, 16.0),
-    Activity("start", 0.0, "executor-2", "1", "l", 3, 16.0),
-    Activity("lease", 30.0, "executor-2", "1", "", 0, 33.0),
+    activity("start", "executor-1", at=0.0, key="k", epoch=1, lease_until=3.0),
+    activity("lease", "executor-1", at=10.0, lease_until=12.5),
+    activity("start", "executor-2", at=13.0, key="k", epoch=2, lease_until=16.0),
+    activity("start", "executor-2", at=0.0, key="l", epoch=3, lease_until=16.0),
+    activity("lease", "executor-2", at=30.0, lease_until=33.0),
 ]
 # 42 lookups: 40 in a local routing table from time 5 to 9, and two over HTTP.
 LOOKUPS = [
-    Lookup(5.0, 9.0, "k", "executor-1", 1, "table", 40),
-    Lookup(20.0, 20.1, "k", "executor-2", 2, "http"),
-    Lookup(21.0, 21.1, "l", "executor-2", 3, "http"),
+    Lookup(since=5.0, until=9.0, key="k", executor="executor-1", epoch=1, way="table", count=40),
+    Lookup(since=20.0, until=20.1, key="k", executor="executor-2", epoch=2, way="http"),
+    Lookup(since=21.0, until=21.1, key="l", executor="executor-2", epoch=3, way="http"),
 ]
 EXPLANATION = "it was placed here when executor-1 was lost: its lease expired"
 
@@ -51,8 +55,8 @@ def build_measurements(**changes):
         drains_started=1,
         drains_completed=1,
         failover_s=0.2,
-        crashes=[Crash("executor-1", 10.0, 3.0)],
-        outages=[Outage(6.0, 6.2)],
+        crashes=[Crash("executor-1", at=10.0, lease_s=3.0)],
+        outages=[Outage(since=6.0, until=6.2)],
         inspected_at=20.0,
         inspected={"k": ShardView("k", "executor-2", epoch=2, why_here=EXPLANATION)},
     )
@@ -63,7 +67,7 @@ def build_measurements(**changes):
 
 def summary(measurements=None, activities=ACTIVITIES, lookups=LOOKUPS):
     return summarise(
-        measurements or build_measurements(), tenures_of(activities), list(lookups), 60.0
+        measurements or build_measurements(), tenures_of(activities), list(lookups), seconds=60.0
     )
 
 
@@ -77,11 +81,8 @@ def test_a_clean_run_passes_and_reports_its_measurements():
     # The only move is that of "k" after the crash. It counts in the total alone.
     assert (result.moves, result.moves_before_drain, result.moves_total) == (0, 0, 1)
     assert result.moves_after_leader_loss == 0
-    assert (result.moves_explained, result.example_shard, result.example_why) == (
-        1,
-        "k",
-        EXPLANATION,
-    )
+    assert result.moves_explained == 1
+    assert (result.example_shard, result.example_why) == ("k", EXPLANATION)
     assert (result.drains_completed, result.failover_s, result.crash_recovery_s) == (1, 0.2, 3.0)
 
 
@@ -115,12 +116,14 @@ def test_an_aborted_run_reports_only_the_abort():
 
 
 def test_lost_lookups_overlaps_and_missing_lookups_are_faults():
-    lost = summary(lookups=[*LOOKUPS, Lookup(25.0, 25.1, "k", way="http", error="Unassigned")])
+    lost = summary(
+        lookups=[*LOOKUPS, Lookup(since=25.0, until=25.1, key="k", way="http", error="Unassigned")]
+    )
     assert "1 lookups found no owner" in lost.faults
     # executor-2 starts "k" at 12, before the lease of executor-1 ends at 12.5.
     early = [
         *ACTIVITIES[:2],
-        Activity("start", 12.0, "executor-2", "1", "k", 2, 16.0),
+        activity("start", "executor-2", at=12.0, key="k", epoch=2, lease_until=16.0),
         *ACTIVITIES[3:],
     ]
     overlapping = summary(activities=early)
@@ -133,8 +136,8 @@ def test_the_text_shows_before_after_and_every_fault():
     result = summary(build_measurements(drains_completed=0))
     stream = io.StringIO()
     show(result, Console(file=stream, width=100))
-    assert "0.40" in stream.getvalue()
-    assert "0.03" in stream.getvalue()
+    assert "0.40" in stream.getvalue()  # the spread before balancing
+    assert "0.03" in stream.getvalue()  # and after
     assert "explained 1 of 1 moves" in stream.getvalue()
     assert "executor-1 was lost" in " ".join(stream.getvalue().split())
     assert "FAULT: 0 of 1 drains completed" in stream.getvalue()
@@ -142,11 +145,14 @@ def test_the_text_shows_before_after_and_every_fault():
 
 def test_the_display_shows_executors_figures_and_events():
     display = DisplayState(
-        60.0, phase="balancing", elapsed_s=20.0, moves=7, drain="host/host-1 draining"
+        seconds=60.0, phase="balancing", elapsed_s=20.0, moves=7, drain="host/host-1 draining"
     )
     display.nodes = {"n1": "leader", "n2": "follower"}
     display.executors = {"executor-1": "active", "executor-2": "draining", "executor-3": "killed"}
-    shares = [Share("executor-1", 8.0, 0.5, 30), Share("executor-2", 4.0, 0.25, 20)]
+    shares = [
+        Share("executor-1", load=8.0, utilisation=0.5, shards=30),
+        Share("executor-2", load=4.0, utilisation=0.25, shards=20),
+    ]
     display.balance = Balance(executors=shares, hottest=0.5, mean=0.4, coldest=0.25, spread=0.2)
     display.spreads.extend([0.4, 0.2])
     display.add_event("balancer on")

@@ -1,7 +1,7 @@
 """Runs the JavaScript example executor, docs/examples/executor.mjs, against three real nodes.
 
-The example speaks the HTTP protocol without the kit. It prints one JSON line per event, including a
-"work" event at intervals for each shard that it runs, and the tests check those lines.
+The example speaks the HTTP protocol without the Python client. It prints one JSON line per event,
+including a "work" event at intervals for each shard that it runs, and the tests check those lines.
 """
 
 import asyncio
@@ -95,7 +95,8 @@ class Fleet:
             )
             owners = [(epoch, process) for _, epoch, process in work]
             assert owners == sorted(owners), f"a former owner worked on shard {key}"
-            assert len(set(owners)) == len(dict(owners)), f"two owners shared an epoch of {key}"
+            epochs = {epoch for epoch, _ in owners}
+            assert len(set(owners)) == len(epochs), f"two owners shared an epoch of {key}"
 
 
 @pytest.fixture
@@ -120,6 +121,7 @@ async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_r
     )
     a = await fleet.start("a")
     await fleet.wait_for_work("a", KEYS)
+    # Moves work before and after the leader is killed, and stop only the moved shards.
     b = await fleet.start("b")
     await fleet.move("0", to="b")
 
@@ -129,6 +131,7 @@ async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_r
     assert [e["key"] for e in fleet.events("a", "stop")] == ["0", "1"]
     assert fleet.events("b", "stop") == []
 
+    # On SIGTERM, "a" hands over its shards and exits cleanly.
     a.terminate()
     assert await a.wait() == 0
     await fleet.wait_for_work("b", KEYS)
@@ -147,9 +150,11 @@ async def test_executor_paused_past_its_lease_stops_and_rejoins(fleet):
     await fleet.wait_for_work("a", KEYS)
     await fleet.start("b")
 
+    # While "a" is paused, its lease expires and "b" takes over.
     a.send_signal(signal.SIGSTOP)
     await fleet.wait_for_work("b", KEYS)
     since = len(fleet.log)
+    # Once resumed, "a" stops its old shards, joins again and can be given a shard.
     a.send_signal(signal.SIGCONT)
     await until(lambda: fleet.events("a", "joined", since), TIMEOUT_S)
     await fleet.move("0", to="a")

@@ -78,15 +78,15 @@ class Fleet:
         self.peak_load = 0.0
         self.first_event: Final = asyncio.Event()
         self._trace: Final = trace
-        self._traced = ""
+        self._last_trace_line = ""
         self._processes: list[Process] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._names: Final = (f"e{number}" for number in itertools.count())
         self._unmet: list[str] = []
         self._event_at = 0.0
         self._level_since: float | None = None
-        self._ratio = 0.0
-        self._sampled: dict[Process, tuple[int, float]] = {}
+        self._hottest_to_best = 0.0
+        self._last_starts_and_load: dict[Process, tuple[int, float]] = {}
 
     @property
     def working(self) -> list[Process]:
@@ -209,6 +209,7 @@ class Fleet:
             self._unmet.append(otherwise)
 
     def at_most(self, limit: float, value: float, description: str) -> None:
+        """Require that `value` does not exceed `limit`."""
         self.require(value <= limit + _ROUNDING, f"{description}: {value:.4g}, allowed {limit:g}")
 
     async def wait(self, seconds: float) -> None:
@@ -218,7 +219,7 @@ class Fleet:
     async def running_within(self, seconds: float) -> None:
         """At the deadline every healthy shard runs, or began a handoff just before it."""
         await self.wait(seconds)
-        down = self._down(HANDOFF_S)
+        down = self._count_down_shards(HANDOFF_S)
         self.require(not down, f"{down} shards are down after {seconds:g} s")
 
     async def level_within(self, seconds: float, *, stays_s: float = 30.0) -> None:
@@ -227,8 +228,8 @@ class Fleet:
         since = self._level_since
         self.require(
             since is not None,
-            f"not level after {seconds:g} s: {self._ratio:.2f} times the best possible,"
-            f" {self._down()} shards down",
+            f"not level after {seconds:g} s: {self._hottest_to_best:.2f} times the best possible,"
+            f" {self._count_down_shards()} shards down",
         )
         await asyncio.sleep(stays_s)
         self.require(since in (None, self._level_since), f"did not stay level after {seconds:g} s")
@@ -242,7 +243,7 @@ class Fleet:
         # LocalCluster's own namespace has a policy that turns the balancer off.
         await self.operator.delete_namespace(self.cluster.namespace)
         await self.operator.create_namespace(NAMESPACE)
-        self.spawn(self._work())
+        self.spawn(self._work_and_sample())
         self.spawn(self._watch_events())
         try:
             await scenario(self)
@@ -272,12 +273,12 @@ class Fleet:
             unmet=tuple(self._unmet),
         )
 
-    def _down(self, for_s: float = 0.0) -> int:
+    def _count_down_shards(self, for_s: float = 0.0) -> int:
         """Count the shards that have not run for at least `for_s`, except those made to fail."""
         before, poison = self.cluster.now() - for_s, self.workload.failing_shards
         return sum(at <= before and key not in poison for key, at in self.ledger.down_since.items())
 
-    async def _work(self) -> None:
+    async def _work_and_sample(self) -> None:
         await asyncio.sleep(SAMPLE_S / 2)  # between the whole seconds at which scenarios act
         while True:
             for process in self.working:
@@ -291,29 +292,29 @@ class Fleet:
         loads = {process: process.load for process in self.working}
         hottest = max(loads.values(), default=0.0)
         self.peak_load = max(self.peak_load, hottest)
-        self._ratio = hottest and hottest / best_possible(demand, max(1, len(serving)))
-        if self._ratio > LEVEL + _ROUNDING or self._down(HANDOFF_S):
+        self._hottest_to_best = hottest and hottest / best_possible(demand, max(1, len(serving)))
+        if self._hottest_to_best > LEVEL + _ROUNDING or self._count_down_shards(HANDOFF_S):
             self._level_since = None
-        elif self._level_since is None and not self._down():
+        elif self._level_since is None and not self._count_down_shards():
             self._level_since = now
         for process, load in loads.items():
-            starts, before = self._sampled.get(process, (0, 0.0))
-            self._sampled[process] = (process.starts, load)
-            if process.starts > starts and load > before:
+            starts_before, load_before = self._last_starts_and_load.get(process, (0, 0.0))
+            self._last_starts_and_load[process] = (process.starts, load)
+            if process.starts > starts_before and load > load_before:
                 # An executor that joined after these shards were assigned could not take them.
-                known = sum(process.joined_at <= now - HANDOFF_S for process in serving) or len(
-                    loads
-                )
-                share = load / best_possible(demand, known)
+                available = sum(other.joined_at <= now - HANDOFF_S for other in serving)
+                share = load / best_possible(demand, available or len(loads))
                 self.peak_shares[process.name] = max(share, self.peak_shares.get(process.name, 0))
         if self._trace is not None:
             cells = (
                 f"{process.name}={load:.0%}/{len(process.running)}"
                 for process, load in loads.items()
             )
-            line = f"x{self._ratio:.2f} down={self._down()} {' '.join(cells)}"
-            if line != self._traced:
-                self._traced = line
+            line = (
+                f"x{self._hottest_to_best:.2f} down={self._count_down_shards()} {' '.join(cells)}"
+            )
+            if line != self._last_trace_line:
+                self._last_trace_line = line
                 self._log(line)
 
     async def _watch_events(self) -> None:

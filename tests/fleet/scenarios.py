@@ -4,6 +4,9 @@ Docstrings give each scenario at its default size. Unless stated, there are 8 ex
 capacity and 200 shards. Deadlines are seconds since the last `fleet.event`. A fleet is *level* if
 every shard runs and the highest load is close to the best possible. An executor's *peak share* is
 its highest load divided by the best possible. See harness.py for both.
+
+Loads are fractions of one executor's capacity, and `fleet.case.size` overrides the number of
+executors. `fleet.at_most(limit, value, description)` and `fleet.require` state requirements.
 """
 
 import asyncio
@@ -13,12 +16,14 @@ from tests.fleet.harness import LEVEL, SHARDS_PER_EXECUTOR, WARM_UP_S, Fleet, Sc
 from tests.fleet.process import NAMESPACE
 
 LEASES_OVER_S: Final = 12.0
+"""Long enough for the default lease of 10 s to expire."""
 DRAIN_IN_FLIGHT: Final = 64
+"""The default policy's limit on concurrent handoffs of a drain."""
 
 
 async def _one_starts_early(fleet: Fleet, shards_each: int) -> None:
     size = fleet.case.size or 8
-    await fleet.declare(shards_each * size, 0.45 * size)
+    await fleet.declare(count=shards_each * size, total=0.45 * size)
     fleet.join(1)
     await asyncio.sleep(20)
     fleet.event(f"{size - 1} executors join")
@@ -38,7 +43,7 @@ async def idle_shards(fleet: Fleet) -> None:
     """add_load() per job, 6 % of the shards never get one; 4 executors become 8."""
     size = fleet.case.size or 8
     fleet.workload.reporting = "add_load"
-    keys = await fleet.declare(SHARDS_PER_EXECUTOR * size, 0.45 * (size // 2))
+    keys = await fleet.declare(count=SHARDS_PER_EXECUTOR * size, total=0.45 * (size // 2))
     for key in fleet.rng.sample(keys, round(0.06 * len(keys))):
         fleet.workload.demand[key] = 0.0
     fleet.join(size // 2)
@@ -53,8 +58,8 @@ async def mostly_idle(fleet: Fleet) -> None:
     size = fleet.case.size or 8
     fleet.workload.reporting = "add_load"
     count = SHARDS_PER_EXECUTOR * size
-    await fleet.declare(count // 10, 0.45 * (size // 2))
-    await fleet.declare(count - count // 10, 0.0)
+    await fleet.declare(count=count // 10, total=0.45 * (size // 2))
+    await fleet.declare(count=count - count // 10, total=0.0)
     fleet.join(size // 2)
     await asyncio.sleep(WARM_UP_S)
     fleet.event("scale-out")
@@ -72,7 +77,7 @@ async def early_start(fleet: Fleet) -> None:
 
 async def early_start_large(fleet: Fleet) -> None:
     """One executor starts 20 s before the others, with 2,000 shards."""
-    await _one_starts_early(fleet, 250)
+    await _one_starts_early(fleet, shards_each=250)
     await fleet.level_within(180)
 
 
@@ -103,8 +108,8 @@ async def scale_out_election(fleet: Fleet) -> None:
 async def hot_shard(fleet: Fleet) -> None:
     """After an hour at 65 %, one shard goes from 0.07 to 0.7 and saturates its executor."""
     size = fleet.case.size or 8
-    await fleet.declare(SHARDS_PER_EXECUTOR * size - 1, 0.65 * size - 0.07)
-    (key,) = await fleet.declare(1, 0.07)
+    await fleet.declare(count=SHARDS_PER_EXECUTOR * size - 1, total=0.65 * size - 0.07)
+    (key,) = await fleet.declare(count=1, total=0.07)
     fleet.join(size)
     await asyncio.sleep(3600)
     fleet.event(f"{key} goes to 0.7")
@@ -147,11 +152,16 @@ async def database_down(fleet: Fleet) -> None:
     fleet.workload.is_database_down = True
     joined = fleet.join(size - size // 2)
     await asyncio.sleep(60)
-    first, stops = len(ledger.failed_starts), ledger.stops
+    failures_minute_1, stops_minute_1 = len(ledger.failed_starts), ledger.stops
     await asyncio.sleep(60)
-    second = len(ledger.failed_starts) - first
-    fleet.at_most(0.75 * first, second, f"failed starts in minute 2, after {first} in minute 1")
-    fleet.at_most(len(joined), ledger.stops - stops, "healthy shards stopped in minute 2")
+    failures_minute_2 = len(ledger.failed_starts) - failures_minute_1
+    # The leader must back off: fewer attempts, and at most one more shard per new executor.
+    fleet.at_most(
+        0.75 * failures_minute_1,
+        failures_minute_2,
+        f"failed starts in minute 2, after {failures_minute_1} in minute 1",
+    )
+    fleet.at_most(len(joined), ledger.stops - stops_minute_1, "healthy shards stopped in minute 2")
     fleet.event("the database is back")
     fleet.workload.is_database_down = False
     await fleet.running_within(60)
@@ -234,12 +244,12 @@ async def new_shards(fleet: Fleet) -> None:
     await fleet.operator.cordon_executor(NAMESPACE, cold)  # or the balancer fills it
     # Loads are unknown at placement, so heavier shards could overload an executor by chance alone.
     heaviest = 0.05
-    await fleet.declare(250 * size, 0.45 * size, heaviest)
+    await fleet.declare(count=250 * size, total=0.45 * size, heaviest=heaviest)
     fleet.join(size - 1)
     await asyncio.sleep(90)
     fleet.event("new shards are declared")
     await fleet.operator.uncordon_executor(NAMESPACE, cold)
-    await fleet.declare(125 * size, 0.225 * size, heaviest)
+    await fleet.declare(count=125 * size, total=0.225 * size, heaviest=heaviest)
     await fleet.level_within(300)
     fleet.at_most(1, fleet.peak_load, "peak load")
 
@@ -254,6 +264,7 @@ async def failing_executor(fleet: Fleet) -> None:
     await fleet.running_within(1200)
     fleet.at_most(10, len(fleet.ledger.failed_starts), "failed starts")
     demand = fleet.workload.demand
+    # Later attempts are probes, which must risk only shards of at most the mean load.
     probes = [demand[key] for key, _ in fleet.ledger.failed_starts - early]
     fleet.require(probes, "the executor was never probed after the first 2 min")
     fleet.at_most(sum(demand.values()) / len(demand), max(probes, default=0), "heaviest probe")
@@ -264,13 +275,13 @@ async def crashing_executor(fleet: Fleet) -> None:
     """An executor crashes every minute for 20 min."""
     await fleet.warm_up(fleet.case.size or 8)
     process = fleet.rng.choice(fleet.serving)
-    starts = []
+    starts_per_life = []
     for _ in range(20):
         fleet.event(f"{process.name} crashes")
         process = await fleet.crash(process)
         await fleet.wait(60)
-        starts.append(process.starts)
-    fleet.at_most(10, sum(starts[2:]), "shards given to it after its third crash")
+        starts_per_life.append(process.starts)
+    fleet.at_most(10, sum(starts_per_life[2:]), "shards given to it after its third crash")
     await fleet.running_within(60)
     fleet.at_most(0, len(fleet.parked), "healthy shards parked")
 
@@ -293,6 +304,7 @@ async def undeclared_capacity(fleet: Fleet, unit: float = 40.0) -> None:
     workload = fleet.workload
     workload.reporting, workload.unit, workload.declares_capacity = "add_load", unit, False
     await fleet.warm_up(fleet.case.size or 8)
+    # Without a declared capacity, no view may show a utilisation or claim a capacity.
     views = await fleet.operator.executors(NAMESPACE)
     reported = sum(view.utilisation is not None for view in views)
     reported += sum(

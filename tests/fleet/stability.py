@@ -1,7 +1,9 @@
 """Scenarios in which a fleet with default settings must avoid needless moves and parks.
 
 They guard against recovering faster (scenarios.py) at the cost of stability, and check that a
-poison shard is still parked. `Fleet`, in harness.py, provides the actions and requirements.
+poison shard is still parked. `Fleet`, in harness.py, provides the actions and requirements, such
+as `at_most(limit, value, description)`. Its `ledger` counts stops and moves since the first
+`fleet.event`. Loads are fractions of one executor's capacity.
 """
 
 import asyncio
@@ -42,6 +44,7 @@ async def nearly_idle(fleet: Fleet) -> None:
     fleet.join(1)
     await fleet.wait(240)
     fleet.at_most(0, fleet.ledger.stops, "shards stopped")
+    # The balancer gives "quiet" as its only reason, and asks for no attention.
     holds = await fleet.operator.holds()
     fleet.require([(h.reason, h.needs_attention) for h in holds] == [("quiet", False)], f"{holds}")
 
@@ -62,7 +65,7 @@ async def poison_start(fleet: Fleet) -> None:
     """One of ten new shards fails to start on every executor; it alone is parked."""
     await fleet.warm_up(fleet.case.size or 5)
     fleet.event("a shard that cannot start is declared")
-    key = fleet.rng.choice(await fleet.declare(10, 0.1))
+    key = fleet.rng.choice(await fleet.declare(count=10, total=0.1))
     fleet.workload.failing_shards.add(key)
     await fleet.running_within(300)
     fleet.require(set(fleet.parked) == {key}, f"parked {fleet.parked}, expected {key}")
@@ -82,6 +85,7 @@ async def poison_crash(fleet: Fleet) -> None:
                 await fleet.crash(process)
     await asyncio.sleep(30)
     fleet.require(set(fleet.parked) == {key}, f"parked {fleet.parked}, expected {key}")
+    # `running_within` ignores the shards that are made to fail.
     fleet.workload.failing_shards.add(key)
     fleet.event("the other shards must run")
     await fleet.running_within(0)
@@ -102,6 +106,7 @@ async def square_wave(fleet: Fleet) -> None:
         for key, load in base.items():
             demand[key] = load * (1.6 if (key in first_half) == (phase % 2 == 0) else 0.4)
         await asyncio.sleep(phase_s)
+    # The balancer may react at first, but must then stop chasing the load.
     late_moves = moves.total() - moves_before_phase[len(moves_before_phase) // 2]
     fleet.at_most(0.05 * len(base), late_moves, "moves in the last 15 min")
     fleet.at_most(2, max(moves.values(), default=0), "moves of one shard")

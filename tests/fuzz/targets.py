@@ -122,15 +122,16 @@ def linked(owner: Owner) -> tuple[Link, Wire]:
 
 
 def unidentified_peer(data: bytes) -> None:
-    """Fuzz a new connection, which must send nothing before a valid hello."""
+    """Fuzz a new connection, which must neither respond nor deliver before a valid hello."""
     owner = Owner()
     link, wire = linked(owner)
     for read in split_into_reads(data):
         link.data_received(read)
         if link.transport is None:
             break
-    assert link.hello is not None or owner.events or not wire.written
-    assert link.hello is not None or not owner.delivered
+    if link.hello is None:  # the peer has not identified itself
+        assert owner.events or not wire.written  # only a reported rejection may be written
+        assert not owner.delivered
 
 
 def frames(data: bytes) -> None:
@@ -164,11 +165,12 @@ def hello(data: bytes) -> None:
 
 
 def entry(data: bytes) -> None:
+    """Fuzz the decoding and applying of a log entry."""
     try:
-        _, read = FORMATS.decode(data)
+        _, command = FORMATS.decode(data)
     except UnknownFormatError:
         return
-    ClusterState().apply(read)
+    ClusterState().apply(command)  # must never raise
 
 
 def snapshot(data: bytes) -> None:
@@ -177,7 +179,7 @@ def snapshot(data: bytes) -> None:
     try:
         for chunk in split_into_reads(data):
             reader.feed(chunk)
-        reader.covered()
+        reader.covered()  # decodes the log entries stored with the snapshot
         parts = [*reader.parts()]
     except Malformed:
         return

@@ -3,7 +3,8 @@
 This is a Hypothesis state machine. Each rule sends requests to a random node and compares the
 responses with the `Model`, which it then updates. After each rule, the invariant checks a
 linearizable read of the whole routing table. A rule that does not apply in the current state
-returns without a request.
+returns without a request. `model.open` is the set of executors that may be given shards: those that
+are alive and neither cordoned nor drained.
 """
 
 import time
@@ -164,7 +165,7 @@ class Machine(RuleBasedStateMachine):
         self.check_status(name, response)
 
     @rule(node=nodes, name=names)
-    def go_on(self, node: int, name: str) -> None:
+    def heartbeat_again(self, node: int, name: str) -> None:
         """Send the next heartbeat of a running executor."""
         process = self.model.alive.get(name)
         if process is None:
@@ -253,9 +254,11 @@ class Machine(RuleBasedStateMachine):
             assert response.reason == "stale_sequence"
 
     @rule(
-        node=nodes, which=st.integers(0, 20), action=st.sampled_from(["beat", "ack", "look", "go"])
+        node=nodes,
+        which=st.integers(0, 20),
+        action=st.sampled_from(["heartbeat", "ack", "poll", "leave"]),
     )
-    def speak_after_the_end(self, node: int, which: int, action: str) -> None:
+    def send_from_a_closed_incarnation(self, node: int, which: int, action: str) -> None:
         """Every request from a closed incarnation is rejected with its close cause."""
         if not self.model.closed:
             return
@@ -263,11 +266,11 @@ class Machine(RuleBasedStateMachine):
         name, incarnation = closed[which % len(closed)]
         process = ExecutorProcess(incarnation, sequence=9)
         match action:
-            case "beat":
+            case "heartbeat":
                 response = self.heartbeat(node, name, process, joining=bool(which % 2))
             case "ack":
                 response = self.acknowledge(node, name, process)
-            case "look":
+            case "poll":
                 at = f"/executors/{name}/assignments?incarnation={incarnation}"
                 response = self.request(node, "GET", f"{at}&consistency=linearizable")
             case _:
@@ -282,7 +285,7 @@ class Machine(RuleBasedStateMachine):
         assert response.body["cause"] == self.model.closed[name, incarnation]
 
     @rule(node=nodes, name=names, key=keys, epoch=epochs)
-    def claim_what_was_never_given(self, node: int, name: str, key: str, epoch: int) -> None:
+    def claim_an_invented_epoch(self, node: int, name: str, key: str, epoch: int) -> None:
         """Reporting a shard under an invented epoch changes no ownership."""
         process = self.model.alive.get(name)
         if process is None or process.held.get(key) == epoch:
@@ -301,7 +304,7 @@ class Machine(RuleBasedStateMachine):
         epoch=epochs,
         kind=st.sampled_from(["released", "prepared"]),
     )
-    def acknowledge_what_was_never_held(
+    def acknowledge_an_invented_epoch(
         self, node: int, name: str, key: str, epoch: int, kind: str
     ) -> None:
         process = self.model.alive.get(name)
@@ -358,9 +361,10 @@ class Machine(RuleBasedStateMachine):
     @rule(node=nodes, name=names, verb=st.sampled_from(["cordon", "uncordon", "drain", "undrain"]))
     def act_on_executor(self, node: int, name: str, verb: str) -> None:
         response = self.request(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
-        is_known = name in self.model.alive
+        is_alive = name in self.model.alive
         marked = self.model.cordoned if "cordon" in verb else self.model.drained
-        if not is_known:
+        if not is_alive:
+            # An absent executor gets no new cordon or drain, but an earlier one may remain.
             if verb in {"cordon", "drain"} and name not in marked:
                 assert response.reason == "executor_not_found", response.raw
                 return
@@ -461,7 +465,7 @@ class Machine(RuleBasedStateMachine):
             self.model.keys.add(key)
 
     @rule(node=nodes, name=names, key=keys, which=st.integers(0, 5))
-    def only_ask_what_would_be(self, node: int, name: str, key: str, which: int) -> None:
+    def dry_run_an_action(self, node: int, name: str, key: str, which: int) -> None:
         """A dry run causes no server error. The model is not updated, so it must change nothing."""
         at, body = (
             (f"/executors/{name}/drain", {}),
@@ -494,7 +498,7 @@ class Machine(RuleBasedStateMachine):
             assert response.body["executor"] in self.model.alive
 
     @rule(node=nodes)
-    def follow(self, node: int) -> None:
+    def follow_routing_table(self, node: int) -> None:
         """Update a router's copy of the table. It never goes back, whichever node responds."""
         after = quote(self.router_table.cursor, safe="")
         response = self.request(node, "GET", f"/routing?after={after}")
@@ -511,7 +515,7 @@ class Machine(RuleBasedStateMachine):
     # Invariants.
 
     @invariant()
-    def keep_every_promise(self) -> None:
+    def check_table_against_model(self) -> None:
         """Drop the retired shards that are gone, then check the routing table against the model."""
         if not self.path:
             return
@@ -522,7 +526,7 @@ class Machine(RuleBasedStateMachine):
         self.model.check(self.table())
 
     @rule(node=nodes)
-    def give_everybody_work(self, node: int) -> None:
+    def wait_until_runnable_shards_have_owners(self, node: int) -> None:
         """Every runnable shard soon has an owner, and assignments match ownership."""
         if not self.model.open:
             return
@@ -547,8 +551,8 @@ class Machine(RuleBasedStateMachine):
     @rule(node=nodes, name=names)
     def empty_a_drained_executor(self, node: int, name: str) -> None:
         """A drained executor that follows its assignments soon owns no shard."""
-        is_due = name in self.model.drained and name in self.model.alive and self.model.open
-        if not is_due or name in self.model.pins.values():
+        can_drain = name in self.model.drained and name in self.model.alive and self.model.open
+        if not can_drain or name in self.model.pins.values():
             return
 
         def is_empty() -> bool:

@@ -1,8 +1,7 @@
 """Clients that request large responses and read them slowly or not at all.
 
-`ResponseBudget(bytes_max, timeout_s)` limits the total size of the large bodies being sent, and
-disconnects a client that does not read in time. Its `bytes` is the size in use. A body is large if
-it exceeds `LARGE_BYTES`.
+`ResponseBudget` limits the total size of the large bodies being sent, and disconnects a client that
+does not read in time. Its `bytes` is the size in use. A body is large if it exceeds `LARGE_BYTES`.
 
 `listening` runs the node's real HTTP listener with the given limits and a stub handler, and
 `listener.count` is its number of open connections. A `RawClient` is a plain TCP socket, whose
@@ -44,7 +43,7 @@ def handler_for(budget: ResponseBudget, bodies: list[bytes]):
 
 async def test_large_response_arrives_complete():
     body = bytes(range(256)) * (SIZE // 256)
-    budget = ResponseBudget(SIZE, 20.0)
+    budget = ResponseBudget(bytes_max=SIZE, timeout_s=20.0)
     async with (
         listening(handler_for(budget, [body, b"small"])) as (_, port),
         raw_clients() as callers,
@@ -60,7 +59,7 @@ async def test_large_response_arrives_complete():
 
 async def test_stalled_readers_share_one_copy_of_the_body():
     body = bytes(SIZE)
-    budget = ResponseBudget(SIZE, 20.0)
+    budget = ResponseBudget(bytes_max=SIZE, timeout_s=20.0)
     readers = 40
     async with (
         listening(handler_for(budget, [body] * readers)) as (_, port),
@@ -77,7 +76,7 @@ async def test_stalled_readers_share_one_copy_of_the_body():
 
 
 async def test_stalled_reader_is_disconnected_and_its_memory_freed():
-    budget = ResponseBudget(SIZE, 0.2)
+    budget = ResponseBudget(bytes_max=SIZE, timeout_s=0.2)
     async with (
         listening(handler_for(budget, [bytes(SIZE)])) as (listener, port),
         raw_clients() as callers,
@@ -91,7 +90,7 @@ async def test_stalled_reader_is_disconnected_and_its_memory_freed():
 
 
 async def test_slow_reader_is_disconnected():
-    budget = ResponseBudget(SIZE, 0.5)
+    budget = ResponseBudget(bytes_max=SIZE, timeout_s=0.5)
     async with (
         listening(handler_for(budget, [bytes(SIZE)])) as (listener, port),
         raw_clients() as callers,
@@ -124,7 +123,7 @@ async def test_unread_small_responses_also_close_the_connection():
 
 async def test_requests_are_rejected_while_the_response_budget_is_full():
     first, second, third = bytes(SIZE), bytes(SIZE), bytes(SIZE)
-    budget = ResponseBudget(SIZE + LARGE_BYTES, 20.0)
+    budget = ResponseBudget(bytes_max=SIZE + LARGE_BYTES, timeout_s=20.0)
     # There is room for one body. The third request gets the same body object as the first.
     handler = handler_for(budget, [first, second, first, third])
     async with listening(handler) as (_, port), raw_clients() as callers:
@@ -141,7 +140,7 @@ async def test_requests_are_rejected_while_the_response_budget_is_full():
 
 
 async def test_single_response_may_exceed_the_budget():
-    budget = ResponseBudget(LARGE_BYTES, 20.0)
+    budget = ResponseBudget(bytes_max=LARGE_BYTES, timeout_s=20.0)
     body = bytes(LARGE_BYTES + CHUNK_BYTES)
     async with listening(handler_for(budget, [body])) as (_, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))

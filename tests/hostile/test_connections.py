@@ -20,6 +20,8 @@ from coordinator.api.server.connection import HEADER_BYTES_MAX, HEADERS_MAX, Htt
 from tests.hostile.callers import GET, RawClient, listening, raw_clients
 from tests.waiting import until
 
+NOT_HTTP = b"\x16\x03\r\n\r\n"
+
 
 async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
     async with listening(connections=3) as (listener, port), raw_clients() as callers:
@@ -75,6 +77,7 @@ async def test_one_address_cannot_take_all_slots():
         b"no HTTP at all\r\n\r\n",
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nx",
     ],
+    ids=["nothing", "incomplete_request_line", "request", "junk", "incomplete_body"],
 )
 async def test_slot_is_freed_however_a_connection_ends(data: bytes):
     async with listening(connections_per_address=1) as (listener, port), raw_clients() as callers:
@@ -85,6 +88,7 @@ async def test_slot_is_freed_however_a_connection_ends(data: bytes):
             honest.close()
             return b" 200 " in response
 
+        # The address has one slot, so the next client is served only once that slot is free.
         for _ in range(3):
             caller = await RawClient.connect(port)
             await caller.send(data)
@@ -190,8 +194,8 @@ async def test_invalid_http_gets_an_api_error_and_is_not_logged(
 
 @pytest.mark.parametrize(
     "data",
-    [b"", GET, b"GET / HTTP/1.1\r\nA", b"\x16\x03\r\n\r\n", b"POST / HTTP/1.1\r\nHost: x\r\n"],
-    ids=["nothing", "request", "half", "junk", "half_post"],
+    [b"", GET, b"GET / HTTP/1.1\r\nA", NOT_HTTP, b"POST / HTTP/1.1\r\nHost: x\r\n"],
+    ids=["nothing", "request", "incomplete_get", "junk", "incomplete_post"],
 )
 async def test_closed_connection_leaves_no_cyclic_garbage(data: bytes):
     async with listening(connections_per_address=20) as (listener, port):
@@ -202,11 +206,11 @@ async def test_closed_connection_leaves_no_cyclic_garbage(data: bytes):
                 for _ in range(25):  # the last ones are rejected
                     callers.append(caller := await RawClient.connect(port))
                     await caller.send(data)
-                    if data in {GET, b"\x16\x03\r\n\r\n"}:
+                    if data in {GET, NOT_HTTP}:  # only these get a response
                         await caller.read()
                 # After junk, the server closes the connection itself, so there is no count to wait
                 # for.
-                await until(lambda: listener.count == 20 or data == b"\x16\x03\r\n\r\n")
+                await until(lambda: listener.count == 20 or data == NOT_HTTP)
             await until(lambda: listener.count == 0)
             await asyncio.sleep(0.05)
             assert not [item for item in collected_garbage() if isinstance(item, HttpConnection)]

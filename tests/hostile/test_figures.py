@@ -38,16 +38,16 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
     api: ApiClient, load: float, capacity: float
 ):
     ns = await api.namespace(balancer={"interval_s": 0.05, "high_mark": 0.8})
-    # Executor "odd" declares the extreme capacity, and "even" declares none.
-    await api.join(ns, "odd", capacity=capacity)
-    await api.join(ns, "even")
+    await api.join(ns, "extreme", capacity=capacity)
+    await api.join(ns, "default")
     keys = [chr(ord("a") + number) for number in range(8)]
     await api.post(f"{ns}/shards", {"keys": keys})
     for key in keys:
-        await api.owner(ns, key)
+        await api.owner(ns, key)  # waits until the shard is assigned
     owners = (await api.get(f"{ns}/routing")).body["owners"]
+    # Both executors report the extreme load for each of their shards, twice.
     for sequence in (2, 3):
-        for name, fields in (("odd", {"capacity": capacity}), ("even", {})):
+        for name, fields in (("extreme", {"capacity": capacity}), ("default", {})):
             shards = {
                 key: {"epoch": epoch, "load": load}
                 for key, (owner, epoch) in owners.items()
@@ -61,6 +61,7 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
         json.loads(reply.raw, parse_constant=reject_nan_and_infinity)
     result = await api.post(f"{ns}/balance/what-if", {"executors": 3})
     assert result.status == 200, result.raw
+    # Every metric of this namespace is finite too.
     metrics = (await api.get("/metrics")).raw.decode()
     name = ns.rpartition("/")[2]
     for line in metrics.splitlines():
@@ -85,7 +86,7 @@ async def test_an_extreme_policy_value_is_rejected_or_leaves_queries_working(
     ns = await api.namespace()
     changed = await api.request("PATCH", ns, {"policy": {"balancer": policy}})
     if changed.status == 422:
-        return  # the value is out of range
+        return  # rejected as out of range, which is the other acceptable outcome
     await api.join(ns, "e1")
     await api.join(ns, "e2")
     for key in "abc":

@@ -27,11 +27,11 @@ CHUNKED_POST_HEADER = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked
 
 
 async def rejecting_handler(request: web.Request) -> web.Response:
-    """Reject every body unread, and close the connection unless the path is /goes-on."""
+    """Reject every body unread, and close the connection unless the path is /keep-alive."""
     if not request.can_read_body:
         return web.Response()
     response = web.Response(status=413, text="too much")
-    if request.path != "/goes-on":
+    if request.path != "/keep-alive":
         response.force_close()
     return response
 
@@ -81,7 +81,7 @@ async def test_rejected_connection_lingers_only_briefly(
 async def test_rejecting_a_small_body_keeps_the_connection_usable(size: int):
     async with listening(rejecting_handler) as (_, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
-        await caller.send(post_header(b"/goes-on", size))
+        await caller.send(post_header(b"/keep-alive", size))
         assert b" 413 " in await caller.read()
         await caller.send(b"a" * size + GET)
         assert b" 200 " in await caller.read()
@@ -91,7 +91,7 @@ async def test_rejected_body_is_not_read_beyond_the_discard_limit(monkeypatch: p
     monkeypatch.setattr(connection, "LINGER_S", 0.3)
     async with listening(rejecting_handler) as (listener, port), raw_clients() as callers:
         callers.append(caller := await RawClient.connect(port))
-        await caller.send(post_header(b"/goes-on", 1 << 30))
+        await caller.send(post_header(b"/keep-alive", 1 << 30))
         assert b" 413 " in await caller.read()
         # Four chunks of 64 KiB exceed LINGER_BYTES, the most that the server discards.
         for _ in range(4):
@@ -124,6 +124,7 @@ async def test_shutdown_does_not_wait_for_lingering_connections():
             await rejected.send(post_header(b"/", 1 << 30))
             assert b" 413 " in await rejected.read_to_end()
             started_at = asyncio.get_running_loop().time()
+        # Leaving the `listening` block stopped the listener.
         assert asyncio.get_running_loop().time() - started_at < connection.LINGER_S / 2
 
 
@@ -179,6 +180,7 @@ def test_queued_connections_are_admitted_without_data_loss(rejections_max: int, 
             listening(rejecting_handler, suspects_per_s=50) as (listener, port),
             raw_clients() as callers,
         ):
+            # Each client sends the start of its request while queued, and the rest later.
             await cause_rejections(port, "127.0.0.2", rejections_max + 1)
             for _ in range(5):
                 callers.append(caller := await RawClient.connect(port, "127.0.0.2"))
@@ -218,6 +220,11 @@ async def test_queued_connection_waits_at_most_the_header_timeout(rejections_max
         assert listener._throttle._strikes.get("127.0.0.2", 0.0) == strikes
 
 
+def current_strikes(listener: Listener) -> float:
+    """The strikes against the address from which test clients connect by default."""
+    return listener._throttle._strikes.get("127.0.0.1", asyncio.get_running_loop().time())
+
+
 @pytest.mark.parametrize("status", [400, 401, 413, 429])
 async def test_rejections_and_forced_disconnects_count_toward_throttling(status: int):
     async def answer(_: web.Request) -> web.Response:
@@ -229,11 +236,12 @@ async def test_rejections_and_forced_disconnects_count_toward_throttling(status:
     ):
         callers.append(caller := await RawClient.connect(port))
         assert str(status).encode() in await caller.request()
-        assert listener._throttle._strikes.get("127.0.0.1", asyncio.get_running_loop().time()) == 1
+        assert current_strikes(listener) == 1
+        # A disconnect for an incomplete header is a second strike.
         callers.append(slow := await RawClient.connect(port))
         await slow.send(b"GET")
         assert await slow.read() == b""
-        assert listener._throttle._strikes.get("127.0.0.1", asyncio.get_running_loop().time()) == 2
+        assert current_strikes(listener) == 2
 
 
 @pytest.mark.parametrize("status", [200, 304, 403, 404, 409, 422, 503])

@@ -22,13 +22,13 @@ OTHER_COMMAND: Command = SettleLease(namespace="jobs", policy_version=1)
 
 def test_checkpoint_steps_pause_and_do_not_count_as_busy():
     assert is_background((CHECKPOINT, CHECKPOINT))
-    assert is_pause_due((CHECKPOINT,), 0)
+    assert is_pause_due((CHECKPOINT,), busy=0)
     assert not is_background((CHECKPOINT, OTHER_COMMAND))
-    assert not is_pause_due((CHECKPOINT, OTHER_COMMAND), BUSY_STEPS_MAX - 1)
+    assert not is_pause_due((CHECKPOINT, OTHER_COMMAND), busy=BUSY_STEPS_MAX - 1)
 
 
-def test_an_always_busy_controller_pauses():
-    assert not is_pause_due((OTHER_COMMAND,), BUSY_STEPS_MAX - 1)
+def test_the_loop_pauses_after_the_maximum_number_of_busy_steps():
+    assert not is_pause_due((OTHER_COMMAND,), busy=BUSY_STEPS_MAX - 1)
     assert is_pause_due((OTHER_COMMAND,), BUSY_STEPS_MAX)
 
 
@@ -50,7 +50,7 @@ def test_checkpoint_steps_reset_the_busy_count():
 def test_a_long_step_is_followed_by_a_pause_only_if_it_is_background_work():
     # A busy step is padded to PAUSE_MIN_S (10 ms). A background step pauses for as long as it took.
     assert [pause_s((OTHER_COMMAND,), took_s) for took_s in (0.0, 0.03)] == [PAUSE_MIN_S, 0.0]
-    assert pause_s((CHECKPOINT,), 0.03) == 0.03
+    assert pause_s((CHECKPOINT,), took_s=0.03) == 0.03
 
 
 def test_only_a_slow_idle_step_delays_the_next_and_the_delay_is_bounded():

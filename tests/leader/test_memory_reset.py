@@ -26,11 +26,11 @@ async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
         return cluster.executor(name, max_memory=100, on_start=start, on_stop=stop)
 
     async with LocalCluster(shard_count=1) as cluster:
-        async with executor("old", 150):
+        async with executor("old", memory=150):
             await cluster.advance(20)
         if has_election:
             await cluster.elect()
-        async with executor("new", 5) as new:
+        async with executor("new", memory=5) as new:
             await cluster.advance(wait_s)
             assert list(new.running()) == ["0"]
             assert not [hold for hold in await cluster.operator().holds() if hold.needs_attention]

@@ -6,6 +6,7 @@ The leader estimates its capacity from `busy_s`, the time for which its thread h
 
 import asyncio
 import time
+from itertools import pairwise
 
 import pytest
 
@@ -36,7 +37,7 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             await asyncio.sleep(10)
             running = first.running()
             with pytest.raises(errors.TimedOut, match=r"cluster_full: .* another cluster"):
-                await join(cluster, "b", 120)
+                await join(cluster, "b", timeout_s=120)
             warnings = [record for record in caplog.records if record.name == "client.heartbeats"]
             # One warning per attempt: "b" kept retrying for 120 s, but with a backoff.
             assert 8 <= len(warnings) <= 30
@@ -47,7 +48,7 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             assert len(running) == 2
             assert first.running() == running
             # "b" tries again, and joins only after "a" leaves at the end of this block.
-            second = asyncio.create_task(join(cluster, "b", 120))
+            second = asyncio.create_task(join(cluster, "b", timeout_s=120))
             await asyncio.sleep(30)
             left_at = cluster.now()
         assert await second > left_at
@@ -64,6 +65,7 @@ async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paus
         return step(self, state, now, at_ms)
 
     async def confirm_slowly(self):
+        """Delay heartbeats, which wait for the node to confirm that it still leads."""
         await asyncio.sleep(wait_s)
         return await confirm(self)
 
@@ -71,9 +73,10 @@ async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paus
         monkeypatch.setattr(SingleNodeConsensus, "confirm_leadership", confirm_slowly)
         monkeypatch.setattr(Controller, "step", record_step)
         await asyncio.sleep(20)
-        longest_gap_s = max(map(float.__sub__, step_times[1:], step_times))
+        longest_gap_s = max(later - earlier for earlier, later in pairwise(step_times))
         # An idle controller steps once per second.
-        assert longest_gap_s == pytest.approx(1.0 + is_paused * wait_s, abs=0.05)
+        pause_s = wait_s if is_paused else 0.0
+        assert longest_gap_s == pytest.approx(1.0 + pause_s, abs=0.05)
 
 
 def test_busy_time_includes_cpu_time():

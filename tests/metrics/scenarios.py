@@ -1,4 +1,8 @@
-"""Input series that trigger each Prometheus alert. test_alerts.py feeds them to promtool."""
+"""Input series that trigger each Prometheus alert. test_alerts.py feeds them to promtool.
+
+`SCENARIOS` has one entry per rule of configs/prometheus/alerts.yml. The series describe a node "n1"
+or a namespace "orders".
+"""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -6,7 +10,8 @@ from typing import Final
 from coordinator.metrics.definitions import PREFIX
 
 P: Final = PREFIX
-NS: Final = '{namespace="orders"}'
+"""The prefix of every metric name, abbreviated to keep each series on one line."""
+ORDERS_SELECTOR: Final = '{namespace="orders"}'
 
 
 @dataclass(frozen=True)
@@ -33,144 +38,215 @@ def histogram(name: str, at_s: float, labels: str = "") -> dict[str, float]:
     return {**lines, f'{P}{name}_bucket{{{labels}le="+Inf"}}': 60.0}
 
 
-IN_ORDERS: Final = {"namespace": "orders"}
-ON_N1: Final = {"instance": "n1"}
-_N1: Final = '{instance="n1"}'
+ORDERS_LABELS: Final = {"namespace": "orders"}
+N1_LABELS: Final = {"instance": "n1"}
+N1_SELECTOR: Final = '{instance="n1"}'
 
 SCENARIOS: Final = {
     "NoLeader": Scenario(
-        1, {f"{P}raft_is_leader{_N1}": 0, f'{P}raft_is_leader{{instance="n2"}}': 0}
+        minutes=1,
+        series={f"{P}raft_is_leader{N1_SELECTOR}": 0, f'{P}raft_is_leader{{instance="n2"}}': 0},
     ),
     "NodeDown": Scenario(
-        2,
-        {'up{job="shard-coordinator",instance="n1"}': 0},
-        labels={"job": "shard-coordinator", **ON_N1},
+        minutes=2,
+        series={'up{job="shard-coordinator",instance="n1"}': 0},
+        labels={"job": "shard-coordinator", **N1_LABELS},
     ),
     "QuorumAtRisk": Scenario(
-        10,
-        {
-            f"{P}raft_has_quorum{_N1}": 1,
+        minutes=10,
+        series={
+            f"{P}raft_has_quorum{N1_SELECTOR}": 1,
             f'{P}raft_has_quorum{{instance="n2"}}': 1,
-            f"{P}raft_members{_N1}": 3,
+            f"{P}raft_members{N1_SELECTOR}": 3,
             f'{P}raft_members{{instance="n2"}}': 3,
         },
     ),
-    "LeaderFlapping": Scenario(7, {}, growing={f"{P}raft_leader_changes_total{_N1}": 0.5}),
-    "PeerUnlinked": Scenario(
-        5, {f"{P}raft_peers_connected{_N1}": 1, f"{P}raft_members{_N1}": 3}, labels=ON_N1
+    "LeaderFlapping": Scenario(
+        minutes=7, series={}, growing={f"{P}raft_leader_changes_total{N1_SELECTOR}": 0.5}
     ),
-    "NodeBehind": Scenario(1, {f"{P}raft_leader_contact_seconds{_N1}": 11}, labels=ON_N1),
-    "Quarantined": Scenario(2, {f"{P}raft_is_quarantined{_N1}": 1}, labels=ON_N1),
-    "DiskFault": Scenario(1, {f"{P}raft_disk_fault{_N1}": 1}, labels=ON_N1),
-    "Diverged": Scenario(1, {f"{P}state_has_diverged{_N1}": 1}, labels=ON_N1),
+    "PeerUnlinked": Scenario(
+        minutes=5,
+        series={f"{P}raft_peers_connected{N1_SELECTOR}": 1, f"{P}raft_members{N1_SELECTOR}": 3},
+        labels=N1_LABELS,
+    ),
+    "NodeBehind": Scenario(
+        minutes=1, series={f"{P}raft_leader_contact_seconds{N1_SELECTOR}": 11}, labels=N1_LABELS
+    ),
+    "Quarantined": Scenario(
+        minutes=2, series={f"{P}raft_is_quarantined{N1_SELECTOR}": 1}, labels=N1_LABELS
+    ),
+    "DiskFault": Scenario(
+        minutes=1, series={f"{P}raft_disk_fault{N1_SELECTOR}": 1}, labels=N1_LABELS
+    ),
+    "Diverged": Scenario(
+        minutes=1, series={f"{P}state_has_diverged{N1_SELECTOR}": 1}, labels=N1_LABELS
+    ),
     "CertificateEnds": Scenario(
-        10, {f"{P}raft_certificate_left_seconds{_N1}": 6.9 * 86_400}, labels=ON_N1
+        minutes=10,
+        series={f"{P}raft_certificate_left_seconds{N1_SELECTOR}": 6.9 * 86_400},
+        labels=N1_LABELS,
     ),
     "LoopLate": Scenario(
-        6, {}, growing=histogram("loop_lag_seconds", 0.25, 'instance="n1",'), labels=ON_N1
+        minutes=6,
+        series={},
+        growing=histogram("loop_lag_seconds", at_s=0.25, labels='instance="n1",'),
+        labels=N1_LABELS,
     ),
     "CommitsSlow": Scenario(
-        6, {}, growing=histogram("raft_commit_seconds", 1.0, 'instance="n1",'), labels=ON_N1
+        minutes=6,
+        series={},
+        growing=histogram("raft_commit_seconds", at_s=1.0, labels='instance="n1",'),
+        labels=N1_LABELS,
     ),
     "NearLimit": Scenario(
-        5, {f"{P}watch_waiters{_N1}": 8_001, f"{P}watch_waiters_max{_N1}": 10_000}, labels=ON_N1
+        minutes=5,
+        series={
+            f"{P}watch_waiters{N1_SELECTOR}": 8_001,
+            f"{P}watch_waiters_max{N1_SELECTOR}": 10_000,
+        },
+        labels=N1_LABELS,
     ),
     "RequestsFailing": Scenario(
-        6,
-        {},
+        minutes=6,
+        series={},
         growing={
             f'{P}http_requests_total{{instance="n1",route="/leader",code="200"}}': 97,
             f'{P}http_requests_total{{instance="n1",route="/leader",code="503"}}': 3,
         },
-        labels=ON_N1,
+        labels=N1_LABELS,
     ),
     "HeartbeatsRefused": Scenario(
-        6,
-        {},
+        minutes=6,
+        series={},
         growing={
             f'{P}heartbeats_total{{outcome="ok"}}': 90,
             f'{P}heartbeats_total{{outcome="incarnation_closed"}}': 10,
         },
     ),
     "TurnedAway": Scenario(
-        15,
-        {},
+        minutes=15,
+        series={},
         growing={f'{P}http_turned_away_total{{reason="rate"}}': 31},
         labels={"reason": "rate"},
     ),
     "ErrorsLogged": Scenario(
-        1, {}, growing={f'{P}log_lines_total{{instance="n1",level="error"}}': 1}, labels=ON_N1
+        minutes=1,
+        series={},
+        growing={f'{P}log_lines_total{{instance="n1",level="error"}}': 1},
+        labels=N1_LABELS,
     ),
     "VersionsMixed": Scenario(
-        120, {f'{P}build_info{{version="0.1.0"}}': 1, f'{P}build_info{{version="0.2.0"}}': 1}
+        minutes=120,
+        series={f'{P}build_info{{version="0.1.0"}}': 1, f'{P}build_info{{version="0.2.0"}}': 1},
     ),
-    "SeriesLeftOut": Scenario(15, {f"{P}namespaces_unlisted{_N1}": 3}),
-    "DoubleOwned": Scenario(0, {f"{P}shards_double_owned{NS}": 1}, labels=IN_ORDERS),
-    "StopFailed": Scenario(1, {}, growing={f"{P}stops_failed_total{NS}": 1}, labels=IN_ORDERS),
-    "HeldAstray": Scenario(2, {f"{P}shards_held_astray{NS}": 1}, labels=IN_ORDERS),
+    "SeriesLeftOut": Scenario(minutes=15, series={f"{P}namespaces_unlisted{N1_SELECTOR}": 3}),
+    "DoubleOwned": Scenario(
+        minutes=0, series={f"{P}shards_double_owned{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
+    "StopFailed": Scenario(
+        minutes=1,
+        series={},
+        growing={f"{P}stops_failed_total{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
+    ),
+    "HeldAstray": Scenario(
+        minutes=2, series={f"{P}shards_held_astray{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
     "Unassigned": Scenario(
-        2,
-        {f"{P}shards_unassigned{NS}": 5, f"{P}shards_reserved{NS}": 4},
-        labels=IN_ORDERS,
+        minutes=2,
+        series={
+            f"{P}shards_unassigned{ORDERS_SELECTOR}": 5,
+            f"{P}shards_reserved{ORDERS_SELECTOR}": 4,
+        },
+        labels=ORDERS_LABELS,
     ),
-    "MassFailure": Scenario(0, {f"{P}mass_failure{NS}": 1}, labels=IN_ORDERS),
+    "MassFailure": Scenario(
+        minutes=0, series={f"{P}mass_failure{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
     "ExecutorsLost": Scenario(
-        3, {}, growing={f"{P}lease_expirations_total{NS}": 1}, labels=IN_ORDERS
+        minutes=3,
+        series={},
+        growing={f"{P}lease_expirations_total{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
-    "HeartbeatsLate": Scenario(2, {f"{P}lease_left_min_ratio{NS}": 0.39}, labels=IN_ORDERS),
+    "HeartbeatsLate": Scenario(
+        minutes=2, series={f"{P}lease_left_min_ratio{ORDERS_SELECTOR}": 0.39}, labels=ORDERS_LABELS
+    ),
     "HandoffStuck": Scenario(
-        3, {}, growing={f"{P}handoff_oldest_seconds{NS}": 60}, labels=IN_ORDERS
+        minutes=3,
+        series={},
+        growing={f"{P}handoff_oldest_seconds{ORDERS_SELECTOR}": 60},
+        labels=ORDERS_LABELS,
     ),
-    "Poison": Scenario(0, {f"{P}shards_parked_for_poison{NS}": 1}, labels=IN_ORDERS),
-    "DrainLeftOver": Scenario(24 * 60, {f"{P}drains{NS}": 1}, labels=IN_ORDERS),
+    "Poison": Scenario(
+        minutes=0, series={f"{P}shards_parked_for_poison{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
+    "DrainLeftOver": Scenario(
+        minutes=24 * 60, series={f"{P}drains{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
     "StartsFailing": Scenario(
-        5, {f'{P}hold{{namespace="orders",kind="starts_failing"}}': 1}, labels=IN_ORDERS
+        minutes=5,
+        series={f'{P}hold{{namespace="orders",kind="starts_failing"}}': 1},
+        labels=ORDERS_LABELS,
     ),
     "ExecutorBackedOff": Scenario(
-        10, {f'{P}hold{{namespace="orders",kind="backed_off"}}': 1}, labels=IN_ORDERS
+        minutes=10,
+        series={f'{P}hold{{namespace="orders",kind="backed_off"}}': 1},
+        labels=ORDERS_LABELS,
     ),
     "ShardsWaiting": Scenario(
-        2,
-        {f'{P}shards_waiting{{namespace="orders",reason="pool"}}': 3},
-        labels=IN_ORDERS | {"reason": "pool"},
+        minutes=2,
+        series={f'{P}shards_waiting{{namespace="orders",reason="pool"}}': 3},
+        labels=ORDERS_LABELS | {"reason": "pool"},
     ),
     "ShardsMisplaced": Scenario(
-        15, {f'{P}hold{{namespace="orders",kind="misplaced"}}': 1}, labels=IN_ORDERS
+        minutes=15,
+        series={f'{P}hold{{namespace="orders",kind="misplaced"}}': 1},
+        labels=ORDERS_LABELS,
     ),
     "BalanceSkipped": Scenario(
-        15, {f'{P}hold{{namespace="orders",kind="skipped"}}': 1}, labels=IN_ORDERS
+        minutes=15,
+        series={f'{P}hold{{namespace="orders",kind="skipped"}}': 1},
+        labels=ORDERS_LABELS,
     ),
     "BlockedByFloor": Scenario(
-        15,
-        {f'{P}balance_blocked{{namespace="orders",reason="floor"}}': 1},
-        labels=IN_ORDERS,
+        minutes=15,
+        series={f'{P}balance_blocked{{namespace="orders",reason="floor"}}': 1},
+        labels=ORDERS_LABELS,
     ),
     "Blocked": Scenario(
-        30,
-        {f'{P}balance_blocked{{namespace="orders",reason="pinned"}}': 1},
-        labels={**IN_ORDERS, "reason": "pinned"},
+        minutes=30,
+        series={f'{P}balance_blocked{{namespace="orders",reason="pinned"}}': 1},
+        labels={**ORDERS_LABELS, "reason": "pinned"},
     ),
     "CapacityShort": Scenario(
-        15,
-        {
-            f"{P}executors_needed{NS}": 9,
+        minutes=15,
+        series={
+            f"{P}executors_needed{ORDERS_SELECTOR}": 9,
             f'{P}executors{{namespace="orders",state="active",instance="n1"}}': 8,
             f'{P}executors{{namespace="orders",state="active",instance="n2"}}': 8,
             f'{P}executors{{namespace="orders",state="draining",instance="n1"}}': 4,
         },
-        labels=IN_ORDERS,
+        labels=ORDERS_LABELS,
     ),
-    "ExecutorsSaturated": Scenario(15, {f"{P}executors_saturated{NS}": 1}, labels=IN_ORDERS),
+    "ExecutorsSaturated": Scenario(
+        minutes=15, series={f"{P}executors_saturated{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
     "Uneven": Scenario(
-        120,
-        {f"{P}fleet_spread_gap_ratio{NS}": 0.31, f"{P}balance_paused{NS}": 0},
-        labels=IN_ORDERS,
+        minutes=120,
+        series={
+            f"{P}fleet_spread_gap_ratio{ORDERS_SELECTOR}": 0.31,
+            f"{P}balance_paused{ORDERS_SELECTOR}": 0,
+        },
+        labels=ORDERS_LABELS,
     ),
-    "PauseLeftOver": Scenario(8 * 60, {f"{P}balance_paused{NS}": 1}, labels=IN_ORDERS),
+    "PauseLeftOver": Scenario(
+        minutes=8 * 60, series={f"{P}balance_paused{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+    ),
     "PlanOverrun": Scenario(
-        16,
-        {},
-        growing=histogram("plan_seconds", 10.0, 'namespace="orders",'),
-        labels=IN_ORDERS,
+        minutes=16,
+        series={},
+        growing=histogram("plan_seconds", at_s=10.0, labels='namespace="orders",'),
+        labels=ORDERS_LABELS,
     ),
 }

@@ -1,7 +1,6 @@
 """The number of metric series is bounded, however many namespaces and executors exist.
 
-Only the oldest namespaces and executors are *listed*, that is, get series of their own. The second
-argument of `listed_executors` is how many may still be listed.
+Only the oldest namespaces and executors are *listed*, that is, get series of their own.
 """
 
 from dataclasses import replace
@@ -47,10 +46,10 @@ def test_newest_executors_are_omitted_first() -> None:
     # They join in this order, so e2 is the newest. The results are sorted by name.
     for number, name in enumerate(("e3", "e1", "e2")):
         applied(state, replace(join(name), at_ms=AT_MS + number))
-    assert listed_executors(namespace_of(state), 3) == ["e1", "e2", "e3"]
-    assert listed_executors(namespace_of(state), 2) == ["e1", "e3"]
-    assert listed_executors(namespace_of(state), 0) == []
-    assert listed_executors(namespace_of(state), -1) == []
+    assert listed_executors(namespace_of(state), limit=3) == ["e1", "e2", "e3"]
+    assert listed_executors(namespace_of(state), limit=2) == ["e1", "e3"]
+    assert listed_executors(namespace_of(state), limit=0) == []
+    assert listed_executors(namespace_of(state), limit=-1) == []
 
 
 def test_limits_fit_the_series_budget() -> None:

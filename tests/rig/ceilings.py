@@ -1,4 +1,8 @@
-"""Runs the planner under a memory ceiling until no shard moves."""
+"""Runs the planner under a memory ceiling until no shard moves.
+
+The shards are first placed within the ceiling as if their loads were unknown. Balancing passes then
+move them, with each plan applied at once.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -51,8 +55,8 @@ class Case:
 def balance(case: Case) -> tuple[dict[str, str], int]:
     """Return the planner's final owners and its number of moves. Raises if it breaks a ceiling."""
     executors = [PlanExecutor(name) for name in case.executors]
-    empty = Usage(max_memory=case.ceiling)
-    limits = Limits(dict.fromkeys(case.executors, empty), case.memory)
+    unused_executor = Usage(max_memory=case.ceiling)
+    limits = Limits(dict.fromkeys(case.executors, unused_executor), case.memory)
     unmeasured = [PlanShard(key, 0.0) for key in case.loads]
     first = place(unmeasured, executors, {}, {}, room=Room(limits))
     if first.unplaced:
@@ -65,14 +69,15 @@ def balance(case: Case) -> tuple[dict[str, str], int]:
         held: dict[str, list[PlanShard]] = {name: [] for name in case.executors}
         for key, name in owners.items():
             held[name].append(PlanShard(key, case.loads[key]))
-        used = {name: sum(case.memory[shard.key] for shard in held[name]) for name in held}
-        usage = {name: empty.plus(len(held[name]), used[name]) for name in held}
+        memory_used = {name: sum(case.memory[shard.key] for shard in held[name]) for name in held}
+        usage = {name: unused_executor.plus(len(held[name]), memory_used[name]) for name in held}
         holdings = replace(Holdings.of(held), limits=replace(limits, usage=usage))
         plan = plan_pass(executors, holdings, options)
+        # A moving shard uses memory at both ends, so the source's use is not reduced in this pass.
         for move in plan.moves:
             owners[move.key] = move.target
-            used[move.target] += case.memory[move.key]
-        if max(used.values()) > case.ceiling:
+            memory_used[move.target] += case.memory[move.key]
+        if max(memory_used.values()) > case.ceiling:
             raise ValueError("an executor exceeds the memory ceiling")
         if not plan.moves:
             return owners, moves

@@ -3,7 +3,7 @@
 Every `PERIOD_S` the leader saves its smoothed loads in the log, one chunk per `RecordLoads`
 command. Fine tuning (balancing that is not urgent) waits until the loads rest on enough reports, so
 a restored checkpoint lets a new leader begin it sooner. `World` simulates one leader and its
-executors in virtual time.
+executors in virtual time, and `world.soft` is the leader's in-memory state.
 """
 
 from dataclasses import replace
@@ -37,8 +37,8 @@ def uneven_load(key: str) -> float:
 def build_world(shards: int = 40, **policy: float) -> World:
     fields = {"smoothing_horizon_s": HORIZON_S, "cooldown_s": 1.0, **policy}
     return World(
-        4,
-        shards,
+        executors=4,
+        shards=shards,
         policy=replace(quick_policy(), balancer=balancer(**fields).balancer),
         load=uneven_load,
     )
@@ -63,12 +63,12 @@ def test_a_large_checkpoint_completes_within_its_period() -> None:
     state = empty(kind=NamespaceKind.OPEN)
     keys = [f"{'k' * 240}{number}" for number in range(900)]
     applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
-    loads = LoadTracker(HORIZON_S, 2.0)
-    loads.record_loads("e1", dict.fromkeys(keys, 1.0), keys, 0.0)
+    loads = LoadTracker(horizon_s=HORIZON_S, interval_s=2.0)
+    loads.record_loads("e1", dict.fromkeys(keys, 1.0), owned=keys, now=0.0)
     checkpointer = LoadCheckpointer.begin(namespace_of(state), 0.0)
     now, sent_at = 0.0, []
     while namespace_of(state).saved_loads.complete is None:
-        for command in checkpointer.write(namespace_of(state), loads, now, 7):  # 7 is any wall time
+        for command in checkpointer.write(namespace_of(state), loads, now, at_ms=7):
             assert isinstance(command, c.RecordLoads)
             sent_at.append(now)
             applied(state, command)
@@ -80,7 +80,8 @@ def test_a_large_checkpoint_completes_within_its_period() -> None:
     saved_keys = [key for chunk in saved.chunks for key, _, _ in unpack_chunk(chunk)]
     assert sorted(saved_keys) == sorted(keys)
     # The chunks are spread over the period instead of being sent in one burst.
-    assert min(later - at for at, later in pairwise(sent_at)) > PERIOD_S / 2 / len(sent_at)
+    shortest_gap_s = min(later - earlier for earlier, later in pairwise(sent_at))
+    assert shortest_gap_s > PERIOD_S / 2 / len(sent_at)
     assert sent_at[-1] - sent_at[0] < PERIOD_S
 
 
@@ -105,6 +106,7 @@ def test_a_new_leader_restores_loads_and_tunes_early() -> None:
     for key, load in leader_loads(world).items():
         assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
     soft = world.soft
+    # Fine tuning may begin within one lease of the election, instead of after SAMPLE_S.
     assert soft.balancer.tuning_from <= soft.began_at + world.namespace.info.policy.lease_ttl_s
 
 
@@ -114,6 +116,7 @@ def test_a_checkpoint_of_too_few_reports_does_not_start_fine_tuning_early() -> N
     world.elect()
     world.run(1.0)
     soft = world.soft
+    # The checkpoint covers only a minute, so the new leader measures for all of SAMPLE_S.
     assert soft.balancer.tuning_from > soft.began_at + SAMPLE_S - 1
 
 
@@ -125,7 +128,7 @@ def test_a_new_executor_gets_a_shard_soon_after_an_election() -> None:
     assert took_s < 60.0
 
 
-def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
+def test_a_checkpoint_starts_over_if_the_commit_of_a_chunk_is_in_doubt() -> None:
     world = build_world().run(20.0)
     soft = world.soft
     at_ms = 1
@@ -135,14 +138,14 @@ def test_an_unknown_outcome_restarts_the_checkpoint() -> None:
     (command,) = soft.checkpoint.write(world.namespace, soft.loads, world.now + PERIOD_S, at_ms)
     # None means that the leader does not know whether the command was committed.
     world.controller.record_outcome(command, None, world.state, world.now + PERIOD_S)
-    assert soft.checkpoint.writing is None
+    assert soft.checkpoint.writing is None  # abandoned, and a later one completes
     world.run(3 * PERIOD_S)
     assert world.namespace.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
     world = build_world(shards=3)
-    world.namespace.saved_loads = SavedLoads(LoadCheckpoint(1, (b"noise",)))
+    world.namespace.saved_loads = SavedLoads(LoadCheckpoint(at_ms=1, chunks=(b"noise",)))
     world.elect()
     world.run(20.0)
     assert world.is_settled()

@@ -1,9 +1,10 @@
 """Logging, replaying and measuring balancing decisions.
 
 A decision is a balancing pass that planned moves. The leader's `DecisionLog` keeps recent ones,
-newest first, with the planner's inputs for replay and the balance measured afterwards (`realised`).
-It also keeps a `history` of all passes. `World` simulates one leader and its executors in virtual
-time.
+newest first, with the planner's inputs for replay. A decision is *pending* until its *effect*, the
+balance after its moves, has been measured and stored as `realised`. The log also keeps a `history`
+of all passes. `World` simulates one leader and its executors in virtual time, and `world.soft` is
+the leader's in-memory state.
 """
 
 from dataclasses import replace
@@ -38,19 +39,20 @@ OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
 
 def skewed_world(mode: BalancerMode = BalancerMode.ON) -> World:
     """A fleet whose loads become uneven after placement."""
-    world = settled(World(4, 40, policy=quick_policy(Policy(), mode=mode)))
+    world = settled(World(executors=4, shards=40, policy=quick_policy(Policy(), mode=mode)))
     heavy = set(world.namespace.owned("e1"))
     world.load = lambda key: 3.0 if key in heavy else 1.0
     return world
 
 
-def build_decision(number: int, shards: int = 0, *, is_dry: bool = False) -> Decision:
-    """A decision to move shards from "a" to "b", with stored inputs of `shards` shards, if any."""
-    layout = fleet(a=[3, 2, 2], b=[])
+def build_decision(number: int, input_shards: int = 0, *, is_dry: bool = False) -> Decision:
+    """A decision to move shards from "a" to "b", storing inputs of this many shards, if any."""
+    layout = fleet(a=[3, 2, 2], b=[])  # the loads of each executor's shards
     holdings = Holdings.of(layout.shards)
     inputs = None
-    if shards:
-        shard_loads = ShardLoads([f"s{number}-{at}" for at in range(shards)], [1.0] * shards)
+    if input_shards:
+        keys = [f"s{number}-{index}" for index in range(input_shards)]
+        shard_loads = ShardLoads(keys, [1.0] * input_shards)
         inputs = PlanInputs(layout.executors, Holdings({"a": shard_loads}), OPTIONS)
     return Decision(
         id=str(number),
@@ -65,10 +67,10 @@ def build_decision(number: int, shards: int = 0, *, is_dry: bool = False) -> Dec
 # Retention.
 
 
-def test_the_log_is_bounded() -> None:
+def test_decisions_their_inputs_and_pending_effects_are_bounded() -> None:
     log = DecisionLog()
     for number in range(DECISIONS_MAX + 10):
-        log.add(build_decision(number, INPUT_SHARDS_MAX // 10))
+        log.add(build_decision(number, input_shards=INPUT_SHARDS_MAX // 10))
     assert len(log) == DECISIONS_MAX
     assert log.find("0") is None
     with_inputs = [decision for decision in log.all() if decision.inputs is not None]
@@ -76,8 +78,14 @@ def test_the_log_is_bounded() -> None:
     assert len(with_inputs) == 10
     assert log.all()[0].inputs is not None
     assert len(log.pending()) == PENDING_MAX
+
+
+def test_the_pass_history_is_bounded() -> None:
+    log = DecisionLog()
     for number in range(HISTORY_MAX + 10):
-        log.record_pass(PassEntry(number, number, 1, f"reason {number}"))
+        log.record_pass(
+            PassEntry(first_ms=number, last_ms=number, count=1, outcome=f"reason {number}")
+        )
     assert len(log.history) == HISTORY_MAX
 
 
@@ -91,6 +99,7 @@ def test_inputs_of_dropped_decisions_do_not_count_toward_the_input_limit() -> No
 def test_simulating_a_plan_skips_moves_to_a_removed_executor() -> None:
     plan = build_decision(1).plan
     weights = {move.key: 1.0 for move in plan.moves}
+    # The arguments are the executors' loads and capacities, the plan, and the shards' loads.
     with_target = simulate_plan({"a": 7.0, "b": 0.0}, {}, plan, weights)
     assert with_target.hottest_utilisation == 7.0 - len(plan.moves)
     without_target = simulate_plan({"a": 7.0}, {}, plan, weights)
@@ -106,6 +115,7 @@ def test_lookup_by_shard_ignores_dropped_decisions() -> None:
     assert result is not None
     assert result.id == str(DECISIONS_MAX)
     assert log.of_shard("other") is None
+    # Decisions without moves push every decision about the shard out of the log.
     for number in range(DECISIONS_MAX):
         log.add(
             replace(build_decision(1000 + number), plan=replace(build_decision(0).plan, moves=()))
@@ -118,7 +128,8 @@ def test_a_repeated_dry_run_is_stored_once() -> None:
     first = log.add(build_decision(1, is_dry=True))
     repeated = log.add(build_decision(2, is_dry=True))
     assert len(log) == 1
-    assert (repeated.id, repeated.repeats, first.repeats) == ("1", 1, 0)
+    assert repeated.id == "1"  # the first decision's ID
+    assert (first.repeats, repeated.repeats) == (0, 1)
     log.add(build_decision(3))
     assert len(log) == 2
 
@@ -126,24 +137,19 @@ def test_a_repeated_dry_run_is_stored_once() -> None:
 def test_identical_consecutive_passes_share_an_entry() -> None:
     log = DecisionLog()
     for at_ms, outcome in ((1, "level"), (2, "level"), (3, "paused"), (4, "level")):
-        log.record_pass(PassEntry(at_ms, at_ms, 1, outcome))
+        log.record_pass(PassEntry(first_ms=at_ms, last_ms=at_ms, count=1, outcome=outcome))
     entries = [(entry.first_ms, entry.last_ms, entry.count) for entry in log.history]
     assert entries == [(1, 2, 2), (3, 3, 1), (4, 4, 1)]
 
 
 def test_ids_are_the_time_in_ms_but_increase_even_if_the_clock_does_not() -> None:
     log = DecisionLog()
-    assert [log.new_id(5), log.new_id(5), log.new_id(9), log.new_id(1)] == [
-        "5",
-        "6",
-        "9",
-        "10",
-    ]
+    assert [log.new_id(at_ms) for at_ms in (5, 5, 9, 1)] == ["5", "6", "9", "10"]
 
 
 def test_the_effect_of_a_dropped_decision_is_ignored() -> None:
     log = DecisionLog()
-    log.record_effect("gone", MeasuredEffect(1, fleet_stats({}, {}), 0.0))
+    log.record_effect("gone", MeasuredEffect(at_ms=1, figures=fleet_stats({}, {}), moved_load=0.0))
     assert len(log) == 0
 
 
@@ -198,7 +204,7 @@ def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
     actual = fleet_stats(*loads_and_capacities(world))
     assert oldest.realised.figures.spread < actual.spread
     # At least one entry of the pass history refers to a decision.
-    assert {entry.decision for entry in world.soft.balancer.decisions.history} - {None}
+    assert any(entry.decision is not None for entry in world.soft.balancer.decisions.history)
 
 
 def loads_and_capacities(world: World) -> tuple[dict[str, float], dict[str, float]]:
@@ -212,7 +218,7 @@ def loads_and_capacities(world: World) -> tuple[dict[str, float], dict[str, floa
 def test_a_dry_run_that_is_switched_on_makes_the_moves() -> None:
     world = skewed_world(BalancerMode.DRY_RUN).run(40)
     started_at = world.now
-    world.apply_command(set_policy(quick_policy(Policy())))
+    world.apply_command(set_policy(quick_policy(Policy())))  # the default mode is ON
     world.run(30)
     assert world.sent(c.StartHandoffs, since=started_at)
 
@@ -233,11 +239,11 @@ def test_the_hash_baseline_is_measured_once_a_minute() -> None:
     soft = world.soft
     assert soft.samples.baseline is not None
     assert soft.samples.baseline.modulo.total == pytest.approx(soft.samples.baseline.ring.total)
-    at = soft.samples.baseline_at
+    first_measured_at = soft.samples.baseline_at
     world.run(30)
-    assert soft.samples.baseline_at == at
+    assert soft.samples.baseline_at == first_measured_at
     world.run(40)
-    assert soft.samples.baseline_at > at
+    assert soft.samples.baseline_at > first_measured_at
 
 
 def test_a_large_fleet_gets_no_hash_baseline(monkeypatch):
@@ -249,10 +255,10 @@ def test_a_large_fleet_gets_no_hash_baseline(monkeypatch):
 
 def test_a_decision_by_count_is_measured_by_count_after_loads_appear():
     """While no loads are reported, the balancer weighs every shard as 1 ("by count")."""
-    world = settled(World(2, 12, policy=quick_policy(), load=lambda _: None))
+    world = settled(World(executors=2, shards=12, policy=quick_policy(), load=lambda _: None))
     world.add("e3")
     decisions = world.soft.balancer.decisions
-    world.run_until(lambda _: len(decisions), 60)
+    world.run_until(lambda _: len(decisions), within_s=60)
     assert world.soft.balancer.last_pass.is_by_count
     assert world.soft.stats.is_by_count
     world.load = lambda _: 7.0

@@ -4,6 +4,9 @@
 first. `record_heartbeat` returns whether it renewed the lease. `fleet(executors, shards)` has
 executors e1, e2, … with incarnations e1-1, e2-1, …, and `build_heartbeat()` is from e1 and has no
 shard list.
+
+A *claim window* is the period of a recovery in which the leader collects claims; `force_recovery`
+opens one. A *profile* is what an executor says about itself, such as its zone.
 """
 
 import pytest
@@ -25,24 +28,27 @@ from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft
 
 
 def test_a_claim_window_requires_one_shard_list_from_each_executor() -> None:
-    state = force_recovery(fleet(1, 1))
+    state = force_recovery(fleet(executors=1, shards=1))
     soft = new_soft_state(state)
     refused = soft.validate_heartbeat(namespace_of(state), build_heartbeat())
     assert isinstance(refused, c.Refused)
     assert refused.reason is Reason.RECOVERING
-    with_list = build_heartbeat(shards={"0": ReportedShard(epoch(state), None)})
+    # Once e1 has listed its shards, it may omit the list again.
+    with_list = build_heartbeat(shards={"0": ReportedShard(epoch=epoch(state), load=None)})
     assert soft.validate_heartbeat(namespace_of(state), with_list) is None
     assert soft.record_heartbeat(namespace_of(state), with_list)
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
     # Outside a claim window, no list is required.
     assert (
-        new_soft_state(fleet(1, 1)).validate_heartbeat(namespace_of(fleet(1, 1)), build_heartbeat())
+        new_soft_state(fleet(executors=1, shards=1)).validate_heartbeat(
+            namespace_of(fleet(executors=1, shards=1)), build_heartbeat()
+        )
         is None
     )
 
 
 def test_a_joining_process_needs_no_shard_list() -> None:
-    state = force_recovery(fleet(1, 0))
+    state = force_recovery(fleet(executors=1, shards=0))
     soft = new_soft_state(state)
     first = build_heartbeat(joining=True)
     assert soft.validate_heartbeat(namespace_of(state), first) is None
@@ -51,12 +57,12 @@ def test_a_joining_process_needs_no_shard_list() -> None:
 
 
 def test_a_registered_incarnation_is_accepted() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     assert new_soft_state(state).validate_heartbeat(namespace_of(state), build_heartbeat()) is None
 
 
-def test_an_unknown_incarnation_must_send_joining() -> None:
-    state = fleet(1, 0)
+def test_an_unknown_incarnation_is_refused_unless_its_heartbeat_asks_to_join() -> None:
+    state = fleet(executors=1, shards=0)
     soft = new_soft_state(state)
     assert (
         soft.validate_heartbeat(
@@ -68,6 +74,7 @@ def test_an_unknown_incarnation_must_send_joining() -> None:
         soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9", joining=True))
         is RequiredAction.JOIN
     )
+    # Without `joining`, the leader treats the sender as an incarnation whose lease has expired.
     unknown = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9"))
     assert 'send "joining": true in the first heartbeat' in unknown.detail
     assert isinstance(unknown, c.Refused)
@@ -75,7 +82,7 @@ def test_an_unknown_incarnation_must_send_joining() -> None:
 
 
 def test_a_profile_change_is_committed_before_the_response() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     verdict = new_soft_state(state).validate_heartbeat(
         namespace_of(state), build_heartbeat(profile=profile("e1", zone="b"))
     )
@@ -83,7 +90,7 @@ def test_a_profile_change_is_committed_before_the_response() -> None:
 
 
 def test_a_closed_incarnation_is_refused_with_its_cause() -> None:
-    state = fleet(2, 0)
+    state = fleet(executors=2, shards=0)
     applied(state, evict("e1"))
     soft = new_soft_state(state)
     # The cause is found with or without an entry in the table of closed incarnations.
@@ -95,7 +102,7 @@ def test_a_closed_incarnation_is_refused_with_its_cause() -> None:
 
 
 def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_nothing() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     soft = new_soft_state(state)
     soft.leases.close("e1", "e1-1")
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat()) is RequiredAction.WAIT
@@ -105,7 +112,7 @@ def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_noth
 
 
 def test_an_older_sequence_is_stale_and_a_repeat_is_not() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     soft = new_soft_state(state)
     assert soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=5))
     stale = soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=4))

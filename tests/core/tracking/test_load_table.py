@@ -40,7 +40,12 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
                 table.remove(subject)
                 model.pop(subject, None)
             case _:
-                table.put_block(tuple(subject), [value] * len(subject), [2.0] * len(subject), value)
+                table.put_block(
+                    tuple(subject),
+                    totals=[value] * len(subject),
+                    weights=[2.0] * len(subject),
+                    ended=value,
+                )
                 model.update(dict.fromkeys(subject, (value, 2.0, value)))
     assert {key: table.get(key) for key in table} == model
     assert len(table) == len(model)
@@ -48,6 +53,7 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     assert table.slots <= 2 * len(model) + SPARSE * len(model)
     known = sorted(model)
     assert table.means_of(known) == [model[key][0] / model[key][1] for key in known]
+    # A shard is fresh if its last report is not older than `oldest`.
     for oldest in (0.0, 50.0, 101.0):
         fresh = sum(reported_at >= oldest for _, _, reported_at in model.values())
         assert table.count_fresh(KEYS, oldest) == fresh
@@ -71,13 +77,17 @@ def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
             case "remove":
                 table.remove(subject)
             case "put_block":
+                # Give the shards of one block different weights.
                 weights = [0.5 if key < "s2" else value / 100.0 for key in subject]
                 table.put_block(tuple(subject), [value] * len(subject), weights, value)
             case "update":
                 for load_block in table.blocks():
-                    load_block.update([value] * len(load_block.keys), 0.9, 0.1, value)
+                    # Add a report: the old sums keep 0.9 of their weight, and it gets 0.1.
+                    load_block.update(
+                        [value] * len(load_block.keys), kept=0.9, fresh=0.1, now=value
+                    )
             case _:
-                table.rescale(20.0, 10.0)
+                table.rescale(horizon_s=20.0, former_s=10.0)
         for load_block in table.blocks():
             assert load_block.total == pytest.approx(sum(load_block.means))
 
@@ -85,7 +95,7 @@ def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
 def test_a_sparse_block_is_compacted() -> None:
     table = LoadTable()
     keys = tuple(f"k{number}" for number in range(1_000))
-    load_block = table.put_block(keys, [1.0] * 1_000, [1.0] * 1_000, 5.0)
+    load_block = table.put_block(keys, totals=[1.0] * 1_000, weights=[1.0] * 1_000, ended=5.0)
     assert load_block.has_keys(keys)
     for removed in keys[:501]:
         table.remove(removed)
@@ -100,12 +110,14 @@ def test_a_sparse_block_is_compacted() -> None:
 
 def test_single_shards_share_bounded_blocks() -> None:
     table = LoadTable()
+    # A shared block holds LOOSE_MAX shards, so the last shard opens a second one.
     for number in range(LOOSE_MAX + 1):
         table.put(f"k{number}", (float(number), 1.0, 0.0))
     assert table.slots == LOOSE_MAX + 1
     assert table.get(f"k{LOOSE_MAX}") == (float(LOOSE_MAX), 1.0, 0.0)
     for number in range(LOOSE_MAX + 1):
         table.remove(f"k{number}")
+    # The emptied blocks leave no slots behind.
     table.put("k", (1.0, 1.0, 0.0))
     assert table.slots == 1
 
@@ -113,31 +125,36 @@ def test_single_shards_share_bounded_blocks() -> None:
 def test_the_garbage_collector_does_not_track_keys_of_full_or_compacted_blocks() -> None:
     table = LoadTable()
     block = table.put_block(
-        tuple(f"a{number}" for number in range(100)), [1.0] * 100, [1.0] * 100, 5.0
+        tuple(f"a{number}" for number in range(100)),
+        totals=[1.0] * 100,
+        weights=[1.0] * 100,
+        ended=5.0,
     )
     for number in range(LOOSE_MAX + 1):
         table.put(f"k{number}", (1.0, 1.0, 0.0))
     gc.collect()
-    full = [load_block for load_block in table.blocks() if len(load_block.keys) == LOOSE_MAX]
-    assert [gc.is_tracked(load_block.keys) for load_block in (block, *full)] == [False, False]
+    (full,) = [load_block for load_block in table.blocks() if len(load_block.keys) == LOOSE_MAX]
+    assert not gc.is_tracked(block.keys)
+    assert not gc.is_tracked(full.keys)
     # Removing more than half of the 100 keys compacts the block to the other 49.
     for removed in block.keys[:51]:
         table.remove(removed)
     gc.collect()
-    compacted = [load_block for load_block in table.blocks() if len(load_block.keys) == 49]
-    assert [gc.is_tracked(load_block.keys) for load_block in compacted] == [False]
+    (compacted,) = [load_block for load_block in table.blocks() if len(load_block.keys) == 49]
+    assert not gc.is_tracked(compacted.keys)
     # A shard of the compacted block can still be updated.
     table.put("a70", (2.0, 1.0, 0.0))
     assert table.get("a70") == (2.0, 1.0, 0.0)
 
 
 def test_a_sealed_block_can_be_extended() -> None:
-    load_block = LoadBlock(1)
+    load_block = LoadBlock(number=1)
     load_block.append("a", (1.0, 1.0, 0.0))
     load_block.seal()
     load_block.append("b", (2.0, 1.0, 0.0))
     # `has_keys` matches only a sealed block.
-    assert (load_block.has_keys(("a", "b")), load_block.live) == (False, 2)
+    assert not load_block.has_keys(("a", "b"))
+    assert load_block.live == 2  # the number of slots in use
     load_block.seal()
     assert load_block.has_keys(("a", "b"))
 
@@ -152,6 +169,7 @@ def test_an_unmeasured_shard_is_not_found() -> None:
     table.remove("x")
 
 
+# Each report is the loads of three shards and the seconds since the previous report.
 reports = st.lists(
     st.tuples(
         st.lists(st.one_of(st.none(), st.floats(0.0, 10.0)), min_size=3, max_size=3),
@@ -165,7 +183,10 @@ reports = st.lists(
 @given(reports)
 def test_the_fast_path_matches_the_general_path(reported) -> None:
     keys = ("a", "b", "c")
-    general, fast = LoadTracker(60.0, 2.0), LoadTracker(60.0, 2.0)
+    general, fast = (
+        LoadTracker(horizon_s=60.0, interval_s=2.0),
+        LoadTracker(horizon_s=60.0, interval_s=2.0),
+    )
     now = 0.0
     for loads, gap_s in reported:
         now += gap_s
@@ -178,32 +199,35 @@ def test_the_fast_path_matches_the_general_path(reported) -> None:
 
 
 def test_the_fast_path_rejects_irregular_reports() -> None:
-    tracker = LoadTracker(60.0, 2.0)
+    tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
     # Nothing was reported before.
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], 0.0)
-    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, ["a", "b"], 2.0)
+    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=0.0)
+    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, owned=["a", "b"], now=2.0)
+    # A load is missing or invalid.
     for loads in ([1.0, None], [1.0, -1.0], [1.0, float("inf")], [1.0, float("nan")]):
-        assert not tracker.record_same_shards("e", ("a", "b"), loads, 4.0)
-    assert not tracker.record_same_shards("e", ("b", "a"), [1.0, 2.0], 4.0)
-    assert not tracker.record_same_shards("e", ("a",), [1.0], 4.0)
+        assert not tracker.record_same_shards("e", ("a", "b"), loads, now=4.0)
+    # The keys differ from the last report in order or number.
+    assert not tracker.record_same_shards("e", ("b", "a"), [1.0, 2.0], now=4.0)
+    assert not tracker.record_same_shards("e", ("a",), [1.0], now=4.0)
     assert tracker.smoothed("a") == 1.0
-    tracker.take_changed()
+    tracker.take_changed()  # clears the record of changes
     # A report at the time of the previous one is accepted and changes nothing, but it cannot add
     # a shard ("c").
-    assert tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], 2.0)
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0, 3.0], 2.0, ["c"])
+    assert tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=2.0)
+    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0, 3.0], now=2.0, gained=["c"])
     assert tracker.take_changed() == set()
+    # A shard of the block was forgotten.
     tracker.forget("b")
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], 6.0)
+    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=6.0)
 
 
 def test_a_moved_shard_joins_the_block_of_its_new_owner() -> None:
-    tracker = LoadTracker(60.0, 2.0)
-    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, ["a", "b"], 2.0)
-    tracker.record_loads("f", {"b": 4.0, "c": 3.0}, ["b", "c"], 3.0)
+    tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
+    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, owned=["a", "b"], now=2.0)
+    tracker.record_loads("f", {"b": 4.0, "c": 3.0}, owned=["b", "c"], now=3.0)
     # "b" has left the block of "e", so only "f" can use the fast path.
-    assert not tracker.record_same_shards("e", ("a", "b"), [9.0, 9.0], 4.0)
-    assert tracker.record_same_shards("f", ("b", "c"), [4.0, 3.0], 5.0)
+    assert not tracker.record_same_shards("e", ("a", "b"), [9.0, 9.0], now=4.0)
+    assert tracker.record_same_shards("f", ("b", "c"), [4.0, 3.0], now=5.0)
     assert tracker.smoothed("a") == 1.0
     assert tracker.smoothed("c") == pytest.approx(3.0)
     assert 2.0 < (tracker.smoothed("b") or 0.0) < 4.0

@@ -3,7 +3,8 @@
 In `fleet(executors, shards)`, shard "0" belongs to e1, "1" to the next executor, and so on.
 `report(s0=2.0)` lists shard "0" with a load of 2. `start` begins a handoff and `release` completes
 it. An executor in `reports.steady` owned every shard that it last reported, so its next report may
-take a fast path.
+take a fast path. A *stray* is a shard that an executor reports but does not own. *Signals*, such as
+a backlog, show that an executor is saturated.
 """
 
 import gc
@@ -32,8 +33,8 @@ from tests.core.heartbeats import (
 )
 
 
-def test_loads_of_a_repeated_heartbeat_count_once() -> None:
-    state = fleet(1, 2)
+def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> None:
+    state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0, s1=None))
@@ -46,7 +47,7 @@ def test_loads_of_a_repeated_heartbeat_count_once() -> None:
 
 
 def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0, s1=2.0))
@@ -58,8 +59,8 @@ def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
     assert (soft.loads.smoothed("1") or 0) < 2.0
 
 
-def test_a_releasing_shard_keeps_its_load() -> None:
-    state = fleet(2, 2)
+def test_a_shard_that_is_stopped_for_a_handoff_keeps_its_load() -> None:
+    state = fleet(executors=2, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0)))
     start(state, "0", "e2")
@@ -70,14 +71,14 @@ def test_a_releasing_shard_keeps_its_load() -> None:
 
 
 def test_a_newly_assigned_shard_missing_from_the_report_is_unmeasured() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0)))
     assert soft.loads.smoothed("1") is None
 
 
 def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat("e1", shards=report(s0=1.0, s1=99.0))
@@ -85,34 +86,41 @@ def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
     assert soft.loads.smoothed("1") is None
 
 
-def test_an_unchanged_report_of_a_moved_shard_is_a_stray() -> None:
-    state = fleet(2, 2)
+def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored() -> None:
+    state = fleet(executors=2, shards=2)
     soft = new_soft_state(state)
     moved = min(namespace_of(state).owned("e1"))
-    unchanged_report = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned("e1")}
+    unchanged_report = {
+        key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned("e1")
+    }
+    # Identical reports put e1 on the fast path.
     for number in range(3):
         soft.record_heartbeat(
             namespace_of(state),
             build_heartbeat("e1", number, shards=unchanged_report, received_at=NOW + number),
         )
     assert soft.reports.steady == {"e1": namespace_of(state).assignments_revision("e1")}
+    # The shard moves to e2, but e1 goes on reporting it.
     start(state, moved, "e2")
     release(state, moved)
     assert moved not in namespace_of(state).owned("e1")
     before = soft.loads.entries([moved])
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", 4, shards=unchanged_report, received_at=NOW + 4)
+        namespace_of(state),
+        build_heartbeat("e1", sequence=4, shards=unchanged_report, received_at=NOW + 4),
     )
     assert soft.loads.entries([moved]) == before
     assert len(soft.strays) == 1
+    # The next identical report does not update its load through the fast path either.
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", 5, shards=unchanged_report, received_at=NOW + 5)
+        namespace_of(state),
+        build_heartbeat("e1", sequence=5, shards=unchanged_report, received_at=NOW + 5),
     )
     assert soft.loads.entries([moved]) == before
 
 
 def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(process=ProcessSignals(backlog=3)))
     assert soft.loads.process("e1") == ProcessSignals(backlog=3)
@@ -121,7 +129,7 @@ def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
 
 
 def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
     applied(state, join("e1", "e1-2"))
     soft.record_heartbeat(
@@ -132,7 +140,7 @@ def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> N
 
 
 def test_resetting_an_executor_forgets_its_reported_keys() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
     soft.reports.reset("e1")
@@ -140,7 +148,7 @@ def test_resetting_an_executor_forgets_its_reported_keys() -> None:
 
 
 def test_the_garbage_collector_does_not_track_reported_keys() -> None:
-    state = fleet(1, 3)
+    state = fleet(executors=1, shards=3)
     soft = new_soft_state(state)
     for sequence in (1, 2):
         shards = report(s0=1.0, s1=1.0, s2=1.0)
@@ -157,7 +165,7 @@ def test_the_garbage_collector_does_not_track_reported_keys() -> None:
 
 
 def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
-    world = settled(World(1, 4, policy=quick_policy(), kind=NamespaceKind.OPEN))
+    world = settled(World(executors=1, shards=4, policy=quick_policy(), kind=NamespaceKind.OPEN))
     world.run(15)
     soft = world.soft
     assert len(soft.loads) == 4
@@ -168,10 +176,10 @@ def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
 
 
 def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
     (own_key,) = namespace_of(state).owned("e1")
-    equal_copy = "".join([*own_key])
+    equal_copy = "".join([*own_key])  # as decoded from a request
     assert equal_copy is not own_key
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**{equal_copy: 1.0})))
     last_report = soft.loads.last_report("e1")
@@ -182,7 +190,7 @@ def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int) -> None:
-    rng, state = random.Random(seed), fleet(3, 30)
+    rng, state = random.Random(seed), fleet(executors=3, shards=30)
     fast, general = new_soft_state(state), new_soft_state(state)
     keys = [*namespace_of(state).shards]
     known_assignments: dict[str, list[str]] = {name: [] for name in namespace_of(state).executors}
@@ -193,7 +201,10 @@ def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int)
             release(state, key)
         if rng.random() < 0.7:  # otherwise it has not received its new assignments yet
             known_assignments[name] = [*namespace_of(state).owned(name)]
-        held = {other_key: ReportedShard(1, rng.random()) for other_key in known_assignments[name]}
+        held = {
+            other_key: ReportedShard(epoch=1, load=rng.random())
+            for other_key in known_assignments[name]
+        }
         general.reports.steady.clear()  # disables the fast path
         for soft in (fast, general):
             soft.record_heartbeat(

@@ -2,7 +2,8 @@
 
 The report interval is how long an executor may omit an unchanged list: by default 10 s (five
 heartbeats), or 0 if the leader needs the list now. Shard keys are single digits, so "01" lists
-shards "0" and "1", which e1 owns in `fleet(1, 2)`. None omits the list.
+shards "0" and "1", which e1 owns in `fleet(1, 2)`. None omits the list. The leader
+needs every list in a claim window, the period of a recovery in which it collects claims.
 """
 
 import pytest
@@ -24,7 +25,7 @@ from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft
 
 def send_heartbeat_and_get_interval(state, soft, executor="e1", keys=None):
     """Record a heartbeat that lists these keys, and return the report interval."""
-    shards = None if keys is None else dict.fromkeys(keys, ReportedShard(1, 0.1))
+    shards = None if keys is None else dict.fromkeys(keys, ReportedShard(epoch=1, load=0.1))
     sequence = sum(soft.reports.sequences.values()) + 1
     heartbeat = build_heartbeat(executor, sequence, shards=shards, received_at=NOW + sequence)
     assert soft.record_heartbeat(namespace_of(state), heartbeat)
@@ -35,7 +36,7 @@ def send_heartbeat_and_get_interval(state, soft, executor="e1", keys=None):
     ("keys", "interval_s"), [("01", 10.0), (None, 0.0), ("0", 0.0), ("012", 0.0), ("02", 0.0)]
 )
 def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_s):
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     assert send_heartbeat_and_get_interval(state, soft, keys=keys) == interval_s
     # A heartbeat without a list leaves the interval as it was.
@@ -43,35 +44,39 @@ def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_
 
 
 def test_a_claim_window_needs_every_list():
-    state = force_recovery(fleet(1, 2))
+    state = force_recovery(fleet(executors=1, shards=2))
     assert send_heartbeat_and_get_interval(state, new_soft_state(state), keys="01") == 0.0
 
 
-def test_a_short_horizon_needs_more_reports():
-    state = fleet(1, 2)
+def test_a_short_smoothing_horizon_shortens_the_report_interval():
+    state = fleet(executors=1, shards=2)
     applied(state, set_policy(balancer(smoothing_horizon_s=60.0)))
     # The leader wants 20 reports per smoothing horizon: 60 s / 20.
     assert send_heartbeat_and_get_interval(state, new_soft_state(state), keys="01") == 3.0
 
 
-def test_an_omitted_list_does_not_complete_a_start():
-    state = fleet(2, 2)
+def test_a_moved_shard_counts_as_starting_until_its_new_owner_lists_it():
+    state = fleet(executors=2, shards=2)
     soft = new_soft_state(state)
-    assert send_heartbeat_and_get_interval(state, soft, "e2", held(state, "e2")) == 10.0
+    # e2 lists its assigned shards, then receives shard "0" through a handoff.
+    assert send_heartbeat_and_get_interval(state, soft, "e2", keys=held(state, "e2")) == 10.0
     start(state, "0", "e2")
     release(state, "0")
     assert send_heartbeat_and_get_interval(state, soft, "e2") == 0.0
     # Shard "0" has moved to e2, and counts as starting until e2 lists it.
     assert [*soft.starts.keys()] == ["0"]
-    assert send_heartbeat_and_get_interval(state, soft, "e2", "10") == 10.0
+    assert send_heartbeat_and_get_interval(state, soft, "e2", keys="10") == 10.0
     assert not soft.starts.keys()
 
 
 def test_one_report_for_five_intervals_counts_like_five_reports():
-    frequent, infrequent = LoadTracker(3600.0, 2.0), LoadTracker(3600.0, 2.0)
+    frequent, infrequent = (
+        LoadTracker(horizon_s=3600.0, interval_s=2.0),
+        LoadTracker(horizon_s=3600.0, interval_s=2.0),
+    )
     for tracker, times in ((frequent, (2, 4, 6, 8, 10)), (infrequent, (10,))):
-        tracker.record_loads("e1", {"0": 1.0}, ["0"], 0.0)
+        tracker.record_loads("e1", {"0": 1.0}, owned=["0"], now=0.0)
         for now in times:
-            tracker.record_loads("e1", {"0": 3.0}, ["0"], now)
+            tracker.record_loads("e1", {"0": 3.0}, owned=["0"], now=now)
     assert infrequent.recent("e1") == pytest.approx(frequent.recent("e1"))
     assert infrequent.smoothed("0") == pytest.approx(frequent.smoothed("0"))

@@ -3,7 +3,8 @@
 A journal is a node's stored Raft log. If all nodes restart from old copies, the cluster has lost
 entries without knowing it. `RestartGuard` therefore *holds* back assignments for one lease (10.1 s
 with clock error) and looks for *evidence*: an epoch, incarnation, lease or cursor that only lost
-entries can explain. Evidence starts a recovery, which opens a claim window.
+entries can explain. Evidence starts a recovery (`RECOVER`), which opens a *claim window*: a period
+in which the leader rebuilds ownership from what executors report.
 
 `check_heartbeat` returns whether the lease may be renewed. A heartbeat's `last_held` has the epochs
 of shards that were stopped after a lost lease. A *run* is one ownership of a shard.
@@ -55,8 +56,8 @@ def restart_cluster():
 
     e1 owns shard "0" under epoch 1,000 and e2 owns "1" under 1,001, so 1,002 was never issued.
     """
-    state, guard = fleet(2, 2), RestartGuard(has_journal=True)
-    guard.begin(state, 0.0)
+    state, guard = fleet(executors=2, shards=2), RestartGuard(has_journal=True)
+    guard.begin(state, now=0.0)
     return state, guard
 
 
@@ -68,7 +69,7 @@ def build_heartbeat(state, **changes):
         sequence=1,
         joining=False,
         profile=profile(),
-        shards={"0": ReportedShard(epoch(state), None)},
+        shards={"0": ReportedShard(epoch=epoch(state), load=None)},
         received_at=1.0,
         at_ms=WALL_MS,
     )
@@ -78,15 +79,19 @@ def build_heartbeat(state, **changes):
 def test_assignments_and_planning_wait_for_one_lease():
     state, guard = restart_cluster()
     # Until a node knows whether its peers restarted too, it holds without a time limit.
-    assert RestartGuard(has_journal=True).holds(NS, 1e6)
-    assert [guard.holds(NS, 10.09), guard.holds_any(10.09)] == [True, True]
-    assert [guard.holds(NS, 10.11), guard.holds_any(10.11)] == [False, False]
+    assert RestartGuard(has_journal=True).holds(NS, now=1e6)
+    # The hold ends at 10.1 s.
+    assert guard.holds(NS, now=10.09)
+    assert guard.holds_any(now=10.09)
+    assert not guard.holds(NS, now=10.11)
+    assert not guard.holds_any(now=10.11)
     # Leases granted at -5 s have expired by 10 s, but the controller acts only after the hold.
     controller = Controller(state, -5.0, paused_until=guard.hold_ends)
-    assert not controller.step(state, 10.0, 0).commands
-    assert controller.step(state, 10.2, 0).commands
+    assert not controller.step(state, now=10.0, at_ms=0).commands
+    assert controller.step(state, now=10.2, at_ms=0).commands
+    # Once the node accepts its state as current, there is no hold at any time.
     guard.trust()
-    assert not guard.holds(NS, 0.0)
+    assert not guard.holds(NS, now=0.0)
 
 
 @pytest.mark.parametrize(
@@ -96,8 +101,14 @@ def test_assignments_and_planning_wait_for_one_lease():
         ({"executor": "new", "joining": True, "shards": None}, ""),
         ({"last_held": {"1": 2**53 - 1}}, ""),  # too high for any cluster to have issued
         ({"last_held": {"1": 9_999}}, "reports epoch 9999 of shard '1'"),
-        ({"shards": {"new": ReportedShard(1_002, None)}}, "reports epoch 1002 of shard 'new'"),
-        ({"shards": {"1": ReportedShard(1_002, None)}}, "reports epoch 1002 of shard '1'"),
+        (
+            {"shards": {"new": ReportedShard(epoch=1_002, load=None)}},
+            "reports epoch 1002 of shard 'new'",
+        ),
+        (
+            {"shards": {"1": ReportedShard(epoch=1_002, load=None)}},
+            "reports epoch 1002 of shard '1'",
+        ),
         ({"incarnation": "later", "shards": {}}, "has an unknown incarnation"),
         ({"lease_s": 60.0, "shards": {}, "last_held": {"0": 1_000}}, "has a lease of 60 s"),
         ({"lease_s": 60.0}, "has a lease of 60 s"),
@@ -106,9 +117,8 @@ def test_assignments_and_planning_wait_for_one_lease():
 def test_a_heartbeat_is_renewed_unless_it_is_evidence_of_lost_entries(changes, evidence):
     state, guard = restart_cluster()
     for _ in range(2):  # a retry gets the same result
-        assert guard.check_heartbeat(namespace_of(state), build_heartbeat(state, **changes)) == (
-            not evidence
-        )
+        is_renewed = guard.check_heartbeat(namespace_of(state), build_heartbeat(state, **changes))
+        assert is_renewed == (not evidence)
     assert guard.evidence(state).removeprefix(f"executor e1 of {NS} ") == evidence
 
 
@@ -143,64 +153,74 @@ def recreate_namespace(state):
     "end_run", [move_shard, retire_shard, retire_and_declare_again, park_shard, recreate_namespace]
 )
 def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping):
-    state, guard = fleet(2, 2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
-    late = (
+    """e1 still reports shard "0": as running if its stop hangs, or else in `last_held`."""
+    state, guard = (
+        fleet(executors=2, shards=2, kind=NamespaceKind.OPEN),
+        RestartGuard(has_journal=True),
+    )
+    late_heartbeat = (
         build_heartbeat(state)
         if is_stopping
         else build_heartbeat(state, shards={}, last_held={"0": epoch(state)})
     )
     end_run(state)
-    guard.begin(state, 0.0)
-    assert guard.check_heartbeat(namespace_of(state), late)
+    guard.begin(state, now=0.0)
+    assert guard.check_heartbeat(namespace_of(state), late_heartbeat)
     assert not guard.evidence(state)
 
 
 @pytest.mark.parametrize(
-    ("executor", "kept", "is_evidence"),
+    ("executor", "history_size", "is_evidence"),
     [("e1", 100, False), ("e2", 100, True), ("e1", 2, False), ("e1", 1, False)],
 )
 def test_a_run_since_the_restart_is_evidence_only_if_another_executor_reports_it(
-    executor, kept, is_evidence, monkeypatch
+    executor, history_size, is_evidence, monkeypatch
 ):
     """Shard "0" ran on e1, so only a report from e2 is evidence.
 
-    `kept` is the size of the ownership history. A run that was dropped from it is no evidence.
+    The ownership history is bounded, and a run that was dropped from it is no evidence.
     """
-    monkeypatch.setattr(ownership_history, "HISTORY_MAX", kept)
-    state, guard = empty(2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
-    guard.begin(state, 0.0)
+    monkeypatch.setattr(ownership_history, "HISTORY_MAX", history_size)
+    state, guard = empty(shards=2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
+    guard.begin(state, now=0.0)
     for name in ("e1", "e2"):
         applied(state, join(name))
     assign(state, ("0", "e1"), ("1", "e2"))
-    late = build_heartbeat(state, executor=executor, incarnation=f"{executor}-1")
+    late_heartbeat = build_heartbeat(state, executor=executor, incarnation=f"{executor}-1")
     retire_shard(state)
-    guard.check_heartbeat(namespace_of(state), late)
+    guard.check_heartbeat(namespace_of(state), late_heartbeat)
     assert bool(guard.evidence(state)) == is_evidence
 
 
 def test_a_lost_epoch_is_evidence_although_a_new_entry_has_reused_it():
     state, guard = restart_cluster()
-    lost = build_heartbeat(state, shards={"1": ReportedShard(state.next_epoch, None)})
+    lost_epoch_report = build_heartbeat(
+        state, shards={"1": ReportedShard(epoch=state.next_epoch, load=None)}
+    )
     # The restart of e2 assigns shard "1" again, under the epoch that e1 reports for it.
     applied(state, join("e2", "e2-2", dead="e2-1"))
-    assert epoch(state, "1") == lost.shards["1"].epoch
-    assert not guard.check_heartbeat(namespace_of(state), lost)
+    assert epoch(state, "1") == lost_epoch_report.shards["1"].epoch
+    assert not guard.check_heartbeat(namespace_of(state), lost_epoch_report)
 
 
 def test_an_epoch_above_the_owners_is_evidence_on_a_node_that_caught_up_late():
-    state, guard = fleet(2, 2), RestartGuard(has_journal=True)
-    lost = build_heartbeat(state, shards={"1": ReportedShard(state.next_epoch, None)})
+    state, guard = fleet(executors=2, shards=2), RestartGuard(has_journal=True)
+    lost_epoch_report = build_heartbeat(
+        state, shards={"1": ReportedShard(epoch=state.next_epoch, load=None)}
+    )
     # A new entry uses up the lost epoch before the guard begins, so the epoch counter is past it.
     applied(state, join("e1", "e1-2", dead="e1-1"))
-    guard.begin(state, 0.0)
-    assert not guard.check_heartbeat(namespace_of(state), replace(lost, incarnation="e1-2"))
+    guard.begin(state, now=0.0)
+    assert not guard.check_heartbeat(
+        namespace_of(state), replace(lost_epoch_report, incarnation="e1-2")
+    )
 
 
 @pytest.mark.parametrize(("ahead", "is_evidence"), [(-5, False), (5, True), (1 << 30, False)])
 def test_in_a_claim_window_only_an_epoch_slightly_ahead_is_evidence(ahead, is_evidence):
     """An epoch behind the counter is known, and one far ahead of it is from another cluster."""
-    state, guard = empty(2, is_recovering=True), RestartGuard(has_journal=True)
-    guard.begin(state, 0.0)
+    state, guard = empty(shards=2, is_recovering=True), RestartGuard(has_journal=True)
+    guard.begin(state, now=0.0)
     guard.check_heartbeat(
         namespace_of(state), build_heartbeat(state, last_held={"1": state.next_epoch + ahead})
     )
@@ -232,6 +252,8 @@ def test_an_executor_is_not_renewed_until_it_has_listed_its_shards_once():
 
 def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     state, guard = restart_cluster()
+    # e1 may have released "0" in a lost entry, and would then never start it under that epoch.
+    # It reports no shards in IGNORED_HEARTBEATS heartbeats after the hold.
     other_epoch = epoch(state, "1")
     for _ in range(IGNORED_HEARTBEATS):
         assert not plan_ignored_assignments(guard, WALL_MS)
@@ -246,7 +268,7 @@ def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     assert epoch(state, "1") == other_epoch
 
 
-def test_an_assignment_that_is_being_released_need_not_start():
+def test_an_unreported_shard_in_a_handoff_gets_no_new_epoch():
     state, guard = restart_cluster()
     applied(state, move("0", "e2"))
     for _ in range(IGNORED_HEARTBEATS):
@@ -260,32 +282,43 @@ def test_an_assignment_that_is_being_released_need_not_start():
 def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
     state, guard = restart_cluster()
     # A cursor beyond the current revision is evidence, and lost entries may have used its number.
-    for ahead in (0, 1):
-        guard.check_cursor(namespace_of(state), namespace_of(state).revision + ahead)
-        assert guard.is_ambiguous(state, namespace_of(state).revision + ahead, 1.0) == bool(ahead)
-        assert bool(guard.evidence(state)) == bool(ahead)
+    current = namespace_of(state).revision
+    for revision, is_evidence in ((current, False), (current + 1, True)):
+        guard.check_cursor(namespace_of(state), revision)
+        assert guard.is_ambiguous(state, revision, now=1.0) == is_evidence
+        assert bool(guard.evidence(state)) == is_evidence
+    # Requests count as evidence only for a limited time.
     assert guard.is_checking(state, CHECK_S)
-    assert not guard.is_checking(state, CHECK_S + 11.0)  # CHECK_S counts from the end of the hold
+    assert not guard.is_checking(
+        state, now=CHECK_S + 11.0
+    )  # CHECK_S counts from the end of the hold
+    # Only the first recovery takes effect (`created`), and it ends the search for evidence.
     assert applied(state, RECOVER).created
     assert not applied(state, replace(RECOVER, cluster_id="3")).created
     assert not guard.evidence(state)
-    assert not guard.is_checking(state, 1.0)
+    assert not guard.is_checking(state, now=1.0)
 
 
 def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     """After this kind of recovery, a claim window is first sealed: open, but closed to claims."""
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     for command in (RECOVER, CLOSE, replace(CLOSE, only_seals=True)):
         applied(state, command)
         assert namespace_of(state).info.window
+    # Claims of epoch 9,999 are refused, from a known executor and from a joining one.
     refused(state, claim("e1", "1", 9_999))
     assert refused(state, replace(join("e9"), claimed=9_999)).cause == "expired"
-    late = build_heartbeat(
-        state, shards={"0": ReportedShard(epoch(state), None), "1": ReportedShard(9_999, None)}
+    # A heartbeat is accepted, but its claim to the shard of e2 is rejected.
+    late_heartbeat = build_heartbeat(
+        state,
+        shards={
+            "0": ReportedShard(epoch=epoch(state), load=None),
+            "1": ReportedShard(epoch=9_999, load=None),
+        },
     )
     soft = Controller(state, 0.0).soft_state(namespace_of(state), 0.0)
-    assert soft.validate_heartbeat(namespace_of(state), late) is None
-    assert rejected_claims(namespace_of(state), late) == ["1"]
+    assert soft.validate_heartbeat(namespace_of(state), late_heartbeat) is None
+    assert rejected_claims(namespace_of(state), late_heartbeat) == ["1"]
 
 
 def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
@@ -293,15 +326,18 @@ def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
     key = min(world.namespace.owned("e1"))
     world.apply_command(RECOVER)
     world.members["e2"].last_held[key] = 9_999
-    world.run(9.0).members["e1"].is_cut_off = True
+    world.run(9.0)
+    world.members["e1"].is_cut_off = True  # late in the window, with a freshly renewed lease
     # e2 claims the shard with a higher epoch, but must wait for the 10 s lease of e1 to end.
-    assert world.run_until(lambda w: w.runs(key) == ["e2"], 12.0) > 10.0
+    took_s = world.run_until(lambda w: w.runs(key) == ["e2"], within_s=12.0)
+    assert took_s > 10.0
 
 
 def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
     world = settled(World())
     world.apply_command(RECOVER)
     for _ in range(21):  # just over two leases
+        # e2 claims the highest epoch that is plausible at this time, and an implausible one.
         ceiling = epoch_ceiling(WALL_MS + round(world.now * 1000))
         world.members["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
         world.run(1.0)

@@ -32,64 +32,71 @@ from tests.core.builders import (
 )
 
 
-class Row(NamedTuple):
+class PlannerView(NamedTuple):
     is_open: bool
     is_source: bool
     capacity: float
     in_flight: int
 
 
-def test_the_cached_roster_matches_a_fresh_one() -> None:
-    state = fleet(4, 8)
+def test_the_cached_roster_matches_a_fresh_one_after_each_kind_of_change() -> None:
+    state = fleet(executors=4, shards=8)
     soft = SoftState(namespace_of(state), 0.0)
 
-    def check_roster(now: float = 1.0) -> dict[str, Row]:
+    def check_roster(now: float = 1.0) -> dict[str, PlannerView]:
         """Assert that the cached roster equals a fresh one, and return its executors by name."""
         executors = build_fleet(namespace_of(state), soft, now).executors
         assert vars(soft.roster) == vars(Roster().refreshed(namespace_of(state)))
-        assert (
-            executors
-            == run_to_completion(build_planner_input(namespace_of(state), soft, now)).executors
-        )
+        planner_input = run_to_completion(build_planner_input(namespace_of(state), soft, now))
+        assert executors == planner_input.executors
         return {
-            record.name: Row(record.is_open, record.is_source, record.capacity, record.in_flight)
+            record.name: PlannerView(
+                record.is_open, record.is_source, record.capacity, record.in_flight
+            )
             for record in executors
         }
 
     initial = check_roster()
-    assert initial["e1"] == Row(is_open=True, is_source=True, capacity=1.0, in_flight=0)
+    assert initial["e1"] == PlannerView(is_open=True, is_source=True, capacity=1.0, in_flight=0)
     assert check_roster() == initial
+    # A handoff counts at both ends until it is aborted.
     key = next(iter(namespace_of(state).owned("e1")))
     start(state, key, "e2")
     assert [check_roster()[name].in_flight for name in ("e1", "e2", "e3")] == [1, 1, 0]
     abort(state, key)
     assert check_roster() == initial
+    # A cordon or a drain closes the executor until it is undone.
     for begin, end in ((cordon, uncordon), (drain, undrain)):
         applied(state, begin("e1"))
         assert not check_roster()["e1"].is_open
         applied(state, end("e1"))
         assert check_roster() == initial
+    # A new capacity is picked up.
     applied(state, update("e2", capacity=2.0))
     assert check_roster()["e2"].capacity == 2.0
-    applied(state, leaving("e3", 30.0))  # announces that it will be back within 30 s
-    row = check_roster()["e3"]
-    assert (row.is_open, row.is_source) == (False, False)
-    applied(state, set_policy(replace(balancer(), return_window_s=0.0)))  # no reservations
-    row = check_roster()["e3"]
-    assert (row.is_open, row.is_source) == (False, True)
+    # A leaving executor that will be back soon keeps its shards as a reservation.
+    applied(state, leaving("e3", back_within_s=30.0))
+    view = check_roster()["e3"]
+    assert (view.is_open, view.is_source) == (False, False)
+    # Once the policy allows no reservations, it must give them up.
+    applied(state, set_policy(replace(balancer(), return_window_s=0.0)))
+    view = check_roster()["e3"]
+    assert (view.is_open, view.is_source) == (False, True)
+    # An evicted executor takes no part in moves.
     applied(state, evict("e4"))
-    row = check_roster()["e4"]
-    assert (row.is_open, row.is_source) == (False, False)
+    view = check_roster()["e4"]
+    assert (view.is_open, view.is_source) == (False, False)
+    # A name is closed while its new incarnation waits to replace the old one.
     applied(state, join("e1", "e1-2"))
     assert not check_roster()["e1"].is_open
-    # Much later, every executor is silent.
-    assert not any(is_open for is_open, *_ in check_roster(now=1e4).values())
+    # Much later, every executor has missed its heartbeats, which closes it.
+    assert not any(view.is_open for view in check_roster(now=1e4).values())
 
 
 def test_a_removed_executor_leaves_the_roster() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     soft = SoftState(namespace_of(state), 0.0)
-    build_fleet(namespace_of(state), soft, 1.0)
+    build_fleet(namespace_of(state), soft, now=1.0)
     del namespace_of(state).executors["e2"]
-    build_fleet(namespace_of(state), soft, 1.0)
+    build_fleet(namespace_of(state), soft, now=1.0)
     assert soft.roster.executors.keys() == {"e1"}

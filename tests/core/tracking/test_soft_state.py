@@ -22,7 +22,7 @@ from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, report
 
 
 def test_a_policy_change_reaches_smoothing_and_budget() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     controller = Controller(state, NOW)
     applied(state, set_policy(balancer(smoothing_horizon_s=7.0, move_budget_ratio=0.5)))
     controller.step(state, NOW, AT_MS)
@@ -31,7 +31,7 @@ def test_a_policy_change_reaches_smoothing_and_budget() -> None:
 
 
 def test_a_recreated_namespace_gets_a_new_soft_state() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     controller = Controller(state, NOW)
     before = controller.soft_state(namespace_of(state), NOW)
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
@@ -40,7 +40,7 @@ def test_a_recreated_namespace_gets_a_new_soft_state() -> None:
 
 
 def test_a_deleted_namespace_is_forgotten() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     controller = Controller(state, NOW)
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     step = controller.step(state, NOW, AT_MS)
@@ -50,16 +50,15 @@ def test_a_deleted_namespace_is_forgotten() -> None:
 
 def test_soft_state_is_freed_in_slices() -> None:
     shards = 2 * FREE_MAX
-    state = fleet(1, shards)
+    state = fleet(executors=1, shards=shards)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     loads = {f"s{number}": 1.0 for number in range(shards)}
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**loads)))
     assert len(soft.loads) == shards
-    # `free` is a generator that yields after each slice.
+    # `free` is a generator that yields after each slice, so that it never blocks for long.
     left_after_slice = [len(soft.loads) for _ in controller.free()]
     assert len(soft.loads) == len(soft.reports.keys) == 0
-    assert (
-        max(before - after for before, after in pairwise([shards, *left_after_slice])) == FREE_MAX
-    )
-    assert not [*controller.free()]
+    freed_per_slice = [before - after for before, after in pairwise([shards, *left_after_slice])]
+    assert max(freed_per_slice) == FREE_MAX
+    assert not [*controller.free()]  # nothing is left to free

@@ -1,9 +1,12 @@
 """Slow and failing starts: limits on moves, start probes, and retries of automatic parks.
 
-A moved shard counts toward the limit on handoffs in flight until its new owner has started it.
-`World` simulates one leader and its executors in virtual time; `World(3, 12)` has 3 executors and
-12 shards. `run(seconds)` returns the world, and `counts` has the number of shards per executor. A
-simulated executor's `starts_slowly`, `fails_on` and `dies_of` are the shards whose start stays
+A moved shard takes a *slot* of the limit on handoffs in flight until its new owner has started it.
+A *probe* is the move of one healthy shard, to find out whether starts work at all. An executor
+whose starts keep failing is *backed off*: it gets no shards except probes.
+
+`World` simulates one leader and its executors (`members`) in virtual time. `run(seconds)` returns
+the world, `run_until` returns the seconds that it took, and `counts` has the number of shards per
+executor. A member's `starts_slowly`, `fails_on` and `dies_of` are the shards whose start stays
 pending, fails or crashes it.
 """
 
@@ -27,7 +30,7 @@ def probes(world):
 
 def start_stalled_drain():
     """Drain e1 of its 4 shards for 10 s: two are stuck starting, and two wait for a free slot."""
-    world = settled(World(3, 12, policy=Policy(drain_in_flight=2))).run(3)
+    world = settled(World(executors=3, shards=12, policy=Policy(drain_in_flight=2))).run(3)
     for name in ("e2", "e3"):
         world.members[name].starts_slowly = set(world.namespace.owned("e1"))
     world.apply_command(drain("e1"))
@@ -35,15 +38,16 @@ def start_stalled_drain():
     return world
 
 
-def test_a_handoff_counts_until_its_start_completes():
+def test_a_stalled_drain_continues_once_the_starts_complete():
     world = start_stalled_drain()
     for member in world.members.values():
         member.starts_slowly.clear()
     assert world.run(3).counts["e1"] == 0
 
 
-def test_a_hung_start_stops_counting():
+def test_a_hung_start_frees_its_slot_after_the_start_timeout():
     world = start_stalled_drain()
+    # The starts are about 10 s old, so these checks are 5 s before and 5 s after the timeout.
     assert world.run(START_TIMEOUT_S - 15).counts["e1"] == 2
     assert world.run(10).counts["e1"] == 0
 
@@ -65,17 +69,19 @@ def test_a_new_leader_counts_moved_shards_that_are_still_starting():
     starting = set(world.soft.starts.keys())
     world.elect()
     for member in world.members.values():
-        member.next_heartbeat_at = 0.0
+        member.next_heartbeat_at = 0.0  # report to the new leader at once
     world.members["e2"].starts_slowly = set(world.owners)
     assert set(world.run(5).soft.starts.keys()) == starting
 
 
 def test_a_failing_executor_is_probed_with_a_light_shard_until_it_recovers():
-    world = settled(World(1, 12, load=lambda key: 0.1 if key == "7" else 1.0)).run(30)
+    world = settled(World(executors=1, shards=12, load=lambda key: 0.1 if key == "7" else 1.0)).run(
+        30
+    )
     world.add("bad").fails_on = set(world.owners)
     world.run(120)
     assert list(backed_off(world.namespace, world.soft, world.now)) == ["bad"]
-    assert probes(world)[0] == ("7", "bad")
+    assert probes(world)[0] == ("7", "bad")  # "7" is the lightest shard
     # Only a few shards were sent to "bad" to fail.
     assert sum(len(ack.failed) for ack in world.acks) <= 6
     world.members["bad"].fails_on.clear()
@@ -83,7 +89,7 @@ def test_a_failing_executor_is_probed_with_a_light_shard_until_it_recovers():
 
 
 def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
-    world = settled(World(2, 24)).run(30)
+    world = settled(World(executors=2, shards=24)).run(30)
     world.add("new")
     for member in world.members.values():
         member.fails_on = set(world.owners)
@@ -94,15 +100,16 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
     for member in world.members.values():
         member.fails_on.clear()
     # The longest retry delay is 30 s. Afterwards, the 24 shards spread evenly over 3 executors.
-    assert settled(world, 31).sent(c.ParkPoison) == []
+    assert settled(world, within_s=31).sent(c.ParkPoison) == []
     assert set(world.run(60).counts.values()) == {8}
 
 
 def world_with_broken_shard(symptom="fails_on", policy=None):
     """Return a fleet in which shard "0" is being moved and has this symptom on every executor."""
-    world = settled(World(3, 12, policy=policy)).run(30)
+    world = settled(World(executors=3, shards=12, policy=policy)).run(30)
     for member in world.members.values():
         getattr(member, symptom).add("0")
+        # A crashed executor is back after 1 s, and proves that its predecessor is dead.
         member.restarts_after_s, member.proves_death = 1.0, True
     world.apply_command(move("0", "e2"))
     return world
@@ -114,12 +121,14 @@ def is_parked(world):
 
 def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
     world, delay_s = world_with_broken_shard(), parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
-    world.run_until(is_parked, 90)
+    world.run_until(is_parked, within_s=90)
     assert len(probes(world)) == 1
-    assert world.run_until(lambda w: not is_parked(w), 99) == pytest.approx(delay_s, abs=1.5)
+    parked_for_s = world.run_until(lambda w: not is_parked(w), within_s=99)
+    assert parked_for_s == pytest.approx(delay_s, abs=1.5)  # an idle leader steps once a second
     # The retry fails too, so the shard is parked again for twice as long.
-    world.run_until(is_parked, 1)
+    world.run_until(is_parked, within_s=1)
     assert world.soft.parks.retry_at("0") == pytest.approx(world.now + 2 * delay_s)
+    # Once the shard is repaired, the next retry succeeds.
     for member in world.members.values():
         member.fails_on.clear()
     assert world.run(2 * delay_s + 2).runs("0")
@@ -131,10 +140,11 @@ def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
 
 def test_retrying_a_poison_shard_costs_one_crash():
     world = world_with_broken_shard("dies_of")
-    world.run_until(is_parked, 120)
-    before = sum(member.deaths for member in world.members.values())
+    world.run_until(is_parked, within_s=120)
+    crashes_before = sum(member.deaths for member in world.members.values())
+    # The leader unparks the shard after the delay, and parks it again after the first crash.
     assert is_parked(world.run(parks.FIRST_DELAY_S[StrikeKind.CRASH] + 30))
-    assert sum(member.deaths for member in world.members.values()) == before + 1
+    assert sum(member.deaths for member in world.members.values()) == crashes_before + 1
 
 
 def test_an_operators_park_is_never_retried():
@@ -159,6 +169,6 @@ def test_a_pinned_shard_is_not_used_as_a_probe():
 
 def test_a_probe_waits_for_a_move_budget_that_the_user_configured():
     world = world_with_broken_shard(policy=balancer(budget_window_s=3600.0))
-    # Use up the budget: spend two moves in this namespace of 12 shards.
-    world.soft.balancer.budget.take(2, 12, world.now)
+    # Use up the budget.
+    world.soft.balancer.budget.take(moves=2, shards=12, now=world.now)
     assert probes(world.run(40)) == []

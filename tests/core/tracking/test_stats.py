@@ -1,9 +1,9 @@
 """`LeaderStats`, the counters and histograms behind the leader's metrics.
 
-They cover handoffs, balancing passes and the time that shards have no owner. The last argument of
-each `record_…` and `update_…` call is the current time, and `update_handoffs` also takes the (key,
-epoch) of the handoffs in progress. A handoff ends as `ARRIVED` if its target got the shard, and as
-`OTHERWISE` if not. `World` simulates one leader and its executors in virtual time.
+They cover handoffs, balancing passes and the time that shards are *vacant*, or without an owner.
+`update_handoffs` takes the (key, epoch) of the handoffs in progress, and ends the timing of all
+others. A handoff ends as `ARRIVED` if its target got the shard, and as `OTHERWISE` if not.
+`World` simulates one leader and its executors in virtual time.
 """
 
 from math import inf
@@ -54,12 +54,13 @@ def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
     stats = LeaderStats()
     assert stats.oldest_handoff_s(5.0) == 0.0
     applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
-    stats.record_handoff(namespace_of(state), move, 10.0)
-    stats.update_handoffs(namespace_of(state), [("0", move.epoch)], 10.5)
+    stats.record_handoff(namespace_of(state), move, now=10.0)
+    stats.update_handoffs(namespace_of(state), open_now=[("0", move.epoch)], now=10.5)
     assert stats.oldest_handoff_s(11.0) == 1.0
     applied(state, ack(source, released=[("0", move.epoch)]))
-    stats.update_handoffs(namespace_of(state), [], 12.0)
-    assert (stats.handoffs.total_s, stats.handoff_ends) == (2.0, {HandoffEnd.ARRIVED: 1})
+    stats.update_handoffs(namespace_of(state), open_now=[], now=12.0)
+    assert stats.handoffs.total_s == 2.0
+    assert stats.handoff_ends == {HandoffEnd.ARRIVED: 1}
     assert stats.oldest_handoff_s(13.0) == 0.0
 
 
@@ -67,36 +68,40 @@ def test_refused_handoffs_and_lost_targets_are_not_timed() -> None:
     state = fleet(executors=2, shards=2)
     stats = LeaderStats()
     # Neither of these handoffs is in the state, as if their commands had been refused.
-    stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), 1.0)
-    stats.record_handoff(namespace_of(state), HandoffStart("0", 1, "nobody", Cause.BALANCE), 1.0)
-    stats.update_handoffs(namespace_of(state), [], 2.0)
+    stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), now=1.0)
+    stats.record_handoff(
+        namespace_of(state), HandoffStart("0", 1, "nobody", Cause.BALANCE), now=1.0
+    )
+    stats.update_handoffs(namespace_of(state), open_now=[], now=2.0)
     assert stats.handoff_ends == {}
     owner = namespace_of(state).shards["0"].executor or ""
     target = "e1" if owner == "e2" else "e2"
     move = HandoffStart("0", epoch(state), target, Cause.BALANCE)
     applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
-    stats.update_handoffs(namespace_of(state), [("0", move.epoch)], 3.0)
+    stats.update_handoffs(namespace_of(state), open_now=[("0", move.epoch)], now=3.0)
     applied(state, close(target))  # the target is lost during the handoff
-    stats.update_handoffs(namespace_of(state), [], 4.0)
+    stats.update_handoffs(namespace_of(state), open_now=[], now=4.0)
     assert stats.handoff_ends == {HandoffEnd.OTHERWISE: 1}
     assert stats.handoffs.total_s == 0.0
 
 
 def test_unowned_seconds_are_summed_over_shards() -> None:
     stats = LeaderStats()
-    stats.record_vacant(0, 10.0)
+    stats.record_vacant(count=0, now=10.0)
     assert stats.vacant_since is None
-    stats.record_vacant(3, 12.0)  # no shard was unowned until now
-    stats.record_vacant(1, 14.0)
-    stats.record_vacant(0, 15.5)
-    stats.record_vacant(0, 99.0)
-    assert stats.vacant_shard_s == 3 * 2.0 + 1 * 1.5
+    stats.record_vacant(count=3, now=12.0)  # no shard was unowned until now
+    stats.record_vacant(count=1, now=14.0)
+    stats.record_vacant(count=0, now=15.5)
+    stats.record_vacant(count=0, now=99.0)
+    assert stats.vacant_shard_s == 3 * 2.0 + 1 * 1.5  # three shards for 2 s, then one for 1.5 s
     assert stats.vacant_since is None
-    stats.record_vacant(2, 100.0)
-    stats.record_vacant(5, 101.0)
+    # `vacant_since` is the start of the period in which some shard has been vacant.
+    stats.record_vacant(count=2, now=100.0)
+    stats.record_vacant(count=5, now=101.0)
     assert stats.vacant_since == 100.0
 
 
+# `tune` plans one balancing pass. Here, neither executor has a shard.
 BALANCED_PLAN = tune(
     (PlanExecutor("a"), PlanExecutor("b")), {}, start_gap=0.1, stop_gap=0.1, budget=9
 )
@@ -117,8 +122,8 @@ def test_passes_are_counted_by_outcome_and_blocked_plans_by_reason() -> None:
         ("off", None, 0.0),
         ("no", BLOCKED_PLAN, 0.2),
     ):
-        stats.record_pass_start(50.0)
-        stats.record_pass_end(outcome, plan, 50.0 + seconds)
+        stats.record_pass_start(now=50.0)
+        stats.record_pass_end(outcome, plan=plan, now=50.0 + seconds)
     assert stats.outcomes == {"level": 1, "no": 1, "off": 1}
     assert stats.blocked == {"pinned": 1}
     assert stats.passes.cumulative()[-1] == (inf, 3)
@@ -127,33 +132,36 @@ def test_passes_are_counted_by_outcome_and_blocked_plans_by_reason() -> None:
 
 def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off() -> None:
     stats = LeaderStats()
-    stats.record_pass_end("nothing_worth_it", BLOCKED_PLAN, 1.0)
+    stats.record_pass_end("nothing_worth_it", plan=BLOCKED_PLAN, now=1.0)
+    # A skipped pass has a reason but no plan. These reasons are transient.
     for reason in ("suspect_executor", "stale_data", "mixed_versions", "mass_failure"):
-        stats.record_pass_end(reason, None, 2.0)
+        stats.record_pass_end(reason, plan=None, now=2.0)
         assert stats.plan is BLOCKED_PLAN
     for lasting_reason in LASTING_SKIPS:
         stats.plan = BLOCKED_PLAN
-        stats.record_pass_end(lasting_reason, None, 3.0)
+        stats.record_pass_end(lasting_reason, plan=None, now=3.0)
         assert stats.plan is None
 
 
-def test_a_leader_times_drain_handoffs_and_failover_gaps() -> None:
+def test_a_leader_times_the_handoffs_of_a_drain_and_the_vacancies_of_a_failover() -> None:
     world = settled(World(executors=3, shards=12, policy=quick_policy()))
     world.run(30.0)  # long enough for the balancer to trust the loads
     controller = world.controller
     assert controller is not None
     stats = controller.soft_state(world.namespace, world.now).stats
+    # Drain e1. Each handoff is counted, and they take less than 5 s on average.
     drained_shards = len(world.namespace.owned("e1"))
     world.apply_command(drain("e1"))
-    world.run_until(lambda w: w.status("e1") == "drained", 60.0)
+    world.run_until(lambda w: w.status("e1") == "drained", within_s=60.0)
     world.run(2.0)
     assert stats.handoff_ends[HandoffEnd.ARRIVED] >= drained_shards > 0
     assert 0.0 < stats.handoffs.total_s < drained_shards * 5.0
-    assert stats.outcomes
+    assert stats.outcomes  # balancing passes were counted too
+    # Kill e2, and wait until its shards run elsewhere.
     unowned_s = stats.vacant_shard_s
     lost_shards = len(world.namespace.owned("e2"))
     world.members["e2"].die(world.now)
-    world.run_until(lambda w: "e2" not in w.namespace.executors, 60.0)
+    world.run_until(lambda w: "e2" not in w.namespace.executors, within_s=60.0)
     settled(world)
     world.run(1.5)
     assert lost_shards > 0

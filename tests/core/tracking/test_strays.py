@@ -1,10 +1,12 @@
 """Detection of shards that run without ownership, with no false alarms.
 
-A stray is *confirmed* once an executor has reported it for two heartbeat intervals (4 s by
-default), so that a report that merely crossed a handoff does not count. The leader then commits
-`NoteStrays`, which records an event and names the `other` executor that runs the shard, if any. In
-`fleet(2, n)`, e1 owns the even shards, e2 the odd ones, and "x" does not exist. `World` simulates
-one leader and its executors in virtual time.
+A *stray* is a shard that an executor reports but does not own. It is *confirmed* once it has been
+reported for two heartbeat intervals (4 s by default), so that a report that merely crossed a
+handoff does not count. The leader then commits `NoteStrays`, which records an event and names the
+`other` executor that runs the shard, if any.
+
+In a `fleet` of two executors, e1 owns the even shards, e2 the odd ones, and "x" does not exist.
+`World` simulates one leader and its executors in virtual time.
 """
 
 import random
@@ -38,7 +40,9 @@ def reported(*keys: str, epoch: int = 7) -> dict[str, ReportedShard]:
     return {key: ReportedShard(epoch) for key in keys}
 
 
-def confirmed(state: ClusterState, tracker: StrayTracker, now: float) -> list[tuple[str, str, int]]:
+def confirmed_strays(
+    state: ClusterState, tracker: StrayTracker, now: float
+) -> list[tuple[str, str, int]]:
     """The (executor, key, epoch) of each stray that is confirmed at `now`."""
     return list(tracker.confirmed(namespace_of(state), now))
 
@@ -47,83 +51,86 @@ def confirmed(state: ClusterState, tracker: StrayTracker, now: float) -> list[tu
 
 
 def test_a_stray_is_confirmed_after_two_intervals() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
-    tracker.record_report("e1", reported("x"), 10.0)
-    assert confirmed(state, tracker, 10.0) == []
-    tracker.record_report("e1", reported("x"), 13.9)
-    assert confirmed(state, tracker, 13.9) == []
-    tracker.record_report("e1", reported("x"), 14.0)
-    assert confirmed(state, tracker, 14.0) == [("e1", "x", 7)]
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    tracker.record_report("e1", reported("x"), at=10.0)
+    assert confirmed_strays(state, tracker, now=10.0) == []
+    tracker.record_report("e1", reported("x"), at=13.9)
+    assert confirmed_strays(state, tracker, now=13.9) == []
+    tracker.record_report("e1", reported("x"), at=14.0)
+    assert confirmed_strays(state, tracker, now=14.0) == [("e1", "x", 7)]
 
 
 def test_a_clean_report_resets_the_timer() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
     for at, strays in ((10.0, reported("x")), (12.0, {}), (14.0, reported("x"))):
         tracker.record_report("e1", strays, at)
-    assert confirmed(state, tracker, 14.0) == []
-    assert len(tracker) == 1
+    assert confirmed_strays(state, tracker, now=14.0) == []
+    assert len(tracker) == 1  # still suspected
 
 
 def test_another_epoch_resets_the_timer() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
-    tracker.record_report("e1", reported("x", epoch=7), 10.0)
-    tracker.record_report("e1", reported("x", epoch=8), 14.0)
-    assert confirmed(state, tracker, 14.0) == []
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    tracker.record_report("e1", reported("x", epoch=7), at=10.0)
+    tracker.record_report("e1", reported("x", epoch=8), at=14.0)
+    assert confirmed_strays(state, tracker, now=14.0) == []
 
 
 def test_a_heartbeat_without_shards_repeats_the_last_report() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
-    tracker.record_report("e1", reported("x"), 10.0)
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    tracker.record_report("e1", reported("x"), at=10.0)
     tracker.repeat_report("e1", 14.0)
-    tracker.repeat_report("e2", 14.0)
-    assert confirmed(state, tracker, 14.0) == [("e1", "x", 7)]
+    tracker.repeat_report("e2", 14.0)  # it has no report to repeat
+    assert confirmed_strays(state, tracker, now=14.0) == [("e1", "x", 7)]
 
 
 def test_invalid_keys_are_ignored() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         # Only the last key is valid: a key has 1 to 256 bytes and no line break.
         tracker.record_report("e1", reported("", "a\nb", "x" * 257, "x" * 256), at)
-    assert confirmed(state, tracker, 14.0) == [("e1", "x" * 256, 7)]
+    assert confirmed_strays(state, tracker, now=14.0) == [("e1", "x" * 256, 7)]
 
 
 def test_reports_expire_after_one_lease() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         tracker.record_report("e1", reported("x"), at)
-    assert confirmed(state, tracker, 24.0) == [("e1", "x", 7)]
-    assert confirmed(state, tracker, 24.1) == []
+    assert confirmed_strays(state, tracker, now=24.0) == [("e1", "x", 7)]
+    assert confirmed_strays(state, tracker, now=24.1) == []
 
 
 def test_a_shard_owned_by_now_is_not_a_stray() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         tracker.record_report("e1", reported("0", "1"), at)
-    assert len(confirmed(state, tracker, 14.0)) == 1  # e1 owns "0", so only "1" is a stray
+    assert (
+        len(confirmed_strays(state, tracker, now=14.0)) == 1
+    )  # e1 owns "0", so only "1" is a stray
 
 
 def test_a_leader_stall_does_not_confirm_a_stray() -> None:
-    state, tracker = fleet(2, 2), StrayTracker()
-    tracker.record_report("e1", reported("x"), 10.0)
+    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    tracker.record_report("e1", reported("x"), at=10.0)
     tracker.add_pause(20.0)
-    tracker.record_report("e1", reported("x"), 31.0)
-    assert confirmed(state, tracker, 31.0) == []
+    tracker.record_report("e1", reported("x"), at=31.0)
+    assert confirmed_strays(state, tracker, now=31.0) == []
 
 
 def test_a_removed_executor_is_forgotten() -> None:
     tracker = StrayTracker()
-    tracker.record_report("e1", reported("x"), 10.0)
+    tracker.record_report("e1", reported("x"), at=10.0)
     tracker.forget("e1")
     assert len(tracker) == 0
 
 
 def test_tracked_strays_are_bounded() -> None:
     tracker = StrayTracker()
-    tracker.record_report("e1", reported("x"), 10.0)
-    tracker.record_report("e2", reported(*map(str, range(STRAYS_MAX))), 10.0)
+    tracker.record_report("e1", reported("x"), at=10.0)
+    tracker.record_report("e2", reported(*map(str, range(STRAYS_MAX))), at=10.0)
     assert len(tracker) == STRAYS_MAX
-    tracker.record_report("e1", {}, 11.0)
-    tracker.record_report("e2", reported(*map(str, range(STRAYS_MAX))), 12.0)
+    # The room that e1 frees goes to the stray of e2 that did not fit.
+    tracker.record_report("e1", {}, at=11.0)
+    tracker.record_report("e2", reported(*map(str, range(STRAYS_MAX))), at=12.0)
     assert len(tracker) == STRAYS_MAX
 
 
@@ -141,18 +148,18 @@ def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState
 
 
 def test_the_owner_is_named_as_the_other_holder_only_if_it_reports_the_shard() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, move("0", "e2"))
     owner = namespace_of(state).shards["0"].executor
     other = "e2" if owner == "e1" else "e1"
     soft = soft_state_with(state, (other, "0"))
     assert [stray.other for stray in find_strays(namespace_of(state), soft, 14.0)] == [None]
-    soft.reports.keys[owner or ""] = ("0",)
+    soft.reports.keys[owner or ""] = ("0",)  # the owner reports the shard too
     assert [stray.other for stray in find_strays(namespace_of(state), soft, 14.0)] == [owner]
 
 
 def test_the_other_holder_is_found_for_each_shard() -> None:
-    state = fleet(2, 6)
+    state = fleet(executors=2, shards=6)
     soft = soft_state_with(state, ("e2", "0"), ("e2", "2"), ("e2", "4"))
     soft.reports.keys["e1"] = ("0", "4")
     result = {stray.key: stray.other for stray in find_strays(namespace_of(state), soft, 14.0)}
@@ -160,7 +167,7 @@ def test_the_other_holder_is_found_for_each_shard() -> None:
 
 
 def test_two_strays_of_an_unowned_shard_name_each_other() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     soft = soft_state_with(state, ("e1", "x"), ("e2", "x"))
     assert [(s.executor, s.other) for s in find_strays(namespace_of(state), soft, 14.0)] == [
         ("e1", "e2"),
@@ -169,7 +176,7 @@ def test_two_strays_of_an_unowned_shard_name_each_other() -> None:
 
 
 def test_each_stray_is_reported_once_in_bounded_commands() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     soft = soft_state_with(state, *(("e1", f"x{n}") for n in range(NOTED_MAX + 1)))
     counts = []
     for _ in range(3):
@@ -192,7 +199,7 @@ def hand_off(world: World, key: str, target: str) -> None:
 
 
 def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
-    world = settled(World(3, 6, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
     owner = world.owners["0"] or ""
     world.members[owner].keeps = {"0"}  # acknowledges the stop, but keeps running it
     target = next(name for name in world.members if name != owner)
@@ -202,12 +209,14 @@ def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
         event for event in world.namespace.events if event.kind is EventKind.SHARD_DOUBLE_OWNED
     ]
     assert (event.shard, event.executor, event.target) == ("0", owner, target)
+    # While the stray persists, the same leader does not report it again.
     world.run(10)
     assert len(world.sent(c.NoteStrays)) == 1
     # A new leader reports it again.
     world.elect()
     world.run(6)
     assert len(world.sent(c.NoteStrays)) == 2
+    # Once the executor stops the shard, the stray is gone.
     world.members[owner].keeps = set()
     world.run(3)
     assert world.controller is not None
@@ -215,11 +224,11 @@ def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
 
 
 def test_a_stop_that_outlasts_its_lease_is_reported() -> None:
-    world = settled(World(3, 6, policy=NO_BALANCING))
+    world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
     owner = world.owners["0"] or ""
-    world.members[owner].hangs_on = {"0"}
+    world.members[owner].hangs_on = {"0"}  # its stop never completes
     world.apply_command(move("0", next(name for name in world.members if name != owner)))
-    world.run_until(lambda w: bool(w.sent(c.NoteStrays)), 20)
+    world.run_until(lambda w: bool(w.sent(c.NoteStrays)), within_s=20)
     assert world.owners["0"] != owner
     (command,) = world.sent(c.NoteStrays)
     assert [(stray.key, stray.executor) for stray in command.strays] == [("0", owner)]
@@ -244,16 +253,16 @@ def apply_harmless_event(world: World, rng: random.Random) -> None:
             world.state.apply(move(key, member.name))
 
 
-@pytest.mark.parametrize("part", range(4))
-def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(part: int) -> None:
-    for seed in range(part, 24, 4):
+@pytest.mark.parametrize("first_seed", range(4))
+def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(first_seed: int) -> None:
+    for seed in range(first_seed, 24, 4):
         rng = random.Random(seed)
         handoff = HandoffPolicy(warmup=seed % 2 == 0)
-        world = World(4, 8, policy=replace(NO_BALANCING, handoff=handoff))
+        world = World(executors=4, shards=8, policy=replace(NO_BALANCING, handoff=handoff))
         for member in world.members.values():
             member.restarts_after_s = rng.choice((0.3, 6.0))
         world.run(7)
-        world.loss_rng = rng if seed % 3 == 0 else None
+        world.loss_rng = rng if seed % 3 == 0 else None  # some runs also lose commands
         for _ in range(40):
             apply_harmless_event(world, rng)
             world.run(rng.choice((0.1, 0.3, 1.0, 2.0)))
