@@ -6,6 +6,10 @@ worker that receives a request, so via "b" the request is forwarded over a *link
 
 `events` records "start" and "stop" of each shard's state, and what the routes in `service.py` do:
 `/slow` records "begun", waits for `gate`, and records "ended".
+
+`pair.json(via, path)` and `pair.get(via, path)` send a GET, by default for `/k/x`. `pair.move("b")`
+moves "x" to worker "b". A worker declares an *outage* after `OUTAGE_S` without a current lease, and
+then fails requests instead of holding them.
 """
 
 import asyncio
@@ -24,10 +28,10 @@ from tests.client.conftest import NAMESPACE, POLICY, Cluster
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
-both_ways = pytest.mark.parametrize("via", ["a", "b"])
+via_owner_and_via_other_worker = pytest.mark.parametrize("via", ["a", "b"])
 
 
-@both_ways
+@via_owner_and_via_other_worker
 async def test_the_owner_sees_the_original_request(pair, via):
     headers = [
         ("x-tag", "1"),
@@ -66,7 +70,8 @@ async def test_a_stalled_client_pauses_only_its_own_stream(pair):
     async with pair.http.get(pair.url("b", "/k/x/stream?size=100000&pause_s=0")):
         # The client reads nothing. Wait until the endless stream produces no more chunks.
         chunks = -1
-        while chunks != (chunks := pair.events.count("chunk")):
+        while chunks != pair.events.count("chunk"):
+            chunks = pair.events.count("chunk")
             assert chunks < 500  # 50 MB, more than the buffers on the way can hold
             await asyncio.sleep(0.2)
         assert (await pair.json("b"))["worker"] == "a"
@@ -74,7 +79,7 @@ async def test_a_stalled_client_pauses_only_its_own_stream(pair):
     await until(lambda: activity.idle_s > 0)  # the disconnect reaches the owner
 
 
-@both_ways
+@via_owner_and_via_other_worker
 async def test_a_request_that_reached_the_application_is_not_retried(pair, via, caplog):
     # 421 and `Misdirected` normally mean a wrong owner, but here the application produces them.
     assert (await pair.get(via, "/k/x/bytes?count=1&status=421")).status == 421
@@ -86,6 +91,7 @@ async def test_a_request_that_reached_the_application_is_not_retried(pair, via, 
 async def test_a_lost_link_gives_502_without_a_retry(pair):
     slow = asyncio.create_task(pair.get("b", "/k/x/slow"))
     await until(lambda: "begun" in pair.events)
+    # Close the link while it carries the request.
     (link,) = pair.worker("b").peers._links.values()
     await link.result()._socket.close()
     assert (await slow).status == 502
@@ -93,7 +99,7 @@ async def test_a_lost_link_gives_502_without_a_retry(pair):
     assert pair.events == ["start", "begun"]
 
 
-@both_ways
+@via_owner_and_via_other_worker
 async def test_a_handoff_finishes_requests_and_holds_new_ones(pair, via):
     slow = asyncio.create_task(pair.json(via, "/k/x/slow"))
     await until(lambda: "begun" in pair.events)
@@ -109,7 +115,7 @@ async def test_a_handoff_finishes_requests_and_holds_new_ones(pair, via):
     assert pair.events == ["start", "begun", "ended", "stop", "start", "digest", "digest"]
 
 
-@both_ways
+@via_owner_and_via_other_worker
 async def test_a_handoff_ends_streams_and_websockets(pair, via, monkeypatch):
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
     async with (
@@ -126,6 +132,7 @@ async def test_a_handoff_ends_streams_and_websockets(pair, via, monkeypatch):
         with pytest.raises(aiohttp.ClientPayloadError):  # must not look complete
             await download.read()
     assert (await pair.json(via))["worker"] == "b"
+    # The application saw the WebSocket close before its state stopped.
     assert pair.events[-3:] == [1012, "stop", "start"]
 
 
@@ -155,7 +162,7 @@ async def test_a_parked_shard_gets_503_without_waiting(fleet):
         await fleet.http.ws_connect(fleet.url("a", "/k/x/ws"))
 
 
-@both_ways
+@via_owner_and_via_other_worker
 async def test_a_shard_that_is_being_retired_is_created_again(pair, via):
     slow = asyncio.create_task(pair.json("a", "/k/x/slow"))
     await until(lambda: "begun" in pair.events)
@@ -179,7 +186,7 @@ async def test_an_outage_cancels_requests_and_then_gives_503_without_waiting(fle
         assert (response.status, response.headers["Retry-After"]) == (503, "1")
 
 
-@both_ways
+@via_owner_and_via_other_worker
 async def test_a_backlog_of_cpu_bound_requests_lets_other_tasks_run(pair, via):
     await asyncio.gather(*(pair.json(via, "/k/x/loop?cpu_s=0.03") for _ in range(8)))
     # Each handler records "burn", and schedules "next iteration" on the event loop.
@@ -200,6 +207,7 @@ async def test_a_stalled_event_loop_is_not_an_outage(fleet, monkeypatch):
 
 async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch, caplog):
     await fleet.cluster.stop()
+    # The worker points at a node that has not started. Only paths without a key work.
     late_cluster = Cluster(1)
     with monkeypatch.context() as patch:
         patch.setattr(worker, "OUTAGE_S", 0.2)
@@ -207,6 +215,7 @@ async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch
         statuses = [(await fleet.get("a", path)).status for path in ("/plain", "/readyz", "/k/x")]
     assert statuses == [200, 503, 503]
     await until(lambda: "join_failed" in caplog.text)
+    # The node starts after a join has timed out. The fixture takes it over, to stop it later.
     await late_cluster.start()
     fleet.cluster.nodes, fleet.cluster.urls = late_cluster.nodes, late_cluster.urls
     await until(lambda: fleet.worker("a").is_ready)
@@ -237,15 +246,17 @@ async def test_two_executors_with_one_address_are_logged(fleet, caplog):
             assert "executor_address_shared" in caplog.text
 
 
-async def test_the_port_between_workers_needs_registered_keys_on_both_sides(pair):
+async def test_a_link_between_workers_needs_the_registered_key_pair_on_both_sides(pair):
     address = (await pair.operator.executor(NAMESPACE, "a-0")).address
     assert address.startswith("wss://127.0.0.1:")
+    # The server refuses a key that is not registered, under a known or an unknown executor name.
     unregistered = PeerClient(Credentials())
     for name in ("b-0", "c-0"):
         with pytest.raises(Misdirected, match="403"):
             await unregistered.link(address, name)
     await unregistered.close()
-    # The host and port of worker "a", with the fingerprint of another key pair.
+    # The client refuses a server with another key. An address is wss://HOST:PORT#FINGERPRINT, and
+    # this one has the port of worker "a" but another fingerprint.
     reused_port = Credentials().address("127.0.0.1", address.partition("#")[0].rpartition(":")[2])
     with pytest.raises(Misdirected, match="FingerprintMismatch"):
         await pair.worker("b").peers.link(reused_port, "b-0")
@@ -261,6 +272,7 @@ async def test_a_fixed_namespace_with_a_key_function_and_a_plain_generator(fleet
     await fleet.cluster.close_window("few")
     options = {"namespace": "few", "shard_count": 3, "state": state}
     await fleet.start("a", key=lambda request: int(request.headers["X-User"]), **options)
+    # The key function's result, 42, is hashed to a shard. Without the header there is no key.
     assert (await fleet.json("a", headers={"x-user": "042"}))["state"] == int(shard_for("42", 3))
     assert (await fleet.get("a")).status == 400
     await fleet.stop("a")

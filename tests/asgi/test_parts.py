@@ -85,7 +85,9 @@ async def test_a_wrong_option_fails_the_startup_of_fastapi():
 
 def test_the_executor_accepts_every_option_that_is_passed_on():
     accepted = {*inspect.signature(Executor).parameters, *Access.__annotations__}
-    assert {"token_file", "lock_dir"} < ExecutorOptions.__annotations__.keys() <= accepted
+    passed_on = ExecutorOptions.__annotations__.keys()
+    assert {"token_file", "lock_dir"} < passed_on  # so the next check is not vacuous
+    assert passed_on <= accepted
 
 
 def test_a_replacement_gets_the_number_of_the_worker_that_exited():
@@ -122,6 +124,7 @@ def test_an_exception_is_rebuilt_as_its_nearest_importable_class():
     class LocalError(KeyError):
         pass
 
+    # A local class cannot be imported, so its base is used. Values such as paths become strings.
     error = LocalError("key", Path("file"))
     error.code, error.connection = 7, Path("socket")
     rebuilt = rebuild_error(describe_error(error))
@@ -134,6 +137,7 @@ def test_an_exception_is_rebuilt_as_its_nearest_importable_class():
 
 def test_a_proof_of_identity_is_valid_only_from_its_sender_to_its_recipient():
     a, b, c = Credentials(), Credentials(), Credentials()
+    # An address contains the fingerprint of its owner's key. Hosts and ports are arbitrary here.
     proof = a.proof_for(b.address("::1", 2))
     assert b.accepts(proof, a.address("::1", 1))
     assert not c.accepts(proof, a.address("::1", 1))  # another recipient
@@ -162,6 +166,7 @@ async def test_a_worker_does_not_join_if_its_application_fails_to_start():
 
     inbox, outbox = asyncio.Queue(), asyncio.Queue()
     inbox.put_nowait({"type": "lifespan.startup"})
+    # `start` would join the cluster and `stop` would leave it. Neither may be called.
     steps = {"start": pytest.fail, "stop": pytest.fail, "close": lambda: asyncio.sleep(0)}
     lifespan = Lifespan(inbox.get, outbox.put, **steps)
     await lifespan.run(app, {})

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.long
 
 
 async def test_requests_wait_for_room_below_max_shards_and_for_idle_shards_to_be_recreated(pair):
+    # Ten keys compete for four shards, so some requests must wait until an idle shard is retired.
     await pair.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5, "max_shards": 4})
 
     async def visit(number):
@@ -40,7 +41,7 @@ async def test_an_open_websocket_keeps_its_shard(pair):
 
 
 @pytest.mark.parametrize("via", ["a", "b"])
-async def test_a_shard_that_is_finished_before_its_yield_serves_the_request(fleet, via):
+async def test_a_shard_that_calls_finish_while_starting_still_serves_the_request(fleet, via):
     async def state(shard):
         fleet.events.append("start")
         shard.finish()
@@ -48,6 +49,7 @@ async def test_a_shard_that_is_finished_before_its_yield_serves_the_request(flee
 
     await fleet.start("a", state=state)
     await fleet.start("b", state=state)
+    # With "b" cordoned, the shard must start on "a".
     await fleet.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
     assert (await fleet.json(via))["worker"] == "a"
     assert fleet.events == ["start"]

@@ -97,12 +97,14 @@ class Traffic:
     async def remove(self, url):
         """Take a server out of the rotation, and wait for its requests to end."""
         self.targets.remove(url)
-        await until(lambda: not self._in_flight[url], 60)
+        await until(lambda: not self._in_flight[url], within_s=60)
 
     async def wait_until_served(self):
         """Wait for three more responses for every key, and assert that no request has failed."""
         expected = {key: len(self.responses[key]) + 3 for key in KEYS}
-        await until(lambda: all(len(self.responses[key]) >= expected[key] for key in KEYS), 60)
+        await until(
+            lambda: all(len(self.responses[key]) >= expected[key] for key in KEYS), within_s=60
+        )
         assert self.failures == []
 
     def owner_pids(self):
@@ -141,12 +143,12 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
 
             # Scale out: two servers with two workers each.
             await start("b")
-            await until(lambda: len(traffic.owner_pids()) == 4, 60)
+            await until(lambda: len(traffic.owner_pids()) == 4, within_s=60)
 
             # Drain one worker.
             drained = (await operator.executors("counts"))[0].executor
             await operator.drain_executor("counts", drained, reason="test")
-            await until(lambda: len(traffic.owner_pids()) == 3, 60)
+            await until(lambda: len(traffic.owner_pids()) == 3, within_s=60)
             await traffic.wait_until_served()
             await operator.undrain_executor("counts", drained)
 
@@ -221,7 +223,7 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
         return len(await executors()) == 2
 
     await count("first")
-    await until(has_two_workers, 60)
+    await until(has_two_workers, within_s=60)
     names = await executors()
     # Pin a key to each worker, named after it. All requests for the key must run there.
     for name in names:
@@ -233,7 +235,8 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
         await operator.unpin_shard("counters", name)
 
     servers.processes.send("web", signal.SIGTTOU)  # one worker exits
-    await until(lambda: "Worker exiting" in servers.log("web"), 60)
+    await until(lambda: "Worker exiting" in servers.log("web"), within_s=60)
+    # Requests keep succeeding during the exit, and then all run on the remaining worker.
     while await has_two_workers():
         await asyncio.gather(*map(count, names))
     assert {owner for _, owner in await asyncio.gather(*map(count, names))} == await executors()
@@ -290,7 +293,8 @@ async def test_periodic_saves_survive_a_crash(servers, http):
     owner = (await count())["worker"]
     await until(lambda: saved_counts(servers.folder) == {"x": 1})
     os.kill(owner, signal.SIGKILL)
-    await servers.wait_for_log("a", "Application startup complete", 3)  # 2, and the replacement
+    # The two original workers have logged this, and the third is the replacement.
+    await servers.wait_for_log("a", "Application startup complete", count=3)
     assert (await count())["count"] == 2
     await servers.stop("a")
     assert saved_counts(servers.folder) == {"x": 2}
@@ -302,9 +306,11 @@ async def test_periodic_saves_of_a_previous_owner_are_rejected(tmp_path, monkeyp
     counting = contextlib.asynccontextmanager(runpy.run_path("counting.py")["counting"])
     key = "../" + "x" * 253  # the longest key, and unsafe as a file name
     old, new = (counting(types.SimpleNamespace(namespace="n", key=key, epoch=n)) for n in (1, 2))
+    # The owner under epoch 1 pauses, while the owner under epoch 2 starts and saves a count of 5.
     paused = await old.__aenter__()
     async with new as counter:
         counter["count"] = 5
+    # The old owner resumes. Both its periodic save and its final save are rejected.
     paused["count"] = 1
     await until(lambda: "cannot save" in caplog.text)
     with pytest.raises(FencedOut):
@@ -315,6 +321,7 @@ async def test_periodic_saves_of_a_previous_owner_are_rejected(tmp_path, monkeyp
 async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http, monkeypatch):
     save_examples("README.md", servers.folder)
     monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
+    # Write a token file for each role, and the node's list of their hashes.
     tables = ""
     for role in ("executor", "router"):
         token = generate_token()
@@ -323,13 +330,17 @@ async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http
             (servers.folder / name).touch(0o600)
             (servers.folder / name).write_text(text)
     extra = '[namespaces.counts]\nkind = "open"\npolicy = { lease_ttl_s = 5, initial_hold_s = 0 }\n'
-    nodes = Nodes(servers.folder, servers.processes, 1, has_tokens=True, has_tls=True, extra=extra)
+    nodes = Nodes(
+        servers.folder, servers.processes, size=1, has_tokens=True, has_tls=True, extra=extra
+    )
     await nodes.start_all()
     await nodes.close()
     servers.endpoints = nodes.urls[0]
+    # A worker also looks up owners. With only the executor's token it fails, and names the remedy.
     variables = {"SHARDCTL_TOKEN_FILE": "executor", "SHARDCTL_CA_FILE": nodes.ca}
     with pytest.raises(RuntimeError, match="SHARDCTL_ROUTER_TOKEN_FILE"):
         await servers.start_uvicorn("wrong", free_port(), "app:app", **variables)
+    # With both tokens, two servers share one counter.
     variables["SHARDCTL_ROUTER_TOKEN_FILE"] = "router"
     for count, name in enumerate("ab", 1):
         await servers.start_uvicorn(name, free_port(), "app:app", **variables)

@@ -36,7 +36,8 @@ async def rewrite_headers(sticky, request, response=(), scheme="http"):
     and the header values that the client gets.
     """
     scope = {"headers": [(name.encode(), text.encode()) for name, text in request]}
-    session, sent = SessionId(sticky, scope := scope | {"scheme": scheme}), asyncio.Queue()
+    scope["scheme"] = scheme
+    session, sent = SessionId(sticky, scope), asyncio.Queue()
     session.worker = TAG
     headers = [(name.encode(), text.encode()) for name, text in response]
     await session.tagging(sent.put)({"type": "http.response.start", "headers": headers})
@@ -87,8 +88,13 @@ def test_wrong_options_are_explained():
 
 
 def test_cpu_load_outweighs_session_count():
-    # Load(sessions, CPU in cores). `cost` is that of giving the worker one more session.
-    assert Load(3, 0.01).cost < Load(4, 0.02).cost < Load(100, 0.1).cost < Load(3, 0.9).cost
+    # `cpu` is in cores. `cost` is that of giving the worker one more session.
+    assert (
+        Load(sessions=3, cpu=0.01).cost
+        < Load(sessions=4, cpu=0.02).cost
+        < Load(sessions=100, cpu=0.1).cost
+        < Load(sessions=3, cpu=0.9).cost
+    )
 
 
 async def start_worker(fleet, worker, key=HEADER, **options):
@@ -158,7 +164,8 @@ async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two_workers, monke
 
 
 @pytest.mark.long
-async def test_sessions_work_in_litestar_beside_a_key_that_always_runs(fleet):
+async def test_sessions_work_in_litestar_together_with_the_always_option(fleet):
+    """`always=["cron"]` runs that shard without any request, on exactly one of the two workers."""
     state = fleet.state
 
     def build(name):
@@ -182,7 +189,7 @@ async def test_sessions_work_in_litestar_beside_a_key_that_always_runs(fleet):
 
 
 @pytest.mark.long
-async def test_the_listening_socket_is_found_even_if_the_first_request_is_in_process(fleet):
+async def test_the_listening_socket_is_found_even_if_the_first_request_came_without_a_socket(fleet):
     """A worker finds that socket from a request, and watches it to notice the server's exit."""
     await start_worker(fleet, "a")
     fleet.worker("a").watch_server({"server": ("app", None)})  # as httpx's ASGITransport has it
@@ -195,8 +202,10 @@ async def test_a_browser_follows_a_rotated_cookie(fleet):
     for name in "ab":
         await start_worker(fleet, name, COOKIE)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as fleet.http:
+        # Even before a session exists, the middleware's own cookie keeps the browser on one worker.
         (worker,) = {await fleet.json(via, "/plain") for via in "abab"}
         await fleet.json("a", "/session")
+        # Each response sets a new session id, which the next request presents to the same worker.
         for number, via in enumerate("abab"):
             body = await fleet.json(via, "/session?rotate=1")
             assert body == {"worker": worker, "id": f"{worker}{number}", "is_known": True}
@@ -205,10 +214,12 @@ async def test_a_browser_follows_a_rotated_cookie(fleet):
 @pytest.mark.long
 async def test_forged_ids_and_those_of_a_replaced_worker_are_unknown_sessions(two_workers):
     old = (await begin_session_on(two_workers, "b"))["x-session"]
+    # The session's worker exits, so "a" serves its id as an unknown session.
     await two_workers.stop("b")
     body = await two_workers.json("a", "/session", headers={"x-session": old})
     assert body["is_known"] is False
     await start_worker(two_workers, "b")
+    # The replacement has the same executor name. Wait until both workers know of it.
     assert two_workers.worker("b").name == "b-0"
     await until(
         lambda: two_workers.worker("a").router.cursor == two_workers.worker("b").router.cursor

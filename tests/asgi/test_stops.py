@@ -4,6 +4,9 @@ The stop runs the code after the `yield` of the `state` generator, in which an a
 The `fleet` fixture runs uvicorn workers in this process, and `events` records each "start" and
 "stop". `GET /slow` records "begun" and then waits, like a long poll; `POST /digest` is a write.
 `test_matrix.py` tests exits of real server processes.
+
+A worker cancels a GET that has no response after `POLL_GRACE_S`, and a response of unknown length
+after `STREAM_GRACE_S`. `pair` is a `fleet` with workers "a" and "b", of which "a" owns the key "x".
 """
 
 import asyncio
@@ -57,7 +60,8 @@ async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, mo
     urls = [fleet.url("a", f"/k/{key}/stream?kind=application/x-ndjson") for key in range(60)]
     streams = await asyncio.gather(*map(fleet.http.get, urls))
     await fleet.stop("a")  # no signal: the server only closes its socket, as when it recycles
-    assert (fleet.events.count("stop"), fleet.events[-1]) == (60, "shutdown")
+    assert fleet.events.count("stop") == 60
+    assert fleet.events[-1] == "shutdown"  # the application's own lifespan ends last
     for stream in streams:
         with pytest.raises(aiohttp.ClientPayloadError):
             await stream.read()
@@ -67,6 +71,7 @@ async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, mo
 async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fails_fast(
     fleet, monkeypatch
 ):
+    # For this long after an exit signal, the worker keeps its shards and serves requests.
     monkeypatch.setattr(worker, "_LAST_REQUESTS_S", 3.0)
     await fleet.start("a", timeout_s=600)
     await fleet.json("a")
@@ -204,7 +209,8 @@ async def test_a_hangup_waits_for_the_saves_only_if_it_would_end_the_process(han
                 os.kill(os.getpid(), signal.SIGHUP)
                 await notified.wait()
             assert raised == []
-        assert raised == [signal.SIGHUP] * is_delayed
+        # Closing `ExitSignals` raises a delayed signal again, and restores the handler.
+        assert raised == ([signal.SIGHUP] if is_delayed else [])
         assert signal.getsignal(signal.SIGHUP) is handler
     finally:
         signal.signal(signal.SIGHUP, original)

@@ -4,6 +4,10 @@ Each method moves shards in cycles; `cycle(fleet, in_cooldown)` returns the keys
 `Uber` moves shards from executors above 1.15 times the mean load to the coldest, if that is below
 0.9 times the mean or the hottest has reached 1.3 times. `Mergify` unloads an executor above 1.25
 times the mean until it is at 1.10 times. A *snapshot* here is a CSV file of shard loads.
+
+`fleet_of([6, 3], [5])` has two executors: the first runs `a0` with load 6 and `a1` with load 3, and
+the second runs `b0`. `run(rule, fleet)` repeats cycles until nothing moves, and `hottest` is the
+highest executor load. A *guarded* Uber rule skips a move that would overload its target.
 """
 
 import gzip
@@ -38,47 +42,48 @@ def fleet_of(*shard_loads: list[float]) -> Fleet:
 
 def test_uber_moves_the_shard_that_brings_hot_and_coldest_closest_together() -> None:
     fleet = fleet_of([6, 3, 1], [5], [1])
-    assert Uber().cycle(fleet, ()) == ["a1"]
+    assert Uber().cycle(fleet, in_cooldown=()) == ["a1"]
     assert fleet.owners["a1"] == 2  # loads 10 and 1 become 7 and 4
 
 
 def test_uber_moves_nothing_while_all_loads_are_near_the_mean() -> None:
-    assert Uber().cycle(fleet_of([10, 1], [9.1], [9.9]), ()) == []  # although 1 would help
+    # Moving the shard of load 1 would help, but 11 is below 1.15 times the mean of 10.
+    assert Uber().cycle(fleet_of([10, 1], [9.1], [9.9]), in_cooldown=()) == []
 
 
 def test_uber_does_not_make_the_cold_host_hot_unless_it_is_unguarded() -> None:
-    assert Uber().cycle(fleet_of([10, 2], [4], [5]), ()) == ["a1"]
+    assert Uber().cycle(fleet_of([10, 2], [4], [5]), in_cooldown=()) == ["a1"]
     # This move raises the target to 9, above 1.15 times the mean of 6.33.
-    assert Uber(is_guarded=False).cycle(fleet_of([6, 5], [4], [4]), ()) == ["a1"]
-    assert Uber().cycle(fleet_of([6, 5], [4], [4]), ()) == []
+    assert Uber(is_guarded=False).cycle(fleet_of([6, 5], [4], [4]), in_cooldown=()) == ["a1"]
+    assert Uber().cycle(fleet_of([6, 5], [4], [4]), in_cooldown=()) == []
 
 
 def test_uber_skips_shards_in_cooldown_and_moves_one_shard_in_a_hundred() -> None:
     fleet = fleet_of([1.0] * 200, [1.0] * 20)
-    assert len(Uber().cycle(fleet, ())) == 3  # 1 % of 220, rounded up
-    assert Uber().cycle(fleet_of([6, 3], [1]), {"a0", "a1"}) == []
+    assert len(Uber().cycle(fleet, in_cooldown=())) == 3  # 1 % of 220, rounded up
+    assert Uber().cycle(fleet_of([6, 3], [1]), in_cooldown={"a0", "a1"}) == []
 
 
 def test_uber_uses_any_target_once_the_hottest_is_far_above_the_mean() -> None:
     # No executor is below 0.9 times the mean. The hottest is at 1.29 times, and then at 1.45.
     fleet = fleet_of([9, 5], [9.8], [9.8], [9.8])
-    assert Uber(is_guarded=False).cycle(fleet, ()) == []
+    assert Uber(is_guarded=False).cycle(fleet, in_cooldown=()) == []
     hot = fleet_of([10, 4, 1, 0.6], [9.8], [9.8], [9.8], [9.8], [9.8])
-    assert Uber().cycle(hot, ()) == ["a2"]
+    assert Uber().cycle(hot, in_cooldown=()) == ["a2"]
 
 
 def test_mergify_unloads_from_its_high_to_its_low_mark_with_two_moves_per_cycle() -> None:
     fleet = fleet_of([1.0] * 20, [1.0] * 8, [1.0] * 8)
     rule = Mergify()
-    assert len(rule.cycle(fleet, ())) == 2
+    assert len(rule.cycle(fleet, in_cooldown=())) == 2
     run(rule, fleet)
     assert fleet.totals[0] <= 1.10 * fleet.mean
     assert fleet.totals[0] > 1.10 * fleet.mean - 1.0  # no move more than needed
-    assert Mergify().cycle(fleet_of([14], [10], [10]), ()) == []  # 1.24 times the mean
+    assert Mergify().cycle(fleet_of([14], [10], [10]), in_cooldown=()) == []  # 1.24 times the mean
 
 
 def test_mergify_makes_no_move_that_only_overloads_another_executor() -> None:
-    assert Mergify().cycle(fleet_of([9, 0.1], [5, 4], [4]), ()) == []
+    assert Mergify().cycle(fleet_of([9, 0.1], [5, 4], [4]), in_cooldown=()) == []
 
 
 def test_a_rule_that_never_converges_is_an_error() -> None:
@@ -144,7 +149,7 @@ def hashed_fleet(name, size):
 )
 def test_the_planner_beats_the_uber_rule_and_can_get_near_the_bound(name, size):
     # With `TIGHT_GAP`, our planner balances as far as it can, whatever the moves cost.
-    rules = [Hashing(), Uber(), Ours(), Ours(TIGHT_GAP, TIGHT_GAP)]
+    rules = [Hashing(), Uber(), Ours(), Ours(start_gap=TIGHT_GAP, stop_gap=TIGHT_GAP)]
     start, uber, ours, tight = (run(rule, hashed_fleet(name, size)) for rule in rules)
     bound = best_possible(start.loads, [1.0] * size).max
     assert start.hottest > uber.hottest > ours.hottest >= tight.hottest >= bound
@@ -157,9 +162,13 @@ def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
     settings = tomllib.loads((ROOT / "configs" / "policies" / "small-tenants.toml").read_text())
     shipped = settings["namespaces"]["tenants"]["policy"]["balancer"]
     assert (shipped["quiet_mark"], shipped["high_mark"]) == (0.65, 0.75)
-    rules = [Ours(shipped["start_gap"], shipped["stop_gap"], 65.0), Mergify(75, 65, 2, mean=1.0)]
+    rules = [
+        Ours(shipped["start_gap"], shipped["stop_gap"], quiet_mark=65.0),
+        Mergify(high=75, low=65, improvement=2, mean=1.0),
+    ]
     ours, theirs = (run(rule, hashed_fleet("mergify_like.csv", processes)) for rule in rules)
     assert ours.hottest <= theirs.hottest + 1e-9
+    # Ours ends below the quiet mark, where it stops balancing, or within 4 % of the best possible.
     assert ours.hottest <= max(65.0, 1.04 * best_possible(ours.loads, [1.0] * processes).max)
     assert ours.moves <= 10
 
@@ -181,7 +190,8 @@ def test_the_solver_finds_the_best_placement_of_a_small_fleet():
 
 def test_a_planner_pass_that_runs_out_of_moves_is_marked_unfinished():
     rule = Ours()
-    assert len(rule.cycle(fleet_of([1.0] * 300, [1.0] * 20, [1.0] * 40), ())) == 4  # 1 % of 360
+    moved = rule.cycle(fleet_of([1.0] * 300, [1.0] * 20, [1.0] * 40), in_cooldown=())
+    assert len(moved) == 4  # 1 % of 360
     assert rule.is_unfinished
 
 
@@ -190,6 +200,7 @@ def test_the_command_compares_the_methods_on_other_data(tmp_path, capsys):
     assert command.main(["--data", str(tmp_path), "--solver-seconds", "0", "--json"]) == 0
     table = json.loads(capsys.readouterr().out)["tables"]["balance"]
     case = dict(zip(table["head"], table["lines"][0], strict=True))
+    # Each cell is the hottest executor's load relative to the lower bound.
     assert float(case["Hashing"]) > float(case["Ours, tight"]) >= float(case["Bound"]) == 1.0
 
 

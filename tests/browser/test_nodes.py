@@ -22,11 +22,11 @@ from tests.waiting import until
 pytestmark = MARKS
 
 
-async def wait_for_health(page: Window, *expected: str) -> None:
+async def wait_for_health(tab: Window, *expected: str) -> None:
     """Wait until each node's health contains the expected text."""
 
     async def matches() -> bool:
-        displayed = [row["Health"] for row in (await table(page, "nodes")).values()]
+        displayed = [row["Health"] for row in (await table(tab, "nodes")).values()]
         return len(displayed) == len(expected) and all(map(str.__contains__, displayed, expected))
 
     await until(matches, 60.0)
@@ -44,28 +44,28 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
     third = replace(third, security=replace(third.security, tokens_file=str(n3_tokens)))
     async with running(*others, third) as nodes:
         await until(lambda: all(node.consensus.status().leader for node in nodes), 60.0)
-        page = await window(others[0].api_url, width=390)
-        await page.page.fill("#token", shared["wall"])
-        await page.page.press("#token", "Enter")
-        await page.page.wait_for_selector("#empty")
-        await wait_for_health(page, "no faults", "no faults", "no faults")
-        assert await page.page.is_visible("#nodes")
+        tab = await window(others[0].api_url, width=390)
+        await tab.page.fill("#token", shared["wall"])
+        await tab.page.press("#token", "Enter")
+        await tab.page.wait_for_selector("#empty")
+        await wait_for_health(tab, "no faults", "no faults", "no faults")
+        assert await tab.page.is_visible("#nodes")
 
         n3_tokens.write_text("")
-        await wait_for_health(page, "no faults", "no faults", "reload refused")
-        await page.page.wait_for_selector("#banner:has-text('Faults on n3.')")
-        assert await overflowing(page) == []
-        await screenshot(page.page, "refused-reload-narrow")
+        await wait_for_health(tab, "no faults", "no faults", "reload refused")
+        await tab.page.wait_for_selector("#banner:has-text('Faults on n3.')")
+        assert await overflowing(tab) == []
+        await screenshot(tab.page, "refused-reload-narrow")
 
         n3_tokens.write_text(shared.path.read_text())
         shared.add("new", role="viewer")
-        await wait_for_health(page, "tokens than n3", "tokens than n3", "tokens than n1, n2")
-        assert page.errors_except("401") == []
+        await wait_for_health(tab, "tokens than n3", "tokens than n3", "tokens than n1, n2")
+        assert tab.errors_except("401") == []
 
         # Comment out the page's token on n3. That node's rejection does not cause a prompt.
         n3_tokens.write_text(shared.path.read_text().replace('"wall"', "# "))
-        await wait_for_health(page, "no faults", "no faults", "unknown")
-        assert await page.page.is_hidden("#login")
+        await wait_for_health(tab, "no faults", "no faults", "unknown")
+        assert await tab.page.is_hidden("#login")
 
 
 async def test_divergence_is_shown(
@@ -80,18 +80,18 @@ async def test_divergence_is_shown(
         # Reproduce a bug of an earlier release, after which n3's state differs from the others'.
         await cluster.expire_as_released("n3")
         await until(lambda: cluster.comparison("n3").is_outvoted, 60.0)
-        page = await window(cluster.settings["n1"].api_url)
-        await wait_for_health(page, "state than n3", "state than n3", "is outvoted")
-        await page.page.wait_for_selector("#status.bad")
-        await screenshot(page.page, "diverged-light")
+        tab = await window(cluster.settings["n1"].api_url)
+        await wait_for_health(tab, "state than n3", "state than n3", "is outvoted")
+        await tab.page.wait_for_selector("#status.bad")
+        await screenshot(tab.page, "diverged-light")
     finally:
         await asyncio.gather(*(node.stop() for node in cluster.nodes.values()))
 
 
 async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: OpenPage):
     async with running(*settings_of(3)) as nodes:
-        page = await window(nodes[0].settings.api_url.replace("127.0.0.1", "localhost"))
-        await page.page.wait_for_selector("#advice:has-text('check the other nodes')")
-        await wait_for_health(page, "no faults", "unknown", "unknown")
-        assert nodes[0].settings.api_url in await text(page, "#advice")
-        assert page.errors == []
+        tab = await window(nodes[0].settings.api_url.replace("127.0.0.1", "localhost"))
+        await tab.page.wait_for_selector("#advice:has-text('check the other nodes')")
+        await wait_for_health(tab, "no faults", "unknown", "unknown")
+        assert nodes[0].settings.api_url in await text(tab, "#advice")
+        assert tab.errors == []

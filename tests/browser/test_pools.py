@@ -27,10 +27,10 @@ from tests.waiting import until
 
 pytestmark = MARKS
 
-MARKUP = "<img src=x onerror=document.title='owned'>`a`"
-ZONE = "<b>us</b>"
+HTML_KEY = "<img src=x onerror=document.title='owned'>`a`"
+HTML_ZONE = "<b>us</b>"
 POOLS = [
-    {"name": "acme", "keys": [MARKUP], "labels": {"tenant": "acme"}},
+    {"name": "acme", "keys": [HTML_KEY], "labels": {"tenant": "acme"}},
     {"name": "batch", "prefixes": ["batch/"], "zones": ["spot"], "when_empty": "anywhere"},
     {"name": "eu", "prefixes": ["eu/"], "zones": ["eu-1"]},
 ]
@@ -43,7 +43,7 @@ LIMITS = {
 EXECUTORS: dict[str, dict[str, Any]] = {
     "eu-a": {"zone": "eu-1"},
     "eu-b": {"zone": "eu-1", "max_shards": 4},
-    **{f"us-{letter}": {"zone": ZONE} for letter in "abc"},
+    **{f"us-{letter}": {"zone": HTML_ZONE} for letter in "abc"},
 }
 SHARDS = {"eu": 17, "us": 16, "batch": 2}
 
@@ -61,7 +61,7 @@ async def fleet(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fleet
         try:
             await until(lambda: _have_joined(fleet), TIMEOUT_S)
             keys = [f"{pool}/{number}" for pool, count in SHARDS.items() for number in range(count)]
-            await operator.declare_shards(NAMESPACE, [*keys, MARKUP])
+            await operator.declare_shards(NAMESPACE, [*keys, HTML_KEY])
             await until(lambda: _is_placed(fleet), TIMEOUT_S)
             yield fleet
         finally:
@@ -85,9 +85,9 @@ async def _is_placed(fleet: Fleet) -> bool:
 async def test_pools_show_waiting_shards_with_their_reason(
     window: OpenPage, fleet: Fleet, screenshot: Screenshot
 ):
-    page = await window(fleet.nodes.urls[0])
-    await wait_until_live(page)
-    pools = await table(page, "pools")
+    tab = await window(fleet.nodes.urls[0])
+    await wait_until_live(tab)
+    pools = await table(tab, "pools")
     columns = ("Executors", "Available", "Needed", "Shards", "Memory", "Waiting")
     assert {name: [row[column] for column in columns] for name, row in pools.items()} == {
         "acme": ["0", "0", "1", "0", "\N{EN DASH}", "1"],
@@ -95,84 +95,85 @@ async def test_pools_show_waiting_shards_with_their_reason(
         "default": ["3", "3", "2", "18", "1,800", "0"],
         "eu": ["2", "2", "3", "14", "1,400", "3"],
     }
-    assert pools["acme"]["Notes"] == f"{MARKUP} waits: no executor of pool 'acme' accepts shards."
+    assert pools["acme"]["Notes"] == f"{HTML_KEY} waits: no executor of pool 'acme' accepts shards."
     assert pools["batch"]["Notes"] == "2 shards run in another pool while this one is empty."
     assert pools["default"]["Notes"] == ""
     full = "every available executor of pool 'eu' is at its shard ceiling"
     assert pools["eu"]["Notes"].endswith(f" and 2 more wait: {full}.")
-    assert await text(page, "#tile-shards-more") == "4 unassigned (4 without room)"
-    assert MARKUP in await text(page, "#holds")
-    await page.page.wait_for_selector("#capacity-waiting")
+    assert await text(tab, "#tile-shards-more") == "4 unassigned (4 without room)"
+    assert HTML_KEY in await text(tab, "#holds")
+    await tab.page.wait_for_selector("#capacity-waiting")
     # That zone runs 18 shards, and 4 wait already.
-    assert f"Without the largest zone, {ZONE}, 22 shards would wait" in await text(
-        page, "#capacity-text"
+    assert f"Without the largest zone, {HTML_ZONE}, 22 shards would wait" in await text(
+        tab, "#capacity-text"
     )
-    await screenshot(page.page, "pools-light")
+    await screenshot(tab.page, "pools-light")
 
-    await page.page.click("#pools tr:first-child button")
-    await page.page.wait_for_selector("#detail[open] .facts")
-    assert await text(page, "#detail-title") == f"Shard {MARKUP}"
-    assert "no executor of pool 'acme' accepts shards" in await text(page, "#detail-body")
-    assert "Pool\nacme" in await text(page, "#detail .facts")
-    assert await page.page.locator("img, b").count() == 1  # the logo
-    assert page.errors == []
+    await tab.page.click("#pools tr:first-child button")
+    await tab.page.wait_for_selector("#detail[open] .facts")
+    assert await text(tab, "#detail-title") == f"Shard {HTML_KEY}"
+    assert "no executor of pool 'acme' accepts shards" in await text(tab, "#detail-body")
+    assert "Pool\nacme" in await text(tab, "#detail .facts")
+    assert await tab.page.locator("img, b").count() == 1  # the logo
+    assert tab.errors == []
 
 
 async def test_executors_show_their_pool_and_ceilings(
     window: OpenPage, fleet: Fleet, screenshot: Screenshot
 ):
-    page = await window(fleet.nodes.urls[1], width=420)
-    await wait_until_live(page)
-    await page.page.fill("#executors-filter", "default")
-    assert set(await table(page, "executors")) == {"us-a", "us-b", "us-c"}
-    await page.page.fill("#executors-filter", "")
-    row = (await table(page, "executors"))["eu-b"]
+    tab = await window(fleet.nodes.urls[1], width=420)
+    await wait_until_live(tab)
+    await tab.page.fill("#executors-filter", "default")
+    assert set(await table(tab, "executors")) == {"us-a", "us-b", "us-c"}
+    await tab.page.fill("#executors-filter", "")
+    row = (await table(tab, "executors"))["eu-b"]
     assert (row["Pool"], row["Shards"], row["Memory"]) == ("eu", "4 of 4", "400 of 2,000")
-    await page.page.focus("#map")
-    await page.page.keyboard.press("ArrowRight")
-    assert " in pool default — " in await text(page, "#map-readout")
-    assert await overflowing(page) == []
-    await screenshot(page.page, "pools-narrow")
-    await page.page.click("#executors button:text-is('eu-b')")
-    await page.page.wait_for_selector("#detail[open] .facts")
-    facts = await text(page, "#detail .facts")
+    await tab.page.focus("#map")
+    await tab.page.keyboard.press("ArrowRight")
+    assert " in pool default — " in await text(tab, "#map-readout")
+    assert await overflowing(tab) == []
+    await screenshot(tab.page, "pools-narrow")
+    await tab.page.click("#executors button:text-is('eu-b')")
+    await tab.page.wait_for_selector("#detail[open] .facts")
+    facts = await text(tab, "#detail .facts")
     assert all(part in facts for part in ("Pool\neu", "Shard ceiling\n4", "Memory\n400 of 2,000"))
-    assert page.errors == []
+    assert tab.errors == []
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 async def test_pools_are_accessible(window: OpenPage, fleet: Fleet, axe: str, *, dark: bool):
-    page = await window(fleet.nodes.urls[0], dark=dark, bypass_csp=True)
-    await wait_until_live(page)
-    await page.page.evaluate(axe)
-    assert await serious_violations(page) == []
+    tab = await window(fleet.nodes.urls[0], dark=dark, bypass_csp=True)
+    await wait_until_live(tab)
+    await tab.page.evaluate(axe)
+    assert await serious_violations(tab) == []
 
 
 async def test_misplaced_shards_are_shown_until_the_rule_is_removed(
     window: OpenPage, fleet: Fleet, screenshot: Screenshot
 ):
-    page = await window(fleet.nodes.urls[2], dark=True)
-    await wait_until_live(page)
+    tab = await window(fleet.nodes.urls[2], dark=True)
+    await wait_until_live(tab)
     us = {"name": "us", "prefixes": ["us/"], "zones": ["nowhere"]}
+    # A new pool without executors claims the 16 running "us/" shards, and the ceiling falls to 8.
     stricter = {"pools": [*POOLS, us], "max_shards_per_executor": 8}
     await fleet.operator.change_policy(NAMESPACE, stricter)
-    await page.page.wait_for_selector("#pools .bad:has-text('16 shards run in another pool until')")
-    await page.page.wait_for_selector("#pools .bad:has-text('1 executor is above a ceiling')")
-    assert await text(page, "#executors td.bad") == "10 of 8"
-    await screenshot(page.page, "misplaced-dark")
+    await tab.page.wait_for_selector("#pools .bad:has-text('16 shards run in another pool until')")
+    await tab.page.wait_for_selector("#pools .bad:has-text('1 executor is above a ceiling')")
+    assert await text(tab, "#executors td.bad") == "10 of 8"
+    await screenshot(tab.page, "misplaced-dark")
     await fleet.operator.change_policy(NAMESPACE, LIMITS)
-    await page.page.wait_for_selector("#executors td.bad", state="detached")
-    assert set(await table(page, "pools")) == {"acme", "batch", "default", "eu"}
-    assert page.errors == []
+    await tab.page.wait_for_selector("#executors td.bad", state="detached")
+    assert set(await table(tab, "pools")) == {"acme", "batch", "default", "eu"}
+    assert tab.errors == []
 
 
 async def test_a_namespace_without_pools_or_ceilings_shows_neither(window: OpenPage, fleet: Fleet):
     await fleet.operator.create_namespace("plain", kind="open")
-    page = await window(f"{fleet.nodes.urls[0]}/#ns={NAMESPACE}")
-    await page.page.wait_for_selector("#pools-card")
-    await page.page.select_option("#namespace", "plain")
-    await page.page.wait_for_selector("#pools-card", state="hidden")
-    await page.page.wait_for_selector("#capacity-text:has-text('Set balancer.high_mark')")
-    assert "pool" not in (await text(page, "main")).lower()
-    assert "Memory" not in await text(page, "main")
-    assert page.errors == []
+    tab = await window(f"{fleet.nodes.urls[0]}/#ns={NAMESPACE}")
+    await tab.page.wait_for_selector("#pools-card")
+    await tab.page.select_option("#namespace", "plain")
+    await tab.page.wait_for_selector("#pools-card", state="hidden")
+    await tab.page.wait_for_selector("#capacity-text:has-text('Set balancer.high_mark')")
+    assert "pool" not in (await text(tab, "main")).lower()
+    assert "Memory" not in await text(tab, "main")
+    assert tab.errors == []

@@ -42,7 +42,7 @@ async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: 
     port = free_port()
     address = f"127.0.0.1:{port}"
     url = f"https://{address}/shards"
-    page = await window("about:blank", ignore_https_errors=True)
+    tab = await window("about:blank", ignore_https_errors=True)
 
     async with running(*settings) as nodes:
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), 60.0)
@@ -50,24 +50,24 @@ async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: 
         with subprocess.Popen([NGINX, *arguments]) as nginx:  # noqa: ASYNC220 - returns at once
             try:
                 requested: list[str] = []
-                page.page.on("request", lambda request: requested.append(request.url))
+                tab.page.on("request", lambda request: requested.append(request.url))
                 await until(lambda: _is_listening(port), 60.0)
-                await page.page.goto(url)
-                await page.page.fill("#token", keys["admin"])
-                await page.page.press("#token", "Enter")
-                await page.page.wait_for_selector("#status.live")
+                await tab.page.goto(url)
+                await tab.page.fill("#token", keys["admin"])
+                await tab.page.press("#token", "Enter")
+                await tab.page.wait_for_selector("#status.live")
                 async with Operator(
                     url, token=keys["admin"], tls=ssl.create_default_context(cafile=ca)
                 ) as operator:
                     await operator.declare_shards("jobs", ["a/b c"])
-                await page.page.wait_for_selector("#tile-shards:text-is('1')")
-                await page.page.fill("#find-key", "a/b c")
-                await page.page.press("#find-key", "Enter")
-                await page.page.wait_for_selector("#detail[open] .facts")
-                assert await text(page, "#detail-title") == "Shard a/b c"
-                assert await page.page.is_hidden("#banner")
+                await tab.page.wait_for_selector("#tile-shards:text-is('1')")
+                await tab.page.fill("#find-key", "a/b c")
+                await tab.page.press("#find-key", "Enter")
+                await tab.page.wait_for_selector("#detail[open] .facts")
+                assert await text(tab, "#detail-title") == "Shard a/b c"
+                assert await tab.page.is_hidden("#banner")
                 assert [request for request in requested if not request.startswith(url)] == []
-                assert page.errors_except("401") == []
-                await page.page.close()
+                assert tab.errors_except("401") == []
+                await tab.page.close()
             finally:
                 nginx.kill()

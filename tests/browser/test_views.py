@@ -49,28 +49,28 @@ async def api() -> AsyncIterator[ApiClient]:
 @pytest_asyncio.fixture(loop_scope="session")
 async def url(api: ApiClient) -> str:
     """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
-    name = (await create_with_loads(api, LOADS, 2.0)).rpartition("/")[2]
+    name = (await create_with_loads(api, LOADS, capacity=2.0)).rpartition("/")[2]
     async with Operator(api.base) as operator:
         await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
     return f"{api.base}/#ns={name}"
 
 
 async def open_dashboard(window: OpenPage, url: str, **options) -> Window:
-    page = await window(url, **options)
-    await wait_until_live(page)
-    await wait_for_script(page, "document.querySelectorAll('#capacity tr').length > 0")
-    return page
+    tab = await window(url, **options)
+    await wait_until_live(tab)
+    await wait_for_script(tab, "document.querySelectorAll('#capacity tr').length > 0")
+    return tab
 
 
-async def bar_widths(page: Window) -> list[str]:
-    return await page.page.locator("#executors .bar:visible > span").evaluate_all(
+async def bar_widths(tab: Window) -> list[str]:
+    return await tab.page.locator("#executors .bar:visible > span").evaluate_all(
         "bars => bars.map(bar => bar.style.width)"
     )
 
 
 async def test_column_labels_are_centered(window: OpenPage, url: str):
-    page = await open_dashboard(window, url)
-    names = page.page.locator("#map-names li")
+    tab = await open_dashboard(window, url)
+    names = tab.page.locator("#map-names li")
     assert await names.all_text_contents() == [
         "e1 0.350",
         "e2 0.200",
@@ -78,13 +78,13 @@ async def test_column_labels_are_centered(window: OpenPage, url: str):
         "old drained",
     ]
     for width in (1360, 360):
-        await page.page.set_viewport_size({"width": width, "height": 800})
+        await tab.page.set_viewport_size({"width": width, "height": 800})
         await wait_for_script(
-            page,
+            tab,
             "narrow => document.querySelector('#map-names').matches('.vertical') === narrow",
             width == 360,
         )
-        canvas = await page.page.locator("#map").bounding_box()
+        canvas = await tab.page.locator("#map").bounding_box()
         step = canvas["width"] / len(LOADS)
         for index, name in enumerate(await names.all()):
             box = await name.bounding_box()
@@ -109,9 +109,9 @@ async def test_bars_are_scaled_to_capacity(
 ):
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
     name = (await create_with_loads(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
-    page = await open_dashboard(window, f"{api.base}/#ns={name}")
-    assert await bar_widths(page) == widths
-    assert await page.page.locator("#executors .meter.bad").count() == warnings
+    tab = await open_dashboard(window, f"{api.base}/#ns={name}")
+    assert await bar_widths(tab) == widths
+    assert await tab.page.locator("#executors .meter.bad").count() == warnings
 
 
 # Reads a pixel in the middle of the last of the four columns, that of the drained executor.
@@ -123,9 +123,9 @@ LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
 async def test_a_drained_executor_has_its_own_colour_and_a_label(
     window: OpenPage, url: str, screenshot: Screenshot, *, dark: bool
 ):
-    page = await open_dashboard(window, url, dark=dark)
+    tab = await open_dashboard(window, url, dark=dark)
     colours = dict(
-        await page.page.locator(".badge").evaluate_all(
+        await tab.page.locator(".badge").evaluate_all(
             "all => all.map(one => [one.textContent, getComputedStyle(one).color])"
         )
     )
@@ -133,30 +133,30 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
     assert "active" in colours
     assert drained not in colours.values()
     expected = [int(part) for part in drained.removeprefix("rgb(").rstrip(")").split(",")]
-    drawn = await page.page.locator("#map").evaluate(LAST_COLUMN_COLOUR)
+    drawn = await tab.page.locator("#map").evaluate(LAST_COLUMN_COLOUR)
     assert drawn == pytest.approx(expected, abs=8)  # the tint's transparency rounds the colour
-    await screenshot(page.page, f"views-{'dark' if dark else 'light'}")
-    await page.page.focus("#map")
+    await screenshot(tab.page, f"views-{'dark' if dark else 'light'}")
+    await tab.page.focus("#map")
     for _ in LOADS:
-        await page.page.keyboard.press("ArrowRight")
-    assert await text(page, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
-    await page.page.keyboard.press("Enter")
-    assert await text(page, "#detail-title") == "Executor old"
+        await tab.page.keyboard.press("ArrowRight")
+    assert await text(tab, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
+    await tab.page.keyboard.press("Enter")
+    assert await text(tab, "#detail-title") == "Executor old"
 
 
 async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
-    page = await open_dashboard(window, url)
-    rows = await table(page, "heaviest")
+    tab = await open_dashboard(window, url)
+    rows = await table(tab, "heaviest")
     by_load = ["k10", ARABIC, LONG_KEY, "k9", BIDI_OVERRIDE_KEY, HEBREW]
     assert list(rows) == by_load
     # 71 % is the shard's share of its executor's load: 0.5 of 0.7.
     assert list(rows["k10"].values()) == ["k10", "e1", "0.500", "71 %", "pinned"]
 
     async def sort(heading: str) -> tuple[str, list[str]]:
-        await page.page.press(f"#heaviest-card th button:text-is('{heading}')", "Enter")
-        assert await text(page, "th[aria-sort]") == heading
-        order = await page.page.get_attribute("th[aria-sort]", "aria-sort")
-        return order, list(await table(page, "heaviest"))
+        await tab.page.press(f"#heaviest-card th button:text-is('{heading}')", "Enter")
+        assert await text(tab, "th[aria-sort]") == heading
+        order = await tab.page.get_attribute("th[aria-sort]", "aria-sort")
+        return order, list(await table(tab, "heaviest"))
 
     assert await sort("Load") == ("ascending", by_load[::-1])
     by_share = [LONG_KEY, ARABIC, "k10", BIDI_OVERRIDE_KEY, "k9", HEBREW]
@@ -165,12 +165,12 @@ async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
     assert await sort("Shard") == ("ascending", by_key)
     # The order survives a refresh.
     for _ in range(2):  # the second request follows the rendering of the first
-        await page.page.wait_for_event("response", lambda response: "placement" in response.url)
-    assert list(await table(page, "heaviest")) == by_key
-    await page.page.click("#heaviest tr:last-child button")
-    await page.page.wait_for_selector("#detail[open] .facts")
-    assert await text(page, "#detail-title") == f"Shard {ARABIC}"
-    assert page.errors == []
+        await tab.page.wait_for_event("response", lambda response: "placement" in response.url)
+    assert list(await table(tab, "heaviest")) == by_key
+    await tab.page.click("#heaviest tr:last-child button")
+    await tab.page.wait_for_selector("#detail[open] .facts")
+    assert await text(tab, "#detail-title") == f"Shard {ARABIC}"
+    assert tab.errors == []
 
 
 async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: OpenPage, url: str):
@@ -179,38 +179,38 @@ async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: Ope
         del body["heaviest"]
         await route.fulfill(json=body)
 
-    page = await window("about:blank")
-    await page.page.route("**/balance/placement", respond_without_heaviest)
-    await page.page.goto(url)
-    await wait_until_live(page)
-    assert await page.page.is_hidden("#heaviest-card")
-    assert page.errors == []
-    await page.page.unroute_all(behavior="ignoreErrors")
+    tab = await window("about:blank")
+    await tab.page.route("**/balance/placement", respond_without_heaviest)
+    await tab.page.goto(url)
+    await wait_until_live(tab)
+    assert await tab.page.is_hidden("#heaviest-card")
+    assert tab.errors == []
+    await tab.page.unroute_all(behavior="ignoreErrors")
 
 
 @pytest.mark.parametrize("width", [320, 390, 768, 900, 1360])
 async def test_no_value_needs_sideways_scrolling(
     window: OpenPage, url: str, screenshot: Screenshot, width: int
 ):
-    page = await open_dashboard(window, url, width=width)
-    await page.page.click("#chart-table summary")
-    await page.page.wait_for_selector("#chart-rows tr")
-    assert await overflowing(page) == []
+    tab = await open_dashboard(window, url, width=width)
+    await tab.page.click("#chart-table summary")
+    await tab.page.wait_for_selector("#chart-rows tr")
+    assert await overflowing(tab) == []
     if width < 860:  # narrow tables label each cell instead of each column
-        label = await page.page.locator("#executors .meter").first.evaluate(
+        label = await tab.page.locator("#executors .meter").first.evaluate(
             "cell => getComputedStyle(cell, '::before').content"
         )
         assert "Utilisation" in label
-    await screenshot(page.page, f"views-{width}")
-    await page.page.click("#heaviest button:has-text('tenant/')")
-    await page.page.wait_for_selector("#detail[open] .facts")
-    assert await overflowing(page) == []
+    await screenshot(tab.page, f"views-{width}")
+    await tab.page.click("#heaviest button:has-text('tenant/')")
+    await tab.page.wait_for_selector("#detail[open] .facts")
+    assert await overflowing(tab) == []
 
 
 async def test_narrow_page_is_accessible(window: OpenPage, url: str, axe: str):
-    page = await open_dashboard(window, url, width=390, bypass_csp=True)
-    await page.page.evaluate(axe)
-    assert await serious_violations(page) == []
+    tab = await open_dashboard(window, url, width=390, bypass_csp=True)
+    await tab.page.evaluate(axe)
+    assert await serious_violations(tab) == []
 
 
 FIND_REORDERED_TEXT = """() => {
@@ -237,27 +237,27 @@ FIND_REORDERED_TEXT = """() => {
 async def test_right_to_left_keys_do_not_reorder_their_surroundings(
     window: OpenPage, api: ApiClient, url: str, screenshot: Screenshot
 ):
-    page = await open_dashboard(window, url)
+    tab = await open_dashboard(window, url)
     name = url.rpartition("=")[2]
     async with Operator(api.base) as operator:
         await operator.pause_balance(name, reason=f"{HEBREW}: 3 - 4")
-    await page.page.wait_for_selector("#tile-balancer-more:has-text('3 - 4')")
-    await page.page.focus("#map")
+    await tab.page.wait_for_selector("#tile-balancer-more:has-text('3 - 4')")
+    await tab.page.focus("#map")
     for key in ("ArrowRight", "ArrowUp", "ArrowUp"):
-        await page.page.keyboard.press(key)
-    assert HEBREW in await text(page, "#map-readout")
-    assert await page.page.evaluate(FIND_REORDERED_TEXT) == []
+        await tab.page.keyboard.press(key)
+    assert HEBREW in await text(tab, "#map-readout")
+    assert await tab.page.evaluate(FIND_REORDERED_TEXT) == []
     for key in (BIDI_OVERRIDE_KEY, f"{ARABIC}/1/2", HEBREW):
-        await page.page.keyboard.press("Escape")
-        await page.page.fill("#find-key", key)
-        await page.page.press("#find-key", "Enter")
-        await page.page.wait_for_selector("#detail[open] :is(.facts, [role=alert])")
-        assert await text(page, "#detail-title") == f"Shard {key}"
-        assert await page.page.evaluate(FIND_REORDERED_TEXT) == []
-    assert f"shard inspect '{HEBREW}'" in await text(page, "#detail .command code")
-    await screenshot(page.page, "right-to-left")
+        await tab.page.keyboard.press("Escape")
+        await tab.page.fill("#find-key", key)
+        await tab.page.press("#find-key", "Enter")
+        await tab.page.wait_for_selector("#detail[open] :is(.facts, [role=alert])")
+        assert await text(tab, "#detail-title") == f"Shard {key}"
+        assert await tab.page.evaluate(FIND_REORDERED_TEXT) == []
+    assert f"shard inspect '{HEBREW}'" in await text(tab, "#detail .command code")
+    await screenshot(tab.page, "right-to-left")
     # The invisible override character is shown as its code.
-    displayed = await page.page.locator("#heaviest bdi[data-code]").last.evaluate(
+    displayed = await tab.page.locator("#heaviest bdi[data-code]").last.evaluate(
         "control => getComputedStyle(control, '::before').content"
     )
     assert "u202e" in displayed

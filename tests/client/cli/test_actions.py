@@ -32,19 +32,23 @@ async def test_undo_of_the_latest_action_requires_confirmation(
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         await shardctl("shard", "pin", "a", "--to", "e1", "--reason", "wrong")
+        # Without a terminal, `undo` names the action and refuses.
         unconfirmed = await shardctl("undo")
         assert unconfirmed.status == cli_errors.USAGE
         assert "shard_pinned of a to e1 (wrong), by 127.0.0.1" in unconfirmed.err
+        # A declined prompt and a dry run both leave the pin in place.
         monkeypatch.setattr("sys.stdin", Terminal("no\n"))
         assert (await shardctl("undo")).status == cli_errors.USAGE
         preview = await shardctl("undo", "--dry-run")
         assert (preview.status, "would undo event" in preview.err) == (0, True)
         assert (await operator.shard(namespace, "a")).pinned == "e1"
+        # Typing "undo" confirms.
         monkeypatch.setattr("sys.stdin", Terminal("undo\n"))
         result = await shardctl("undo", "--reason", "it was the other one")
         assert result.status == 0
         assert re.search(r"undid event \d+; recorded as event \d+: shard_unpinned of a", result.err)
         assert (await operator.shard(namespace, "a")).pinned is None
+        # The undo itself is not offered as the next action to undo.
         outcome = await shardctl("undo", "--yes")
         assert outcome.status == cli_errors.NOT_FOUND
         assert "there is no operator action to undo" in outcome.err
@@ -151,12 +155,13 @@ async def test_wait_follows_a_move_a_pin_a_drain_and_an_undrain_to_their_end(
         await shardctl("shard", "unpin", "a")
         drained = await shardctl("executor", "drain", owner, "--reason", "x", "--wait")
         assert (drained.status, "drained, 1 of 1 moved" in drained.err) == (0, True)
+        # An undrain accepts the executor or its host, and has no moves to wait for.
         for arguments in ((owner,), ("--host", f"host-{owner}"), ("--hostname", f"host-{owner}")):
             undrained = await shardctl("executor", "undrain", *arguments, "--wait")
             assert (undrained.status, "active, 0 of 0 moved" in undrained.err) == (0, True)
 
 
-async def test_cancelled_move_is_a_conflict():
+async def test_wait_exits_with_a_conflict_if_the_move_is_cancelled():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     unmoved = {"key": "a", "state": "owned", "executor": "e1"}
     async with serving(
@@ -259,7 +264,7 @@ async def test_watch_rejects_json_output(shardctl):
     assert (await shardctl("shard", "list", "--watch", "-o", "json")).status == cli_errors.USAGE
 
 
-async def test_at_shows_a_past_owner_and_events_are_filtered_by_host_and_time(
+async def test_the_at_option_shows_a_past_owner_and_events_are_filtered_by_host_and_time(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -268,12 +273,15 @@ async def test_at_shows_a_past_owner_and_events_are_filtered_by_host_and_time(
         since = (await operator.shard(namespace, "a")).since
         result = await shardctl("shard", "inspect", "--shard-key", "a", "--at", since)
         assert result.lines[0].split()[:3] == ["THEN", "e1", "owned"]
+        # A time before the shard's history begins.
         early = await shardctl("shard", "show", "a", "--at", "2020-01-01")
         assert "the owner before" in early.lines[0]
         as_json = await shardctl("shard", "show", "a", "--at", since, "-o", "json")
         assert as_json.json["then"]["executor"] == "e1"
+        # An invalid time is a one-line usage error.
         outcome = await shardctl("shard", "show", "a", "--at", "25:00")
         assert (outcome.status, outcome.err.count("\n")) == (cli_errors.USAGE, 1)
+        # Each filter finds this cordon, except the one for events older than an hour.
         await shardctl("executor", "cordon", "e1", "--reason", "sick")
         for arguments in (("--host", "host-e1"), ("--since", "1h"), ("--hostname", "host-e1")):
             listing = await shardctl("events", "list", "--orders", *arguments, "--no-header")
@@ -300,10 +308,9 @@ async def test_a_host_without_executors_gets_a_warning(shardctl, cluster, namesp
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
         mistyped = await shardctl(*command, "typo")
         correct = await shardctl(*command, "host-e1")
-    assert (mistyped.status, correct.status) == (
-        cli_errors.NOT_FOUND if "--wait" in action else 0,
-        0,
-    )
+    # An unknown host is an error only with `--wait`.
+    assert mistyped.status == (cli_errors.NOT_FOUND if "--wait" in action else 0)
+    assert correct.status == 0
     assert "has no executor on host 'typo'" in mistyped.err
     assert "warning" not in correct.err
 

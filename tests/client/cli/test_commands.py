@@ -307,27 +307,32 @@ async def test_balancing_is_shown_paused_and_resumed(shardctl, callback_log, clu
         assert (await shardctl("balance", "resume", "-o", "json")).json["paused"] is False
 
 
-async def test_balance_previews_and_explanations(
+async def test_plan_what_if_capacity_history_and_inspect_print_their_fields(
     shardctl, callback_log, cluster, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b"])
     async with callback_log.executor(cluster.endpoints, namespace, "e1"):
         await until(lambda: callback_log.of("a"))
+        # `plan` previews the moves of the balancer.
         plan = await shardctl("balance", "plan", "--level", "tight")
         assert {"stopped_why", "best_possible", "before.hottest"} <= first_column(plan.lines)
-        fewer = await shardctl("balance", "what-if", "--executors", "2", "-o", "json")
-        assert fewer.json["executors"] == 2
+        # `what-if` simulates another number of executors, or another policy.
+        two_executors = await shardctl("balance", "what-if", "--executors", "2", "-o", "json")
+        assert two_executors.json["executors"] == 2
         result = await shardctl("balance", "what-if", "--set", "balancer.stop_gap=0.05")
         assert ["plan.stop_gap", "0.05"] in [line.split() for line in result.lines]
+        # `capacity` has one row for each number of executors.
         table = await shardctl("balance", "capacity", "--executors", "1-3")
         assert ["EXECUTORS", "MEAN", "BEST", "PLANNED", "HASH", "MOVES", "WAITING", "ENOUGH"] in [
             line.split() for line in table.lines
         ]
         assert [line.split()[0] for line in table.lines[-3:]] == ["1", "2", "3"]
+        # The balancer is off, so it has recorded no decisions.
         assert (await shardctl("balance", "history", "-o", "json")).json["decisions"] == []
         missing = await shardctl("balance", "decision", "7")
         assert missing.status == cli_errors.NOT_FOUND
         assert "balance history" in missing.err
+        # `inspect` explains why a shard is where it is, and why it stays.
         await operator.pin_shard(namespace, "a", "e1", reason="exam")
         shard = await shardctl("shard", "inspect", "a")
         assert {"WHY-HERE", "WHY-NO-MOVE", "HISTORY"} <= first_column(shard.lines)
@@ -339,7 +344,7 @@ def first_column(lines: list[str]) -> set[str]:
 
 
 async def test_the_cluster_is_shown_and_checked(shardctl, monkeypatch):
-    # Other tests have requested missing namespaces from the shared node.
+    # Other tests have asked the shared node for missing namespaces, which `check` would warn of.
     monkeypatch.setattr("coordinator.api.http.missing_namespaces.REMEMBER_S", 0.0)
     status = await shardctl("cluster", "status")
     assert ["leader", "n1"] in [line.split() for line in status.lines]
@@ -363,6 +368,7 @@ async def test_events_are_listed_and_filtered(shardctl, operator, namespace):
     assert [line.split()[1] for line in listed.lines[1:]] == ["shard_parked", "balancer_paused"]
     assert "poison" in listed.lines[1]
     assert "127.0.0.1" in listed.lines[1]  # the author
+    # Filter by kind and shard, by number, and by executor.
     only = await shardctl(
         "events", "list", "--kind", "shard_parked", "--shard", "bad", "-o", "jsonl"
     )
@@ -370,11 +376,14 @@ async def test_events_are_listed_and_filtered(shardctl, operator, namespace):
     newest = await shardctl("events", "list", "--limit", "1", "--no-header")
     assert [line.split()[1] for line in newest.lines] == ["balancer_paused"]
     assert (await shardctl("events", "list", "--executor", "e9")).out == ""
+    # An unknown kind is refused.
     result = await shardctl("events", "list", "--kind", "odd")
     assert result.status == cli_errors.REFUSED
     assert "executor_lost" in result.err  # the error lists the valid kinds
+    # The row of a host drain names the host.
     await shardctl("executor", "drain", "--hostname", "h7", "--reason", "kernel")
     assert "h7" in (await shardctl("events", "list", "--kind", "drain_started")).lines[-1].split()
+    # A watch never ends, so it cannot be printed as one JSON document.
     endless = await shardctl("events", "list", "--watch", "-o", "json")
     assert endless.status == cli_errors.USAGE
 
@@ -407,6 +416,8 @@ async def test_events_are_watched_until_interrupted(cluster, operator, namespace
 
 
 async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
+    # In a mass failure, so many executors are silent that failover pauses. There is none here, so
+    # `proceed` asks for confirmation and then has nothing to do.
     quiet = await shardctl("mass-failure", "status")
     assert ["state", "none"] in [line.split() for line in quiet.lines]
     unconfirmed = await shardctl("mass-failure", "proceed", "--reason", "rack 4")
@@ -429,6 +440,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
         )
         result = await asyncio.to_thread(run, *arguments, "--yes")
     assert result.err == "failing over 3 unresponsive executors in jobs\n"
+    # It needs a reason, and supports a dry run.
     assert (await shardctl("mass-failure", "proceed")).status == cli_errors.USAGE
     preview = await shardctl("mass-failure", "proceed", "--reason", "x", "--dry-run")
     assert "would fail over 0 unresponsive executors" in preview.err

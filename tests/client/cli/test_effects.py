@@ -69,7 +69,7 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
         predicted, real = await shardctl(*args, "--dry-run"), await shardctl(*args)
     assert (predicted.status, real.status) == (0, 0)
     assert expected in warnings(real)[-1]
-    # Those cases also warn that the target had no drain or cordon of its own.
+    # The "still covers" cases also warn that the target had no drain or cordon of its own.
     assert len(warnings(real)) == (2 if "still covers" in expected else 1)
     assert warnings(predicted) == warnings(real)
 
@@ -93,7 +93,9 @@ async def test_a_repeated_action_replaces_the_expiry_only_once_every_node_is_upg
     await shardctl(*args, "--expires-in", "1h")
     result = await shardctl(*args)  # without an expiry
     (record,) = getattr(node.store.state.namespaces[namespace], f"{action}s").values()
-    assert (result.status, record.until_ms is None) == (0, is_upgraded)
+    assert result.status == 0
+    has_lost_expiry = record.until_ms is None
+    assert has_lost_expiry == is_upgraded
     assert ("keeps its expiry" in result.err) != is_upgraded
 
 
@@ -121,6 +123,7 @@ async def test_a_shard_that_is_being_deleted_is_not_skipped_silently(
     await shardctl("shard", "declare", "a")
     async with CallbackLog().executor(cluster.endpoints, namespace, "e1", on_stop=stop) as executor:
         await until(executor.running)
+        # The deletion waits for the blocked stop. Declaring and importing the key must both say so.
         await shardctl("shard", "delete", "a", "--yes")
         declared = await shardctl("shard", "declare", "a")
         imported = await shardctl("shard", "import", str(file))
@@ -230,17 +233,16 @@ async def test_an_expired_pin_is_not_reported_as_imported(shardctl, tmp_path):
     assert warnings(result) == ["warning: 1 pins have expired and are skipped"]
 
 
-@pytest.mark.parametrize("encode", [bytes, gzip.compress])
+@pytest.mark.parametrize("encode", [bytes, gzip.compress], ids=["plain", "gzip"])
 async def test_an_export_replaces_an_export_but_not_a_backup(shardctl, tmp_path, encode):
     file = tmp_path / "file"
     await shardctl("backup", "save", str(file))
     file.write_bytes(saved := encode(file.read_bytes()))
     result = await shardctl("shard", "export", str(file))
-    assert (result.status, "is a backup" in result.err, file.read_bytes()) == (
-        cli_errors.REFUSED,
-        True,
-        saved,
-    )
+    assert result.status == cli_errors.REFUSED
+    assert "is a backup" in result.err
+    assert file.read_bytes() == saved
+    # An earlier export may be overwritten.
     file.write_bytes(encode(b"key\nold\n"))
     assert (await shardctl("shard", "export", str(file))).status == 0
 
@@ -249,6 +251,7 @@ async def test_an_export_replaces_an_export_but_not_a_backup(shardctl, tmp_path,
 async def test_a_terminal_gets_no_control_characters(shardctl, monkeypatch, command):
     await shardctl("shard", "declare", "a")
     await shardctl("shard", "drain", "a", "--reason", "x\x1b]0;title\x07\x9b2J")
+    # A pipe gets the control character unchanged, and a terminal gets it escaped.
     assert "\x9b" in (await shardctl("shard", *command.split())).out
     monkeypatch.setattr(cli_run, "Stream", Terminal)
     out = (await shardctl("shard", *command.split())).out

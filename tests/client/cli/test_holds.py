@@ -41,6 +41,7 @@ async def test_load_that_is_left_uneven_is_explained_without_a_warning(
     shardctl, cluster, operator, namespace, callback_log
 ):
     def executor(name):
+        # Four shards use 4 % of one executor, too little to be worth moving to a second one.
         loads = dict.fromkeys("abcd", 0.01)
         return callback_log.executor(
             cluster.endpoints, namespace, name, capacity=1.0, loads=lambda: loads
@@ -89,7 +90,7 @@ async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metri
         assert f'hold{{kind="skipped",namespace="{namespace}"}} 0.0' in text
 
 
-@pytest.mark.parametrize("options", [{}, {"capacity": 2.0}])
+@pytest.mark.parametrize("options", [{}, {"capacity": 2.0}], ids=["no capacity", "capacity"])
 async def test_percentages_need_a_declared_capacity(
     shardctl, cluster, operator, namespace, callback_log, *, options
 ):

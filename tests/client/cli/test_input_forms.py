@@ -29,6 +29,7 @@ async def test_waiting_succeeds_only_for_a_host_that_was_seen(shardctl, cluster,
     # A host whose executor has left is still known. Without --wait, any host is accepted.
     assert (await shardctl(*drain, "host-e1", "--wait")).status == 0
     assert (await shardctl(*drain, "future")).status == 0
+    # The suggestion prefers a host's full name to a merely similar one.
     assert closest_host("VM", ["vm2", "vm.example.com"]) == "vm.example.com"
 
 

@@ -46,7 +46,7 @@ def test_a_time_is_absolute_or_the_latest_such_time_of_day_or_a_duration_ago(tex
 @pytest.mark.parametrize(
     "text", ["", "24:00", "3", "yesterday", "2026-13-01", "0001-01-01", "9" * 20 + "d"]
 )
-def test_invalid_times(text):
+def test_an_invalid_time_parses_to_none(text):
     assert parse_time(text, NOW) is None
 
 
@@ -78,6 +78,7 @@ async def test_each_error_class_has_its_exit_status(http_status, reason, status)
         arguments = ("--endpoints", node.url, "--request-timeout", timeout, "namespace", "list")
         result = await asyncio.to_thread(run, *arguments)
     assert (result.status, result.out, result.err.count("\n")) == (status, "", 1)
+    # Only an error that is not retried has to be named in the message.
     assert is_tried_again or reason in result.err
 
 
@@ -165,11 +166,9 @@ def test_profile_selection_persists(write_config):
 def test_invalid_profile_file_gives_a_one_line_error(write_config, text, message):
     write_config(text)
     result = run("--profile", "prod", "profile", "show")
-    assert (result.status, message in result.err, result.err.count("\n")) == (
-        cli_errors.USAGE,
-        True,
-        1,
-    )
+    assert result.status == cli_errors.USAGE
+    assert message in result.err
+    assert result.err.count("\n") == 1
 
 
 @pytest.mark.usefixtures("write_config")
@@ -209,7 +208,7 @@ def test_completions_follow_the_command_tree(monkeypatch):
 
 
 # Each command that prints a response, and the field that holds its items if it is a list.
-READS = [
+READ_COMMANDS = [
     ("namespace list", "namespaces"),
     ("namespace show x", None),
     ("executor list", "executors"),
@@ -230,7 +229,7 @@ READS = [
     ("mass-failure status", None),
     ("cluster status", None),
 ]
-NAMES = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", "mode": "on"}
+REQUIRED_FIELDS = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", "mode": "on"}
 FIELD_OVERRIDES = {  # fields whose type differs between responses
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
@@ -241,7 +240,7 @@ FIELD_OVERRIDES = {  # fields whose type differs between responses
 def response_body(noun, field):
     """Build a response with unusual spacing and a field that the client does not know."""
     values = {
-        **NAMES,
+        **REQUIRED_FIELDS,
         **FIELD_OVERRIDES.get(noun, {}),
         "new_in_a_later_version": {"ä": [1.50, None]},
     }
@@ -250,7 +249,7 @@ def response_body(noun, field):
     return (json.dumps(values, ensure_ascii=False, indent=1) + "\n ").encode()
 
 
-@pytest.mark.parametrize(("arguments", "field"), READS)
+@pytest.mark.parametrize(("arguments", "field"), READ_COMMANDS)
 async def test_json_output_is_the_unmodified_response(arguments, field):
     body = response_body(arguments.split()[0], field)
     async with serving(lambda _: web.Response(body=body, content_type="application/json")) as node:
@@ -261,9 +260,10 @@ async def test_json_output_is_the_unmodified_response(arguments, field):
 
 
 def test_raw_json_test_covers_every_read_command():
-    """A new command must be added to READS, or be listed here as one that is exempt."""
-    read = {" ".join(arguments.split()[:2]) for arguments, _ in READS}
-    changes = {
+    """A new command must be added to READ_COMMANDS, or be listed here as one that is exempt."""
+    read = {" ".join(arguments.split()[:2]) for arguments, _ in READ_COMMANDS}
+    # Every command that changes the cluster has `--dry-run`.
+    write_commands = {
         path
         for path, command in commands().items()
         if any(option.name == "dry_run" for option in command.params)
@@ -283,7 +283,7 @@ def test_raw_json_test_covers_every_read_command():
         "watch",
         "version",
     }
-    assert set(commands()) == read | changes | asks_no_node | others
+    assert set(commands()) == read | write_commands | asks_no_node | others
 
 
 async def test_json_ends_with_a_newline_on_a_terminal(monkeypatch):

@@ -30,7 +30,9 @@ class RecordingTransport:
         return response
 
 
-@pytest.mark.parametrize("keeps_header", [(True,), (False,), (True, False)])
+@pytest.mark.parametrize(
+    "keeps_header", [(True,), (False,), (True, False)], ids=["deltas", "full sets", "alternating"]
+)
 async def test_shards_move_away_and_back(keeps_header):
     callbacks = {"on_start": noop, "on_stop": noop}
     async with LocalCluster(shard_count=20, policy={"balancer": {"mode": "on"}}) as cluster:
@@ -38,6 +40,7 @@ async def test_shards_move_away_and_back(keeps_header):
         async with cluster.executor("a", transport=transport, **callbacks) as first:
             await asyncio.sleep(30)
             transport.bodies.clear()
+            # The balancer moves half of the shards to "b". They return when "b" leaves.
             async with cluster.executor("b", **callbacks) as second:
                 await asyncio.sleep(120)
                 assert len(first.running()) == len(second.running()) == 10

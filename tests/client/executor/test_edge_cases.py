@@ -171,6 +171,7 @@ async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_
         await first_start_may_end.wait()
 
     fake.assign(a=(5, "run"), b=(6, "run"))
+    # One callback runs at a time, so the start of "b" is queued behind that of "a".
     async with fake.executor(callback_log, on_start=start, max_concurrent_callbacks=1):
         await until(lambda: callback_log.lines)
         fake.heartbeat_error = error_response(503, "no_leader")
@@ -239,6 +240,7 @@ async def test_a_repeated_release_request_is_acknowledged_again(fake, callback_l
 async def test_the_first_poll_is_full_and_later_ones_are_incremental(fake, callback_log):
     async with fake.executor(callback_log):
         await until(lambda: len(fake.polls) >= 2)
+        # A poll without a cursor (`after=`) asks for the full set of assignments.
         assert "after=" not in fake.polls[0]
         # It continues from the cursor c1:1, and its wait of about 5 s is jittered.
         assert re.search(r"after=c1%3A1&wait=[345](\.\d+)?s$", fake.polls[1])
@@ -298,7 +300,7 @@ async def test_rejected_acknowledgements_are_not_retried_forever(
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
         fake.ack_response = error_response(status, reason)
-        fake.assign()
+        fake.assign()  # no assignments, so the executor stops "a" and acknowledges its release
         await until(lambda: fake.acks)
         await asyncio.sleep(0.2)
         assert len(fake.acks) == 1
@@ -312,6 +314,7 @@ async def test_rejected_acknowledgements_are_not_retried_forever(
         b'{"lease_ttl_s": -1, "heartbeat_interval_s": 1, "cursor": "c1:9"}',
         b'{"lease_ttl_s": 0, "heartbeat_interval_s": 1, "cursor": "c1:9"}',
     ],
+    ids=["invalid cursor", "huge lease", "negative lease", "zero lease"],
 )
 async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(fake, callback_log, body):
     fake.assign(a=(5, "run"))
@@ -335,6 +338,7 @@ async def test_leaving_is_announced_waits_for_releases_and_deregisters(fake, cal
     leaving = asyncio.create_task(executor.__aexit__(None, None, None))
     await until(lambda: fake.heartbeats[-1].get("status") == "leaving")
     await asyncio.sleep(0.05)
+    # The executor keeps serving until the coordinator asks it to release the shard.
     assert executor.running() == {"a": 5}
     fake.assign(a=(5, "release"))
     await until(lambda: fake.acks)
@@ -366,7 +370,9 @@ async def test_leaving_without_a_coordinator_ends_in_time(fake, callback_log):
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
 
 
-async def test_a_cancelled_body_leaves_gracefully_and_stays_cancelled(fake, callback_log):
+async def test_cancelling_the_with_block_leaves_gracefully_and_raises_cancelled_error(
+    fake, callback_log
+):
     async def run_executor():
         async with fake.executor(callback_log):
             await asyncio.sleep(10)
@@ -392,5 +398,5 @@ async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake, ca
 
     with pytest.raises(IncarnationClosed):
         await run_executor()
-    assert asyncio.current_task().cancelling() == 0
+    assert asyncio.current_task().cancelling() == 0  # the executor withdrew its own cancellation
     assert len(fake.left) == 1  # deregistered, so the successor need not wait for the lease

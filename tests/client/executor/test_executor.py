@@ -4,6 +4,8 @@ The lease is 1.5 s. It is SUSPENDED while renewals are late, and LOST when shard
 `cluster.cut` partitions an executor from the node until `heal`. `callback_log.of("a")` lists the
 (executor, callback) pairs of shard "a" in order. `callback_log.shards` has the `Shard` handles that
 the callbacks received.
+
+The *body* is the code inside `async with executor`. A *hung* callback is one that does not return.
 """
 
 import asyncio
@@ -180,6 +182,7 @@ async def test_callbacks_that_hang_never_hold_up_heartbeats(new_executor, operat
     async with new_executor(
         "e1", on_start=hang, on_lease=states.append, max_concurrent_callbacks=2
     ):
+        # Both callback slots hang for longer than a lease, yet the lease is renewed throughout.
         await asyncio.sleep(1.5 * LEASE_S)
         assert states == [LeaseState.CONNECTED]
         assert (await operator.executor(namespace, "e1")).heartbeat_age_s < 1.0
@@ -270,7 +273,9 @@ async def test_a_load_that_is_set_on_a_shard_reaches_the_coordinator(
 async def test_loads_can_come_from_a_single_callback(new_executor, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     async with new_executor(
-        "e1", loads=lambda: {"a": 0.5, "unknown": 1.0, "wrong": -1.0}
+        "e1",
+        # The entries for shards that do not exist, one with a negative load, must do no harm.
+        loads=lambda: {"a": 0.5, "unknown": 1.0, "wrong": -1.0},
     ) as executor:
         await until(executor.running)
         await wait_for_load_of_a(operator, namespace, 0.5)
@@ -321,7 +326,7 @@ async def test_a_cut_off_executor_has_stopped_before_another_one_starts(
             assert (await operator.executor(namespace, "e1")).incarnation == first.incarnation
 
 
-async def test_permission_ends_with_the_lease_although_the_stop_hangs(
+async def test_may_act_turns_false_when_the_lease_ends_even_if_on_stop_hangs(
     new_executor, callback_log, operator, namespace, cluster
 ):
     await operator.declare_shards(namespace, ["a"])
@@ -381,7 +386,7 @@ async def test_a_hung_stop_in_a_handoff_costs_only_that_shard_its_lease(
             stop_may_end.set()
 
 
-async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
+async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_the_lease(
     new_executor, callback_log, operator, namespace, cluster
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": 10.0, "heartbeat_interval_s": 1.0})
@@ -397,8 +402,10 @@ async def test_a_hung_stop_across_a_regained_lease_lets_the_shard_move(
         shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
         await cluster.advance(15.0)  # until only the longer lease applies
         cluster.cut("e1")
+        # The executor gives up its lease a little before the coordinator would, and begins the
+        # stop.
         await cluster.until(lambda: first.lease_state is LeaseState.LOST)
-        cluster.heal("e1")  # within the second in which the coordinator still waits
+        cluster.heal("e1")  # before the coordinator expires the lease, so the incarnation survives
         lease_ends_at = cluster.now() + shard.lease_left_s
         await cluster.until(lambda: first.lease_state is LeaseState.CONNECTED)
         assert first.incarnation == incarnation
@@ -482,6 +489,7 @@ async def test_an_ordinary_exit_does_not_log_the_warning_about_a_drained_name(
     new_executor, operator, namespace, caplog
 ):
     await operator.declare_shards(namespace, ["a", "b"])
+    # e2 is entered on the outer stack, so it is still there to take the shards when e1 exits.
     async with contextlib.AsyncExitStack() as staying, new_executor("e1") as executor:
         await until(executor.running)
         await staying.enter_async_context(new_executor("e2"))

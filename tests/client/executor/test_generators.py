@@ -17,9 +17,13 @@ from shard_coordinator.testing import LocalCluster, LoneShard
 
 
 def callbacks_for(function):
-    callbacks = GeneratorCallbacks(None, None)
+    callbacks = GeneratorCallbacks(on_start=None, on_stop=None)
     callbacks.register(function)
     return callbacks
+
+
+def is_main_thread():
+    return threading.current_thread() is threading.main_thread()
 
 
 def new_executor(cluster, name="e1", **options):
@@ -137,9 +141,9 @@ async def test_a_synchronous_generator_runs_outside_the_main_thread():
     calls = []
 
     def run(shard):
-        calls.append((shard.key, threading.current_thread() is threading.main_thread()))
+        calls.append((shard.key, is_main_thread()))
         yield
-        calls.append(("stop", threading.current_thread() is threading.main_thread()))
+        calls.append(("stop", is_main_thread()))
 
     callbacks = callbacks_for(run)
     await callbacks.start(LoneShard("orders"))
@@ -148,7 +152,9 @@ async def test_a_synchronous_generator_runs_outside_the_main_thread():
     assert calls[1:] == [("stop", False)]
 
 
-async def test_a_shard_that_was_only_prepared_has_nothing_to_stop():
+async def test_stopping_a_shard_whose_generator_never_started_does_nothing():
+    """This happens when a handoff's target has run `on_prepare`, but never gets the shard."""
+
     async def run(_shard):
         yield
 

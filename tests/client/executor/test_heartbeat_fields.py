@@ -99,7 +99,9 @@ async def test_queued_and_unfinished_starts_are_reported(heartbeats):
             assert set(heartbeats[-1].starting) == {"0", "1"} - executor.running().keys()
 
 
-async def test_an_older_leader_costs_one_immediate_retry(heartbeats):
+async def test_a_heartbeat_that_an_older_leader_rejects_is_retried_at_once_without_starting(
+    heartbeats,
+):
     states = []
     async with LocalCluster(shard_count=1) as cluster:
         transport = DowngradableTransport(cluster)
@@ -107,6 +109,7 @@ async def test_an_older_leader_costs_one_immediate_retry(heartbeats):
             "e", on_start=slow_start, on_stop=noop, transport=transport, on_lease=states.append
         ) as executor:
             await asyncio.sleep(30)
+            # An older leader takes over. It rejects one heartbeat, and accepts all later ones.
             transport.is_old_node = True
             await asyncio.sleep(30)
             (first_status, rejected_at), *accepted = transport.responses
@@ -114,15 +117,18 @@ async def test_an_older_leader_costs_one_immediate_retry(heartbeats):
             assert {status for status, _ in accepted} == {200}
             _, retried_at = accepted[0]
             assert retried_at == pytest.approx(rejected_at, abs=0.05)
+            # A current leader is back, so heartbeats list the unfinished start again.
             transport.is_old_node = False
             await asyncio.sleep(10)
             assert set(heartbeats[-1].starting) == {"0"}
+            # The start of 100 s ends, and the lease was never interrupted.
             await asyncio.sleep(60)
             assert list(executor.running()) == ["0"]
             assert states == [LeaseState.CONNECTED]
 
 
 async def test_a_leader_that_is_behind_the_assignments_renews_no_lease():
+    """A heartbeat response with an older cursor than the executor's assignments is no renewal."""
     async with (
         LocalCluster(shard_count=1) as cluster,
         cluster.executor(

@@ -42,6 +42,7 @@ async def test_cancelled_error_in_backlog_does_not_stop_heartbeats(fake):
     async with fake.executor(backlog=hook.as_function, join_timeout_s=2.0):
         await until(lambda: len(fake.heartbeats) > 5)
     assert hook.call_count > 5
+    # The hook never returned a value, so no heartbeat has a backlog.
     assert {heartbeat["process"].get("backlog") for heartbeat in fake.heartbeats} == {None}
 
 
@@ -61,13 +62,13 @@ async def test_cancelled_error_in_loads_does_not_stop_sampling(fake):
         await until(lambda: hook.call_count > 3)
 
 
-async def test_a_task_of_the_executor_that_is_cancelled_from_within_ends_the_executor(
+async def test_a_cancelled_error_raised_by_the_assignment_poller_ends_the_executor(
     fake, monkeypatch
 ):
-    async def cancelled(_):
+    async def raise_cancelled_error(_):
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(AssignmentPoller, "run", cancelled)
+    monkeypatch.setattr(AssignmentPoller, "run", raise_cancelled_error)
     with pytest.raises(RuntimeError, match="unexpected CancelledError"):
         async with fake.executor():
             await asyncio.sleep(5)

@@ -12,7 +12,7 @@ from shard_coordinator.transport import TransportFailed
 from tests.client.fake_coordinator import FakeCoordinator
 
 
-async def count_attempts(fake, monkeypatch, *, has_timed_out):
+async def count_failing_heartbeats(fake, monkeypatch, *, has_timed_out):
     """Fail every request for 200 s, and count the heartbeats."""
     attempts = []
 
@@ -29,14 +29,18 @@ async def count_attempts(fake, monkeypatch, *, has_timed_out):
 @pytest.mark.parametrize("has_timed_out", [True, False])
 async def test_a_first_join_backs_off_only_after_timeouts(virtual_time, monkeypatch, has_timed_out):
     fake = FakeCoordinator(virtual_time)
-    counting = asyncio.create_task(count_attempts(fake, monkeypatch, has_timed_out=has_timed_out))
-    await asyncio.sleep(0)
+    counting = asyncio.create_task(
+        count_failing_heartbeats(fake, monkeypatch, has_timed_out=has_timed_out)
+    )
+    await asyncio.sleep(0)  # let the task make requests fail before the executor joins
     async with fake.executor(join_timeout_s=300):
         # With the backoff, 200 s hold fewer than 80 attempts. Without it they hold more.
-        assert (await counting < 80) is has_timed_out
+        has_backed_off = await counting < 80
+        assert has_backed_off is has_timed_out
 
 
 async def test_an_executor_that_has_joined_retries_within_its_interval(virtual_time, monkeypatch):
     fake = FakeCoordinator(virtual_time)
     async with fake.executor():
-        assert await count_attempts(fake, monkeypatch, has_timed_out=True) >= 100
+        # At least one attempt every 2 s, which is more than the backoff above allows.
+        assert await count_failing_heartbeats(fake, monkeypatch, has_timed_out=True) >= 100

@@ -74,6 +74,7 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
         await is_continued.wait()
     shard = callback_log.shards["e1", "a"]
     assert shard.may_act()
+    # The first cancellation begins the shutdown, and the others interrupt it.
     for _ in range(20):
         executor_task.cancel()
         await asyncio.sleep(0)
@@ -115,7 +116,11 @@ async def test_the_default_is_to_stop(fake, callback_log):
         (error_response(403, "forbidden"), LeaseState.LOST),
     ],
 )
-@pytest.mark.parametrize("contact", [{}, {"x-leader-contact-seconds": "1000"}])
+@pytest.mark.parametrize(
+    "contact",
+    [{}, {"x-leader-contact-seconds": "1000"}],
+    ids=["no leader contact", "old leader contact"],
+)
 async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbeat(
     fake, callback_log, response, state, contact
 ):
@@ -139,6 +144,7 @@ async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, callb
 
 
 async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
+    """Heartbeats fail but polls succeed, so the coordinator works and may reassign the shards."""
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         request = fake.request
@@ -151,6 +157,7 @@ async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
                 fake.is_down = False
 
         executor._components.connection._transport.request = refuse_only_heartbeats
+        # Use up the lease in steps, with time for polls to succeed in between.
         for _ in range(4):
             fake.clock.skip(0.24 * TTL_S)
             await asyncio.sleep(0.3)
@@ -162,6 +169,7 @@ async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, callback_
         await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.clock.skip(TTL_S)
+        # Cluster c1 granted the lease. A 404 from c2 only shows that c2 lacks the namespace.
         unknown = error_response(404, "namespace_not_found")
         fake.heartbeat_error = Response(404, {"x-cluster-id": "c2"}, unknown.body)
         fake.is_down = False

@@ -3,6 +3,11 @@
 An executor with `lock_dir` holds a file lock for its name, and writes its incarnation into the
 file. The next process that gets the lock reads it as `predecessor`, which is "" if nothing is
 proven. It sends this *proof of death* when it joins, and need not wait for the old lease to expire.
+
+`take()` tries to acquire the lock without waiting. `write(incarnation)` records an incarnation that
+the coordinator has acknowledged: it first tries to take the lock, and writes nothing without it. It
+also clears `predecessor`, which a joined executor no longer needs. `close()` releases the lock, as
+the death of the process would.
 """
 
 import asyncio
@@ -19,7 +24,9 @@ from shard_coordinator.executor.name_lock import NameLock
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
-HOLDER = """
+# Arguments: the folder, the incarnation, and optionally "children", which also starts one forked
+# child and one subprocess.
+LOCK_HOLDER_SCRIPT = """
 import os, subprocess, sys, time
 from shard_coordinator.executor.name_lock import NameLock
 
@@ -49,7 +56,7 @@ def start_holder(folder, incarnation, *options):
     there is one, and the PIDs of its children.
     """
     process = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, str(folder), incarnation, *options],
+        [sys.executable, "-c", LOCK_HOLDER_SCRIPT, str(folder), incarnation, *options],
         stdout=subprocess.PIPE,
         text=True,
     )
@@ -68,7 +75,7 @@ def new_lock(folder, name="e1"):
 
 def test_the_next_holder_learns_the_killed_incarnation(tmp_path):
     process, output = start_holder(tmp_path, "i1")
-    assert output == ["True"]
+    assert output == ["True"]  # it holds the lock, and has no predecessor
     name_lock = new_lock(tmp_path)
     assert not name_lock.take()
     assert name_lock.predecessor == ""
@@ -89,7 +96,7 @@ def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
         assert not name_lock.take()  # closing the children's copies did not release it
         kill(process)
         for child in children:
-            os.kill(int(child), 0)  # they live on
+            os.kill(int(child), 0)  # signal 0 raises if the child has exited
         assert name_lock.take()
         assert name_lock.predecessor == "i1"
         name_lock.close()
@@ -101,6 +108,7 @@ def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
 def test_each_name_and_namespace_has_its_own_lock(tmp_path):
     locks = [
         NameLock(tmp_path, namespace, name)
+        # The first two would collide if namespace and name were joined with "-".
         for namespace, name in (("a", "b-c"), ("a-b", "c"), ("a", "x:1@h"), ("b", "b-c"))
     ]
     assert all(lock.take() for lock in locks)
@@ -115,20 +123,24 @@ def test_the_longest_names_fit_a_file_system(tmp_path):
 
 
 def test_the_lock_keeps_the_old_incarnation_until_the_new_one_is_acknowledged(tmp_path):
+    # The first process joins as i1 and dies.
     first = new_lock(tmp_path)
     first.take()
     first.write("i1")
     first.close()
-    for _ in range(2):  # processes that crash before they could join
+    # Two processes die before they join. They write nothing, so each still finds i1.
+    for _ in range(2):
         second = new_lock(tmp_path)
         assert second.take()
         assert second.predecessor == "i1"
         second.close()
+    # The third joins under an incarnation of the greatest length, which replaces i1.
     third = new_lock(tmp_path)
     third.take()
     third.write("i" * 64)
     assert third.predecessor == ""
-    third.write("i3")  # it joined again under a fresh incarnation
+    # It joins again as i3. The shorter name must replace the longer one completely.
+    third.write("i3")
     third.close()
     fourth = new_lock(tmp_path)
     fourth.take()
@@ -140,13 +152,16 @@ def test_a_lock_acquired_after_joining_is_written_but_proves_nothing(tmp_path):
     previous, current = new_lock(tmp_path), new_lock(tmp_path)
     previous.take()
     previous.write("i1")
+    # `current` joins while `previous` holds the lock, so this write does nothing.
     current.write("i2")
     assert not current.is_held
     previous.close()
+    # Now the write takes the lock. `current` has joined already, so it keeps no predecessor.
     current.write("i2")
     assert current.is_held
     assert current.predecessor == ""
     current.close()
+    # The record that it wrote proves its own death to the next process.
     successor = new_lock(tmp_path)
     successor.take()
     assert successor.predecessor == "i2"
@@ -169,13 +184,22 @@ def lock_record(name):
         lock_record(b"\xc3\xbc"),
         os.urandom(1 << 16),
     ],
-    ids=["empty", "torn", "longer", "other", "two", "foreign", "noise"],
+    ids=[
+        "empty",
+        "truncated",
+        "extra byte",
+        "wrong checksum",
+        "two names",
+        "not ASCII",
+        "random bytes",
+    ],
 )
 def test_content_not_written_by_a_holder_is_no_proof_of_death(tmp_path, content):
     (tmp_path / "jobs+e1.lock").write_bytes(content)
     name_lock = new_lock(tmp_path)
     assert name_lock.take()
     assert name_lock.predecessor == ""
+    # The new holder still writes a valid record over the start of the file.
     name_lock.write("i2")
     name_lock.close()
     assert (tmp_path / "jobs+e1.lock").read_bytes()[:73] == lock_record(b"i2")  # 64 + 8 + 1
@@ -217,6 +241,7 @@ def test_the_lock_folder_is_created_private_to_the_user(tmp_path):
 
 
 def test_a_closed_descriptor_is_never_written_to(tmp_path):
+    """Other code closes the lock's descriptor, and an unrelated file gets the same number."""
     name_lock = new_lock(tmp_path)
     name_lock.take()
     os.close(name_lock._file)
@@ -231,7 +256,8 @@ def test_a_closed_descriptor_is_never_written_to(tmp_path):
         os.close(other)
 
 
-# With an executor
+# With an executor. `fake` is a scripted coordinator that records `heartbeats`, and answers them
+# with `heartbeat_error` while that is set. The proof of death is their field "predecessor_dead".
 
 
 @pytest.fixture
@@ -260,11 +286,11 @@ async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(
     count_before = len(fake.heartbeats)
     await until(lambda: len(fake.heartbeats) > count_before + 1)
     await executor.__aexit__(None, None, None)
-    flags = [heartbeat.get("predecessor_dead") for heartbeat in fake.heartbeats]
-    joined = flags.index(None)  # the first heartbeat after the acknowledged one
-    assert joined >= 2
-    assert set(flags[:joined]) == {"i0"}
-    assert set(flags[joined:]) == {None}
+    proofs = [heartbeat.get("predecessor_dead") for heartbeat in fake.heartbeats]
+    joining_count = proofs.index(None)  # heartbeats up to and including the first success
+    assert joining_count >= 2
+    assert set(proofs[:joining_count]) == {"i0"}
+    assert set(proofs[joining_count:]) == {None}
     successor = new_lock(tmp_path)
     assert successor.take()
     assert successor.predecessor == executor.incarnation
@@ -279,7 +305,8 @@ async def test_a_held_lock_does_not_block_joining(fake, callback_log, tmp_path):
         assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
         previous.close()
         name_lock = executor._components.lock
-        await until(lambda: name_lock.is_held)  # for the process after this one
+        # The executor takes the freed lock later, so that its own successor gets a proof.
+        await until(lambda: name_lock.is_held)
         assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
     successor = new_lock(tmp_path)
     successor.take()
@@ -327,6 +354,7 @@ async def test_an_unusable_folder_raises_immediately(fake, callback_log, tmp_pat
 
 async def test_the_lock_is_kept_while_shards_still_run(fake, callback_log, tmp_path):
     fake.assign(a=(5, "run"))
+    # The stop takes 1 s, so the executor exits after its timeout of 0.2 s with the stop running.
     executor = fake.executor(
         callback_log, lock_dir=tmp_path, on_stop=lambda _: time.sleep(1.0), leave_timeout_s=0.2
     )

@@ -60,6 +60,8 @@ async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
         switch_to_new_cluster(fake)
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 2)
+        # Heartbeats keep reaching the new cluster c2. Polls reach the old cluster c1, whose empty
+        # assignments have a higher revision and would stop both shards if they were accepted.
         fake.on_heartbeat = lambda: setattr(fake, "cluster", "c2")
         original = fake._poll
 
@@ -76,7 +78,7 @@ async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
         assert executor.running() == {"a": 5, "b": 6}
 
 
-async def test_the_loser_of_a_conflict_stops_when_its_assignments_change(fake, callback_log):
+async def test_a_claimed_shard_stops_if_the_new_cluster_assigns_it_elsewhere(fake, callback_log):
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
         shard = callback_log.shards["e1", "b"]
@@ -108,9 +110,10 @@ async def test_last_held_is_reported_until_assignments_arrive(fake, callback_log
         assert "last_held" not in fake.heartbeats[-1]
 
 
-async def test_the_end_of_a_long_window_is_noticed_soon(fake, callback_log):
+async def test_shards_start_promptly_after_a_long_claim_window(fake, callback_log):
     fake.poll_error = RECOVERING
     async with fake.executor(callback_log) as executor:
+        # So many rejected polls must not make the executor back off.
         await until(lambda: len(fake.polls) > 30)
         fake.poll_error = None
         async with asyncio.timeout(0.3):
@@ -138,6 +141,7 @@ async def test_the_claim_window_covers_the_longest_reported_lease(callback_log):
             await cluster.advance(0.5)
         assert cluster.now() - cut_at > 30.0
         assert second.lease_state is LeaseState.LOST
+        # e1 gets the shard soon after those 40 s.
         await cluster.until(lambda: first.owned("1"))
         assert cluster.now() - cut_at < 45.0
         cluster.heal("e2")

@@ -51,14 +51,16 @@ async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time, callba
         assert len(fake.polls) in {2, 3}  # about one in 20 s
 
 
-@pytest.mark.parametrize(("per_s", "pause_s"), [(250, 1.0), (0.2, 5.0), (0.001, 20.0)])
-async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(monkeypatch, per_s, pause_s):
-    """During a claim window, the node asks for a pause of (executors / `per_s`) seconds.
+@pytest.mark.parametrize(("polls_per_s", "pause_s"), [(250, 1.0), (0.2, 5.0), (0.001, 20.0)])
+async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(
+    monkeypatch, polls_per_s, pause_s
+):
+    """During a claim window, the node asks for a pause of executors / `polls_per_s` seconds.
 
-    A low `per_s` makes one executor count as a large fleet. The pause is at least 1 s and at most
-    half of the lease.
+    A low `polls_per_s` makes one executor count as a large fleet. The pause is at least 1 s and at
+    most half of the lease.
     """
-    monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", per_s)
+    monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", polls_per_s)
     times, assignments = [], calls.assignments
 
     def record_time(*args, **options):
@@ -70,15 +72,20 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(monkeypat
         monkeypatch.setattr(calls, "assignments", record_time)
         async with cluster.executor("a", namespace="new", on_start=nothing, on_stop=nothing):
             await asyncio.sleep(35)
+    # The executor adds up to 50 % of jitter, and the request itself takes a moment.
     assert pause_s <= times[1] - times[0] <= 1.5 * pause_s + 0.1
 
 
-def test_timeouts_are_longer_only_with_a_slow_policy():
-    # PollTiming.of(lease, release timeout) is (the poll's wait, the slack for its response).
-    assert PollTiming.of(10, 30) == PollTiming.of(10, 120) == PollTiming.of(45, 30) == (5, 2)
-    assert PollTiming.of(45, 120) == (20, 5)
-    # A heartbeat's timeout, given (lease, interval), is a quarter of the lease. It is capped at
+def test_poll_and_heartbeat_timeouts_grow_only_with_a_long_lease():
+    # A poll waits `wait_s` for a change, and its response may take `slack_s` longer.
+    default = PollTiming(wait_s=5, slack_s=2)
+    assert PollTiming.of(lease_s=10, release_timeout_s=30) == default
+    assert PollTiming.of(lease_s=10, release_timeout_s=120) == default
+    assert PollTiming.of(lease_s=45, release_timeout_s=30) == default
+    assert PollTiming.of(lease_s=45, release_timeout_s=120) == PollTiming(wait_s=20, slack_s=5)
+    # A heartbeat's timeout is a quarter of the lease. It is capped at
     # 2.5 s or half of the interval, whichever is longer.
-    assert attempt_timeout_s(10, 2) == attempt_timeout_s(45, 2) == 2.5
-    assert attempt_timeout_s(45, 15) == 7.5
-    assert attempt_timeout_s(20, 10) == 5.0
+    assert attempt_timeout_s(lease_ttl_s=10, interval_s=2) == 2.5
+    assert attempt_timeout_s(lease_ttl_s=45, interval_s=2) == 2.5
+    assert attempt_timeout_s(lease_ttl_s=45, interval_s=15) == 7.5
+    assert attempt_timeout_s(lease_ttl_s=20, interval_s=10) == 5.0

@@ -8,6 +8,11 @@ permission to act from a shard that is still starting.
 
 `running()` has the shards whose start has ended, and `held()` also those that are starting.
 `last_held()` has the shards that were stopped or revoked because the lease was lost.
+
+`assigned(2, a=(5, "run"))` is the whole set of assignments at revision 2: run shard "a" under epoch
+5. `Start("a", 5)` and the other actions also take a key and an epoch. `CallbackEnded("a")` ends the
+callback that is in progress for "a"; a second argument is its error. `feed` returns only the
+actions of its last event. `running_driver()` already runs "a" under epoch 5.
 """
 
 import sys
@@ -69,7 +74,7 @@ def ack_failed(key, epoch, error):
 
 
 class Driver:
-    """A reconciler with a manual clock."""
+    """Drives a reconciler: feeds it events at the time `now`, which the test sets."""
 
     def __init__(self, *, has_prepare=False):
         self.reconciler = Reconciler(has_prepare=has_prepare)
@@ -260,7 +265,7 @@ def test_a_lower_epoch_is_never_run():
 
 def test_an_overdue_shard_stops_even_if_still_assigned():
     driver = running_driver()
-    assert driver.feed(Renewed(cursor(3), frozenset({"a"}))) == [Stop("a", 5)]
+    assert driver.feed(Renewed(cursor(3), overdue=frozenset({"a"}))) == [Stop("a", 5)]
     assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
     assert driver.feed(Renewed(cursor(4))) == []
     assert driver.feed(assigned(4, a=(6, "run"))) == [Start("a", 6)]
@@ -268,7 +273,7 @@ def test_an_overdue_shard_stops_even_if_still_assigned():
 
 def test_an_overdue_shard_is_not_started_by_older_assignments():
     driver = connected_driver()
-    driver.feed(Renewed(cursor(3), frozenset({"a"})))
+    driver.feed(Renewed(cursor(3), overdue=frozenset({"a"})))
     assert driver.feed(assigned(2, a=(5, "run"))) == []
     assert driver.feed(Renewed(cursor(4))) == []
     assert driver.feed(assigned(3, a=(6, "run"))) == [Start("a", 6)]
@@ -277,7 +282,7 @@ def test_an_overdue_shard_is_not_started_by_older_assignments():
 def test_a_formerly_overdue_shard_is_not_restarted_by_old_assignments():
     # The stop hung until the shard was reassigned, and no poll has shown that yet.
     driver = running_driver()
-    driver.feed(Renewed(cursor(3), frozenset({"a"})), Renewed(cursor(9)))
+    driver.feed(Renewed(cursor(3), overdue=frozenset({"a"})), Renewed(cursor(9)))
     assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
     assert driver.feed(assigned(2, a=(5, "run")), Renewed(cursor(10))) == []
     assert driver.reconciler.live_count == 0
@@ -286,8 +291,8 @@ def test_a_formerly_overdue_shard_is_not_restarted_by_old_assignments():
 def test_a_start_under_way_loses_its_permission_when_its_release_is_overdue():
     driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")), assigned(3, a=(5, "release")))
-    assert driver.feed(Renewed(cursor(4), frozenset({"a"}))) == [Revoke("a", 5)]
-    assert driver.feed(Renewed(cursor(5), frozenset({"a"}))) == []
+    assert driver.feed(Renewed(cursor(4), overdue=frozenset({"a"}))) == [Revoke("a", 5)]
+    assert driver.feed(Renewed(cursor(5), overdue=frozenset({"a"}))) == []
     assert driver.reconciler.held() == {}
     # The shard is no longer overdue because it has another owner. It must stay revoked.
     assert driver.feed(Renewed(cursor(6))) == []
@@ -300,14 +305,14 @@ def test_an_overdue_notice_that_is_older_than_the_grant_is_ignored():
     driver.feed(assigned(9, a=(8, "run")))
     # Of the keys called overdue at revision 8, "a" was granted again at revision 9.
     assert driver.reconciler.withheld(cursor(8), ["a", "b"]) == ["b"]
-    assert driver.feed(Renewed(cursor(8), frozenset({"a"}))) == []
-    assert driver.feed(Renewed(cursor(9), frozenset({"a"}))) == [Stop("a", 8)]
+    assert driver.feed(Renewed(cursor(8), overdue=frozenset({"a"}))) == []
+    assert driver.feed(Renewed(cursor(9), overdue=frozenset({"a"}))) == [Stop("a", 8)]
 
 
 def test_a_late_renewal_stops_overdue_shards_and_starts_none():
     driver = running_driver()
     driver.feed(Suspended())
-    assert driver.feed(Renewed(cursor(3), frozenset({"a"}), is_late=True)) == [Stop("a", 5)]
+    assert driver.feed(Renewed(cursor(3), overdue=frozenset({"a"}), is_late=True)) == [Stop("a", 5)]
     assert driver.feed(assigned(4, a=(6, "run"), b=(7, "run"))) == []
     assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
     assert driver.feed(Renewed(cursor(4))) == [Start("a", 6), Start("b", 7)]
@@ -393,8 +398,10 @@ def test_last_held_is_kept_until_assignments_arrive():
     assert driver.reconciler.last_held() == {"c": 7}
     driver.feed(CallbackEnded("a"), CallbackEnded("b"))
     assert driver.reconciler.last_held() == {"a": 5, "b": 6, "c": 7}
+    # A new cluster c2 renews the lease. Assignments from the old cluster c1 do not count.
     driver.feed(Lost(), Renewed(cursor(1, "c2")), assigned(9, a=(5, "run")))
     assert driver.reconciler.last_held() == {"a": 5, "b": 6, "c": 7}
+    # Those from c2 do.
     driver.feed(assigned(1, "c2", a=(40, "run")))
     assert driver.reconciler.last_held() == {}
 
@@ -442,6 +449,7 @@ def test_a_failed_start_is_retried_and_reported_after_the_last_attempt():
     driver = connected_driver()
     actions = driver.feed(assigned(2, a=(5, "run")))
     tries = 0
+    # Fail each start. The retry comes at `wake_at()`, and not before.
     while actions == [Start("a", 5)]:
         tries += 1
         actions = driver.feed(CallbackEnded("a", "boom"))
@@ -459,6 +467,7 @@ def exhausted_driver():
     """A driver whose shard "a" has failed every start attempt."""
     driver = connected_driver()
     driver.feed(assigned(2, a=(5, "run")))
+    # Each start fails, and 10 s is longer than the delay before the next attempt.
     for _ in range(START_TRIES_MAX):
         driver.feed(CallbackEnded("a", "boom"))
         driver.now += 10.0
@@ -466,7 +475,7 @@ def exhausted_driver():
     return driver
 
 
-def test_an_exhausted_start_is_reported_while_it_stays_assigned():
+def test_a_start_that_failed_every_attempt_is_reported_again_while_it_stays_assigned():
     driver = exhausted_driver()
     assert driver.feed(assigned(2, a=(5, "run"))) == [ack_failed("a", 5, "boom")]
 
@@ -637,7 +646,7 @@ def test_a_cursor_round_trips_through_text():
     assert str(Cursor("a:b", 17)) == "a:b:17"
 
 
-def test_memory_of_releases_is_bounded(monkeypatch):
+def test_only_the_most_recent_released_epochs_are_remembered(monkeypatch):
     monkeypatch.setattr(local_shard, "RELEASED_MAX", 3)
     driver = connected_driver()
     for number in range(10):
@@ -677,14 +686,17 @@ def test_running_is_thread_safe():
         writer.join()
 
 
-@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("is_closed", [False, True], ids=["overdue release", "closed incarnation"])
 def test_an_assignment_blocked_by_a_hung_stop_fails(is_closed):
-    driver = running_driver("a", 5)
+    driver = running_driver(key="a", epoch=5)
     # The stop begins because the incarnation was closed, or for a release that is then overdue.
     if is_closed:
         driver.feed(Closed(), Renewed(cursor(3), ttl_s=10.0))
     else:
-        driver.feed(assigned(2, a=(5, "release")), Renewed(cursor(3), frozenset("a"), ttl_s=10.0))
+        driver.feed(
+            assigned(2, a=(5, "release")), Renewed(cursor(3), overdue=frozenset({"a"}), ttl_s=10.0)
+        )
+    # The shard is assigned again, but cannot start while its stop runs.
     assert driver.feed(assigned(4, a=(9, "run"))) == []
     assert driver.reconciler.wake_at() == 10.0  # one lease, which is longer than HUNG_STOP_S
     driver.now = 10.0
@@ -697,11 +709,11 @@ def test_an_assignment_blocked_by_a_hung_stop_fails(is_closed):
     assert driver.feed(assigned(7, a=(11, "run"))) == [Start("a", 11)]
 
 
-@pytest.mark.parametrize("epoch", [5, 9])
-def test_a_hung_stop_fails_the_same_epoch_after_the_lease_is_regained(
+@pytest.mark.parametrize("epoch", [5, 9], ids=["same epoch", "higher epoch"])
+def test_an_assignment_fails_if_the_stop_from_a_lost_lease_hangs_for_another_lease(
     epoch,
 ):
-    driver = running_driver("a", 5)
+    driver = running_driver(key="a", epoch=5)
     assert driver.feed(Lost()) == [Stop("a", 5)]
     driver.feed(Renewed(cursor(3), ttl_s=10.0))
     assert driver.feed(assigned(4, a=(epoch, "run"))) == []
@@ -711,19 +723,20 @@ def test_a_hung_stop_fails_the_same_epoch_after_the_lease_is_regained(
     assert driver.feed(TimePassed()) == [ack_failed("a", epoch, HUNG_STOP)]
     assert driver.feed(assigned(5, a=(epoch, "run"))) == []
     driver.feed(CallbackEnded("a"))
+    # The stop has returned. The failed epoch does not start, but the next one does.
     assert driver.feed(assigned(6, a=(epoch, "run"))) == []
     assert driver.feed(assigned(7, a=(11, "run"))) == [Start("a", 11)]
 
 
 def test_a_stop_that_ends_soon_after_the_lease_is_regained_allows_the_same_epoch():
-    driver = running_driver("a", 5)
+    driver = running_driver(key="a", epoch=5)
     driver.feed(Lost(), Renewed(cursor(3), ttl_s=10.0), assigned(4, a=(5, "run")))
     driver.now = 9.0
     assert driver.feed(CallbackEnded("a")) == [Start("a", 5)]
 
 
 def test_a_stop_under_a_valid_lease_is_always_awaited():
-    driver = running_driver("a", 5)
+    driver = running_driver(key="a", epoch=5)
     driver.feed(assigned(2, a=(5, "release")), assigned(3, a=(9, "run")))
     driver.now = 1000.0
     assert driver.reconciler.wake_at() is None

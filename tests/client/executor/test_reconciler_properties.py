@@ -4,6 +4,10 @@ Hypothesis generates lease changes, assignment sets and callback results. A mode
 shard's phase from the reconciler's actions alone, and asserts that every action is allowed in that
 phase. A second reconciler also gets each set's delta, and must return the same actions.
 `test_reconciler.py` explains the events and actions.
+
+An *assignment set* maps each key to (epoch, desired state) at one cursor, and its *delta* names the
+keys that changed since the previous set. A shard is *live* from its first callback until its stop
+ends. It is *overdue* if its release is so late that renewals of the lease exclude it.
 """
 
 from collections import Counter
@@ -57,7 +61,7 @@ class ReconcilerModel(RuleBasedStateMachine):
         self.phases: dict[str, str] = {}  # preparing, warm (prepared), starting, running, stopping
         self.epochs: dict[str, int] = {}
         self.started: set[str] = set()  # the start succeeded, and no stop has ended since
-        self.orphans: set[str] = set()  # live, but of a closed incarnation
+        self.of_closed_incarnation: set[str] = set()  # live shards whose incarnation has ended
         self.acked: dict[str, int] = {}  # highest epoch acknowledged as released or failed
         self.revoked: set[str] = set()  # starting, but without permission
         self.lost_lease: set[str] = set()  # live when the lease was lost
@@ -131,18 +135,19 @@ class ReconcilerModel(RuleBasedStateMachine):
     # Events
 
     @rule(
-        ahead=st.integers(0, 2),
+        new_revisions=st.integers(0, 2),
         overdue=st.sets(st.sampled_from(KEYS), max_size=1),
         is_late=st.booleans(),
     )
-    def renewed(self, ahead, overdue, is_late):
-        cursor = Cursor(f"c{self.cluster_number}", self.revision + ahead)
-        self.revision += ahead
+    def renewed(self, new_revisions, overdue, is_late):
+        cursor = Cursor(f"c{self.cluster_number}", self.revision + new_revisions)
+        self.revision += new_revisions
         if self.lease_cursor is None or self.lease_cursor.cluster_id != cursor.cluster_id:
             self.lease_cursor = cursor
         self.is_connected = not is_late
         self.overdue_at |= dict.fromkeys(self.reconciler.withheld(cursor, overdue), cursor)
         self.feed(Renewed(cursor, frozenset(overdue), is_late))
+        # No shard that this renewal excludes is still running.
         assert not {k for k in overdue if k in self.overdue_at and self.phases.get(k) == "running"}
 
     @rule()
@@ -156,9 +161,10 @@ class ReconcilerModel(RuleBasedStateMachine):
         self.lease_cursor = None
         self.lost_lease |= set(self.phases)
         if is_closed:
-            self.orphans |= set(self.phases)
+            self.of_closed_incarnation |= set(self.phases)
         self.feed(Closed() if is_closed else Lost())
         self.overdue_at.clear()
+        # Every unfinished start is revoked, and every running or prepared shard has begun to stop.
         assert not {k for k, s in self.phases.items() if s == "starting"} - self.revoked
         assert not [key for key, state in self.phases.items() if state in ("running", "warm")]
 
@@ -206,12 +212,12 @@ class ReconcilerModel(RuleBasedStateMachine):
                 del self.phases[key]
                 self.revoked.discard(key)
                 self.started.discard(key)
-                self.orphans.discard(key)
+                self.of_closed_incarnation.discard(key)
                 self.lost_lease.discard(key)
             case "preparing" | "starting" if fails:
                 del self.phases[key]
                 self.revoked.discard(key)
-                self.orphans.discard(key)
+                self.of_closed_incarnation.discard(key)
                 self.lost_lease.discard(key)
             case "preparing":
                 self.phases[key] = "warm"
@@ -236,12 +242,13 @@ class ReconcilerModel(RuleBasedStateMachine):
     @invariant()
     def reconciler_and_model_agree_on_what_is_live(self):
         assert self.reconciler.live_count == len(self.phases)
-        running = {k: self.epochs[k] for k in self.started if k not in self.orphans}
+        # `running()` has the started shards, and `held()` adds the starts that may still act.
+        running = {k: self.epochs[k] for k in self.started if k not in self.of_closed_incarnation}
         assert self.reconciler.running() == running
         starting = {
             k: self.epochs[k]
             for k, s in self.phases.items()
-            if s == "starting" and k not in self.revoked | self.orphans
+            if s == "starting" and k not in self.revoked | self.of_closed_incarnation
         }
         assert self.reconciler.held() == running | starting
         assert not self.reconciler.last_held().keys() & self.reconciler.held().keys()
@@ -250,14 +257,16 @@ class ReconcilerModel(RuleBasedStateMachine):
         """With a stable lease, the executor converges to exactly its assignments."""
         if self.is_leaving:
             return
+        # A new cluster with higher epochs grants a lease and assigns two shards.
         self.cluster_number += 1
         self.revision = 1
         self.epoch += 1_000
-        self.renewed(0, set(), is_late=False)
+        self.renewed(new_revisions=0, overdue=set(), is_late=False)
         wanted = {key: (self.epoch + at, "run") for at, key in enumerate(KEYS[:2])}
         assigned = AssignmentSet(Cursor(f"c{self.cluster_number}", 2), wanted)
         self.sent_sets.append(assigned)
         self.feed(SetArrived(assigned))
+        # Let every callback succeed and every retry delay pass.
         for _ in range(20):
             for key in [k for k, s in self.phases.items() if s not in ("warm", "running")]:
                 self.end_callback(key)

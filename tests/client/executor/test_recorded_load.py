@@ -62,7 +62,7 @@ async def test_shards_report_their_share_of_the_cpu_in_cores_and_idle_ones_repor
         assert loads(busy)["b"] == 0.0
 
 
-async def test_a_report_that_is_lost_loses_no_load(fake):
+async def test_cpu_time_from_a_failed_heartbeat_is_reported_in_a_later_one(fake):
     clocks = ManualClocks(fake.clock)
     async with fake.executor(recorder=clocks.recorder) as executor:
         await until(lambda: len(executor.running()) == 2)
@@ -115,8 +115,8 @@ async def test_heartbeats_report_the_backlog(fake):
 
 @pytest.mark.parametrize("nonsense", [float("nan"), float("inf"), -1.0, "many"])
 def test_an_invalid_backlog_is_omitted(nonsense):
-    monitor = ProcessMonitor(lambda: 1.0, lambda: nonsense)
-    assert not isinstance(monitor.read(2.0).backlog, float)
+    monitor = ProcessMonitor(clock=lambda: 1.0, backlog=lambda: nonsense)
+    assert not isinstance(monitor.read(now=2.0).backlog, float)  # it is left unset
 
 
 def test_signals_cover_the_time_since_the_last_report_that_arrived():
@@ -124,10 +124,11 @@ def test_signals_cover_the_time_since_the_last_report_that_arrived():
     monitor = ProcessMonitor(lambda: now, cpu_clock=lambda: cpu_s)
     monitor.observe_lag(0.2)
     now, cpu_s = 2.0, 11.0
-    assert monitor.read(now).cpu_cores == 0.5
+    assert monitor.read(now).cpu_cores == 0.5  # 1 s of CPU in 2 s
     # That report was lost, so the next covers 1 s of CPU in 4 s, and repeats the lag.
     now, cpu_s = 4.0, 11.0
     assert (monitor.read(now).cpu_cores, monitor.read(now).event_loop_lag_s) == (0.25, 0.2)
+    # This report arrived, so the next covers only the following second, which has no lag.
     monitor.acknowledge()
     now, cpu_s = 5.0, 12.0
     assert (monitor.read(now).cpu_cores, monitor.read(now).event_loop_lag_s) == (1.0, 0.0)

@@ -108,7 +108,7 @@ async def test_a_change_is_reported_in_the_next_heartbeats(change):
         assert all(service.lists_shards)
 
 
-async def test_the_leader_learns_of_a_lasting_request_and_of_its_end():
+async def test_heartbeats_list_a_shard_as_connected_while_its_in_use_block_is_open():
     async with settled_service() as service:
         with service.shards["2"].in_use():
             await service.cluster.until(lambda: len(service.sent) == 2)
@@ -134,7 +134,7 @@ async def test_a_nearly_full_executor_always_reports():
 
 
 @pytest.mark.parametrize("event", ["election", "state loss", "older leader"])
-async def test_a_leader_without_the_list_gets_it_without_waiting_for_a_heartbeat(event):
+async def test_a_leader_that_lacks_the_shard_list_gets_a_report_at_once(event):
     async with settled_service() as service:
         if event == "election":
             await service.cluster.elect(0.1)
@@ -143,6 +143,7 @@ async def test_a_leader_without_the_list_gets_it_without_waiting_for_a_heartbeat
         else:
             service.is_old_node = True
         await asyncio.sleep(30)
+        # The first heartbeat omits the shards, and a report follows without the usual interval.
         assert service.lists_shards[:2] == [False, True]
         (first_at, _), (second_at, _), *_ = service.sent
         assert second_at - first_at < 0.1

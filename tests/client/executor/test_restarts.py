@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.long]
 LEASE_S = 8.0  # much longer than a restart with a name lock
 KEYS = [f"k{number}" for number in range(8)]
 
-PROCESS = """
+EXECUTOR_SCRIPT = """
 import asyncio, sys
 from shard_coordinator import Executor
 
@@ -38,7 +38,7 @@ asyncio.run(main(*sys.argv[1:]))
 async def executor_process(cluster, namespace, folder):
     """Run executor e1 in a subprocess that exits when its pipe closes."""
     child = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", PROCESS, cluster.endpoints[0], namespace, str(folder)),
+        *(sys.executable, "-c", EXECUTOR_SCRIPT, cluster.endpoints[0], namespace, str(folder)),
         stdout=asyncio.subprocess.PIPE,
     )
     try:
@@ -87,12 +87,13 @@ def executor(cluster, namespace, callback_log):
     return create
 
 
-@pytest.mark.parametrize("is_proven", [True, False])
+@pytest.mark.parametrize("is_proven", [True, False], ids=["with the lock", "without the lock"])
 async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_before_the_lease_ends(
     cluster, operator, namespace, executor, *, tmp_path, is_proven
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
     await operator.declare_shards(namespace, KEYS[:4])
+    # e1 runs in a subprocess and e2 in this process. Each gets some of the shards.
     async with executor_process(cluster, namespace, tmp_path) as crashed:
         await wait_for_running_keys(crashed, 4)
         async with executor("e2") as other:
@@ -101,6 +102,7 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_before_the_
             owned, unmoved = shards_of(before, "e1"), shards_of(before, "e2")
             await until(lambda: other.running() == unmoved)
             await wait_for_running_keys(crashed, len(owned))
+            # e1 crashes, and restarts in this process.
             crashed.kill()
             await crashed.wait()
             crashed_at = time.monotonic()
@@ -109,6 +111,8 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_before_the_
                     await asyncio.sleep(0.8)
                     assert restarted.running() == {}  # it has to wait for the old lease
                     return
+                # With the proof, e1 gets its own shards back under new epochs, and e2 is
+                # unaffected.
                 await until(lambda: restarted.running().keys() == owned.keys(), within_s=3)
                 assert time.monotonic() - crashed_at < LEASE_S / 2
                 assert all(epoch > owned[key] for key, epoch in restarted.running().items())
@@ -125,7 +129,7 @@ async def test_a_second_process_supersedes_a_live_one_that_holds_the_lock(
         async with executor("e1", lock_dir=tmp_path) as second:
             # The first process is superseded, stops its shards and deregisters.
             await until(lambda: set(second.running()) == owned, within_s=LEASE_S / 2)
-            assert await asyncio.wait_for(first.wait(), 5) != 0
+            assert await asyncio.wait_for(first.wait(), 5) != 0  # its exit code
 
 
 async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespace, executor):

@@ -6,6 +6,11 @@ ran out).
 
 Most tests run a real node on virtual time, with a lease of 10 s and a release timeout of 30 s. By
 default, 16 stops run at a time. No state was lost if `counters.saved == counters.counted`.
+
+The node is a `LocalCluster`: `down()` and `up()` bracket an outage, `elect()` simulates an
+election, and `until(condition)` advances time until the condition holds, or fails after a limit.
+`executor.owned(key)` is the shard's handle while it may act, and otherwise None. An exit stops the
+most recently used shards first.
 """
 
 import asyncio
@@ -54,7 +59,7 @@ class Counters:
     def executor(self, name, **options):
         return self.cluster.executor(name, on_start=self.start, on_stop=self.stop, **options)
 
-    async def fill(self, executor, count):
+    async def add_used_shards(self, executor, count):
         """Give the executor shards, and use them in the order of their keys."""
         keys = [f"k{number:04}" for number in range(count)]
         await self.cluster.declare(*keys)
@@ -101,17 +106,18 @@ async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_sav
 @pytest.mark.parametrize("has_peer", [False, True])
 async def test_saves_begin_at_once_if_no_executor_remains(has_peer):
     async with counter_service(save_s=1) as (cluster, counters), counters.executor("a") as a:
-        await counters.fill(a, 4)
+        await counters.add_used_shards(a, count=4)
         async with counters.executor("b") if has_peer else contextlib.nullcontext(a) as b:
             began_at = cluster.now()
             await asyncio.gather(a.leave(), b.leave())
         assert counters.saved == counters.counted
+        # No executor can take the shards over, so the stops do not wait for handoffs.
         assert max(counters.stop_began_at.values()) - began_at < 0.6
 
 
-async def test_saves_do_not_wait_for_a_reservation():
+async def test_saves_begin_at_once_even_if_a_restart_cannot_be_announced():
     async with counter_service(save_s=1) as (cluster, counters), counters.executor("a") as a:
-        await counters.fill(a, 4)
+        await counters.add_used_shards(a, count=4)
         cluster.down()
         began_at = cluster.now()
         await a.leave(back_within_s=20)
@@ -122,10 +128,12 @@ async def test_an_evicted_executor_stops_acting_at_once_and_still_saves_every_sh
     async with counter_service(save_s=2) as (cluster, counters):
         with pytest.raises(IncarnationClosed, match="evicted"):  # noqa: PT012
             async with counters.executor("a") as a:
-                await counters.fill(a, 100)
+                await counters.add_used_shards(a, count=100)
                 shard = a.owned("k0000")
                 await cluster.operator().evict_executor("test", "a", reason="test")
                 try:
+                    # The eviction cancels this wait. The shard stops acting with most of its lease
+                    # left.
                     await cluster.advance(60)
                 finally:
                     assert not shard.may_act()
@@ -138,7 +146,9 @@ async def test_a_stop_that_waits_after_a_regained_lease_is_not_reported_as_hung(
         counter_service(save_s=2) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=1, leave_timeout_s=60) as a,
     ):
-        keys = await counters.fill(a, 12)
+        # Twelve stops of 2 s, one at a time, take longer than a lease. Had "a" reported the queued
+        # ones as hung, their shards would have moved to "b".
+        keys = await counters.add_used_shards(a, count=12)
         async with counters.executor("b"):
             cluster.down()
             await cluster.advance(11)  # the lease expires
@@ -148,7 +158,7 @@ async def test_a_stop_that_waits_after_a_regained_lease_is_not_reported_as_hung(
                 await counters.increment(a.owned(key))
 
 
-async def test_a_shard_that_is_finished_during_its_start_serves_the_request():
+async def test_a_shard_that_calls_finish_in_on_start_serves_the_request_before_it_ends():
     starts = []
 
     async def start(shard):
@@ -163,6 +173,7 @@ async def test_a_shard_that_is_finished_during_its_start_serves_the_request():
         cluster.executor("a", on_start=start, on_stop=start) as a,
         cluster.router() as router,
     ):
+        # The call ran locally, under the epoch of the only start. Then the shard is retired.
         assert [await Switchboard(a, router).call("job", read_epoch, pytest.fail)] == starts
         await cluster.until(lambda: not cluster.owners(), within_s=2)
 
@@ -229,12 +240,16 @@ async def failed_stops(cluster):
 
 
 @pytest.mark.parametrize("mode", ["drain", "pins", "parks", "deletes"])
-async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(mode):
+async def test_shards_whose_stops_are_queued_keep_serving_and_do_not_time_out(mode):
+    """Eight stops of 25 s, two at a time, take far longer than the release timeout of 30 s.
+
+    `mode` is the operator action that takes all shards away from executor "a".
+    """
     async with (
         counter_service(save_s=25) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=2) as a,
     ):
-        keys, operator = await counters.fill(a, 8), cluster.operator()
+        keys, operator = await counters.add_used_shards(a, count=8), cluster.operator()
         async with counters.executor("b") as b:
             for key in keys:
                 if mode == "pins":
@@ -247,17 +262,20 @@ async def test_stops_that_wait_for_their_turn_keep_serving_and_are_not_overdue(m
                 await operator.drain_executor("test", "a", reason="test")
             await cluster.advance(52)  # two stops at a time: four have ended, two run, two wait
             await cluster.elect()
+            # Even after an election, the two shards that wait still serve requests.
             serving = [*filter(None, map(a.owned, keys))]
             assert len(serving) == 2
             for shard in serving:
                 await counters.increment(shard)
+            # Every count is saved, and no release is reported as late.
             await cluster.until(lambda: "a" not in cluster.owners().values())
             assert counters.saved == counters.counted
             assert counters.saving_max == 2
             assert not (await operator.events("test", kinds=["handoff_overdue"])).events
+            # `increment` asserts that each shard that moved began with its saved count.
             for shard in filter(None, map(b.owned, keys)):
                 await counters.increment(shard)
-            counters.save_s = 0
+            counters.save_s = 0  # so that the executors exit quickly
 
 
 @pytest.mark.parametrize("has_peer", [False, True])
@@ -266,14 +284,16 @@ async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_p
         counter_service(save_s=2) as (cluster, counters),
         counters.executor("a", leave_timeout_s=5) as a,
     ):
-        keys = await counters.fill(a, 200)
+        keys = await counters.add_used_shards(a, count=200)
         async with counters.executor("b") if has_peer else contextlib.nullcontext():
             began_at = cluster.now()
             await a.leave()
             assert min(counters.stop_began_at.values()) - began_at < 0.1
             # In 5 s, two rounds of 16 saves finish. The last keys were used most recently.
             assert sorted(counters.saved) == keys[-32:]
-            assert [k for k in keys if cluster.owners()[k] == "b"] == keys[-32:] * has_peer
+            handed_over = [key for key in keys if cluster.owners()[key] == "b"]
+            assert handed_over == (keys[-32:] if has_peer else [])
+            # Events and the log name all the other keys.
             events = await failed_stops(cluster)
             assert sorted(key for event in events for key in json.loads(event.detail)) == keys[:-32]
             assert {(event.executor, event.cause) for event in events} == {("a", "unfinished")}
@@ -285,11 +305,11 @@ async def test_hung_stops_are_reported_and_do_not_block_the_others():
         counter_service(save_s=1000) as (cluster, counters),
         counters.executor("a", max_concurrent_callbacks=1) as a,
     ):
-        waiting, hung = await counters.fill(a, 2)  # the last one used stops first
+        waiting, hung = await counters.add_used_shards(a, count=2)  # the last one used stops first
         async with counters.executor("b"):
             await cluster.operator().drain_executor("test", "a", reason="test")
             await cluster.advance(1)
-            counters.save_s = 1
+            counters.save_s = 1  # only the stop that has already begun takes 1,000 s
             await cluster.until(lambda: set(cluster.owners().values()) == {"b"}, within_s=50)
             assert list(counters.saved) == [waiting]
             assert [(e.shard, e.cause) for e in await failed_stops(cluster)] == [(hung, "late")]
@@ -300,11 +320,13 @@ async def test_saves_that_outlast_the_lease_of_a_superseded_executor_are_reporte
 
         async def run_old():
             async with counters.executor("a", max_concurrent_callbacks=1) as old:
-                keys.extend(await counters.fill(old, 4))
+                keys.extend(await counters.add_used_shards(old, count=4))
                 await cluster.advance(60)
 
         keys, old = [], asyncio.create_task(run_old())
         await cluster.until(lambda: keys)
+        # A process with the same name supersedes the old one, whose four stops of 4 s each cannot
+        # all end within its lease of 10 s.
         async with counters.executor("a") as new:
             await cluster.until(new.running)
             unsaved = set(keys) - counters.saved.keys()
@@ -316,13 +338,13 @@ async def test_saves_that_outlast_the_lease_of_a_superseded_executor_are_reporte
             assert 0 < len(unsaved) < len(keys)
 
 
-async def test_a_stop_that_is_given_up_after_a_regained_lease_is_reported():
+async def test_a_stop_that_hangs_after_an_outage_is_reported_late_when_its_shard_moves():
     async with counter_service(save_s=60) as (cluster, counters), counters.executor("a") as a:
-        (key,) = await counters.fill(a, 1)
+        (key,) = await counters.add_used_shards(a, count=1)
         async with counters.executor("b") as b:
             cluster.down()
-            await cluster.advance(11)  # the lease expires
-            counters.save_s = 0
+            await cluster.advance(11)  # the lease expires, and the stop of 60 s begins
+            counters.save_s = 0  # for later stops
             cluster.up()
             await cluster.until(b.running)
             assert [(e.shard, e.cause) for e in await failed_stops(cluster)] == [(key, "late")]
@@ -330,7 +352,7 @@ async def test_a_stop_that_is_given_up_after_a_regained_lease_is_reported():
 
 async def test_shards_are_saved_when_their_namespace_is_deleted():
     async with counter_service(save_s=2) as (cluster, counters), counters.executor("a") as a:
-        await counters.fill(a, 100)
+        await counters.add_used_shards(a, count=100)
         await cluster.operator().delete_namespace("test", force=True)
         await cluster.until(lambda: counters.saved == counters.counted)
 
@@ -387,6 +409,7 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
         raise OSError("disk full")
 
     async with LocalCluster(shard_count=2) as cluster, generator_executor(cluster, run) as a:
+        # Both stops fail while some node supports only format 2.
         cluster._node.consensus.format_for_all = 2
         await cluster.until(a.running)
         for key in "01":
@@ -399,6 +422,7 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
         events = await failed_stops(cluster)
         assert [event.shard for event in events if event.cause == "error"] == ["0"]
         assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
+        # The metric has counted each failure once.
         metrics = await cluster.transport().request(
             "GET", f"{cluster.url}/metrics", headers={}, body=None, timeout_s=5
         )
@@ -409,7 +433,9 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
 
 
 @pytest.mark.parametrize("is_advertised", [False, True])
-async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_time, is_advertised):
+async def test_an_older_node_gets_releases_without_the_fields_stopping_and_failed_stops(
+    virtual_time, is_advertised
+):
     """A node advertises that it accepts those fields by sending `release_timeout_s`."""
 
     class OlderNode(FakeCoordinator):
@@ -432,7 +458,9 @@ async def test_an_older_node_gets_the_release_without_the_new_fields(virtual_tim
         await until(executor.running)
         fake.assign(a=(5, "release"), b=(6, "release"))
         await asyncio.sleep(0.1)
-        fake.not_renewed = ["a", "b"]  # its deadline includes the wait, so both stop at once
+        # An older node's release timeout also runs while a stop is queued. Once it stops renewing
+        # the shards, both stops must run at once, despite the limit of one callback.
+        fake.not_renewed = ["a", "b"]
         await asyncio.sleep(1.6)
         assert {ref["key"] for ack in fake.acks for ref in ack["released"]} == {"a", "b"}
         # Heartbeats continue.

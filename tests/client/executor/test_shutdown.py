@@ -37,11 +37,13 @@ async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log)
     assert fake.clock() - started_at < 2.0  # far below `leave_timeout_s`
     assert announcements[:3] == [20.0] * 3  # retried until acknowledged
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
-    assert fake.acks == []  # kept, not released
+    assert fake.acks == []  # the shard is reserved for the restart, so no release is acknowledged
     assert len(fake.left) == 1
 
 
-async def test_shutdown_finishes_without_an_acknowledgement(fake, callback_log):
+async def test_shutdown_finishes_even_if_the_restart_announcement_gets_no_response(
+    fake, callback_log
+):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log, back_within_s=20.0, leave_timeout_s=0.5) as executor:
         await until(executor.running)
@@ -62,7 +64,7 @@ async def test_an_executor_can_leave_before_its_body_ends(fake, callback_log):
         assert len(fake.heartbeats) == heartbeat_count
     assert fake.heartbeats[-1]["back_within_s"] == 7.0
     assert len(fake.left) == 1
-    await executor.leave()
+    await executor.leave()  # also harmless after the block
 
 
 @pytest.mark.parametrize("back_within_s", [-1.0, 86_401.0, float("nan"), float("inf")])

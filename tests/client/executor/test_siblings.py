@@ -4,6 +4,11 @@
 `MachineLock` file that records its incarnation. `exited_siblings()` returns the incarnations, by
 name, of the files that are no longer locked, so that the leader need not wait for their leases. In
 these tests, closing a lock stands for the death of its process.
+
+An empty result therefore means that no exit is proven. A record is valid only in the file (inode)
+to which it was written, and under the same kernel boot ID, because a copy is unlocked even while
+its process lives. `write` takes the lock if it can, and moves to a new file if its own was
+replaced.
 """
 
 import fcntl
@@ -25,7 +30,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
 
 # Holds the lock of e2, with one forked child that lives on and one that closes its copy and exits.
-HOLDER = """
+LOCK_HOLDER_SCRIPT = """
 import multiprocessing, os, sys
 from shard_coordinator.executor.name_lock import MachineLock
 
@@ -70,7 +75,7 @@ def new_lock(folder):
 
 
 def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(folder, new_lock):
-    command, pipe = [sys.executable, "-c", HOLDER, str(folder)], subprocess.PIPE
+    command, pipe = [sys.executable, "-c", LOCK_HOLDER_SCRIPT, str(folder)], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe) as process:
         try:
             assert process.stdout.readline() == b"\n"
@@ -117,10 +122,12 @@ def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(
     folder, new_lock, is_copied
 ):
     holder, moved = new_lock("e2", "i2"), folder.with_name("moved")
+    # e2 lives, but its locked file is no longer at the expected path.
     folder.rename(moved)
     if is_copied:
         shutil.copytree(moved, folder)
     assert new_lock("e1").exited_siblings() == {}
+    # Another process named e2 can take the lock at that path, but gets no proof of death.
     same_name = new_lock("e2")
     assert same_name.take()
     assert same_name.predecessor == ""
@@ -150,9 +157,11 @@ def test_a_record_from_another_or_an_unknown_kernel_proves_nothing(
 def test_a_backup_proves_nothing_even_in_the_original_inode(folder, new_lock):
     """The holder has moved on to a new file, but it keeps the original one locked too."""
     holder, path, moved = new_lock("e2", "i2"), folder / "jobs+e2.lock", folder / "moved"
+    # Back up the record, and move the file away so that the holder creates a new one.
     backup = path.read_bytes()
     path.rename(moved)
     holder.write("i2")
+    # Restore the backup into the original file, at the original path.
     moved.write_bytes(backup)
     moved.rename(path)
     assert new_lock("e1").exited_siblings() == {}
@@ -161,6 +170,7 @@ def test_a_backup_proves_nothing_even_in_the_original_inode(folder, new_lock):
 
 
 def test_other_files_prove_nothing(folder, new_lock):
+    """A plain `NameLock` record, a symlink, a FIFO and a folder have the names of siblings."""
     new_lock("e2", "i2", kind=NameLock).close()
     new_lock("x", "i3").close()
     (folder / "jobs+e3.lock").symlink_to("jobs+x.lock")
@@ -199,7 +209,9 @@ class ExitReportRecorder(FakeCoordinator):
     ],
     ids=["election", "older node", "limited token"],
 )
-async def test_an_exit_is_reported_until_it_is_done_or_refused(folder, new_lock, responses, count):
+async def test_a_siblings_exit_is_reported_until_the_leader_completes_or_refuses_it(
+    folder, new_lock, responses, count
+):
     """202 means accepted but not yet done, and an election would forget it. 204 means done."""
     fake, sibling = ExitReportRecorder(*responses), new_lock("e2", "i2")
     async with fake.watching_executor(folder):

@@ -34,6 +34,7 @@ class StallLog:
     def record(self, event, shard):
         self.shards[shard.key] = shard
         self.lines.append((event, shard.key))
+        # From the stall until the lease is regained, LOST has been reported and no shard may act.
         if self.stall_index is not None and self.states[-1] is not LeaseState.CONNECTED:
             assert LeaseState.LOST in self.states
             assert not any(shard.may_act() for shard in self.shards.values())
@@ -55,6 +56,8 @@ async def fake(virtual_time):
 
 
 def logging_executor(fake, log, **options):
+    """An executor that records its callbacks in `log`. A requested stall happens in a start."""
+
     async def start(shard):
         log.record("start", shard)
         log.stall_if_requested()
@@ -72,6 +75,7 @@ def logging_executor(fake, log, **options):
 
 
 def first_line_after_stall(log):
+    """Return the first callback after the stall, ignoring a report of SUSPENDED."""
     return next(line for line in log.lines[log.stall_index :] if line != ("lease", "suspended"))
 
 
@@ -148,7 +152,12 @@ async def test_may_act_is_false_inside_on_lease(fake):
 
     def on_lease_change(state):
         if state is LeaseState.LOST:
-            observed.append([(shard.may_act(), shard.lease_left_s > 0) for shard in shards])
+            observed.append(
+                [
+                    {"may_act": shard.may_act(), "has_lease_left": shard.lease_left_s > 0}
+                    for shard in shards
+                ]
+            )
 
     async with fake.executor(
         leave_timeout_s=0.2,
@@ -163,7 +172,7 @@ async def test_may_act_is_false_inside_on_lease(fake):
         fake.heartbeat_error = error_response(503, "no_leader")
         await until(lambda: observed)
         # Neither shard may act, although a little of the lease is left for the stops.
-        assert observed == [[(False, True)] * 2]
+        assert observed == [[{"may_act": False, "has_lease_left": True}] * 2]
 
 
 async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
@@ -214,6 +223,7 @@ async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         # The shard may have another owner, even though the executor's lease is valid.
         assert not started[0].may_act()
+        # A new epoch does not revive the old handle. A new start follows the hung one.
         fake.assign(a=(9, "run"))
         await asyncio.sleep(0.1)
         assert not started[0].may_act()
@@ -222,7 +232,7 @@ async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
         assert started[1].may_act()
 
 
-async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fake):
+async def test_a_hung_start_never_acts_again_once_renewals_have_excluded_its_shard(fake):
     start_may_end, started = asyncio.Event(), []
 
     async def start(shard):
@@ -248,7 +258,9 @@ async def test_a_start_that_hangs_past_its_shards_own_lease_never_acts_again(fak
         start_may_end.set()
 
 
-async def test_a_start_that_blocks_for_a_lease_and_raises_only_loses_the_lease(fake, virtual_time):
+async def test_the_executor_regains_its_lease_after_a_start_blocks_past_it_and_raises(
+    fake, virtual_time
+):
     states, attempts = [], []
 
     def stall():

@@ -31,6 +31,7 @@ def recreate(db, schema):
 
 
 def assert_keys_are_independent(db):
+    """Admit similar keys under falling epochs, which fails if two of them share a row."""
     epochs = {key: 100 - n for n, key in enumerate(SIMILAR_KEYS + LONGEST_KEYS)}
     for key, epoch in epochs.items():
         db.admit(token(epoch, key))
@@ -71,6 +72,10 @@ def test_an_old_snapshot_does_not_admit_the_previous_owner(db, isolation, row_ex
     ("verb", "clause"), [("insert ignore", ""), ("INSERT", "ON DUPLICATE KEY UPDATE epoch = epoch")]
 )
 def test_mysql_insert_syntax_selects_the_locking_read(db, verb, clause):
+    """The cursor hides its driver, so only the INSERT syntax tells the fence that this is MySQL.
+
+    There it must read with a lock, because a plain read would see the old snapshot's epoch.
+    """
     db.admit(token(5))
     old = WrappedCursor(db.connect().cursor())
     old.execute("SELECT * FROM jobs")

@@ -68,8 +68,10 @@ def test_take_over_between_read_and_write_rejects_the_write():
 def test_take_over_reads_again_after_a_conflict():
     bucket = Bucket()
     objects.put(bucket, "x", token(5), b"one")
+    # The old owner writes during the takeover, which therefore returns the newer payload.
     bucket.before_next_put(lambda: objects.put(bucket, "x", token(5), b"two"))
     assert objects.take_over(bucket, "x", token(7)) == b"two"
+    # A higher epoch takes over during the takeover, which is therefore rejected.
     bucket.before_next_put(lambda: objects.take_over(bucket, "x", token(9)))
     with pytest.raises(FencedOut):
         objects.take_over(bucket, "x", token(8))
@@ -179,7 +181,7 @@ def test_the_s3_example_works():
     assert recipe["load"](token(7)) == b"one"
 
 
-def test_the_previous_owner_cannot_create_an_object_found_missing():
+def test_the_previous_owner_cannot_create_an_object_after_take_over_found_none():
     bucket = Bucket()
     assert objects.take_over(bucket, "x", token(7)) is None
     with pytest.raises(FencedOut):

@@ -18,7 +18,8 @@ def test_script_keys_share_a_hash_tag():
     """Redis Cluster needs the same text in braces in all keys of a script."""
     _, keys, _ = keyvalue.setting(token(5), "state:{jobs/a}", "x")
     assert keys[0] == "fence:{jobs/a}"
-    assert [key[key.index("{") : key.index("}")] for key in keys] == ["{jobs/a"] * 2
+    hash_tags = [key[key.index("{") + 1 : key.index("}")] for key in keys]
+    assert hash_tags == ["jobs/a", "jobs/a"]
 
 
 def test_a_nonzero_reply_raises_fenced_out():
