@@ -2,6 +2,11 @@
 
 Each executor's clock runs at its own rate, within the error that leases allow for. Every tick
 checks that no two executors may run the same shard.
+
+The controller is the leader's decision code: each `step` returns commands for the state machine.
+Its soft state is what the leader keeps only in memory, such as leases and loads. A claim window is
+the time after a loss of state in which executors report what they run. A release is overdue if the
+owner did not stop the shard in time; the leader then no longer renews that shard's lease.
 """
 
 import random
@@ -76,7 +81,7 @@ class SimExecutor:
     restarts_after_s: float | None = None
     """The supervisor's restart delay; None disables restarts."""
     proves_death: bool = False
-    """After a restart, it holds its predecessor's lock file."""
+    """After a restart, it proves with a lock file that its predecessor is dead."""
     died_at: float = 0.0
     deaths: int = 0
     status: ExecutorStatus = ExecutorStatus.ACTIVE
@@ -87,7 +92,9 @@ class SimExecutor:
     zone: str = ""
     max_shards: int | None = None
     predecessor_dead: str = ""
+    """The incarnation that its heartbeats report as certainly dead, or ""."""
     joining: bool = True
+    """True until the first heartbeat of this incarnation is acknowledged."""
     sequence: int = 0
     running: dict[str, int] = field(default_factory=dict)
     """The epoch of each shard that it runs, by key."""
@@ -97,8 +104,8 @@ class SimExecutor:
     """The keys and epochs that it released or failed to start. It never starts these again."""
     sent_at: float = float("-inf")
     """When its last acknowledged heartbeat was sent."""
-    promised_s: float = 0.0
-    """The length of the lease that this heartbeat earned."""
+    lease_length_s: float = 0.0
+    """The length of the lease that the leader granted for that heartbeat."""
     ends_at: dict[str, float] = field(default_factory=dict)
     """The end of the last lease of each shard that is no longer renewed."""
     next_heartbeat_at: float = 0.0
@@ -122,9 +129,11 @@ class SimExecutor:
 
     @property
     def lease_end(self) -> float:
-        return self.sent_at + self.promised_s * (1 - CLOCK_ERROR) / self.rate
+        """The world's time at which its own clock, less a safety margin, ends the lease."""
+        return self.sent_at + self.lease_length_s * (1 - CLOCK_ERROR) / self.rate
 
     def may_act(self, key: str, now: float) -> bool:
+        """Whether the process is alive, and neither its lease nor that of the shard has ended."""
         return self.is_alive and now < min(self.lease_end, self.ends_at.get(key, self.lease_end))
 
     def has_lease(self, now: float) -> bool:
@@ -141,14 +150,14 @@ class SimExecutor:
         self.status, self.back_within_s = ExecutorStatus.ACTIVE, 0.0
         self.version = version
         self.predecessor_dead = ""
-        self._renew()
+        self._begin_incarnation()
 
     def restart(self, *, is_proven_dead: bool = False) -> None:
         """The process ends and a new one begins under the same name."""
         self.predecessor_dead = self.incarnation if is_proven_dead else ""
-        self._renew()
+        self._begin_incarnation()
 
-    def _renew(self) -> None:
+    def _begin_incarnation(self) -> None:
         """Begin the next incarnation, without shards or a lease."""
         self.number += 1
         self.joining, self.is_alive = True, True
@@ -162,7 +171,7 @@ class SimExecutor:
         self.deaths += 1
         self.running.clear()
 
-    def lose(self) -> None:
+    def stop_on_lease_loss(self) -> None:
         """Stop every shard, including hung ones, because the lease expired."""
         self.last_held |= self.running
         self.running.clear()
@@ -170,10 +179,10 @@ class SimExecutor:
     def handle_closed(self, cause: str) -> None:
         """React to a refused heartbeat: join again if the lease expired, or else exit."""
         self.close_cause = cause
-        self.lose()
+        self.stop_on_lease_loss()
         if cause == CloseCause.EXPIRED:
             self.predecessor_dead = ""
-            self._renew()
+            self._begin_incarnation()
         else:
             self.is_alive = False
 
@@ -209,20 +218,23 @@ class World:
         self.members: dict[str, SimExecutor] = {}
         self.controller: Controller | None = Controller(self.state, self.now)
         self.wake_at = self.now
+        """When the controller asked to be stepped next."""
         self.loss_rng: random.Random | None = None
         """If set, randomly loses commands and their outcomes."""
         self.acks: list[c.Acknowledge] = []
         """Every acknowledgement sent, for replaying later."""
         self.steps = 0
+        """How often the controller has been stepped."""
         self.max_steps_per_tick = 0
         """Most steps within one tick."""
         self.commands: list[tuple[float, c.Command, c.Outcome]] = []
+        """Each applied command of the controller, with its time and outcome."""
         self.log: list[tuple[float, str, str | None]] = []
         """Each change of an owner: when, which shard, to whom."""
-        self.lost = 0
+        self.state_losses = 0
         """How often the cluster has lost its state."""
         self._owners: dict[str, str | None] = {}
-        self._applied = -1
+        self._revision_at_last_step = -1
         """The state's next revision after the last step. A change wakes the controller."""
         for number in range(1, executors + 1):
             self.add(f"e{number}")
@@ -320,8 +332,8 @@ class World:
         info = self.namespace.info
         self.controller = None
         self.run(back_after_s)
-        self.lost += 1
-        self.state = bootstrapped(EPOCH_BASE + self.lost * EPOCHS_PER_CLUSTER)
+        self.state_losses += 1
+        self.state = bootstrapped(EPOCH_BASE + self.state_losses * EPOCHS_PER_CLUSTER)
         self.state.apply(create(info.kind, info.shard_count, policy=info.policy))
         self._owners = {}
         self.elect()
@@ -341,7 +353,10 @@ class World:
         return self
 
     def run_until(self, condition: Callable[["World"], bool], within_s: float) -> float:
-        """Advance until the condition holds, and return the elapsed seconds."""
+        """Advance until the condition holds, and return the elapsed seconds.
+
+        Fails the test if that takes longer than `within_s`.
+        """
         started_at = self.now
         while not condition(self):
             assert self.now - started_at < within_s, f"not within {within_s} s: {self.owners}"
@@ -355,21 +370,21 @@ class World:
             if member.is_alive and not member.is_cut_off:
                 if self.controller is not None and self.now >= member.next_heartbeat_at:
                     self._heartbeat(self.controller, member)
-                self._work(member)
+                self._follow_assignments(member)
             if not member.has_lease(self.now):
-                member.lose()
+                member.stop_on_lease_loss()
             delay_s = member.restarts_after_s
             if delay_s is not None and not member.is_alive and self.now - member.died_at >= delay_s:
                 member.restart(is_proven_dead=member.proves_death)
         if self.controller is not None and (
-            self.now >= self.wake_at or self.state.next_revision != self._applied
+            self.now >= self.wake_at or self.state.next_revision != self._revision_at_last_step
         ):
-            self._drive(self.controller)
-        self._check()
+            self._run_leader(self.controller)
+        self._log_and_check_owners()
 
-    # The driver.
+    # What happens within a tick.
 
-    def _drive(self, controller: Controller) -> None:
+    def _run_leader(self, controller: Controller) -> None:
         """Step until nothing is left to do, as the leader's loop does."""
         steps = 0
         while True:
@@ -385,10 +400,14 @@ class World:
         self.steps += steps
         self.max_steps_per_tick = max(self.max_steps_per_tick, steps)
         self.wake_at = step.wake_at
-        self._applied = self.state.next_revision
+        self._revision_at_last_step = self.state.next_revision
 
     def _propose(self, controller: Controller, command: c.Command) -> None:
-        """Apply a command. With `loss_rng`, 10 % of commands are lost, and 10 % more outcomes."""
+        """Apply a command and report its outcome to the controller.
+
+        With `loss_rng`, 10 % of the commands are lost. Another 10 % are applied, but the controller
+        does not learn the outcome.
+        """
         roll = 1.0 if self.loss_rng is None else self.loss_rng.random()
         outcome = None
         if roll > 0.1:
@@ -429,7 +448,7 @@ class World:
                 return
             if verdict is None:
                 if soft.record_heartbeat(self.namespace, heartbeat):
-                    self._renewed(member, rejected_claims(self.namespace, heartbeat))
+                    self._extend_lease(member, rejected_claims(self.namespace, heartbeat))
                 return
             if verdict is RequiredAction.WAIT:
                 return
@@ -493,7 +512,7 @@ class World:
         soft.reports.reset(member.name)
         return None
 
-    def _renewed(self, member: SimExecutor, rejected: Iterable[str]) -> None:
+    def _extend_lease(self, member: SimExecutor, rejected: Iterable[str]) -> None:
         """Extend the executor's lease, except on its overdue shards and rejected claims."""
         # A shard that was not renewed stays unrenewed for its epoch, despite later responses.
         for key in (*self.namespace.overdue_of(member.name), *rejected):
@@ -501,9 +520,9 @@ class World:
                 member.ends_at.setdefault(key, member.lease_end)
         member.joining = False
         member.sent_at = self.now
-        member.promised_s = self.namespace.info.policy.lease_ttl_s
+        member.lease_length_s = self.namespace.info.policy.lease_ttl_s
 
-    def _work(self, member: SimExecutor) -> None:
+    def _follow_assignments(self, member: SimExecutor) -> None:
         """Start and stop shards to match the assignments, and acknowledge the results."""
         # Acknowledgements need a leader, and are retried until there is one.
         if not member.has_lease(self.now) or self.controller is None:
@@ -517,6 +536,7 @@ class World:
         released: list[Claim] = []
         prepared: list[Claim] = []
         failed: list[Claim] = []
+        # Stop the shards that are no longer assigned.
         for key in [key for key in member.running if key not in duties]:
             if key not in member.hangs_on | member.keeps:
                 del member.running[key]
@@ -536,6 +556,7 @@ class World:
                 or member.running.get(key) == epoch
                 or (key in member.running and key in member.hangs_on)
             ):
+                # Do not start a shard that has ended, already runs, or is still stopping.
                 continue
             elif key in member.dies_of:
                 member.die(self.now)
@@ -569,9 +590,9 @@ class World:
         self.acks.append(ack)
         self.apply_command(ack)
 
-    # The checker.
+    # The check at the end of each tick.
 
-    def _check(self) -> None:
+    def _log_and_check_owners(self) -> None:
         """Log the changes of owner, and assert that at most one executor may run each shard."""
         owners = self.owners
         for key, owner in owners.items():
@@ -583,7 +604,7 @@ class World:
 
 
 def settled(world: World, within_s: float = 60.0) -> World:
-    """Run the world until it is settled, and return it."""
+    """Run the world until every shard runs and no handoff is open, and return it."""
     world.run_until(World.is_settled, within_s)
     return world
 

@@ -52,4 +52,4 @@ def force_recovery(state: ClusterState) -> ClusterState:
 
 def report(**loads: float | None) -> dict[str, ReportedShard]:
     """Shard reports by key: `s0=2.0` reports shard "0" with epoch 1 and a load of 2."""
-    return {key.removeprefix("s"): ReportedShard(1, load) for key, load in loads.items()}
+    return {key.removeprefix("s"): ReportedShard(epoch=1, load=load) for key, load in loads.items()}

@@ -2,6 +2,9 @@
 
 These helpers are an independent oracle for tests of placement. `broken_limit` and `needless_wait`
 inspect one state, and `checked_assignments` inspects every commit while it is active.
+
+`namespace.executors` and `namespace.shards` hold the records. A shard's `executor` is its owner,
+and its `target` is the executor that a handoff is moving it to.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,10 +17,11 @@ from coordinator.core.state.namespace import NamespaceState
 
 def key_pool(namespace, key):
     """The pool that lists the key, else the one with its longest prefix, else the default pool."""
-    matches = [(0, "default")]
+    matches = [(0, "default")]  # each is (length of the match, pool name)
     for pool in namespace.info.policy.pools:
         matches += [(len(prefix), pool.name) for prefix in pool.prefixes if key.startswith(prefix)]
-        matches += [(inf, pool.name)] * (key in pool.keys)
+        if key in pool.keys:
+            matches.append((inf, pool.name))
     return max(matches)[1]
 
 
@@ -93,9 +97,9 @@ def checked_assignments(fail: Callable[[str], None]) -> Iterator[None]:
         if any(event.detail == "held" for event in changes.events):
             return  # after a loss of state, shards that already run are adopted where they are
         for key, old in before.items():
-            for end in ("executor", "target"):
-                name = getattr(namespace.shards.get(key), end, None)
-                is_new = name not in (None, getattr(old, end, None))
+            for field in ("executor", "target"):
+                name = getattr(namespace.shards.get(key), field, None)
+                is_new = name not in (None, getattr(old, field, None))
                 if is_new and (limit := broken_limit(namespace, key, name, roaming)):
                     fail(f"{key} was given to {name} against {limit}")
 

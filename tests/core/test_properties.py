@@ -4,6 +4,9 @@ A walk is a seeded history of commands for one namespace; other test modules use
 Commands are drawn with placeholders, such as "the shard's current epoch", which are resolved
 against the state so that many of them apply. `state.check` is a dry run of `state.apply`, and
 `image()` is a comparable copy of the state.
+
+`initial_state` has the executors `EXECUTORS`. `OwnershipModel` tracks what correct executors could
+still be running in the worst case.
 """
 
 import json
@@ -118,6 +121,7 @@ def test_changes_raise_revision_and_refusals_change_nothing() -> None:
             outcome = state.apply(command)
             if state.image() == before:
                 continue
+            # The state changed, so the command must have succeeded and taken exactly one revision.
             assert isinstance(outcome, c.Applied)
             # Load checkpoints take no revision.
             if isinstance(command, c.RecordLoads):
@@ -146,7 +150,7 @@ def test_epochs_are_unique_and_increase_across_retirement() -> None:
     for seed in range(WALKS):
         state = initial_state()
         newest: dict[str, int] = {}
-        given_to: dict[int, tuple[str, str]] = {}
+        owner_by_epoch: dict[int, tuple[str, str]] = {}
         for command in walk(seed, state):
             state.apply(command)
             for key, shard in namespace_of(state).shards.items():
@@ -155,7 +159,8 @@ def test_epochs_are_unique_and_increase_across_retirement() -> None:
                 assert shard.epoch >= newest.get(key, 0)
                 newest[key] = shard.epoch
                 owner = (key, shard.executor)
-                assert given_to.setdefault(shard.epoch, owner) == owner
+                # An epoch is only ever seen with one shard and one executor.
+                assert owner_by_epoch.setdefault(shard.epoch, owner) == owner
 
 
 def find_overlap(seed: int) -> str:
@@ -209,7 +214,7 @@ class Router:
     parked: set[str] = field(default_factory=set)
     executors: dict[str, object] = field(default_factory=dict)
 
-    def take(self, routing: Routing) -> None:
+    def apply_update(self, routing: Routing) -> None:
         """Apply a whole table or a delta."""
         if routing.is_snapshot:
             self.owners, self.moving, self.parked, self.executors = {}, {}, set(), {}
@@ -234,7 +239,7 @@ def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
     for seed in range(WALKS):
         state = initial_state()
         reader = Router()
-        reader.take(changes_after(namespace_of(state), None))
+        reader.apply_update(changes_after(namespace_of(state), None))
         for at, command in enumerate(walk(seed, state)):
             state.apply(command)
             # Depending on the seed, the router polls after every one to seven commands.
@@ -242,44 +247,44 @@ def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
                 continue
             routing = changes_after(namespace_of(state), reader.revision)
             assert not routing.is_snapshot
-            reader.take(routing)
+            reader.apply_update(routing)
             fresh = Router()
-            fresh.take(changes_after(namespace_of(state), None))
+            fresh.apply_update(changes_after(namespace_of(state), None))
             assert reader.view() == fresh.view()
 
 
 def test_routed_executor_status_is_never_stale() -> None:
     for seed in range(WALKS):
         state = initial_state()
-        known: dict[str, str] = {}
+        status_known_to_router: dict[str, str] = {}
         revision = namespace_of(state).revision
         for command in walk(seed, state):
             state.apply(command)
-            now = namespace_of(state)
-            for executor, record in changes_after(now, revision).executors.items():
-                known[executor] = now.status_of(record)
-            revision = now.revision
-            for shard in now.shards.values():
+            namespace = namespace_of(state)
+            for executor, record in changes_after(namespace, revision).executors.items():
+                status_known_to_router[executor] = namespace.status_of(record)
+            revision = namespace.revision
+            for shard in namespace.shards.values():
                 if shard.executor is not None:
-                    owner = now.executors[shard.executor]
-                    assert known[owner.id] == now.status_of(owner)
+                    owner = namespace.executors[shard.executor]
+                    assert status_known_to_router[owner.id] == namespace.status_of(owner)
 
 
 def assignments_of(state: ClusterState) -> dict[str, object]:
     """Each executor's incarnation and assignments."""
-    now = namespace_of(state)
+    namespace = namespace_of(state)
     return {
         name: (
             record and record.incarnation,
-            now.assignments(name, record.incarnation) if record else [],
+            namespace.assignments(name, record.incarnation) if record else [],
         )
         for name in EXECUTORS
-        for record in (now.executors.get(name),)
+        for record in (namespace.executors.get(name),)
     }
 
 
 def test_assignment_revision_tracks_assignment_changes() -> None:
-    wakes = changes = 0
+    wakes = assignment_changes = 0
     for seed in range(WALKS):
         state = initial_state()
         before = assignments_of(state)
@@ -288,14 +293,15 @@ def test_assignment_revision_tracks_assignment_changes() -> None:
             state.apply(command)
             after = assignments_of(state)
             for executor in EXECUTORS:
+                # An executor's long poll wakes when its revision rises. Every change must wake it.
                 is_woken = namespace_of(state).assignments_revision(executor) > revision
                 is_changed = after[executor] != before[executor]
                 assert is_woken or not is_changed
                 wakes += is_woken
-                changes += is_changed
+                assignment_changes += is_changed
             before = after
     # Spurious wake-ups are allowed for unregistered executors and targets without warm-up.
-    assert changes <= wakes <= 3 * changes
+    assert assignment_changes <= wakes <= 3 * assignment_changes
 
 
 REPLAY = """
@@ -324,6 +330,7 @@ def _replay_in_subprocess(lines: list[str], hash_seed: str) -> str:
 
 
 def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() -> None:
+    # `state` only serves to resolve placeholders. The replicas all start empty.
     state = initial_state()
     twin = ClusterState()
     pick = random.Random(0).choice
@@ -335,6 +342,7 @@ def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() ->
     first, second = _replay_in_subprocess(lines, "1"), _replay_in_subprocess(lines, "2")
     assert first == second
     assert "Applied" in first
+    # A replica in this process reaches the same snapshot.
     for line in lines:
         twin.apply(decode_entry(bytes.fromhex(line)))
     assert first.startswith(b"".join(encode_snapshot(twin.image())).hex())

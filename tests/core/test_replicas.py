@@ -77,7 +77,7 @@ def _tiny_limits(monkeypatch):
         monkeypatch.setattr(f"coordinator.{name}", value)
 
 
-def varied(command, rng):
+def with_rare_fields(command, rng):
     """Change half of the commands to cover what `any_command` never generates.
 
     That is batches of several keys, pools, ceilings, zones, and imported pins that expire.
@@ -102,7 +102,7 @@ def varied(command, rng):
     return command
 
 
-def announced_restart(rng):
+def announced_restart_commands(rng):
     """Return the commands that reserve shards, which rarely follow each other by chance."""
     executor = rng.choice(EXECUTORS)
     leave = close(executor, incarnation=NOW, reserve_s=5.0)
@@ -118,15 +118,17 @@ def announced_restart(rng):
     )
 
 
-def back_in_service(state, rng):
+def commands_that_resume_service(state, rng):
     """Yield the commands that let shards be assigned and moved again."""
     yield from (create(), declare(*rng.sample(KEYS, 3)), c.EndRestore(namespace=NS, by="", at_ms=0))
     namespace = state.namespaces.get(NS)
     if namespace is None:
         return
     created = namespace.info.created_revision
+    # Closing a claim window can take two commands: one that seals it, and one that closes it.
     for only_seals in (True, False):
         yield c.CloseWindow(namespace=NS, created_revision=created, only_seals=only_seals, at_ms=0)
+    # Restart each executor that is missing or cannot receive shards.
     for executor in EXECUTORS:
         record = namespace.executors.get(executor)
         if record is None or not namespace.is_eligible(record):
@@ -138,15 +140,21 @@ def history(seed, state):
     """Yield entries that refer to `state`. Each seed has its own mix of commands."""
     rng = random.Random(seed)
     yield c.Bootstrap(cluster_id="cluster", epoch_base=1_000)
+    # The command types to draw from. A repeated type is drawn more often.
     kinds = 3 * FLEET_KINDS + tuple(rng.sample(KINDS, 30)) + 3 * tuple(rng.sample(KINDS, 10))
     for step in range(STEPS):
+        # Random commands soon leave nothing that can be assigned, so repair that regularly.
         if step % 40 == 0:
-            yield from back_in_service(state, rng)
+            yield from commands_that_resume_service(state, rng)
         if rng.random() < 0.03:
-            yield from (resolve_placeholders(command, state) for command in announced_restart(rng))
-        entry = resolve_placeholders(varied(any_command(rng.choice, kinds), rng), state)
+            yield from (
+                resolve_placeholders(command, state) for command in announced_restart_commands(rng)
+            )
+        entry = resolve_placeholders(with_rare_fields(any_command(rng.choice, kinds), rng), state)
+        # This command applies only if it names the current policy version.
         if isinstance(entry, c.SettleLease) and NS in state.namespaces:
             entry = replace(entry, policy_version=state.namespaces[NS].info.policy_version)
+        # Add an idempotency key. With so few keys and digests, both retries and conflicts occur.
         if rng.random() < 0.1:
             entry = c.Once(key=rng.choice("klmn"), digest=rng.choice("ddde"), command=entry)
         yield entry
@@ -170,16 +178,18 @@ def compare_replicas(seed, rewrite=lambda entry: entry):
     """
     rng = random.Random(-seed - 1)
     replayed, reloaded = ClusterState(), ClusterState()
-    effective, expected = set(), snapshot_bytes(replayed)
+    effective_types, replayed_bytes = set(), snapshot_bytes(replayed)
     view, since_view = None, []
     for step, written in enumerate(history(seed, replayed)):
         entry = decode_entry(encode_entry(rewrite(written)))
         use_caches(replayed, rng)
-        before = (expected, replayed.prepared.count)
+        # `prepared` is a cache outside the snapshot, and the only thing that `PrepareShards`
+        # changes.
+        before = (replayed_bytes, replayed.prepared.count)
         outcome = replayed.apply(entry)
-        expected = snapshot_bytes(replayed)
-        if not isinstance(entry, c.Once) and before != (expected, replayed.prepared.count):
-            effective.add(type(entry))
+        replayed_bytes = snapshot_bytes(replayed)
+        if not isinstance(entry, c.Once) and before != (replayed_bytes, replayed.prepared.count):
+            effective_types.add(type(entry))
         context = f"replicas differ: seed {seed}, step {step}, {entry}"
         assert reloaded.apply(entry) == outcome, context
         since_view.append(entry)
@@ -190,9 +200,9 @@ def compare_replicas(seed, rewrite=lambda entry: entry):
             view, reloaded = None, decode_snapshot(encode_snapshot(view))
             for later in since_view:
                 reloaded.apply(later)
-        assert snapshot_bytes(reloaded) == expected, context
+        assert snapshot_bytes(reloaded) == replayed_bytes, context
     assert check_invariants(replayed) == check_invariants(reloaded) == [], seed
-    return effective
+    return effective_types
 
 
 def test_replicas_stay_equal_and_every_command_takes_effect():
@@ -212,8 +222,8 @@ def test_replica_divergence_from_an_unnamed_pin_expiry_is_detected():
     Their `ExpireActions` named no pins, so each node chose them in the order of its own index.
     """
 
-    def as_released(entry):
+    def without_named_pins(entry):
         return replace(entry, pins=None) if isinstance(entry, c.ExpireActions) else entry
 
     with pytest.raises(AssertionError, match=r"replicas differ.*ExpireActions"):
-        [compare_replicas(seed, as_released) for seed in range(SEEDS_MAX)]
+        [compare_replicas(seed, without_named_pins) for seed in range(SEEDS_MAX)]

@@ -79,7 +79,7 @@ def force(
 
 
 def test_forced_cluster_raises_epoch_counter() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     before = namespace_of(state).image().shards
     assert applied(state, force()).created
     assert (state.cluster_id, state.former_id, state.next_epoch) == ("c2", "cluster", 1 << 40)
@@ -87,14 +87,14 @@ def test_forced_cluster_raises_epoch_counter() -> None:
 
 
 def test_forced_cluster_never_lowers_epoch_counter() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     newest = state.next_epoch
     applied(state, force(epoch_base=1))
     assert state.next_epoch == newest
 
 
 def test_force_is_idempotent() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     applied(state, force())
     # The cluster "cluster" has already been replaced. Only naming the new one forces again.
     repeated = applied(state, force(cluster_id="c3"))
@@ -114,7 +114,7 @@ def test_force_is_idempotent() -> None:
     ],
 )
 def test_force_validates_its_arguments(command: c.Command, reason: Reason) -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     before = state.image()
     assert refused(state, command).reason is reason
     assert state.check(command) == refused(state, command)
@@ -144,12 +144,12 @@ def test_exhausted_epochs_block_only_grants() -> None:
 
 
 def test_a_fixed_namespace_has_its_shards_from_the_start_and_an_open_one_none() -> None:
-    assert sorted(namespace_of(empty(3)).shards) == ["0", "1", "2"]
+    assert sorted(namespace_of(empty(shards=3)).shards) == ["0", "1", "2"]
     assert not namespace_of(empty()).shards
 
 
 def test_create_is_idempotent_unless_definition_differs() -> None:
-    state = empty(3)
+    state = empty(shards=3)
     image = state.image()
     assert not applied(state, create(FIXED, 3, policy=Policy(lease_ttl_s=99))).created
     assert state.image() == image
@@ -181,7 +181,7 @@ def test_namespaces_are_bounded_in_number() -> None:
 
 
 def test_deleting_namespace_with_executors_requires_force() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     outcome = refused(state, c.DeleteNamespace(namespace=NS))
     assert outcome.reason is Reason.NAMESPACE_NOT_EMPTY
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
@@ -191,7 +191,7 @@ def test_deleting_namespace_with_executors_requires_force() -> None:
 
 
 def test_recreated_namespace_has_higher_revisions_and_epochs() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     old_revision, old_epoch = namespace_of(state).revision, epoch(state)
     applied(state, c.DeleteNamespace(namespace=NS, force=True))
     applied(state, create(FIXED, 1))
@@ -203,7 +203,7 @@ def test_recreated_namespace_has_higher_revisions_and_epochs() -> None:
 
 
 def test_namespaces_with_common_prefix_are_independent() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, create(FIXED, 1, name=NS + "2"))
     before = namespace_of(state, NS + "2").image()
     applied(state, close("e1"))
@@ -272,7 +272,7 @@ def test_member_limit_allows_moving_known_members() -> None:
 
 
 def test_a_dry_run_of_any_kind_changes_nothing() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     image = state.image()
     for entry in (
         c.Bootstrap(cluster_id="x", epoch_base=1),
@@ -329,7 +329,7 @@ def test_idempotency_keys_are_bounded() -> None:
 
 
 def test_image_round_trip() -> None:
-    state = fleet(2, 3)
+    state = fleet(executors=2, shards=3)
     state.apply(once(declare("0")))
     twin = ClusterState.from_image(state.image())
     assert twin.image() == state.image()
@@ -339,7 +339,7 @@ def test_image_round_trip() -> None:
 
 
 def test_invariants_detect_stale_counters() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     state.next_epoch = epoch(state)
     state.next_revision = namespace_of(state).revision
     violations = check_invariants(state)

@@ -4,6 +4,10 @@ An imported row can name a shard's preferred owner, and the shard then waits unt
 that executor to join. A restore is `BEGIN`, any number of `RestoreRecords`, and `END`. Both can
 also seed the leader's smoothed loads, with entries of (key, load, weight of the evidence). `World`
 runs a real controller in virtual seconds. Commands here are issued at 100 ms.
+
+An import adds shards, pins and parks to a namespace that keeps running. A new namespace assigns
+nothing during its claim window, in which executors report what they already run; a restore keeps
+that window open until `END`.
 """
 
 from dataclasses import replace
@@ -27,24 +31,24 @@ from tests.core import builders as b
 from tests.core.builders import NS, applied, fleet, namespace_of, refused, shard
 from tests.core.controller_world import World
 
-ORIGIN = {"namespace": NS, "by": "ops", "at_ms": 100}
+COMMON_FIELDS = {"namespace": NS, "by": "ops", "at_ms": 100}
 BEGIN = c.BeginRestore(
-    **ORIGIN, kind=NamespaceKind.FIXED, shard_count=3, policy=Policy(), pause=None
+    **COMMON_FIELDS, kind=NamespaceKind.FIXED, shard_count=3, policy=Policy(), pause=None
 )
-END = c.EndRestore(**ORIGIN)
+END = c.EndRestore(**COMMON_FIELDS)
 FOREVER = 2**50
 
 
 def import_command(*rows, until_ms=FOREVER):
-    return c.ImportShards(**ORIGIN, shards=rows, wait_until_ms=until_ms)
+    return c.ImportShards(**COMMON_FIELDS, shards=rows, wait_until_ms=until_ms)
 
 
 def restore_command(*rows, drains=(), cordons=()):
-    return c.RestoreRecords(**ORIGIN, shards=rows, drains=drains, cordons=cordons)
+    return c.RestoreRecords(**COMMON_FIELDS, shards=rows, drains=drains, cordons=cordons)
 
 
 def why_waiting(world, key):
-    """The import holds of the namespace, and the explanation of one shard."""
+    """The reasons why an import or restore delays assignment, and why this shard is waiting."""
     view = (world.namespace, world.soft)
     holds = list_holds(*view, build_fleet(*view, world.now), world.now, 0)
     reasons = [hold.reason for hold in holds if hold.kind is HoldKind.IMPORT]
@@ -55,13 +59,16 @@ def why_waiting(world, key):
 def test_commands_wait_for_every_node_to_be_upgraded(command):
     """They cannot be written in storage format 1, which is all that older nodes read."""
     with pytest.raises(NotReadableYetError):
-        FORMATS.encode(command, 1)
+        FORMATS.encode(command, readable=1)
 
 
 @pytest.mark.parametrize("placement", InitialPlacement)
 def test_shards_wait_for_their_owner_until_the_deadline(placement):
-    world = World(2, 0, kind=NamespaceKind.OPEN, policy=Policy(initial_placement=placement))
-    world.apply_command(c.PauseBalancer(**ORIGIN, reason="test"))
+    world = World(
+        executors=2, shards=0, kind=NamespaceKind.OPEN, policy=Policy(initial_placement=placement)
+    )
+    world.apply_command(c.PauseBalancer(**COMMON_FIELDS, reason="test"))
+    # Only e1 and e2 are running. e3 joins later, and e4 never does.
     expected = {"a": "e2", "b": "e2", "c": "e2", "late": "e3", "never": "e4"}
     world.apply_command(
         import_command(*(Row(key=key, executor=name) for key, name in expected.items()))
@@ -72,6 +79,7 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
         ["not_joined"],
         "it waits for e3 to join, until the import's join timeout",
     )
+    # A new leader still knows the preferred owner, and assigns the shard when that joins.
     world.elect()
     world.add("e3")
     assert world.run(5).owners == expected | {"never": None}
@@ -81,7 +89,7 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
 
 
 def test_a_drain_or_a_pin_overrides_the_imported_owner():
-    world = World(2, 0, kind=NamespaceKind.OPEN).run(1)
+    world = World(executors=2, shards=0, kind=NamespaceKind.OPEN).run(1)
     world.apply_command(b.drain("e1"))
     world.apply_command(
         import_command(Row(key="a", executor="e1"), Row(key="b", executor="absent"))
@@ -91,21 +99,24 @@ def test_a_drain_or_a_pin_overrides_the_imported_owner():
 
 
 def test_import_leaves_owned_reserved_and_retiring_shards_alone():
-    state = fleet(3, 3, kind=NamespaceKind.OPEN)
+    state = fleet(executors=3, shards=3, kind=NamespaceKind.OPEN)
     b.leave_for_restart(state, "e2")
     applied(state, b.retire("2"))
     before = dict(namespace_of(state).shards)
+    # Shard 0 is owned, 1 is reserved for the restarting e2, and 2 is being retired.
     rows = (Row(key="0", executor="x"), Row(key="1", executor="x"), Row(key="2", park_note=""))
     applied(state, import_command(*rows))
     assert dict(namespace_of(state).shards) == before
 
 
 def test_pins_are_set_removed_or_skipped_when_expired():
-    state = fleet(1, 3)
+    state = fleet(executors=1, shards=3)
     applied(state, b.pin("0", "e1"))
+    # An empty pin removes the pin of shard 0. The pin of shard 2 expires as it is imported.
     rows = (Row(key="0", pin=""), Row(key="1", pin="x"), Row(key="2", pin="x", pin_until_ms=100))
     applied(state, import_command(*rows))
     assert [shard(state, key).pin for key in "012"] == [None, "x", None]
+    # An import cannot add a shard to a fixed namespace.
     assert refused(state, import_command(Row(key="3"))).reason is c.Reason.SHARD_NOT_FOUND
 
 
@@ -114,13 +125,15 @@ def test_max_shards_limits_an_import_but_not_a_restore():
     state = b.empty(policy=policy)
     assert refused(state, import_command(*rows)).reason is c.Reason.QUOTA_EXCEEDED
     assert applied(state, restore_command(*rows)).count == 2
+    # A restore also creates a fixed namespace of three shards despite that policy.
     applied(state, replace(BEGIN, namespace="fixed", policy=policy))
     assert namespace_of(state, "fixed").info.policy == policy
 
 
 def test_restore_holds_the_claim_window_open():
-    world = World(1, 3)
+    world = World(executors=1, shards=3)
     world.apply_command(BEGIN)
+    # The window would normally close after one lease of 10 s.
     assert set(world.run(30).owners.values()) == {None}
     assert why_waiting(world, "0") == (
         ["restoring"],
@@ -130,46 +143,54 @@ def test_restore_holds_the_claim_window_open():
         namespace=NS, created_revision=world.namespace.info.created_revision, at_ms=0
     )
     assert "being restored" in refused(world.state, close).detail
+    # After `END`, all shards are assigned except the one that was restored as parked.
     world.apply_command(restore_command(Row(key="1", executor="e1", park_note="crashes")))
     world.apply_command(END)
     assert world.run(3).owners == {"0": "e1", "1": None, "2": "e1"}
 
 
 def test_window_outlasts_the_saved_lease():
-    state = b.empty(3, is_recovering=True)
+    state = b.empty(shards=3, is_recovering=True)
     applied(state, replace(BEGIN, policy=Policy(lease_ttl_s=60.0)))
     assert namespace_of(state).info.window.lease_s == 60.0
 
 
 def test_restoring_into_a_running_namespace_opens_no_claim_window_and_applies_at_once():
-    state, pause = fleet(1, 3), Pause(reason="why", by="ops", since_ms=1)
+    state, pause = fleet(executors=1, shards=3), Pause(reason="why", by="ops", since_ms=1)
     # A backup with another shard count is refused, in a dry run too.
     other = replace(BEGIN, shard_count=4)
     assert state.check(other) == refused(state, other)
     applied(state, replace(BEGIN, pause=pause))
     assert (namespace_of(state).info.window, namespace_of(state).info.pause) == (None, pause)
+    # A row with a park note, even an empty one, makes the owner stop the shard at once.
     applied(state, restore_command(Row(key="0", park_note="")))
     assert shard(state).state is ShardState.RELEASING
 
 
-def test_drains_of_absent_executors_are_restored_unless_expired(monkeypatch):
+def test_a_restore_keeps_the_drain_of_an_absent_executor_and_skips_an_expired_cordon(monkeypatch):
     fields = {"kind": TargetKind.EXECUTOR, "target": "e9", "reason": "", "by": "", "since_ms": 1}
     state, drain = b.empty(), Drain(id="d1", **fields)
+    # The cordon expired at 99 ms, before the restore.
     applied(state, restore_command(drains=(drain,), cordons=(Cordon(**fields, until_ms=99),)))
     # A second drain of the same executor does not replace the first.
     applied(state, restore_command(drains=(replace(drain, id="d2"),)))
     assert ([*namespace_of(state).drains.values()], namespace_of(state).cordons) == ([drain], {})
+    # Restored drains count towards the limit on drains.
     monkeypatch.setattr(admin, "TARGETS_MAX", 1)
     more = restore_command(drains=(replace(drain, target="e8"),))
     assert refused(state, more).reason is c.Reason.QUOTA_EXCEEDED
 
 
 def test_first_report_replaces_an_imported_load():
-    loads, namespace = LoadTracker(3600.0, 2.0), namespace_of(b.empty(1))
+    loads, namespace = (
+        LoadTracker(horizon_s=3600.0, interval_s=2.0),
+        namespace_of(b.empty(shards=1)),
+    )
+    # An imported load has a weight of 0, so both a later import and a report replace it.
     for load in (7.0, 5000.0):
-        seed_loads(namespace, loads, [("0", load, 0.0)], 0.0, 0.0)
+        seed_loads(namespace, loads, [("0", load, 0.0)], now=0.0, age_s=0.0)
         assert loads.smoothed("0") == load
-    loads.record_loads("e1", {"0": 0.1}, ["0"], 1.0)
+    loads.record_loads("e1", {"0": 0.1}, ["0"], now=1.0)
     assert loads.smoothed("0") == pytest.approx(0.1, abs=1e-4)
 
 
@@ -177,19 +198,25 @@ def test_first_report_replaces_an_imported_load():
 def test_a_fresh_saved_load_outweighs_one_report_but_an_old_one_does_not_even_if_seeded_twice(
     age_s, expected
 ):
-    loads, namespace = LoadTracker(3600.0, 2.0), namespace_of(fleet(1, 1))
-    loads.record_loads("e1", {"0": 0.1}, ["0"], 1.0)
-    seed_loads(namespace, loads, [("0", 1.0, 0.5)], 1.0, age_s)
+    """The executor reports a load of 0.1. The backup has a load of 1.0, saved `age_s` ago."""
+    loads, namespace = (
+        LoadTracker(horizon_s=3600.0, interval_s=2.0),
+        namespace_of(fleet(executors=1, shards=1)),
+    )
+    loads.record_loads("e1", {"0": 0.1}, ["0"], now=1.0)
+    seed_loads(namespace, loads, [("0", 1.0, 0.5)], now=1.0, age_s=age_s)
     once = loads.entries(["0"])
-    seed_loads(namespace, loads, [("0", 1.0, 0.5)], 1.0, age_s)
+    seed_loads(namespace, loads, [("0", 1.0, 0.5)], now=1.0, age_s=age_s)
     assert loads.entries(["0"]) == once
     assert loads.smoothed("0") == pytest.approx(expected, abs=0.01)
 
 
 def test_a_requested_load_checkpoint_starts_soon_unless_one_is_being_written():
+    # A checkpoint replicates the leader's smoothed loads. `request` takes the current time.
     checkpoint = World().soft.checkpoint
     checkpoint.request(100.0)
     assert checkpoint.next_at == 102.0  # `REQUEST_DELAY_S` later
+    # While one is being written, even an earlier request does not bring the next one forward.
     checkpoint.writing = iter(())
     checkpoint.request(0.0)
     assert checkpoint.next_at == 102.0

@@ -3,6 +3,8 @@
 A voluntary move is one made only for balance, unlike the moves of a drain or failover. Fine tuning
 is the routine kind of balancing; it starts at `tuning_from`, once enough loads have been reported.
 The leader's term begins at `NOW`.
+
+`settled` runs a simulated `World` until every shard is running, and `run` takes virtual seconds.
 """
 
 import pytest
@@ -39,35 +41,39 @@ def skip_reason(state: ClusterState, soft: SoftState, now: float = NOW, at_ms: i
 
 
 def test_no_voluntary_move_is_made_while_off_paused_or_without_executors() -> None:
-    assert skip_reason(empty(1), new_soft_state(empty(1))) == "no_executors"
-    state = fleet(1, 1)
+    assert skip_reason(empty(shards=1), new_soft_state(empty(shards=1))) == "no_executors"
+    state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
+    # A pause with an end time lasts until exactly that time.
     applied(state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0, until_ms=AT_MS + 1))
     assert skip_reason(state, soft) == "paused"
     assert skip_reason(state, soft, at_ms=AT_MS + 1) == ""
+    # A pause without an end time never expires.
     applied(state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     assert skip_reason(state, soft, at_ms=10**15) == "paused"
+    # A balancer that is both paused and off is reported as off.
     applied(state, set_policy(balancer(mode=BalancerMode.OFF)))
     assert skip_reason(state, soft) == "off"
 
 
 def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> None:
-    state = fleet(1, 1, policy=balancer(by=BalanceBy.LOAD))
+    state = fleet(executors=1, shards=1, policy=balancer(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     soft.balancer.tuning_from = NOW
+    # No load has been reported yet. One report makes the loads fresh.
     assert skip_reason(state, soft) == "stale_data"
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
     assert skip_reason(state, soft) == ""
     # Heartbeats are due every 2 s. The second one renews the lease but reports no load.
-    old = NOW + STALE_AFTER_INTERVALS * 2.0 + 0.1
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=2, received_at=old))
-    assert skip_reason(state, soft, old) == "stale_data"
+    stale_at = NOW + STALE_AFTER_INTERVALS * 2.0 + 0.1
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=2, received_at=stale_at))
+    assert skip_reason(state, soft, stale_at) == "stale_data"
     # After half of its 10 s lease without a heartbeat, the executor is silent.
-    assert skip_reason(state, soft, old + 5.1) == "suspect_executor"
+    assert skip_reason(state, soft, stale_at + 5.1) == "suspect_executor"
 
 
 def test_the_last_pass_is_recorded_with_its_reason() -> None:
-    world = settled(World(2, 8, policy=quick_policy()))
+    world = settled(World(executors=2, shards=8, policy=quick_policy()))
     soft = world.soft
     world.apply_command(c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     world.run(15)
@@ -76,6 +82,7 @@ def test_the_last_pass_is_recorded_with_its_reason() -> None:
     world.apply_command(c.ResumeBalancer(namespace=NS))
     world.run(5)
     assert soft.balancer.last_pass.plan is not None
+    # The pass ran, and found the load already even.
     assert soft.balancer.last_pass.plan.stop is StopReason.LEVEL
 
 
@@ -83,27 +90,34 @@ def test_the_last_pass_is_recorded_with_its_reason() -> None:
 def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
     horizon_s: float, wait_s: float
 ) -> None:
-    """Loads are averaged over the horizon. The wait is capped, and follows a wait of one lease."""
+    """The horizon is the period over which loads are averaged.
+
+    A new leader first waits for one lease, and then for half the horizon, but at most for
+    `SAMPLE_MAX_S`.
+    """
     policy = balancer(smoothing_horizon_s=horizon_s)
-    taken_over = new_soft_state(fleet(2, 8, policy=policy))
-    assert taken_over.balancer.tuning_from == NOW + policy.lease_ttl_s + wait_s
+    with_owners = new_soft_state(fleet(executors=2, shards=8, policy=policy))
+    assert with_owners.balancer.tuning_from == NOW + policy.lease_ttl_s + wait_s
     # Without assigned shards there are no loads to wait for.
-    nothing_owned = new_soft_state(fleet(2, 8, policy=policy, are_placed=False))
+    nothing_owned = new_soft_state(fleet(executors=2, shards=8, policy=policy, are_placed=False))
     assert (
         nothing_owned.balancer.tuning_from
-        == taken_over.balancer.next_pass_at
+        == with_owners.balancer.next_pass_at
         == NOW + policy.lease_ttl_s
     )
 
 
 @pytest.mark.parametrize("hold", ["pinned", "cooling", "unmeasured", "parked", "moving"])
 def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
+    """Shard 0 is on the overloaded e1, but `hold` names a reason why it may not move."""
     # One shard of sixty may be unmeasured without the loads as a whole being stale.
-    state = fleet(2, 60, policy=balancer(move_budget_ratio=1.0))
+    state = fleet(executors=2, shards=60, policy=balancer(move_budget_ratio=1.0))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     for executor, load in (("e1", 3.0), ("e2", 1.0)):
-        reported = {key: ReportedShard(1, load) for key in namespace_of(state).owned(executor)}
+        reported = {
+            key: ReportedShard(epoch=1, load=load) for key in namespace_of(state).owned(executor)
+        }
         if hold == "unmeasured":
             reported.pop("0", None)
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
@@ -111,11 +125,12 @@ def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
         case "pinned":
             applied(state, pin("0", "e1"))
         case "cooling":
-            soft.balancer.start_cooldown("0", 100, NOW)
+            soft.balancer.start_cooldown("0", seconds=100, now=NOW)
         case "parked":
             applied(state, park("0"))
         case "moving":
             start(state, "0", "e2", Cause.OPERATOR)
+    # Make a pass due now, without the new leader's usual wait.
     soft.balancer.next_pass_at = soft.balancer.tuning_from = NOW
     commands = controller.step(state, NOW, AT_MS).commands
     moves = [

@@ -3,6 +3,9 @@
 In a handoff the owner must release (stop) the shard within 30 s. Otherwise the leader marks the
 release as overdue and no longer renews that shard's lease. A heartbeat's `stopping` lists the
 shards whose stops are queued or still within their time, in the owner's order.
+
+`fleet` deals shards to e1, e2, ... in turn, and `start` begins a handoff. `plan_deadlines` returns
+the commands that are due at a given time.
 """
 
 import json
@@ -24,22 +27,24 @@ def failed_stop_events(state):
     return [event for event in namespace_of(state).events if event.kind is EventKind.STOP_FAILED]
 
 
-def test_a_release_is_overdue_only_once_its_owner_no_longer_lists_it():
-    state = fleet(2, 2)
+def test_a_release_is_overdue_only_once_its_owner_no_longer_reports_it_as_stopping():
+    state = fleet(executors=2, shards=2)
     namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
     start(state, "0", "e2")
     soft.track_handoffs(namespace, NOW)
+    # After 100 s the release is far past its 30 s, but the owner still reports the stop.
     soft.record_heartbeat(namespace, build_heartbeat(stopping=("0",)))
     assert plan_deadlines(namespace, soft, NOW + 100, AT_MS) == []
     assert next_deadline(namespace, soft, NOW + 100) is None
+    # The next heartbeat lists no stop, although the release was not acknowledged.
     soft.record_heartbeat(namespace, build_heartbeat(sequence=2))
     (command,) = plan_deadlines(namespace, soft, NOW + 100, AT_MS)
     assert isinstance(command, c.MarkOverdue)
 
 
 def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     namespace = namespace_of(state)
     start(state, "0", "e2")
     soft = SoftState(namespace, NOW)
@@ -51,10 +56,11 @@ def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
 
 
 def test_a_leaving_executor_hands_off_stopped_shards_first_and_the_rest_in_its_stop_order():
-    state = fleet(2, 8, policy=Policy(drain_in_flight=3))
+    state = fleet(executors=2, shards=8, policy=Policy(drain_in_flight=3))
     namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
     first, second, third, stopped = sorted(namespace.owned("e1"))
+    # A leaving executor's shard that is missing from `stopping` counts as already stopped.
     soft.record_heartbeat(namespace, build_heartbeat(stopping=(third, second, first)))
     applied(state, leaving("e1"))
     (command,) = plan_required_moves(namespace, soft, NOW, AT_MS)
@@ -65,10 +71,11 @@ def test_a_leaving_executor_hands_off_stopped_shards_first_and_the_rest_in_its_s
 def test_an_overdue_stop_that_never_ends_is_counted_and_emits_an_event_if_requested():
     # Log entries written before storage format 3 lack this flag and must emit no event.
     for records_failures in (False, True):
-        state = fleet(2, 2)
+        state = fleet(executors=2, shards=2)
         controller, claim = Controller(state, NOW), Claim("0", epoch(state))
         start(state, "0", "e2")
         overdue(state)
+        # The shard's lease has run out without an acknowledgement, so the leader ends the release.
         command = c.FinishOverdue(
             namespace=NS, claims=(claim,), at_ms=AT_MS, records_failures=records_failures
         )
@@ -77,19 +84,23 @@ def test_an_overdue_stop_that_never_ends_is_counted_and_emits_an_event_if_reques
             (failure.shard, failure.epoch, failure.executor, failure.cause)
             for failure in failed_stop_events(state)
         ]
-        assert events == [("0", claim.epoch, "e1", "late")] * records_failures
+        assert events == ([("0", claim.epoch, "e1", "late")] if records_failures else [])
         assert controller.soft_state(namespace_of(state), NOW).stats.failed_stops_total["late"] == 1
 
 
 def test_many_unfinished_stops_share_events_that_name_them_all():
     # Long keys that need JSON escaping, so that their list does not fit in one event.
-    state, keys = fleet(1, 1), [f'é"\\{number}'.ljust(100, '"') for number in range(63)]
+    state, keys = (
+        fleet(executors=1, shards=1),
+        [f'é"\\{number}'.ljust(100, '"') for number in range(63)],
+    )
     stops = [c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in keys]
     # A stop with an error text gets an event of its own.
     stops.append(c.FailedStop("gone", 8, StopFailure.ERROR, "disk full"))
     applied(state, c.RecordFailedStops(namespace=NS, executor="e9", stops=tuple(stops), at_ms=1))
     *shared, single = failed_stop_events(state)
     assert [key for event in shared for key in json.loads(event.detail)] == keys
+    assert sum(event.count for event in shared) == len(keys)
     # On average, a shared event names more than four shards.
-    assert sum(event.count for event in shared) == len(keys) > 4 * len(shared)
+    assert len(keys) > 4 * len(shared)
     assert (single.shard, single.epoch, single.detail) == ("gone", 8, "disk full")

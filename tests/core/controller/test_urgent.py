@@ -4,6 +4,10 @@ Routine balancing (fine tuning) moves only a few shards per minute. An urgent re
 the fleet changes, at an operator's request, or when an executor has been saturated (at its
 capacity) for `SATURATED_S` or far above the others for `HOT_S`. `urgency.trigger` is set while one
 is in progress. `World` simulates the executors; `run` takes virtual seconds.
+
+`settled` runs the world until every shard is running, `elect` starts a new leader, `counts` is the
+number of shards by executor, and `moved(since)` lists the shards that changed owner. The balancer
+normally uses smoothed loads, which are long-term averages and lag behind a sudden change.
 """
 
 import pytest
@@ -17,12 +21,12 @@ from tests.core.controller_world import World, settled
 
 def scaled_out_world(load=lambda _: 1.0, **policy):
     """e1 owns all 24 shards, and the empty executor "new" has just been started."""
-    world = settled(World(1, 24, policy=balancer(**policy), load=load)).run(30)
+    world = settled(World(executors=1, shards=24, policy=balancer(**policy), load=load)).run(30)
     world.add("new")
     return world
 
 
-def one_heavy(key):
+def load_with_one_heavy_shard(key):
     """Shard 0 has as much load as the other 23 together."""
     return 23.0 if key == "0" else 1.0
 
@@ -33,9 +37,9 @@ def one_heavy(key):
         # A load of None is not reported. `counts` is the sorted number of shards per executor.
         (BalanceBy.AUTO, lambda _: None, [12, 12]),
         (BalanceBy.AUTO, lambda _: 0.0, [12, 12]),
-        (BalanceBy.AUTO, one_heavy, [1, 23]),
-        (BalanceBy.COUNT, one_heavy, [12, 12]),
-        (BalanceBy.LOAD, one_heavy, [1, 23]),
+        (BalanceBy.AUTO, load_with_one_heavy_shard, [1, 23]),
+        (BalanceBy.COUNT, load_with_one_heavy_shard, [12, 12]),
+        (BalanceBy.LOAD, load_with_one_heavy_shard, [1, 23]),
         (BalanceBy.LOAD, lambda _: None, [0, 24]),
     ],
 )
@@ -49,7 +53,9 @@ def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load, count
 
 def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
     world = scaled_out_world(lambda key: 1.0 if int(key) < 16 else None).run(20)
+    # Shards 16 to 23 report no load.
     assert world.soft.loads.smoothed("23") == 0.0
+    # The 16 shards that do report a load are split evenly.
     assert sum(int(key) < 16 for key in world.namespace.owned("new")) == 8
 
 
@@ -61,7 +67,8 @@ def test_a_users_budget_caps_urgent_moves(policy):
 
 def test_a_new_leader_finishes_a_scale_out():
     world = scaled_out_world()
-    world.run_until(lambda w: w.counts.get("new") == 4, 10)
+    # The leader changes when the new executor has 4 of its 12 shards.
+    world.run_until(lambda w: w.counts.get("new") == 4, within_s=10)
     world.elect()
     assert world.run(HOT_S + 30).counts["new"] == 12
 
@@ -72,7 +79,9 @@ def world_after_load_shift(capacity, **policy):
     Returns the world and the changed loads by key, which a test can change again.
     """
     loads = {}
-    world = World(2, 12, policy=balancer(**policy), load=lambda key: loads.get(key, 1.0))
+    world = World(
+        executors=2, shards=12, policy=balancer(**policy), load=lambda key: loads.get(key, 1.0)
+    )
     for member in world.members.values():
         member.capacity = capacity
     settled(world).run(200)
@@ -85,13 +94,15 @@ def world_after_load_shift(capacity, **policy):
 @pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (25.0, HOT_S)])
 def test_lasting_overload_is_relieved_by_recent_load(capacity, wait_s):
     world, _ = world_after_load_shift(capacity)
+    # Nothing has moved 10 s before the wait ends. Two shards have moved 30 s after it.
     assert world.run(wait_s - 10).counts == {"e1": 6, "e2": 6}
     assert world.run(40).counts == {"e1": 4, "e2": 8}  # a load of 12 each
 
 
 def test_short_repeated_overloads_move_nothing():
-    world, loads = world_after_load_shift(15.0)
+    world, loads = world_after_load_shift(capacity=15.0)
     started_at = world.now
+    # Four times, e1 is saturated for half of the required time, and then recovers.
     for load in [3.0, 1.0, 1.0] * 4:
         loads.update(dict.fromkeys(loads, load))
         world.run(SATURATED_S / 2)
@@ -99,7 +110,7 @@ def test_short_repeated_overloads_move_nothing():
 
 
 def test_a_shift_that_reverses_is_not_followed_again():
-    world, loads = world_after_load_shift(25.0)
+    world, loads = world_after_load_shift(capacity=25.0)
     counts = []
     for load in (3.0, 1.0, 3.0):
         loads.update(dict.fromkeys(loads, load))
@@ -110,44 +121,56 @@ def test_a_shift_that_reverses_is_not_followed_again():
 
 
 def test_nothing_moves_when_every_executor_is_cordoned():
-    world, _ = world_after_load_shift(15.0)
+    world, _ = world_after_load_shift(capacity=15.0)
     for name in world.members:
         world.apply_command(cordon(name))
     assert world.run(2 * SATURATED_S).counts == {"e1": 6, "e2": 6}
 
 
 def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
-    world = settled(World(1, 4)).run(10)
+    world = settled(World(executors=1, shards=4)).run(10)
     assert not world.soft.is_saturated(world.namespace, "e1")
+    # Lag counts as saturation only if several reports in a row show it.
     for _ in range(10):
         world.soft.loads.observe_process("e1", ProcessSignals(event_loop_lag_s=1.0))
     assert world.soft.is_saturated(world.namespace, "e1")
 
 
 def test_an_operator_can_start_a_rebalance():
-    world, _ = world_after_load_shift(25.0)
+    world, _ = world_after_load_shift(capacity=25.0)
     world.run(60).soft.balancer.request_rebalance(world.now)
     # After 60 s the smoothed loads reflect only part of the rise, so one move evens them out.
     assert world.run(10).counts == {"e1": 5, "e2": 7}
+    # The rebalance has ended.
     assert world.soft.balancer.urgency.trigger is None
 
 
 def test_a_rebalance_ends_if_only_a_swap_would_help_and_the_handoff_limit_forbids_it():
     # e1 has 6 + 6 and e2 has 4 + 4. A swap needs two handoffs at once.
     loads = {"0": 6.0, "1": 4.0, "2": 6.0, "3": 4.0}
-    world = settled(World(2, 4, policy=balancer(max_in_flight=1), load=loads.get)).run(30)
+    world = settled(
+        World(executors=2, shards=4, policy=balancer(max_in_flight=1), load=loads.get)
+    ).run(30)
     world.soft.balancer.request_rebalance(world.now)
     assert world.run(10).soft.balancer.urgency.trigger is None
 
 
 @pytest.mark.parametrize("age_s", [0.0, SHIFT_MEMORY_S])
 @pytest.mark.parametrize("is_saturated", [False, True])
-def test_recent_shifts_delay_relief_unless_saturated(age_s, is_saturated):
-    """A shift is a lasting change of loads. Repeated ones lengthen the wait, until forgotten."""
+def test_recent_load_shifts_delay_an_urgent_rebalance_unless_the_executor_is_saturated(
+    age_s, is_saturated
+):
+    """A shift is a lasting change of loads.
+
+    Repeated shifts lengthen the wait for a hot executor beyond `HOT_S`, but not the wait for a
+    saturated one. They are forgotten after `SHIFT_MEMORY_S`. Here four happened `age_s` ago.
+    """
     urgency = UrgencyTracker()
     for _ in range(4):
-        urgency.record_shift([], -age_s)
+        urgency.record_shift(discarded=[], now=-age_s)
     for now in range(int(HOT_S) + 5):
         # Executor "a" is overloaded throughout. At most 10 s count between two observations.
-        urgency.observe_overload({"a": is_saturated}, now, 10.0)
-    assert (urgency.trigger is not None) == (is_saturated or age_s > 0)
+        urgency.observe_overload({"a": is_saturated}, now, gap_max_s=10.0)
+    has_started = urgency.trigger is not None
+    are_shifts_forgotten = age_s > 0
+    assert has_started == (is_saturated or are_shifts_forgotten)

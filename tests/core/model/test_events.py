@@ -4,6 +4,11 @@ Events tell operators what happened in a namespace; a repeated command that chan
 none. An event's id combines the revision of its commit with an index, and `position_at(revision)`
 is the position after all events of that revision. In `fleet(executors, shards)`, shards are dealt
 to e1, e2, ... in turn, so e1 owns shard 0.
+
+`start` begins a handoff and `release` acknowledges the owner's stop. With the `WARM` policy, the
+target first warms the shard up. `overdue` marks a stop that missed its deadline, and `finish` then
+completes the handoff without the owner. `close` removes an executor, and `inherit` passes shards to
+its next incarnation.
 """
 
 from dataclasses import replace
@@ -71,8 +76,6 @@ from tests.core.builders import (
     update,
 )
 
-K = EventKind
-
 
 def all_events(state: ClusterState) -> list[Event]:
     return list(namespace_of(state).events)
@@ -95,90 +98,94 @@ def summary_of(events: list[Event]) -> list[tuple[object, ...]]:
 
 
 def test_join_event_has_host_and_incarnation() -> None:
-    state = empty(3)
+    state = empty(shards=3)
     (event,) = apply_and_get_events(state, join("e1"))
     assert event == Event(
         id=event.id,
         at_ms=AT_MS,
-        kind=K.EXECUTOR_JOINED,
+        kind=EventKind.EXECUTOR_JOINED,
         executor="e1",
         host="h1",
         detail="e1-1",
     )
+    # A repeated join emits nothing.
     assert apply_and_get_events(state, join("e1")) == []
 
 
 def test_restart_and_inheritance_emit_events() -> None:
-    state = fleet(1, 3)
+    state = fleet(executors=1, shards=3)
     restarted = apply_and_get_events(state, join("e1", "e1-2"))
-    assert summary_of(restarted) == [(K.EXECUTOR_RESTARTED, None, "e1", None, "", 3)]
+    assert summary_of(restarted) == [(EventKind.EXECUTOR_RESTARTED, None, "e1", None, "", 3)]
     assert restarted[0].detail == "e1-2 after e1-1"
     assert summary_of(apply_and_get_events(state, inherit("e1"))) == [
-        (K.SHARDS_INHERITED, None, "e1", None, "", 3)
+        (EventKind.SHARDS_INHERITED, None, "e1", None, "", 3)
     ]
     # The predecessor is known to be dead, so its shards are inherited in the same command.
     proven = apply_and_get_events(state, join("e1", "e1-3", dead="e1-2"))
-    assert [e.kind for e in proven] == [K.EXECUTOR_RESTARTED, K.SHARDS_INHERITED]
+    assert [e.kind for e in proven] == [EventKind.EXECUTOR_RESTARTED, EventKind.SHARDS_INHERITED]
 
 
 def test_loss_and_leave_emit_one_event_each() -> None:
-    state = fleet(3, 9)
+    state = fleet(executors=3, shards=9)
     assert summary_of(apply_and_get_events(state, close("e1", ("0", "e2")))) == [
-        (K.EXECUTOR_LOST, None, "e1", None, "expired", 3)
+        (EventKind.EXECUTOR_LOST, None, "e1", None, "expired", 3)
     ]
     # e2 has its own three shards and shard 0.
     assert summary_of(apply_and_get_events(state, close("e2", cause=CloseCause.LEFT))) == [
-        (K.EXECUTOR_LEFT, None, "e2", None, "left", 4)
+        (EventKind.EXECUTOR_LEFT, None, "e2", None, "left", 4)
     ]
 
 
 def test_leaving_and_becoming_active_again_are_each_emitted_once() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     assert summary_of(apply_and_get_events(state, leaving("e1"))) == [
-        (K.EXECUTOR_LEAVING, None, "e1", None, "", 2)
+        (EventKind.EXECUTOR_LEAVING, None, "e1", None, "", 2)
     ]
     assert apply_and_get_events(state, leaving("e1")) == []
     command = update("e1")
     assert summary_of(apply_and_get_events(state, command, command)) == [
-        (K.EXECUTOR_STAYING, None, "e1", None, "", 2)
+        (EventKind.EXECUTOR_STAYING, None, "e1", None, "", 2)
     ]
 
 
 def test_eviction_emits_request_and_completion() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     action = replace(evict("e1"), by="ops", reason="sick", at_ms=7)
     (event,) = apply_and_get_events(state, action)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
-        K.EXECUTOR_EVICTED,
+        EventKind.EXECUTOR_EVICTED,
         "ops",
         "sick",
         7,
     )
     assert apply_and_get_events(state, action) == []
     assert summary_of(apply_and_get_events(state, close("e1", cause=CloseCause.EVICTED))) == [
-        (K.EXECUTOR_CLOSED, None, "e1", None, "evicted", 2)
+        (EventKind.EXECUTOR_CLOSED, None, "e1", None, "evicted", 2)
     ]
 
 
 def test_evicted_successor_closes_when_predecessor_expires() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
+    # e1-2 is evicted while it still waits for the lease of e1-1, so it inherits nothing.
     applied(state, join("e1", "e1-2"))
     applied(state, evict("e1"))
-    assert [e.kind for e in apply_and_get_events(state, inherit("e1"))] == [K.EXECUTOR_CLOSED]
+    assert [e.kind for e in apply_and_get_events(state, inherit("e1"))] == [
+        EventKind.EXECUTOR_CLOSED
+    ]
 
 
 def test_lost_target_emits_handoff_abort() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     start(state, "0", "e2")
     lost = apply_and_get_events(state, close("e2"))
-    assert (K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1) in summary_of(lost)
+    assert (EventKind.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1) in summary_of(lost)
 
 
 # Shards.
 
 
 def test_placements_share_one_event() -> None:
-    state = fleet(2, 100, are_placed=False)
+    state = fleet(executors=2, shards=100, are_placed=False)
 
     def assign(*keys: int) -> c.AssignShards:
         return c.AssignShards(
@@ -188,17 +195,20 @@ def test_placements_share_one_event() -> None:
             at_ms=AT_MS,
         )
 
+    # An event for many shards has only their number.
     assert summary_of(apply_and_get_events(state, assign(*range(90)))) == [
-        (K.SHARDS_PLACED, None, None, None, "placed", 90)
+        (EventKind.SHARDS_PLACED, None, None, None, "placed", 90)
     ]
+    # An event for one shard names it, its owner and its epoch.
     single = apply_and_get_events(state, assign(91))
-    assert summary_of(single) == [(K.SHARDS_PLACED, "91", None, "e2", "placed", 1)]
+    assert summary_of(single) == [(EventKind.SHARDS_PLACED, "91", None, "e2", "placed", 1)]
     assert single[0].epoch == epoch(state, "91")
+    # Repeating the placement emits nothing.
     assert apply_and_get_events(state, assign(91)) == []
 
 
 def test_handoff_emits_start_and_finish() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     started = apply_and_get_events(
         state,
         c.StartHandoffs(
@@ -207,108 +217,117 @@ def test_handoff_emits_start_and_finish() -> None:
             at_ms=AT_MS,
         ),
     )
-    assert summary_of(started) == [(K.HANDOFF_STARTED, "0", "e1", "e2", "drain", 1)]
+    assert summary_of(started) == [(EventKind.HANDOFF_STARTED, "0", "e1", "e2", "drain", 1)]
     finished = apply_and_get_events(state, ack("e1", released=[("0", epoch(state))]))
-    assert summary_of(finished) == [(K.HANDOFF_FINISHED, "0", "e1", "e2", "drain", 1)]
+    assert summary_of(finished) == [(EventKind.HANDOFF_FINISHED, "0", "e1", "e2", "drain", 1)]
     assert finished[0].epoch == epoch(state)
 
 
 def test_abort_event_has_reason() -> None:
-    state = fleet(2, 2, policy=WARM)
+    state = fleet(executors=2, shards=2, policy=WARM)
     start(state, "0", "e2")
     position = position_at(namespace_of(state).revision)
     abort(state, "0")
     (event,) = namespace_of(state).events.after(position)
-    assert (event.kind, event.executor, event.target) == (K.HANDOFF_ABORTED, "e1", "e2")
+    assert (event.kind, event.executor, event.target) == (EventKind.HANDOFF_ABORTED, "e1", "e2")
     assert event.detail
 
 
 def test_failed_warmup_and_cordoned_target_each_emit_a_handoff_abort() -> None:
-    state = fleet(2, 2, policy=WARM)
+    state = fleet(executors=2, shards=2, policy=WARM)
+    # The target fails to warm the shard up.
     start(state, "0", "e2")
     failed = apply_and_get_events(state, ack("e2", failed=[("0", epoch(state))]))
-    assert [e.kind for e in failed] == [K.START_FAILED, K.HANDOFF_ABORTED]
+    assert [e.kind for e in failed] == [EventKind.START_FAILED, EventKind.HANDOFF_ABORTED]
+    # The target warms the shard up, but was cordoned meanwhile.
     start(state, "0", "e2")
     applied(state, cordon("e2"))
     events = apply_and_get_events(state, ack("e2", prepared=[("0", epoch(state))]))
-    assert summary_of(events) == [(K.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1)]
+    assert summary_of(events) == [(EventKind.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1)]
 
 
 def test_failed_start_event_names_executor() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     failed = apply_and_get_events(state, ack("e1", failed=[("0", epoch(state))]))
-    assert summary_of(failed) == [(K.START_FAILED, "0", "e1", None, "", 1)]
+    assert summary_of(failed) == [(EventKind.START_FAILED, "0", "e1", None, "", 1)]
 
 
 def test_overdue_release_is_emitted_once_and_then_its_finish() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     start(state, "0", "e2")
     position = position_at(namespace_of(state).revision)
     overdue(state)
     overdue(state)
     finish(state)
     assert summary_of(list(namespace_of(state).events.after(position))) == [
-        (K.HANDOFF_OVERDUE, "0", "e1", "e2", "balance", 1),
-        (K.HANDOFF_FINISHED, "0", "e1", "e2", "balance", 1),
+        (EventKind.HANDOFF_OVERDUE, "0", "e1", "e2", "balance", 1),
+        (EventKind.HANDOFF_FINISHED, "0", "e1", "e2", "balance", 1),
     ]
 
 
 def test_move_event_has_operator_and_reason() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     action = replace(move("0", "e2"), by="ops", reason="hot")
     events = apply_and_get_events(state, action)
     assert summary_of(events) == [
-        (K.MOVE_ORDERED, "0", "e1", "e2", "", 1),
-        (K.HANDOFF_STARTED, "0", "e1", "e2", "operator", 1),
+        (EventKind.MOVE_ORDERED, "0", "e1", "e2", "", 1),
+        (EventKind.HANDOFF_STARTED, "0", "e1", "e2", "operator", 1),
     ]
     assert (events[0].by, events[0].reason) == ("ops", "hot")
     assert apply_and_get_events(state, action) == []
 
 
 def test_moving_unassigned_shard_emits_placement() -> None:
-    state = fleet(2, 2, are_placed=False)
+    state = fleet(executors=2, shards=2, are_placed=False)
     assert [e.kind for e in apply_and_get_events(state, move("0", "e2"))] == [
-        K.MOVE_ORDERED,
-        K.SHARDS_PLACED,
+        EventKind.MOVE_ORDERED,
+        EventKind.SHARDS_PLACED,
     ]
 
 
 def test_park_emits_request_and_completion() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
+    # The request emits one event, and none if it is repeated.
     parked = replace(park("0", "poison"), by="ops", at_ms=5)
     (event,) = apply_and_get_events(state, parked)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
-        K.SHARD_PARKED,
+        EventKind.SHARD_PARKED,
         "ops",
         "poison",
         5,
     )
     assert apply_and_get_events(state, parked) == []
+    # The owner's stop emits a finished handoff without a target.
     position = position_at(namespace_of(state).revision)
     release(state)
     (stopped,) = namespace_of(state).events.after(position)
-    assert (stopped.kind, stopped.target, stopped.detail) == (K.HANDOFF_FINISHED, None, "parked")
+    assert (stopped.kind, stopped.target, stopped.detail) == (
+        EventKind.HANDOFF_FINISHED,
+        None,
+        "parked",
+    )
+    # Unparking also emits one event, and none if it is repeated.
     (event,) = apply_and_get_events(state, replace(unpark("0"), by="ops", reason="fixed"))
-    assert (event.kind, event.by, event.reason) == (K.SHARD_UNPARKED, "ops", "fixed")
+    assert (event.kind, event.by, event.reason) == (EventKind.SHARD_UNPARKED, "ops", "fixed")
     assert apply_and_get_events(state, unpark("0")) == []
 
 
 def test_retirement_is_emitted_once() -> None:
-    state = fleet(2, 2, kind=NamespaceKind.OPEN)
+    state = fleet(executors=2, shards=2, kind=NamespaceKind.OPEN)
     (event,) = apply_and_get_events(state, replace(retire("0"), by="ops"))
-    assert (event.kind, event.shard, event.by) == (K.SHARD_RETIRED, "0", "ops")
+    assert (event.kind, event.shard, event.by) == (EventKind.SHARD_RETIRED, "0", "ops")
     assert apply_and_get_events(state, retire("0")) == []
     position = position_at(namespace_of(state).revision)
     release(state)
     (entry,) = namespace_of(state).events.after(position)
-    assert (entry.kind, entry.shard, entry.detail) == (K.HANDOFF_FINISHED, "0", "retired")
+    assert (entry.kind, entry.shard, entry.detail) == (EventKind.HANDOFF_FINISHED, "0", "retired")
 
 
 def test_pin_events_have_operator_and_reason() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     (event,) = apply_and_get_events(state, replace(pin("0", "e2"), by="ops"))
     assert (event.kind, event.shard, event.executor, event.target, event.by, event.reason) == (
-        K.SHARD_PINNED,
+        EventKind.SHARD_PINNED,
         "0",
         "e1",
         "e2",
@@ -316,7 +335,7 @@ def test_pin_events_have_operator_and_reason() -> None:
         "cache",
     )
     assert apply_and_get_events(state, pin("0", "e2")) == []
-    assert [e.kind for e in apply_and_get_events(state, unpin("0"))] == [K.SHARD_UNPINNED]
+    assert [e.kind for e in apply_and_get_events(state, unpin("0"))] == [EventKind.SHARD_UNPINNED]
     assert apply_and_get_events(state, unpin("0")) == []
 
 
@@ -324,17 +343,18 @@ def test_pin_events_have_operator_and_reason() -> None:
 
 
 @pytest.mark.parametrize(
-    ("begin", "end", "kinds"),
+    ("begin", "end", "begin_kind", "end_kind"),
     [
-        (drain, undrain, (K.DRAIN_STARTED, K.DRAIN_ENDED)),
-        (cordon, uncordon, (K.CORDON_STARTED, K.CORDON_ENDED)),
+        (drain, undrain, EventKind.DRAIN_STARTED, EventKind.DRAIN_ENDED),
+        (cordon, uncordon, EventKind.CORDON_STARTED, EventKind.CORDON_ENDED),
     ],
 )
-def test_drain_and_cordon_events_name_target(begin, end, kinds) -> None:
-    state = fleet(2, 4)
+def test_drain_and_cordon_events_name_target(begin, end, begin_kind, end_kind) -> None:
+    state = fleet(executors=2, shards=4)
+    # Each command is applied twice but emits one event. Its count is e1's two shards.
     (event,) = apply_and_get_events(state, begin("e1"), begin("e1"))
     assert (event.kind, event.executor, event.host, event.by, event.count) == (
-        kinds[0],
+        begin_kind,
         "e1",
         None,
         "ops",
@@ -342,29 +362,30 @@ def test_drain_and_cordon_events_name_target(begin, end, kinds) -> None:
     )
     command = replace(end("e1"), by="ops", reason="done", at_ms=9)
     (event,) = apply_and_get_events(state, command, command)
-    assert (event.kind, event.by, event.reason, event.at_ms) == (kinds[1], "ops", "done", 9)
+    assert (event.kind, event.by, event.reason, event.at_ms) == (end_kind, "ops", "done", 9)
+    # An action on a host names the host instead of an executor.
     (event,) = apply_and_get_events(state, begin("h2", TargetKind.HOST))
     assert (event.executor, event.host, event.count) == (None, "h2", 2)
 
 
 def test_policy_event_lists_changed_fields() -> None:
-    state = empty(1)
+    state = empty(shards=1)
     policy = Policy(lease_ttl_s=5.0, balancer=BalancerPolicy(interval_s=9.0))
     (event,) = apply_and_get_events(state, replace(set_policy(policy), by="ops"))
-    assert (event.kind, event.by) == (K.POLICY_CHANGED, "ops")
+    assert (event.kind, event.by) == (EventKind.POLICY_CHANGED, "ops")
     assert event.detail == "lease_ttl_s 10.0 -> 5.0, balancer.interval_s 5.0 -> 9.0"
     assert apply_and_get_events(state, set_policy(policy)) == []
 
 
 def test_pause_emits_events() -> None:
-    state = empty(1)
+    state = empty(shards=1)
     pause = c.PauseBalancer(namespace=NS, reason="fair", by="ops", at_ms=1)
     resume = c.ResumeBalancer(namespace=NS, reason="over", by="ops", at_ms=2)
     assert [
         (e.kind, e.by, e.reason) for e in apply_and_get_events(state, pause, pause, resume, resume)
     ] == [
-        (K.BALANCER_PAUSED, "ops", "fair"),
-        (K.BALANCER_RESUMED, "ops", "over"),
+        (EventKind.BALANCER_PAUSED, "ops", "fair"),
+        (EventKind.BALANCER_RESUMED, "ops", "over"),
     ]
 
 
@@ -372,7 +393,7 @@ def test_pause_emits_events() -> None:
 
 
 def test_refusals_and_dry_runs_leave_no_event() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     before = all_events(state)
     refused(state, move("0", "e9"))
     refused(state, close("e9"))
@@ -382,7 +403,7 @@ def test_refusals_and_dry_runs_leave_no_event() -> None:
 
 
 def test_idempotent_retry_emits_no_second_event() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     # `Once` gives a command an idempotency key. A move emits its order and its handoff's start.
     once = c.Once(key="k", digest="d", command=move("0", "e2"))
     assert len(apply_and_get_events(state, once)) == 2
@@ -393,7 +414,7 @@ def test_idempotent_retry_emits_no_second_event() -> None:
 
 
 def test_ids_are_unique_and_increase_even_across_a_recreated_namespace() -> None:
-    state = fleet(3, 6)
+    state = fleet(executors=3, shards=6)
     start(state, "0", "e2")
     release(state)
     first = all_events(state)
@@ -405,7 +426,7 @@ def test_ids_are_unique_and_increase_even_across_a_recreated_namespace() -> None
     assert all(revision_of(event.id) <= namespace_of(state).revision for event in all_events(state))
 
 
-def test_ids_fit_the_largest_commit() -> None:
+def test_one_revision_has_enough_ids_for_the_most_events_that_a_commit_can_emit() -> None:
     # The right side is the number of ids that one revision has.
     assert len(EventKind) * EVENTS_PER_KIND_MAX <= position_at(0) + 1
 
@@ -415,29 +436,37 @@ def build_event(kind: EventKind, number: int, **changes: object) -> Event:
 
 
 def test_too_many_events_of_one_kind_in_a_commit_are_merged_into_one() -> None:
-    events = [build_event(K.HANDOFF_STARTED, n, target=f"e{n}") for n in range(EVENTS_PER_KIND_MAX)]
+    events = [
+        build_event(EventKind.HANDOFF_STARTED, n, target=f"e{n}")
+        for n in range(EVENTS_PER_KIND_MAX)
+    ]
     assert summarize(events) == events
-    one_more = build_event(K.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
-    other = build_event(K.START_FAILED, 1)
+    one_more = build_event(EventKind.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
+    other = build_event(EventKind.START_FAILED, 1)
     assert summarize([*events, other, one_more]) == [
-        Event(at_ms=AT_MS, kind=K.HANDOFF_STARTED, executor="e1", count=EVENTS_PER_KIND_MAX + 1),
+        Event(
+            at_ms=AT_MS,
+            kind=EventKind.HANDOFF_STARTED,
+            executor="e1",
+            count=EVENTS_PER_KIND_MAX + 1,
+        ),
         other,
     ]
 
 
 def test_bulk_move_emits_one_event() -> None:
-    state = fleet(2, 500)
+    state = fleet(executors=2, shards=500)
     moves = tuple(
         HandoffStart(k, epoch(state, k), "e2", Cause.DRAIN) for k in keys_owned_by(state, "e1")
     )
     command = c.StartHandoffs(namespace=NS, moves=moves, at_ms=AT_MS)
     assert summary_of(apply_and_get_events(state, command)) == [
-        (K.HANDOFF_STARTED, None, "e1", "e2", "drain", 250)
+        (EventKind.HANDOFF_STARTED, None, "e1", "e2", "drain", 250)
     ]
     claims = tuple(Claim(k, epoch(state, k)) for k in keys_owned_by(state, "e1"))
     acknowledged = replace(ack("e1"), released=claims)
     assert summary_of(apply_and_get_events(state, acknowledged)) == [
-        (K.HANDOFF_FINISHED, None, "e1", "e2", "drain", 250)
+        (EventKind.HANDOFF_FINISHED, None, "e1", "e2", "drain", 250)
     ]
 
 
@@ -448,27 +477,31 @@ def keys_owned_by(state: ClusterState, executor: str) -> list[str]:
 def test_routine_events_do_not_displace_others() -> None:
     """Routine events, such as handoffs, and all other events have separate limits."""
     ring = EventRing()
-    ring.add(1, [build_event(K.DRAIN_STARTED, 0)])
+    ring.add(1, [build_event(EventKind.DRAIN_STARTED, 0)])
     for revision in range(2, EVENTS_MAX + 3):
-        ring.add(revision, [build_event(K.HANDOFF_STARTED, revision)])
+        ring.add(revision, [build_event(EventKind.HANDOFF_STARTED, revision)])
     assert len(ring) == EVENTS_MAX + 1
     kinds = [event.kind for event in ring]
     # One handoff too many was added, so the oldest, of revision 2, is dropped. `forgotten` is the
     # id of the newest dropped event.
-    assert kinds[0] is K.DRAIN_STARTED
+    assert kinds[0] is EventKind.DRAIN_STARTED
     assert revision_of(ring.forgotten) == 2
     assert ring.last_revision == EVENTS_MAX + 2
-    # Filling the other half drops only the drain of revision 1, which is older than that.
+    # Filling the limit of the other events drops only the drain of revision 1. The newest dropped
+    # event is therefore still that of revision 2.
     for revision in range(EVENTS_MAX + 3, 2 * EVENTS_MAX + 3):
-        ring.add(revision, [build_event(K.DRAIN_STARTED, revision)])
+        ring.add(revision, [build_event(EventKind.DRAIN_STARTED, revision)])
     assert len(ring) == 2 * EVENTS_MAX
     assert revision_of(ring.forgotten) == 2
 
 
-def test_after_returns_later_commits() -> None:
+def test_the_log_returns_the_events_after_an_id_or_a_revision() -> None:
     ring = EventRing()
     for revision in (5, 9):
-        ring.add(revision, [build_event(K.SHARD_PARKED, 1), build_event(K.HANDOFF_STARTED, 2)])
+        ring.add(
+            revision,
+            [build_event(EventKind.SHARD_PARKED, 1), build_event(EventKind.HANDOFF_STARTED, 2)],
+        )
     ids = [event.id for event in ring]
     assert [revision_of(event_id) for event_id in ids] == [5, 5, 9, 9]
     assert [event.id for event in ring.after(ids[0])] == ids[1:]
@@ -477,16 +510,17 @@ def test_after_returns_later_commits() -> None:
 
 
 def test_long_texts_are_cut() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     txn = Transaction(namespace_of(state), 1)
-    txn.emit(K.SHARD_PARKED, AT_MS, reason="x" * 5000, detail="y" * 5000)
+    txn.emit(EventKind.SHARD_PARKED, AT_MS, reason="x" * 5000, detail="y" * 5000)
     (event,) = txn.events
     assert (len(event.reason), len(event.detail)) == (TEXT_CHARS_MAX, TEXT_CHARS_MAX)
 
 
 def test_snapshot_keeps_events_and_drop_marker() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     ring = namespace_of(state).events
+    # Pretend that the events up to id 3 were dropped.
     ring.forgotten = 3
     restored = NamespaceState.from_image(namespace_of(state).image())
     assert list(restored.events) == all_events(state)

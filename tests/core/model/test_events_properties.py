@@ -18,7 +18,7 @@ MAY_EMIT_NOTHING = (
     c.ImportShards,
     c.ReissueEpochs,
 )
-"""These need not emit an event, because there can be a million shards."""
+"""These commands may change shards without an event, because they can cover a million shards."""
 MAY_CHANGE_NOTHING = (c.NoteStrays, c.EndRestore, c.RecordFailedStops)
 """These emit an event without changing a table."""
 
@@ -64,9 +64,8 @@ def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None
             changed = {
                 fact for fact in before.keys() | after if before.get(fact) != after.get(fact)
             }
-            if not isinstance(command, (*MAY_EMIT_NOTHING, *MAY_CHANGE_NOTHING)) and not is_warm_up(
-                command
-            ):
+            is_exempt = isinstance(command, (*MAY_EMIT_NOTHING, *MAY_CHANGE_NOTHING))
+            if not is_exempt and not acknowledges_warm_up(command):
                 assert bool(events) == bool(changed), f"walk {seed}: {command}: {changed}, {events}"
             if isinstance(outcome, c.Refused):
                 assert events == [], f"walk {seed}: {command}"
@@ -76,8 +75,8 @@ def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None
     assert len(counts) >= 25, sorted(counts)
 
 
-def is_warm_up(command: c.Command) -> bool:
-    """Ignore a finished warm-up: the start of its handoff already emitted an event."""
+def acknowledges_warm_up(command: c.Command) -> bool:
+    """A finished warm-up needs no event, because the start of its handoff already emitted one."""
     return isinstance(command, c.Acknowledge) and bool(command.prepared)
 
 

@@ -75,22 +75,26 @@ def record_chunk(
 
 def test_a_new_checkpoint_replaces_the_old_one_only_when_its_last_chunk_arrives() -> None:
     state = fleet()
-    record_chunk(state, 0, b"a", is_last=True)
-    assert namespace_of(state).saved_loads == SavedLoads(complete=LoadCheckpoint(7, (b"a",)))
-    record_chunk(state, 0, b"b", sweep_ms=8)
-    record_chunk(state, 1, b"c", sweep_ms=8)
+    record_chunk(state, number=0, chunk=b"a", is_last=True)
     assert namespace_of(state).saved_loads == SavedLoads(
-        LoadCheckpoint(7, (b"a",)), LoadCheckpoint(8, (b"b", b"c"))
+        complete=LoadCheckpoint(at_ms=7, chunks=(b"a",))
     )
-    record_chunk(state, 2, b"d", sweep_ms=8, is_last=True)
-    assert namespace_of(state).saved_loads == SavedLoads(LoadCheckpoint(8, (b"b", b"c", b"d")))
+    record_chunk(state, number=0, chunk=b"b", sweep_ms=8)
+    record_chunk(state, number=1, chunk=b"c", sweep_ms=8)
+    assert namespace_of(state).saved_loads == SavedLoads(
+        LoadCheckpoint(at_ms=7, chunks=(b"a",)), LoadCheckpoint(at_ms=8, chunks=(b"b", b"c"))
+    )
+    record_chunk(state, number=2, chunk=b"d", sweep_ms=8, is_last=True)
+    assert namespace_of(state).saved_loads == SavedLoads(
+        LoadCheckpoint(at_ms=8, chunks=(b"b", b"c", b"d"))
+    )
 
 
 # After chunk 0 of checkpoint 7: a gap, a chunk of another checkpoint, and a negative number.
 @pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
 def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
     state = fleet()
-    record_chunk(state, 0)
+    record_chunk(state, number=0)
     before = namespace_of(state).saved_loads
     outcome = record_chunk(state, number, sweep_ms=sweep_ms)
     assert isinstance(outcome, c.Refused)
@@ -100,7 +104,7 @@ def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
 
 def test_chunks_are_bounded_in_size_and_number() -> None:
     state = fleet()
-    outcome = record_chunk(state, 0, bytes(CHUNK_BYTES_MAX + 1))
+    outcome = record_chunk(state, number=0, chunk=bytes(CHUNK_BYTES_MAX + 1))
     assert isinstance(outcome, c.Refused)
     assert outcome.reason is Reason.INVALID
     for number in range(CHUNKS_MAX):

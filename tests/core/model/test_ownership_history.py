@@ -2,6 +2,9 @@
 
 `namespace.tenures` is a bounded history with one record per change of a shard's owner or epoch. Its
 `forgotten_ms` is the time of the newest dropped record. Namespaces here are created at `AT_MS`.
+
+`owner_at` answers who owned a shard at a given time, and for which period. Its `known_from_ms` is
+the earliest time for which the answer is known.
 """
 
 import pytest
@@ -67,24 +70,24 @@ def expire_executor_at(state: ClusterState, executor: str, at_ms: int) -> None:
 
 
 def test_owner_at_returns_epoch_and_period() -> None:
-    state = fleet(2, 1, are_placed=False)
-    first = assign_at(state, "0", "e1", AT_MS + 10)
+    state = fleet(executors=2, shards=1, are_placed=False)
+    first_epoch = assign_at(state, "0", "e1", AT_MS + 10)
     expire_executor_at(state, "e1", AT_MS + 20)
-    second = assign_at(state, "0", "e2", AT_MS + 30)
+    second_epoch = assign_at(state, "0", "e2", AT_MS + 30)
     # The queried time, then the expected owner, epoch and period. Times are ms after `AT_MS`.
-    for moment, owner, number, since, until in (
+    for moment, owner, expected_epoch, since, until in (
         (0, None, 0, 0, 10),
         (9, None, 0, 0, 10),
-        (10, "e1", first, 10, 20),
-        (19, "e1", first, 10, 20),
+        (10, "e1", first_epoch, 10, 20),
+        (19, "e1", first_epoch, 10, 20),
         (20, None, 0, 20, 30),
-        (30, "e2", second, 30, None),
-        (9_999, "e2", second, 30, None),
+        (30, "e2", second_epoch, 30, None),
+        (9_999, "e2", second_epoch, 30, None),
     ):
         assert owner_at(state, AT_MS + moment) == OwnerAtTime(
             is_known=True,
             executor=owner,
-            epoch=number,
+            epoch=expected_epoch,
             since_ms=AT_MS + since,
             until_ms=None if until is None else AT_MS + until,
             known_from_ms=AT_MS,
@@ -92,17 +95,19 @@ def test_owner_at_returns_epoch_and_period() -> None:
 
 
 def test_owner_is_unknown_before_namespace_creation() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     assert owner_at(state, AT_MS - 1) == OwnerAtTime(is_known=False, known_from_ms=AT_MS)
 
 
 def test_handoff_and_restart_are_recorded() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     before = len(namespace_of(state).tenures)
+    # The start of a handoff adds no record, but its completion does.
     start(state, "0", "e2")
     assert len(namespace_of(state).tenures) == before
     release(state)
     assert len(namespace_of(state).tenures) == before + 1
+    # A restart adds a record with the same owner and a new epoch.
     applied(state, join("e2", "e2-2"))
     applied(state, inherit("e2"))
     history = namespace_of(state).tenures.of("0")
@@ -128,24 +133,26 @@ def test_retired_shard_has_no_owner_until_reassigned() -> None:
 
 def test_dropped_history_is_reported_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 2)
-    state = fleet(2, 3, are_placed=False)
+    state = fleet(executors=2, shards=3, are_placed=False)
     for number, moment in enumerate((10, 20, 30)):
         assign_at(state, str(number), "e1", AT_MS + moment)
     assert len(namespace_of(state).tenures) == 2
     assert namespace_of(state).tenures.forgotten_ms == AT_MS + 10
     # Shard 0's history was dropped, but the shard itself stores when its current owner began.
-    still = owner_at(state, AT_MS + 10)
-    assert (still.executor, still.since_ms) == ("e1", AT_MS + 10)
+    answer = owner_at(state, AT_MS + 10)
+    assert (answer.executor, answer.since_ms) == ("e1", AT_MS + 10)
     assert owner_at(state, AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
     # Nothing is known before a shard's oldest stored change.
     assert owner_at(state, AT_MS + 19, "1") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 20)
 
 
-def test_unowned_shard_is_known_from_history_start(
+def test_a_shard_without_records_is_known_to_be_unowned_only_since_the_last_dropped_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 1)
-    state = fleet(2, 3, are_placed=False)
+    state = fleet(executors=2, shards=3, are_placed=False)
+    # Shard 0 is assigned at 10 ms and shard 1 at 11 ms, which drops the record of shard 0. Shard 2
+    # is never assigned.
     for number in (0, 1):
         assign_at(state, str(number), "e1", AT_MS + 10 + number)
     result = owner_at(state, AT_MS + 10, "2")
@@ -163,7 +170,7 @@ def test_history_is_bounded() -> None:
 
 def test_snapshot_keeps_history(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 3)
-    state = fleet(2, 6)
+    state = fleet(executors=2, shards=6)
     applied(state, close("e1"))
     restored = decode_snapshot(encode_snapshot(state.image()))
     assert restored.image() == state.image()

@@ -88,7 +88,7 @@ def written_shard(txn: Transaction) -> Shard:
     ],
 )
 def test_grant_and_free_keep_other_fields(*, is_granted: bool, changed: dict[str, Any]) -> None:
-    txn = Transaction(namespace_of(fleet(3, 1)), next_epoch=1 << 50)
+    txn = Transaction(namespace_of(fleet(executors=3, shards=1)), next_epoch=1 << 50)
     if is_granted:
         txn.grant(SAMPLE, "e2", Cause.DRAIN, at_ms=9)
     else:

@@ -2,6 +2,9 @@
 
 The planner is a pure function from executors and their shards to a `Plan` of moves. Fine tuning is
 its routine mode, as opposed to urgent plans. `options` are fields of `PlanOptions`.
+
+An open executor may receive shards, and a source may give them up. A shard's `hold` is a reason why
+it may not move, and `banned` names the executors that it may not move to.
 """
 
 import csv

@@ -2,6 +2,9 @@
 
 A `Scenario` is a hypothetical fleet. `whatif` resizes it or carries out moves, and `unplaced`
 counts the shards for which no executor has room. `plan.bound` is the best possible balance.
+
+Ceilings are the most shards (`max_shards`) and the most memory (`max_memory`) that an executor may
+be given.
 """
 
 import random
@@ -57,6 +60,7 @@ def plan_of(fleet, **options):
 @pytest.mark.parametrize("seed", [*range(40), 1048])
 def test_passes_respect_the_budget_pools_and_ceilings_and_converge(seed, is_urgent):
     rng = random.Random(seed)
+    # A random fleet of two pools, in which about half of the shards have no load.
     names = [f"{rng.choice(['eu', 'us', 'us'])}{n}" for n in range(rng.randint(2, 14))]
     loads = {
         name: [rng.choice([0, 1]) * rng.lognormvariate(0, 1) for _ in range(rng.randint(0, 8))]
@@ -67,12 +71,15 @@ def test_passes_respect_the_budget_pools_and_ceilings_and_converge(seed, is_urge
     for _ in range(50):
         plan = plan_of(fleet, is_urgent=is_urgent, budget=6)
         assert len(plan.moves) <= 6
-        held = {name: [*owned.keys] for name, owned in fleet.holdings.by_executor.items()}
+        # The ceilings must hold even if no source has released its shard yet.
+        keys_by_executor = {
+            name: [*owned.keys] for name, owned in fleet.holdings.by_executor.items()
+        }
         for move in plan.moves:
-            held[move.target].append(move.key)
+            keys_by_executor[move.target].append(move.key)
             assert move.key[:2] == move.target[:2]  # the shard stays in its pool
-            assert len(held[move.target]) <= 7
-            assert sum(memory[key] for key in held[move.target]) <= 120
+            assert len(keys_by_executor[move.target]) <= 7
+            assert sum(memory[key] for key in keys_by_executor[move.target]) <= 120
         if not plan.moves:
             return
         fleet = whatif.after_moves(fleet, plan.moves)
@@ -88,6 +95,7 @@ def test_the_best_possible_balance_shares_load_only_within_a_pool():
 
 def test_a_cold_executor_full_of_light_shards_makes_room(monkeypatch):
     fleet = scenario({"us1": [5.0, 5.0], "us2": [0.1] * 3}, max_shards=3)
+    # us2 is at its ceiling of three shards, so the first pass only moves one of them away.
     assert [(m.source, m.reason) for m in plan_of(fleet).moves] == [("us2", MoveReason.MAKE_ROOM)]
     # A later pass uses that room: us2 ends with one heavy shard and two light ones.
     assert whatif.simulate_scenario(fleet, OPTIONS).plan.after.hottest_utilisation == pytest.approx(
@@ -110,19 +118,22 @@ def test_simulations_add_and_remove_executors_by_need():
     fleet = scenario(
         {"eu1": [0.1] * 3, "eu2": [0.1], "us1": [5.0], "us2": [5.0], "us3": []}, max_shards=3
     )
+    # The zone with the most executors.
     assert whatif.largest_zone(fleet) == "us"
-    short = whatif.without_executors(fleet, {"eu1"})
+    without_eu1 = whatif.without_executors(fleet, {"eu1"})
     # The eu pool has four shards, and an executor takes at most three.
-    assert short.unplaced == 1
-    assert whatif.without_executors(short, {"eu2"}).unplaced == 4
+    assert without_eu1.unplaced == 1
+    assert whatif.without_executors(without_eu1, {"eu2"}).unplaced == 4
     # An added executor goes to the pool that lacks room.
-    assert whatif.resized(short, 5).unplaced == 0
+    assert whatif.resized(without_eu1, executors=5).unplaced == 0
     # Shrinking spares that pool while it can: all shards fit on two eu executors and one us.
-    assert [whatif.resized(fleet, size).unplaced for size in (3, 2)] == [0, 1]
+    assert whatif.resized(fleet, executors=3).unplaced == 0
+    assert whatif.resized(fleet, executors=2).unplaced == 1
 
 
 @pytest.mark.parametrize(("shards", "executors"), [(53, 4), (1350, 8), (1350, 20)])
 def test_skewed_loads_under_a_memory_ceiling_end_near_the_lower_bound(shards, executors):
     case = skewed_case(shards, executors)
-    # `balance` returns the final placement first. Its hottest executor is within 5 % of the bound.
-    assert case.hottest(balance(case)[0]) <= 1.05 * lower_bound(case)
+    final_placement = balance(case)[0]
+    # The hottest executor is within 5 % of a load that no placement can get below.
+    assert case.hottest(final_placement) <= 1.05 * lower_bound(case)

@@ -3,6 +3,9 @@
 `place(shards, executors, loads, counts, ramps)` chooses owners for unassigned shards, given each
 executor's present load and shard count. A ramp limits what a newly joined executor may receive.
 `fleet(a=[3, 2], b=[])` builds executors from the loads of their shards.
+
+An open executor may receive shards; a closed one may not. A shard's `banned` names the executors
+that it may not go to, and its hold is a reason why balancing may not move it.
 """
 
 import pytest
@@ -34,14 +37,14 @@ def placed(result: object) -> dict[str, str]:
     return {placement.key: placement.target for placement in result.placed}  # type: ignore[attr-defined]
 
 
-ABC = [PlanExecutor("a"), PlanExecutor("b"), PlanExecutor("c")]
+EXECUTORS_ABC = [PlanExecutor("a"), PlanExecutor("b"), PlanExecutor("c")]
 
 
 # Placement.
 
 
 def test_unassigned_shards_go_heaviest_first_to_the_least_loaded() -> None:
-    result = place(unassigned(1, 5, 3), ABC, {"a": 4.0, "b": 1.0}, {})
+    result = place(unassigned(1, 5, 3), EXECUTORS_ABC, loads={"a": 4.0, "b": 1.0}, counts={})
     assert [(placement.key, placement.target, placement.load) for placement in result.placed] == [
         ("s1", "c", 5),
         ("s2", "b", 3),
@@ -51,67 +54,111 @@ def test_unassigned_shards_go_heaviest_first_to_the_least_loaded() -> None:
 
 
 def test_ties_go_to_fewer_shards_and_then_by_name() -> None:
-    assert placed(place(unassigned(1), ABC, {}, {"a": 1, "b": 1})) == {"s0": "c"}
-    assert placed(place(unassigned(1), ABC[::-1], {}, {})) == {"s0": "a"}
+    assert placed(place(unassigned(1), EXECUTORS_ABC, loads={}, counts={"a": 1, "b": 1})) == {
+        "s0": "c"
+    }
+    assert placed(place(unassigned(1), EXECUTORS_ABC[::-1], loads={}, counts={})) == {"s0": "a"}
 
 
 def test_ties_go_to_each_zone_in_turn() -> None:
     zones = {"a1": "x", "a2": "x", "a3": "x", "b1": "y", "b2": "y", "c1": "z"}
     executors = [PlanExecutor(name, zone=zone) for name, zone in zones.items()]
-    targets = list(placed(place(unassigned(5, 4, 3), executors[::-1], {}, {})).values())
+    targets = list(
+        placed(place(unassigned(5, 4, 3), executors[::-1], loads={}, counts={})).values()
+    )
     assert targets == ["a1", "b1", "c1"]
-    every = list(placed(place(unassigned(6, 5, 4, 3, 2, 1), executors, {}, {})).values())
+    every = list(
+        placed(place(unassigned(6, 5, 4, 3, 2, 1), executors, loads={}, counts={})).values()
+    )
     assert every == ["a1", "b1", "c1", "a2", "b2", "a3"]
-    busy = place(unassigned(1), executors, {"a1": 1.0, "b1": 1.0, "c1": 2.0}, {})
+    # A lower load still comes before the turn of a zone.
+    busy = place(unassigned(1), executors, loads={"a1": 1.0, "b1": 1.0, "c1": 2.0}, counts={})
     assert list(placed(busy).values()) == ["a2"]
 
 
 def test_shards_without_any_known_load_are_spread_by_count() -> None:
-    result = place(unassigned(*[0.0] * 7), ABC, {}, {"a": 2})
+    result = place(unassigned(*[0.0] * 7), EXECUTORS_ABC, loads={}, counts={"a": 2})
     targets = list(placed(result).values())
     assert {name: targets.count(name) for name in "abc"} == {"a": 1, "b": 3, "c": 3}
 
 
 def test_idle_shards_do_not_pile_up_on_the_least_loaded() -> None:
-    result = place(unassigned(*[1e-9] * 30), ABC, {"a": 10.0, "b": 10.0, "c": 9.0}, {})
+    result = place(
+        unassigned(*[1e-9] * 30), EXECUTORS_ABC, loads={"a": 10.0, "b": 10.0, "c": 9.0}, counts={}
+    )
     targets = list(placed(result).values())
     assert [targets.count(name) for name in "abc"] == [10, 10, 10]
 
 
 def test_a_larger_executor_is_sent_more() -> None:
-    executors = [PlanExecutor("large", 3.0), PlanExecutor("small", 1.0)]
-    targets = list(placed(place(unassigned(*[1.0] * 8), executors, {}, {})).values())
+    executors = [PlanExecutor("large", capacity=3.0), PlanExecutor("small", capacity=1.0)]
+    targets = list(placed(place(unassigned(*[1.0] * 8), executors, loads={}, counts={})).values())
+    # Three quarters of the eight shards.
     assert targets.count("large") == 6
 
 
 def test_closed_executors_are_sent_nothing() -> None:
     executors = [PlanExecutor("a", is_open=False), PlanExecutor("b")]
-    assert placed(place(unassigned(1), executors, {"b": 9.0}, {})) == {"s0": "b"}
-    result = place(unassigned(2, 1), executors[:1], {}, {})
+    assert placed(place(unassigned(1), executors, loads={"b": 9.0}, counts={})) == {"s0": "b"}
+    result = place(unassigned(2, 1), executors[:1], loads={}, counts={})
     assert result.placed == ()
     assert result.unplaced == ("s0", "s1")
 
 
 def test_a_ban_applies_only_to_its_shard() -> None:
     shards = [PlanShard("x", 2.0, banned=frozenset("ab")), PlanShard("y", 1.0)]
-    assert placed(place(shards, ABC, {"c": 50.0}, {})) == {"x": "c", "y": "a"}
-    assert place(unassigned(1, banned=frozenset("abc")), ABC, {}, {}).unplaced == ("s0",)
+    assert placed(place(shards, EXECUTORS_ABC, loads={"c": 50.0}, counts={})) == {
+        "x": "c",
+        "y": "a",
+    }
+    assert place(
+        unassigned(1, banned=frozenset("abc")), EXECUTORS_ABC, loads={}, counts={}
+    ).unplaced == ("s0",)
 
 
 def test_a_hold_does_not_keep_an_unassigned_shard_from_being_placed() -> None:
-    assert placed(place([PlanShard("x", 1.0, ShardHold.PINNED)], ABC, {}, {})) == {"x": "a"}
+    assert placed(
+        place([PlanShard("x", 1.0, ShardHold.PINNED)], EXECUTORS_ABC, loads={}, counts={})
+    ) == {"x": "a"}
 
 
 def test_a_ramp_limits_what_a_newly_joined_executor_is_sent() -> None:
     loads = {"a": 10.0, "b": 10.0}
-    by_count = place(unassigned(1, 1, 1, 1), ABC, loads, {}, {"c": RampAllowance(count=2)})
+    # c is empty and would get every shard. A count limits it to two.
+    by_count = place(
+        unassigned(1, 1, 1, 1),
+        EXECUTORS_ABC,
+        loads=loads,
+        counts={},
+        ramps={"c": RampAllowance(count=2)},
+    )
     assert list(placed(by_count).values()).count("c") == 2
-    by_load = place(unassigned(3, 2, 1), ABC, loads, {}, {"c": RampAllowance(load=4.0)})
+    # An allowed load of 4 takes the shards of 3 and 1, but not that of 2.
+    by_load = place(
+        unassigned(3, 2, 1),
+        EXECUTORS_ABC,
+        loads=loads,
+        counts={},
+        ramps={"c": RampAllowance(load=4.0)},
+    )
     assert [key for key, target in placed(by_load).items() if target == "c"] == ["s0", "s2"]
     # `at_least` admits one shard even if it exceeds the allowed load.
-    result = place(unassigned(5, 0), ABC, loads, {}, {"c": RampAllowance(load=3.0, at_least=1)})
+    result = place(
+        unassigned(5, 0),
+        EXECUTORS_ABC,
+        loads=loads,
+        counts={},
+        ramps={"c": RampAllowance(load=3.0, at_least=1)},
+    )
     assert [key for key, target in placed(result).items() if target == "c"] == ["s0"]
-    outcome = place(unassigned(1, 1), ABC[2:], {}, {}, {"c": RampAllowance(count=1)})
+    # If only c exists, what exceeds its ramp stays unplaced.
+    outcome = place(
+        unassigned(1, 1),
+        EXECUTORS_ABC[2:],
+        loads={},
+        counts={},
+        ramps={"c": RampAllowance(count=1)},
+    )
     assert (len(outcome.placed), outcome.unplaced) == (1, ("s1",))
 
 
@@ -128,14 +175,14 @@ def test_full_executors_are_not_checked_again(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(RampUse, "has_room", counted)
     executors = [PlanExecutor(f"e{number:03}") for number in range(100)]
     full = {spec.name: RampAllowance(count=0) for spec in executors[:99]}
-    result = place(unassigned(*[1.0] * 100), executors, {"e099": 1e9}, {}, full)
+    result = place(unassigned(*[1.0] * 100), executors, loads={"e099": 1e9}, counts={}, ramps=full)
     assert set(placed(result).values()) == {"e099"}
     # About one check per executor and one per shard, instead of 100 * 100.
     assert calls <= 200
 
 
 def test_placing_nothing_needs_no_executors() -> None:
-    assert place([], [], {}, {}).placed == ()
+    assert place([], [], loads={}, counts={}).placed == ()
 
 
 def test_hashing_over_no_executors_places_nothing() -> None:
@@ -162,13 +209,14 @@ def counts_after_levelling(layout: Fleet, **options: object) -> list[int]:
 def test_excess_idle_shards_are_reduced_to_the_band() -> None:
     unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
     assert max(counts_after_levelling(unbalanced)) == 26  # 1.25 * 62 / 3 + 1 = 26.8
+    # With a budget of three moves, a keeps 57 of its 60 shards.
     assert counts_after_levelling(unbalanced, budget=3)[0] == 57
 
 
-@pytest.mark.parametrize("pile", [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
-def test_counts_within_the_band_are_left_alone(pile: tuple[int, int, int]) -> None:
-    layout = fleet(**{name: [0.0] * count for name, count in zip("abc", pile, strict=True)})
-    assert counts_after_levelling(layout) == list(pile)
+@pytest.mark.parametrize("shard_counts", [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
+def test_counts_within_the_band_are_left_alone(shard_counts: tuple[int, int, int]) -> None:
+    layout = fleet(**{name: [0.0] * count for name, count in zip("abc", shard_counts, strict=True)})
+    assert counts_after_levelling(layout) == list(shard_counts)
 
 
 def test_loaded_shards_are_not_levelled_by_count() -> None:
@@ -191,7 +239,9 @@ def test_an_executor_that_may_not_give_up_shards_keeps_its_idle_ones() -> None:
 
 def test_idle_levelling_obeys_the_handoff_limit() -> None:
     unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    # `per_executor` limits the concurrent handoffs of each executor, here those of a.
     assert counts_after_levelling(unbalanced, per_executor=3)[0] == 57
+    # Both targets already have their one allowed handoff in flight.
     busy = Fleet(
         (PlanExecutor("a"), PlanExecutor("b", in_flight=1), PlanExecutor("c", in_flight=1)),
         unbalanced.shards,
@@ -222,7 +272,7 @@ def test_without_open_executors_nothing_is_levelled() -> None:
 def test_a_larger_executor_may_hold_more_idle_shards() -> None:
     layout = fleet(a=[0.0] * 20, b=[0.0] * 5)
     assert counts_after_levelling(
-        Fleet((PlanExecutor("a", 4.0), PlanExecutor("b", 1.0)), layout.shards)
+        Fleet((PlanExecutor("a", capacity=4.0), PlanExecutor("b", capacity=1.0)), layout.shards)
     ) == [20, 5]
 
 
@@ -234,6 +284,7 @@ def test_figures_name_the_hottest_and_coldest_by_utilisation() -> None:
     assert (figures.hottest, figures.hottest_utilisation) == ("b", 3.0)
     assert (figures.coldest, figures.coldest_utilisation) == ("c", 1.0)
     assert figures.total == 10.0
+    # The total load over the total capacity. The hottest is at 3, which is 1.8 times that.
     assert figures.mean == pytest.approx(10 / 6)
     assert figures.max_over_mean == pytest.approx(1.8)
 
@@ -257,20 +308,20 @@ ZERO_BOUND = ImbalanceBound(spread=0.0, max=0.0, level=0.0, dominant=())
 
 
 def test_light_shards_can_be_balanced_exactly() -> None:
-    bound = waterfill({"a": 1.0, "b": 2.0, "c": 3.0}, 2)
+    bound = waterfill({"a": 1.0, "b": 2.0, "c": 3.0}, executors=2)
     assert (bound.spread, bound.max, bound.level, bound.dominant) == (0.0, 3.0, 3.0, ())
 
 
 def test_several_dominant_shards_are_found() -> None:
     # 9 exceeds the mean 16/3. The remaining 7 give 3.5 each, which 4 exceeds too.
-    bound = waterfill({"x": 4.0, "y": 9.0, "z": 2.0, "w": 1.0}, 3)
+    bound = waterfill({"x": 4.0, "y": 9.0, "z": 2.0, "w": 1.0}, executors=3)
     assert [item.key for item in bound.dominant] == ["y", "x"]
     assert (bound.max, bound.level) == (9.0, 3.0)
     assert bound.spread == pytest.approx(fleet_stats({"y": 9, "x": 4, "r": 3}, {}).spread)
 
 
 def test_fewer_shards_than_executors_leave_some_empty() -> None:
-    bound = waterfill({"x": 1.0, "y": 1.0}, 4)
+    bound = waterfill({"x": 1.0, "y": 1.0}, executors=4)
     assert (bound.max, bound.level) == (1.0, 0.0)
     assert [item.key for item in bound.dominant] == ["x", "y"]
     assert bound.spread == pytest.approx(1.0)
@@ -279,27 +330,27 @@ def test_fewer_shards_than_executors_leave_some_empty() -> None:
 @pytest.mark.parametrize("load", [0.1, 1 / 3, 1e-300, 1e15])
 def test_as_many_equal_shards_as_executors_are_not_dominant(load: float) -> None:
     loads = {f"s{at}": load for at in range(7)}
-    assert waterfill(loads, 7).dominant == ()
-    assert waterfill(loads, 7).max == pytest.approx(load)
+    assert waterfill(loads, executors=7).dominant == ()
+    assert waterfill(loads, executors=7).max == pytest.approx(load)
 
 
 @pytest.mark.parametrize("executors", [-1, 0])
 def test_the_bound_is_zero_without_executors_or_without_shards(executors: int) -> None:
     assert waterfill({"x": 1.0}, executors) == ZERO_BOUND
-    assert waterfill({}, 3) == ZERO_BOUND
+    assert waterfill({}, executors=3) == ZERO_BOUND
 
 
 def test_shards_without_load_have_a_zero_bound() -> None:
-    assert waterfill({"x": 0.0}, 3) == ZERO_BOUND
+    assert waterfill({"x": 0.0}, executors=3) == ZERO_BOUND
     assert best_possible({"x": 0.0}, [1.0, 2.0]) == ZERO_BOUND
 
 
-def test_equal_capacities_scale_the_water_fill_bound() -> None:
+def test_four_times_the_capacity_divides_the_bound_by_four_and_keeps_its_spread() -> None:
     loads = {"x": 8.0, "y": 1.0, "z": 1.0}
-    single, four = best_possible(loads, [1.0] * 2), best_possible(loads, [4.0] * 2)
-    assert four.spread == single.spread == pytest.approx(0.6)
-    assert (four.max, four.level) == (2.0, 0.5)
-    assert four.dominant == single.dominant
+    capacity_1, capacity_4 = best_possible(loads, [1.0] * 2), best_possible(loads, [4.0] * 2)
+    assert capacity_4.spread == capacity_1.spread == pytest.approx(0.6)
+    assert (capacity_4.max, capacity_4.level) == (2.0, 0.5)
+    assert capacity_4.dominant == capacity_1.dominant
 
 
 def test_under_mixed_capacities_a_heavy_shard_bounds_by_the_largest_executor() -> None:
@@ -323,12 +374,12 @@ def test_under_mixed_capacities_a_single_shard_leaves_the_rest_empty() -> None:
     assert [item.key for item in bound.dominant] == ["x"]
 
 
-# The move budget is a token bucket. The calls are `take(moves, shards, now)` and
-# `available(shards, now)`. By default, 1,000 shards allow 10 moves per 60 s, or one every 6 s.
+# The move budget is a token bucket. Its size follows from the number of shards in the namespace.
+# By default, 1,000 shards allow 10 moves per 60 s, or one every 6 s.
 
 
 def budget(ratio: float = 0.01, window_s: float = 60.0, **options: float) -> MoveBudget:
-    return MoveBudget(ratio, window_s, 0.0, **options)
+    return MoveBudget(ratio, window_s, now=0.0, **options)
 
 
 @pytest.mark.parametrize(
@@ -348,57 +399,57 @@ def test_the_allowance_is_the_ratio_rounded_up_and_at_least_two(
     ratio: float, shards: int, moves: int
 ) -> None:
     assert budget(ratio).allowance(shards) == moves
-    assert budget(ratio).available(shards, 0.0) == moves
+    assert budget(ratio).available(shards, now=0.0) == moves
 
 
 def test_the_budget_refills_evenly_over_the_window() -> None:
     move_budget = budget()
-    assert move_budget.take(10, 1000, 0.0) == 10
-    assert move_budget.available(1000, 5.9) == 0
-    assert move_budget.available(1000, 6.0) == 1
-    assert move_budget.available(1000, 30.0) == 5
-    assert move_budget.available(1000, 60.0) == 10
-    assert move_budget.available(1000, 6000.0) == 10
+    assert move_budget.take(moves=10, shards=1000, now=0.0) == 10
+    assert move_budget.available(shards=1000, now=5.9) == 0
+    assert move_budget.available(shards=1000, now=6.0) == 1
+    assert move_budget.available(shards=1000, now=30.0) == 5
+    assert move_budget.available(shards=1000, now=60.0) == 10
+    assert move_budget.available(shards=1000, now=6000.0) == 10
 
 
 def test_take_is_limited_to_the_available_budget() -> None:
     move_budget = budget()
-    assert move_budget.take(25, 1000, 0.0) == 10
-    assert move_budget.take(1, 1000, 0.0) == 0
-    assert move_budget.take(-3, 1000, 0.0) == 0
+    assert move_budget.take(moves=25, shards=1000, now=0.0) == 10
+    assert move_budget.take(moves=1, shards=1000, now=0.0) == 0
+    assert move_budget.take(moves=-3, shards=1000, now=0.0) == 0
 
 
 def test_unused_moves_can_be_refunded() -> None:
     move_budget = budget()
-    move_budget.take(10, 1000, 0.0)
+    move_budget.take(moves=10, shards=1000, now=0.0)
     move_budget.give_back(4)
-    assert move_budget.available(1000, 0.0) == 4
+    assert move_budget.available(shards=1000, now=0.0) == 4
     move_budget.give_back(100)
-    assert move_budget.available(1000, 0.0) == 10
+    assert move_budget.available(shards=1000, now=0.0) == 10
 
 
 def test_a_budget_can_start_partly_spent() -> None:
-    assert budget(spent=7.0).available(1000, 0.0) == 3
+    assert budget(spent=7.0).available(shards=1000, now=0.0) == 3
 
 
 def test_a_backward_clock_refills_nothing() -> None:
     move_budget = budget()
-    move_budget.take(10, 1000, 0.0)
-    assert move_budget.available(1000, -100.0) == 0
-    assert move_budget.available(1000, 6.0) == 1
+    move_budget.take(moves=10, shards=1000, now=0.0)
+    assert move_budget.available(shards=1000, now=-100.0) == 0
+    assert move_budget.available(shards=1000, now=6.0) == 1
 
 
 def test_any_number_of_passes_in_a_window_spends_at_most_two_allowances() -> None:
     move_budget = budget()
     # Four passes per second for 60 s spend the full bucket and one window's refill.
-    total = sum(move_budget.take(10, 1000, at / 4) for at in range(241))
+    total = sum(move_budget.take(moves=10, shards=1000, now=at / 4) for at in range(241))
     assert total == 20
 
 
-def test_fewer_shards_later_leave_no_negative_budget() -> None:
+def test_the_budget_does_not_become_negative_when_the_namespace_shrinks() -> None:
     move_budget = budget()
-    move_budget.take(10, 1000, 0.0)
-    assert move_budget.available(100, 0.0) == 0
+    move_budget.take(moves=10, shards=1000, now=0.0)
+    assert move_budget.available(shards=100, now=0.0) == 0
 
 
 def test_a_ramp_is_not_full_before_its_guaranteed_shards() -> None:

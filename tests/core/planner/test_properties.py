@@ -4,6 +4,10 @@
 gap of `start_gap`, and continues down to `stop_gap`; both are fractions of the mean load. The
 potential is the measure of imbalance that it lowers, and a move's gain is that decrease. A source
 is an executor that may give up shards, and the bound is the best possible balance.
+
+An open executor may receive shards. A shard with a hold may not move, and a banned executor may not
+receive it. A ramp limits what a newly joined executor may receive. `level_idle` evens out shard
+counts by moving shards that have almost no load.
 """
 
 import pytest
@@ -39,7 +43,7 @@ BUDGETS = st.sampled_from([0, 1, 2, 3, 100])  # moves per plan
 LIMITS = st.sampled_from([None, None, 1, 2, 4])  # concurrent handoffs per executor
 ROUNDING = 1e-9
 
-# Enough examples to detect each deliberately injected bug.
+# Enough examples to detect the bugs that were injected into the planner to check these tests.
 HYPOTHESIS_SETTINGS = settings(max_examples=50, deadline=None)
 
 
@@ -58,6 +62,7 @@ def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_
         budget=budget,
         per_executor=limit,
     )
+    # The planner leaves out an executor that can neither receive nor give up a shard.
     taking_part = [
         executor
         for executor in executors
@@ -98,6 +103,7 @@ def test_moves_obey_executor_flags_holds_bans_budget_and_limits(
         shard.key: (name, shard) for name, owned in any_fleet.shards.items() for shard in owned
     }
     assert len(plan.moves) <= budget
+    # No shard moves twice in one plan.
     assert len({move.key for move in plan.moves}) == len(plan.moves)
     in_flight = {name: spec.in_flight for name, spec in executors.items()}
     for move in plan.moves:
@@ -110,6 +116,7 @@ def test_moves_obey_executor_flags_holds_bans_budget_and_limits(
         assert executors[move.target].is_open
         in_flight[move.source] += 1
         in_flight[move.target] += 1
+    # An executor that was above the limit already gets no further handoff.
     if limit is not None:
         assert all(
             in_flight[name] <= max(limit, spec.in_flight) for name, spec in executors.items()
@@ -205,6 +212,7 @@ def test_figures_and_gains_agree_with_the_moves(
         for executor in executors
         if executor.is_open or (executor.is_source and shards[executor.name])
     ]
+    # The plan's predicted figures are those of the fleet after its moves.
     expected = fleet_stats(
         {item.name: load_of(after, item.name) for item in taking_part},
         {item.name: item.capacity for item in taking_part},
@@ -213,6 +221,7 @@ def test_figures_and_gains_agree_with_the_moves(
     assert abs(plan.after.spread - expected.spread) <= ROUNDING * scale
     assert abs(plan.after.hottest_utilisation - expected.hottest_utilisation) <= ROUNDING * scale
     assert plan.after.spread <= plan.before.spread + ROUNDING
+    # The gains of the moves add up to the fall of the potential.
     open_executors = [executor for executor in executors if executor.is_open]
     if plan.moves:
         mean = expected.total / len(open_executors)
@@ -268,18 +277,24 @@ def test_unassigned_shards_are_each_placed_once_where_they_are_allowed_or_stay_u
     counts = {name: len(owned) for name, owned in any_fleet.shards.items()}
     ramps = {names[0]: RampAllowance(load=3.0, count=2)}
     result = place(unassigned, any_fleet.executors, any_fleet.loads, counts, ramps)
-    is_open = {spec.name for spec in any_fleet.executors if spec.is_open}
+    open_names = {spec.name for spec in any_fleet.executors if spec.is_open}
     banned = {shard.key: shard.banned for shard in unassigned}
+    # Every shard is either placed or reported as unplaced, exactly once.
     keys = [placement.key for placement in result.placed] + list(result.unplaced)
     assert sorted(keys) == sorted(banned)
-    assert all(placement.target in is_open - banned[placement.key] for placement in result.placed)
+    # Targets are open and not banned.
+    assert all(
+        placement.target in open_names - banned[placement.key] for placement in result.placed
+    )
+    # The first executor stays within its ramp.
     ramped = [placement.load for placement in result.placed if placement.target == names[0]]
     assert len(ramped) <= 2
     assert sum(ramped) <= 3.0
     for key in result.unplaced:
         # A shard stays unplaced only if every executor is closed, banned or limited by the ramp.
-        unrestricted = is_open - banned[key] - {names[0]}
+        unrestricted = open_names - banned[key] - {names[0]}
         assert not unrestricted
+    # The order of the input does not matter.
     repeated = place(unassigned[::-1], any_fleet.executors[::-1], any_fleet.loads, counts, ramps)
     assert repeated == result
 

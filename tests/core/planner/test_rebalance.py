@@ -9,6 +9,11 @@ the fair load, and its cost grows with the load moved. Tuning starts if a step c
 FLOOR means that its shards would overload any other executor. `plan.bound` is the best possible
 balance, and `plan.held_back` lists moves deferred by a limit. A source is an executor that may give
 up shards. One at or below the `quiet_mark` utilisation keeps them.
+
+An open executor may receive shards; a closed one may not. A shard with a `hold` may not move, and
+`banned` names executors that it may not move to. `per_executor` limits an executor's concurrent
+handoffs, and a ramp limits what a newly joined one receives. A dominant shard is so heavy that it
+needs an executor of its own.
 """
 
 from dataclasses import replace
@@ -41,12 +46,12 @@ def moves_of(plan: Plan) -> list[tuple[str, str, str]]:
     return [(move.key, move.source, move.target) for move in plan.moves]
 
 
-def with_executor(layout: Fleet, executor: str, **changes: object) -> Fleet:
+def with_changed_executor(layout: Fleet, executor: str, **changes: object) -> Fleet:
     executors = (replace(s, **changes) if s.name == executor else s for s in layout.executors)  # type: ignore[arg-type]
     return Fleet(tuple(executors), layout.shards)
 
 
-def with_shards(layout: Fleet, executor: str, **changes: object) -> Fleet:
+def with_changed_shards(layout: Fleet, executor: str, **changes: object) -> Fleet:
     """Change all shards of one executor."""
     owned = [replace(shard, **changes) for shard in layout.shards[executor]]  # type: ignore[arg-type]
     return Fleet(layout.executors, {**layout.shards, executor: owned})
@@ -75,7 +80,7 @@ def test_a_balanced_fleet_is_left_alone() -> None:
     assert plan.blocked is None
 
 
-def test_51_to_49_is_not_worth_a_move() -> None:
+def test_a_load_of_51_against_49_is_not_worth_a_move() -> None:
     assert plan_tuning(fleet(a=[1] * 51, b=[1] * 49)).moves == ()
 
 
@@ -143,9 +148,11 @@ def test_big_shards_are_swapped_where_no_single_move_helps() -> None:
     outbound, inbound = plan.moves
     assert outbound.swap_with == inbound.key
     assert inbound.swap_with == outbound.key
+    # Exchanging a difference of 2 takes 11 and 7 to 9 each.
     assert outbound.load - inbound.load == 2.0
     assert (outbound.source_after, outbound.target_after) == (9.0, 9.0)
     assert (inbound.source_before, inbound.source_after) == (7.0, 9.0)
+    # The whole gain of a swap is recorded on its first move.
     assert inbound.gain == 0.0
     assert plan.after.spread == 0.0
 
@@ -175,13 +182,16 @@ def test_the_last_move_of_a_budget_goes_to_a_single_move_where_a_swap_would_be_b
 def test_a_swap_needs_both_executors_open_and_sources(
     changes: dict[str, bool], executor: str
 ) -> None:
-    assert plan_tuning(with_executor(fleet(a=[6, 5], b=[4, 3]), executor, **changes)).moves == ()
+    assert (
+        plan_tuning(with_changed_executor(fleet(a=[6, 5], b=[4, 3]), executor, **changes)).moves
+        == ()
+    )
 
 
 def test_a_swap_respects_bans_on_both_sides() -> None:
     big = fleet(a=[6, 5], b=[4, 3])
-    heavy_stays = with_shards(big, "a", banned=frozenset("b"))
-    light_stays = with_shards(big, "b", banned=frozenset("a"))
+    heavy_stays = with_changed_shards(big, "a", banned=frozenset("b"))
+    light_stays = with_changed_shards(big, "b", banned=frozenset("a"))
     assert plan_tuning(heavy_stays).moves == ()
     assert plan_tuning(light_stays).moves == ()
     assert plan_tuning(heavy_stays).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
@@ -239,7 +249,7 @@ def test_a_blocked_hot_executor_causes_no_moves_among_quiet_ones() -> None:
 def test_held_shards_count_as_load_and_are_reported_as_the_blocker(
     hold: ShardHold, reason: BlockedReason
 ) -> None:
-    plan = plan_tuning(with_shards(fleet(a=[3, 2, 1], b=[1]), "a", hold=hold))
+    plan = plan_tuning(with_changed_shards(fleet(a=[3, 2, 1], b=[1]), "a", hold=hold))
     assert plan.moves == ()
     assert plan.stop is StopReason.NOTHING_WORTH_IT
     assert plan.before.hottest == "a"
@@ -254,6 +264,7 @@ def test_a_single_hot_shard_is_reported_as_the_floor() -> None:
 
 
 def test_of_two_blocking_rules_the_temporary_one_is_reported() -> None:
+    # Either shard of a could be swapped. A cooldown ends by itself, unlike a pin.
     owned = [PlanShard("a0", 6.0, ShardHold.PINNED), PlanShard("a1", 5.0, ShardHold.COOLDOWN)]
     layout = Fleet(
         fleet(a=[], b=[]).executors, {"a": owned, "b": [PlanShard("b0", 4.0), PlanShard("b1", 3.0)]}
@@ -262,17 +273,18 @@ def test_of_two_blocking_rules_the_temporary_one_is_reported() -> None:
 
 
 def test_a_swap_partner_in_cooldown_blocks_the_swap() -> None:
-    big = with_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
+    big = with_changed_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
     assert plan_tuning(big).blocked == BlockedExecutor("a", BlockedReason.COOLDOWN)
 
 
-def test_a_swap_blocked_on_both_sides_reports_the_source() -> None:
-    big = with_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
-    both = with_shards(big, "a", hold=ShardHold.PINNED)
+def test_a_swap_blocked_on_both_sides_reports_the_hold_of_the_hotter_executor() -> None:
+    big = with_changed_shards(fleet(a=[6, 5], b=[4, 3]), "b", hold=ShardHold.COOLDOWN)
+    both = with_changed_shards(big, "a", hold=ShardHold.PINNED)
     assert plan_tuning(both).blocked == BlockedExecutor("a", BlockedReason.PINNED)
 
 
 def test_a_held_shard_that_would_help_is_reported() -> None:
+    # Only moving "fit" would be worthwhile, so its pin is reported and not the cooldown.
     owned = [
         PlanShard("big", 9.0),
         PlanShard("fit", 3.0, ShardHold.PINNED),
@@ -287,14 +299,15 @@ def test_a_held_shard_that_would_help_is_reported() -> None:
 
 
 def test_banned_executors_are_never_targets() -> None:
-    banned = with_shards(fleet(a=[3, 2, 1], b=[1], c=[4]), "a", banned=frozenset("b"))
+    banned = with_changed_shards(fleet(a=[3, 2, 1], b=[1], c=[4]), "a", banned=frozenset("b"))
     plan = plan_tuning(banned)
     assert {move.target for move in plan.moves if move.source == "a"} == {"c"}
-    everywhere = with_shards(banned, "a", banned=frozenset("bc"))
+    everywhere = with_changed_shards(banned, "a", banned=frozenset("bc"))
     assert plan_tuning(everywhere).blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
 
 
 def test_the_search_skips_a_banned_candidate() -> None:
+    # The shard of 4 is as good a fit as that of 3, but is banned from b.
     layout = fleet(a=[5, 4, 3, 2, 1], b=[8])
     owned = [replace(p, banned=frozenset("b")) if p.load == 4 else p for p in layout.shards["a"]]
     assert moves_of(plan_tuning(Fleet(layout.executors, {**layout.shards, "a": owned}))) == [
@@ -312,21 +325,23 @@ def test_the_search_skips_a_bounded_number_of_banned_candidates() -> None:
 
 
 def test_a_closed_executor_is_relieved_and_receives_nothing() -> None:
-    cordoned = with_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[]), "a", is_open=False)
+    cordoned = with_changed_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[]), "a", is_open=False)
     assert all(move.source == "a" for move in plan_tuning(cordoned).moves)
     assert plan_tuning(cordoned).moves
-    empty = with_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[]), "c", is_open=False)
+    empty = with_changed_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[]), "c", is_open=False)
     assert {move.target for move in plan_tuning(empty).moves} == {"b"}
 
 
 def test_an_executor_that_is_no_source_keeps_its_shards() -> None:
-    suspect = with_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[4, 1, 1]), "a", is_source=False)
+    suspect = with_changed_executor(fleet(a=[3, 2, 2, 1], b=[1], c=[4, 1, 1]), "a", is_source=False)
     plan = plan_tuning(suspect)
     assert {move.source for move in plan.moves} == {"c"}
 
 
 def test_a_closed_executor_that_is_no_source_takes_no_part() -> None:
-    suspect = with_executor(fleet(a=[90], b=[1, 1], c=[1, 1]), "a", is_source=False, is_open=False)
+    suspect = with_changed_executor(
+        fleet(a=[90], b=[1, 1], c=[1, 1]), "a", is_source=False, is_open=False
+    )
     plan = plan_tuning(suspect)
     assert plan.stop is StopReason.LEVEL
     assert plan.before.hottest_utilisation == 2.0
@@ -342,7 +357,7 @@ def test_shards_of_an_executor_outside_the_fleet_are_left_out() -> None:
 
 
 def test_a_plan_reports_that_no_executor_is_open() -> None:
-    shut = with_executor(fleet(a=[3, 2]), "a", is_open=False)
+    shut = with_changed_executor(fleet(a=[3, 2]), "a", is_open=False)
     plan = plan_tuning(shut)
     assert plan.stop is StopReason.NO_EXECUTORS
     assert plan.blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
@@ -352,8 +367,8 @@ def test_a_plan_reports_that_no_executor_is_open() -> None:
 
 
 def test_nothing_is_blocked_without_a_source() -> None:
-    fixed = with_executor(
-        with_executor(fleet(a=[9], b=[1]), "a", is_source=False), "b", is_source=False
+    fixed = with_changed_executor(
+        with_changed_executor(fleet(a=[9], b=[1]), "a", is_source=False), "b", is_source=False
     )
     plan = plan_tuning(fixed)
     assert plan.stop is StopReason.LEVEL
@@ -381,6 +396,7 @@ def test_a_dominant_shard_stays_and_is_named_and_the_rest_is_levelled_without_it
     assert plan.bound.max == 20.0
     assert plan.after.spread == pytest.approx(plan.bound.spread)
     assert plan.blocked is None
+    # After that move, a has only the dominant shard, which fits nowhere else.
     after = Fleet(
         fleet(a=[], b=[], c=[]).executors,
         apply_moves(fleet(a=[20, 2], b=[3], c=[1]).shards, plan.moves),
@@ -427,17 +443,18 @@ def test_a_shard_too_big_for_a_small_executor_stays_even_if_the_potential_would_
 
 def test_equal_loads_are_ordered_by_key() -> None:
     layout = fleet(a=[1] * 9, b=[])
-    turned = Fleet(
+    # The same fleet, with executors and shards listed in reverse.
+    reversed_layout = Fleet(
         layout.executors[::-1], {name: owned[::-1] for name, owned in layout.shards.items()}
     )
-    assert plan_tuning(turned) == plan_tuning(layout)
+    assert plan_tuning(reversed_layout) == plan_tuning(layout)
     assert len(plan_tuning(layout).moves) == 4
 
 
 def test_a_light_shard_is_preferred_to_a_heavy_one_for_the_same_gain() -> None:
     # Between 10 and 4, moving 2 gains exactly as much as moving 4.
     pair = fleet(a=[2, 4, 4], b=[4])
-    pinned = with_shards(pair, "b", hold=ShardHold.PINNED)
+    pinned = with_changed_shards(pair, "b", hold=ShardHold.PINNED)
     assert plan_tuning(pinned).moves[0].load == 2.0
 
 
@@ -452,15 +469,17 @@ def test_the_handoff_limit_defers_a_move_without_changing_the_plan() -> None:
     wide = fleet(a=[1.0] * 8, b=[1.0] * 8, c=[], d=[1.0, 1.0, 1.0, 1.0])
     free = plan_tuning(wide)
     limited = plan_tuning(wide, per_executor=1)
+    # The limited plan's moves and deferred moves together are those of the unlimited plan.
     everything = sorted((move.key, move.target) for move in (*limited.moves, *limited.held_back))
     assert everything == sorted((move.key, move.target) for move in free.moves)
     assert limited.held_back
     participants = [name for move in limited.moves for name in (move.source, move.target)]
+    # No executor takes part in more than one move.
     assert len(participants) == len(set(participants))
 
 
 def test_handoffs_in_flight_count_towards_the_limit() -> None:
-    busy = with_executor(fleet(a=[1.0] * 8, b=[]), "b", in_flight=3)
+    busy = with_changed_executor(fleet(a=[1.0] * 8, b=[]), "b", in_flight=3)
     assert len(plan_tuning(busy, per_executor=4).moves) == 1
     full = plan_tuning(busy, per_executor=3)
     assert full.moves == ()
@@ -477,7 +496,9 @@ def test_a_swap_takes_two_handoff_slots_of_both_sides() -> None:
     big = fleet(a=[7, 7, 7], b=[5, 5, 5], c=[5, 5, 5])
     free = plan_tuning(big)
     participants = [name for move in free.moves for name in (move.source, move.target)]
+    # Without a limit, a swaps with both b and c, which takes four handoffs.
     assert participants.count("a") == 4
+    # Three slots are enough for only one swap.
     limited = plan_tuning(big, per_executor=3)
     participants = [name for move in limited.moves for name in (move.source, move.target)]
     assert participants.count("a") == 2
@@ -486,7 +507,9 @@ def test_a_swap_takes_two_handoff_slots_of_both_sides() -> None:
 def test_a_step_that_depends_on_a_deferred_one_is_deferred_too() -> None:
     # `c` exceeds its share only in the plan: the shard that it would pass on has not arrived.
     layout = fleet(a=[4, 4, 4, 4, 4], b=[], c=[1, 1, 1])
-    limited = plan_tuning(with_executor(layout, "b", in_flight=1), per_executor=1, stop_gap=0.01)
+    limited = plan_tuning(
+        with_changed_executor(layout, "b", in_flight=1), per_executor=1, stop_gap=0.01
+    )
     shards: Shards = apply_moves(layout.shards, limited.moves)
     assert sum(shard.load for shard in shards["c"]) <= 20.0
 
@@ -501,6 +524,7 @@ def test_a_twelfth_executor_is_filled_no_faster_than_its_ramp() -> None:
     # Two whole shards fit in the allowed load of 2.75.
     assert sum(move.load for move in by_load.moves) == 2.0
     assert by_load.moves == by_count.moves[:2]
+    # A ramp on a source, or a ramp without limits, restricts nothing.
     assert (
         len(plan_tuning(joined, ramps={"a": RampAllowance(count=0), "z": RampAllowance()}).moves)
         == 11
@@ -508,7 +532,7 @@ def test_a_twelfth_executor_is_filled_no_faster_than_its_ramp() -> None:
 
 
 def test_planning_ends_when_all_steps_are_deferred() -> None:
-    wide = with_executor(fleet(a=[1.0] * 400, b=[]), "b", in_flight=1)
+    wide = with_changed_executor(fleet(a=[1.0] * 400, b=[]), "b", in_flight=1)
     plan = plan_tuning(wide, per_executor=1, budget=5)
     assert plan.moves == ()
     # The search gives up at four times the budget.
@@ -552,7 +576,7 @@ def run_passes(
             Fleet(layout.executors, shards),
             start_gap=start_gap,
             stop_gap=stop_gap,
-            budget=max(2, -(-count // 100)),
+            budget=max(2, -(-count // 100)),  # 1 %, rounded up
             **options,
         )
         if not plan.moves:
@@ -574,15 +598,15 @@ def test_tight_gaps_bring_a_hashed_placement_close_to_the_best_possible_spread(
 
 
 @pytest.mark.parametrize(
-    ("name", "executors", "most_excess", "most_moves"),
+    ("name", "executors", "excess_spread_max", "moves_max"),
     [(FLIGHTS, 10, 0.05, 8), (NPM, 30, 0.01, 20), (MERGIFY, 10, 0.06, 14)],
 )
 def test_the_default_gaps_come_close_to_the_best_possible_spread_in_few_moves(
-    name: str, executors: int, most_excess: float, most_moves: int
+    name: str, executors: int, excess_spread_max: float, moves_max: int
 ) -> None:
-    plan, moves = run_passes(hashed(snapshot(name), executors), 0.2, 0.1)
-    assert plan.before.spread <= plan.bound.spread + most_excess
-    assert moves <= most_moves
+    plan, moves = run_passes(hashed(snapshot(name), executors), start_gap=0.2, stop_gap=0.1)
+    assert plan.before.spread <= plan.bound.spread + excess_spread_max
+    assert moves <= moves_max
 
 
 # By number of executors, the hottest one's load in percent of a core: (hashed, best possible).
@@ -596,17 +620,20 @@ def test_the_synthetic_tenants_are_balanced_to_the_quiet_mark_or_the_bound(proce
     gap = (2 * 1e-3) ** 0.5  # 4.5 %
     plan, _ = run_passes(layout, gap, gap)
     quiet, moves = run_passes(layout, gap, gap, quiet_mark=65.0)
+    # Without a quiet mark, the hottest executor ends within 3 % of the best possible.
     assert round(plan.bound.max) == best
     assert plan.before.hottest_utilisation <= plan.bound.max * 1.03
+    # With one, balancing may stop at the mark, and takes few moves.
     assert quiet.before.hottest_utilisation <= max(65.0, plan.bound.max * 1.03)
     assert moves <= 15
+    # A plan without a budget shows the load of the hashed placement.
     start = plan_tuning(layout, budget=0)
     assert round(start.before.hottest_utilisation) == hashed_worst
 
 
 def test_a_tighter_budget_reaches_the_same_balance() -> None:
-    layout = hashed(snapshot(FLIGHTS), 10)
-    slow, _ = run_passes(layout, 0.05, 0.05)
+    layout = hashed(snapshot(FLIGHTS), executors=10)
+    slow, _ = run_passes(layout, start_gap=0.05, stop_gap=0.05)
     fast = plan_tuning(layout, start_gap=0.05, stop_gap=0.05, budget=1000)
     assert abs(slow.before.spread - fast.after.spread) < 0.01
 

@@ -47,9 +47,10 @@ def replay_flights(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
     """
     series = flights()
     owner_of = hash_place(series, EXECUTORS)
-    tracker = LoadTracker(horizon_h, 1.0)
+    tracker = LoadTracker(horizon_h, interval_s=1.0)
     executors = [PlanExecutor(executor) for executor in EXECUTORS]
     moved_at: dict[str, int] = {}
+    # Each shard's total load over the last `WINDOW` hours.
     window = dict.fromkeys(series, 0.0)
     excess, moves = [], 0
     for hour in range(HOURS):
@@ -59,6 +60,7 @@ def replay_flights(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
             window[key] += loads[hour] - (loads[hour - WINDOW] if hour >= WINDOW else 0.0)
         for executor, loads_now in owned.items():
             tracker.record_loads(executor, loads_now, loads_now.keys(), float(hour))
+        # Compare the hottest executor with the best possible, both over that window.
         if hour >= WINDOW:
             load_by_executor = dict.fromkeys(EXECUTORS, 0.0)
             for key, load in window.items():
@@ -68,6 +70,7 @@ def replay_flights(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
             )
         if not is_balanced:
             continue
+        # Plan from the smoothed loads. Recently moved and barely measured shards stay in place.
         shards: dict[str, list[PlanShard]] = {executor: [] for executor in EXECUTORS}
         for key, load in tracker.means().items():
             is_in_cooldown = hour - moved_at.get(key, -COOLDOWN_H) < COOLDOWN_H
@@ -84,9 +87,11 @@ def replay_flights(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
 
 
 def test_fewer_than_twenty_moves_in_eight_weeks_keep_a_periodic_load_near_the_optimum() -> None:
-    hash_excess, _ = replay_flights(72.0, is_balanced=False)
-    excess, moves = replay_flights(72.0, is_balanced=True)
-    assert hash_excess > 0.5
+    excess_without_balancing, _ = replay_flights(horizon_h=72.0, is_balanced=False)
+    excess, moves = replay_flights(horizon_h=72.0, is_balanced=True)
+    # The hottest executor is over 50 % above the best possible with hashing alone, and under 7.5 %
+    # with balancing.
+    assert excess_without_balancing > 0.5
     assert excess < 0.075
     assert moves < 20
 
@@ -103,23 +108,25 @@ def oscillations(draw: st.DrawFn) -> tuple[list[float], list[int], float, int]:
 @settings(max_examples=12, deadline=None)
 @given(oscillations(), st.integers(2, 5))
 def test_oscillating_loads_are_balanced_once_and_then_left_alone(
-    swing: tuple[list[float], list[int], float, int], executors: int
+    oscillation: tuple[list[float], list[int], float, int], executors: int
 ) -> None:
-    loads, begins, amplitude, period = swing
+    loads, phases, amplitude, period = oscillation
     names = EXECUTORS[:executors]
     keys = [f"s{at}" for at in range(len(loads))]
     owner_of = {key: names[at % executors] for at, key in enumerate(keys)}
     horizon, cooldown = 4.0 * period, float(period)  # a quarter of the horizon, as by default
-    tracker = LoadTracker(horizon, 1.0)
+    tracker = LoadTracker(horizon, interval_s=1.0)
     moved_at: dict[str, list[int]] = {key: [] for key in keys}
     steps = 30 * period
     for step in range(steps):
+        # Report this step's loads: high for half of the period, and low for the rest.
         report: dict[str, dict[str, float | None]] = {name: {} for name in names}
-        for key, load, begin in zip(keys, loads, begins, strict=True):
-            up = (step + begin) % period < (period + 1) // 2
-            report[owner_of[key]][key] = load * (1.0 + (amplitude if up else -amplitude))
+        for key, load, phase in zip(keys, loads, phases, strict=True):
+            is_high = (step + phase) % period < (period + 1) // 2
+            report[owner_of[key]][key] = load * (1.0 + (amplitude if is_high else -amplitude))
         for name, held in report.items():
             tracker.record_loads(name, held, held.keys(), float(step))
+        # Plan from the smoothed loads, leaving recently moved shards in place.
         shards: dict[str, list[PlanShard]] = {name: [] for name in names}
         for key in keys:
             has_cooldown = any(step - at < cooldown for at in moved_at[key][-1:])
@@ -134,6 +141,7 @@ def test_oscillating_loads_are_balanced_once_and_then_left_alone(
             for move in plan.moves:
                 owner_of[move.key] = move.target
                 moved_at[move.key].append(step)
+    # No shard moved again within its cooldown.
     for move_steps in moved_at.values():
         assert all(b - a >= cooldown for a, b in pairwise(move_steps))
     # At most two moves per shard on average, and none in the second half of the run.

@@ -4,6 +4,9 @@ The planner's urgent mode quickly fills an empty executor or relieves an overloa
 move, a swap of two shards, or moves that make room for a heavy shard. `fleet(a=[1, 1], b=[])`
 builds executors from the loads of their shards. Gaps are imbalances as fractions of the mean load,
 a source is an executor that may give up shards, and one at or below the `quiet_mark` keeps them.
+
+An open executor may receive shards; a closed one may not. A shard with a hold may not move, and
+`banned` names executors that it may not move to. A ramp limits what an executor may receive.
 """
 
 from collections import Counter
@@ -68,15 +71,19 @@ def test_plans_respect_every_limit_and_never_raise_the_hottest(start, gap, budge
     ).moves
     executors = {executor.name: executor for executor in start.executors}
     by_key = {shard.key: shard for owned in start.shards.values() for shard in owned}
+    # No shard moves twice, and the plan stays within the budget and d's ramp.
     assert len({move.key for move in moves}) == len(moves) <= budget
     assert sum(move.target == "d" for move in moves) <= 1
+    # No executor exceeds its limit of concurrent handoffs.
     for name, count in Counter(end for m in moves for end in (m.source, m.target)).items():
         assert limit is None or executors[name].in_flight + count <= limit
+    # Every move is allowed for its shard, its target and its source.
     for move in moves:
         assert by_key[move.key].hold is None
         assert move.target not in by_key[move.key].banned
         assert executors[move.target].is_open
         assert executors[move.source].is_source
+    # No step raises the highest utilisation, apart from rounding.
     shards = start.shards
     for step in steps_of(moves):
         hottest = max(utilisations(shards, start.executors))
@@ -134,7 +141,7 @@ def test_load_follows_capacity():
     assert fleet_after_all_plans(start).loads == {"a": 3, "b": 9}
 
 
-def test_a_closed_executor_is_relieved_but_its_room_is_not_counted():
+def test_a_closed_executor_gives_up_load_and_an_empty_closed_one_gets_none():
     start = with_executors(fleet(a=[1] * 6, b=[], c=[]), "ac", is_open=False)
     assert fleet_after_all_plans(start).loads == {"a": 3, "b": 3, "c": 0}
 
@@ -153,6 +160,7 @@ def test_a_busy_target_does_not_delay_the_others():
 def test_shards_are_swapped_if_two_handoffs_are_allowed():
     start = fleet(a=[6, 6], b=[4, 4])
     assert fleet_after_all_plans(start).loads == {"a": 10, "b": 10}
+    # With one handoff at a time, the planner finds nothing to do.
     assert plan(start, start_gap=0.0, per_executor=1).stop is StopReason.LEVEL
 
 

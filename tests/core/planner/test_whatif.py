@@ -4,6 +4,9 @@ A `Scenario` is a hypothetical fleet that can be resized and balanced. A rejecti
 that kept a move out of a plan; its `worth` is above 1 if the move's gain justifies its cost. The
 hash baseline is the balance that static hashing would give, by modulo or on a consistent-hash ring.
 `fleet(a=[3, 1], b=[2])` builds executors from the loads of their shards.
+
+An open executor may receive shards, and a source may give them up. A shard's hold is a reason why
+it may not move. An executor at or below the `quiet_mark` utilisation keeps its shards.
 """
 
 from bisect import bisect_right
@@ -76,6 +79,7 @@ def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> Non
         "c": 9.0,
     }
     assert [spec.name for spec in changed.executors] == ["b", "c"]
+    # Without any executor, all four shards are unplaced.
     result = without_executors(changed, {"b", "c"})
     assert (result.unplaced, result.shards) == (4, 0)
 
@@ -85,19 +89,20 @@ def test_shrinking_removes_closed_and_then_least_loaded_executors() -> None:
     closed = tuple(
         PlanExecutor("d", is_open=False) if s.name == "d" else s for s in layout.executors
     )
-    changed = resized(Scenario(closed, Holdings.of(layout.shards)), 2)
+    changed = resized(Scenario(closed, Holdings.of(layout.shards)), executors=2)
     # d's shards move to b, which then has more load than c.
     assert [spec.name for spec in changed.executors] == ["a", "b"]
 
 
 def test_added_executors_have_the_median_capacity() -> None:
     executors = (PlanExecutor("a", 1.0), PlanExecutor("b", 2.0), PlanExecutor("c", 8.0))
-    changed = resized(Scenario(executors, Holdings({})), 5)
+    changed = resized(Scenario(executors, Holdings({})), executors=5)
     assert [(spec.name, spec.capacity) for spec in changed.executors[3:]] == [
         ("+1", 2.0),
         ("+2", 2.0),
     ]
-    assert len(resized(Scenario((), Holdings({})), 2).executors) == 2
+    # An empty fleet has no median, but can still grow.
+    assert len(resized(Scenario((), Holdings({})), executors=2).executors) == 2
 
 
 def test_simulations_ignore_temporary_holds_but_respect_pins() -> None:
@@ -116,8 +121,8 @@ def test_simulations_ignore_temporary_holds_but_respect_pins() -> None:
     assert [spec.in_flight for spec in scenario.executors] == [0, 0]
 
 
-def test_the_capacity_table_covers_each_fleet_size() -> None:
-    layout = hashed(snapshot("mergify_like.csv"), 12)
+def test_simulations_of_each_fleet_size_lie_between_the_best_possible_and_hashing() -> None:
+    layout = hashed(snapshot("mergify_like.csv"), executors=12)
     table = {
         row.executors: row for row in simulate_sizes(scenario_of(layout), range(8, 13), OPTIONS)
     }
@@ -130,7 +135,7 @@ def test_the_capacity_table_covers_each_fleet_size() -> None:
     assert table[12].displaced == 0
     assert table[8].displaced > 0
     # The total load is 566, so eight executors can each stay below 75.
-    needed = executors_needed(scenario_of(layout), 75.0)
+    needed = executors_needed(scenario_of(layout), high_mark=75.0)
     assert needed is not None
     assert needed <= 8
     assert table[8].plan.after.hottest_utilisation <= 80.0
@@ -143,6 +148,8 @@ def test_the_needed_executor_count_is_minimal(loads: list[float], high_mark: flo
         (PlanExecutor("a"),), Holdings({"a": ShardLoads.of(list(loads_by_key), loads)})
     )
     needed = executors_needed(scenario, high_mark)
+    # No fleet is enough if one shard exceeds the mark. Otherwise `needed` executors can stay below
+    # it, and one fewer cannot.
     if needed is None:
         assert max(loads) > high_mark
     else:
@@ -167,7 +174,7 @@ def rejection_rule(
 ) -> str:
     """The rule that rejects moving the shard from a to b, given each executor's total load."""
     evaluator = MoveEvaluator.of_totals(
-        executors, loads, PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9, **options), 0.5
+        executors, loads, PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9, **options), typical=0.5
     )
     verdict = evaluator.evaluate(shard, "a", "b")
     assert verdict is not None
@@ -254,6 +261,8 @@ def test_excluded_executors_are_not_evaluated() -> None:
         OPTIONS,
         0.5,
     )
+    # The arguments are the shard, the source and the target. There is no verdict for a target that
+    # takes no part in balancing, for a move to the source itself, or for an unknown source.
     assert evaluator.evaluate(PlanShard("s", 1.0), "a", "b") is None
     assert evaluator.evaluate(PlanShard("s", 1.0), "a", "a") is None
     assert evaluator.evaluate(PlanShard("s", 1.0), "gone", "a") is None
@@ -263,9 +272,11 @@ def test_no_open_executor_gives_no_rejection_and_no_load_gives_a_worthless_one()
     closed = (PlanExecutor("a", is_open=False),)
     holdings = Holdings({"a": ShardLoads.of(["s"], [1.0])})
     assert list_rejections(closed, holdings, OPTIONS, plan_pass(closed, holdings, OPTIONS)) == []
-    idle = (PlanExecutor("a"), PlanExecutor("b"))
-    still = Holdings({"b": ShardLoads.of(["s"], [0.0])})
-    rejections = list_rejections(idle, still, OPTIONS, plan_pass(idle, still, OPTIONS))
+    two_open = (PlanExecutor("a"), PlanExecutor("b"))
+    without_load = Holdings({"b": ShardLoads.of(["s"], [0.0])})
+    rejections = list_rejections(
+        two_open, without_load, OPTIONS, plan_pass(two_open, without_load, OPTIONS)
+    )
     assert [rejection.rule for rejection in rejections] == [RejectionRule.NOT_COLDER]
     assert rejections[0].worth == 0.0
 

@@ -4,6 +4,9 @@ In an `Explanation`, `here` says how the shard got to its owner, `stays` why it 
 what happens next), and `elsewhere` why each other executor does not get it. `events` is the shard's
 history, newest first, and `decision` the leader's record of the pass that moved it. `World` runs a
 real controller in virtual seconds; `skewed_world` has uneven load.
+
+`settled_world` runs a fleet until every shard is running. `run_until` fails if its condition does
+not hold in time, and `elect` starts a new leader.
 """
 
 from dataclasses import replace
@@ -44,8 +47,18 @@ def test_every_rule_reason_stop_and_cause_has_a_message() -> None:
 
 
 def test_swaps_and_idle_shards_are_explained() -> None:
-    # After the load and reason come the gain, the source before and after, and then the target.
-    plain = Move("s", "a", "b", 1.0, MoveReason.RELIEVE, 1.0, 3.0, 2.0, 0.5, 1.5)
+    plain = Move(
+        key="s",
+        source="a",
+        target="b",
+        load=1.0,
+        reason=MoveReason.RELIEVE,
+        gain=1.0,
+        source_before=3.0,
+        source_after=2.0,
+        target_before=0.5,
+        target_after=1.5,
+    )
     effect = "it takes a from 3 to 2 in weight and b from 0.5 to 1.5"
     assert messages.describe_move(plain) == effect
     swap = replace(plain, reason=MoveReason.SWAP, swap_with="t")
@@ -61,6 +74,7 @@ def test_every_move_of_a_balanced_fleet_is_explained_by_its_figures() -> None:
     assert moved
     for key in moved:
         shard = world.namespace.shards[key]
+        # Skip a shard that is moving again, or whose last move had another cause.
         if shard.state is not ShardState.OWNED or shard.cause is not Cause.BALANCE:
             continue
         explanation = explanation_of(world, key)
@@ -90,13 +104,13 @@ def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
         return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
 
     world = skewed_world()
-    world.run_until(lambda w: bool(keys_in_cooldown(w)), 60.0)
+    world.run_until(lambda w: bool(keys_in_cooldown(w)), within_s=60.0)
     cooling = keys_in_cooldown(world)
     assert "is in cooldown for" in explanation_of(world, cooling[0]).stays
 
 
 def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
-    world = settled_world(4, 12).run(30)
+    world = settled_world(executors=4, shards=12).run(30)
     explanation = explanation_of(world, "0")
     assert {item.executor for item in explanation.elsewhere} == set(world.counts) - {
         world.namespace.shards["0"].executor
@@ -106,7 +120,7 @@ def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
 
 
 def test_of_many_executors_only_the_coldest_are_listed() -> None:
-    world = settled_world(TARGETS_MAX + 4, 40).run(30)
+    world = settled_world(TARGETS_MAX + 4, shards=40).run(30)
     assert len(explanation_of(world, "0").elsewhere) == TARGETS_MAX
 
 
@@ -116,7 +130,7 @@ def test_an_operators_move_is_explained_by_the_operator() -> None:
     target = next(name for name in world.counts if name != source)
     world.apply_command(replace(move("0", target), reason="it is too loud there"))
     assert explanation_of(world, "0").stays == f"it is moving to {target}, for operator"
-    world.run_until(lambda w: w.namespace.shards["0"].executor == target, 10.0)
+    world.run_until(lambda w: w.namespace.shards["0"].executor == target, within_s=10.0)
     explanation = explanation_of(world, "0")
     assert explanation.here == f"an operator moved it here from {source}: it is too loud there"
     assert len(explanation.events) <= EVENTS_MAX
@@ -126,23 +140,29 @@ def test_an_operators_move_is_explained_by_the_operator() -> None:
 def test_pins_parks_and_drains_are_explained() -> None:
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
+    # A pin is the reason why a shard stays.
     world.apply_command(pin("0", owner))
     assert "pinned" in explanation_of(world, "0").stays
-    other = next(key for key in world.namespace.owned(owner) if key != "0")
-    world.apply_command(park(other))
-    assert "undrains" in explanation_of(world, other).stays
+    # A parked shard waits until an operator undrains it, which is the command for unparking.
+    parked_key = next(key for key in world.namespace.owned(owner) if key != "0")
+    world.apply_command(park(parked_key))
+    assert "undrains" in explanation_of(world, parked_key).stays
     world.run(10)
-    assert explanation_of(world, other).here.startswith("it is parked")
-    third = next(key for key in world.namespace.owned(owner) if key != "0")
+    assert explanation_of(world, parked_key).here.startswith("it is parked")
+    # A drain is first the reason why a shard will move, and then why it moved.
+    drained_key = next(key for key in world.namespace.owned(owner) if key != "0")
     world.apply_command(drain(owner))
     assert (
-        explanation_of(world, third).stays
+        explanation_of(world, drained_key).stays
         == f"{owner} is draining or leaving, so the shard will be moved"
     )
     world.run(20)
-    here, now = explanation_of(world, third).here, world.namespace.shards[third].executor
+    here, new_owner = (
+        explanation_of(world, drained_key).here,
+        world.namespace.shards[drained_key].executor,
+    )
     assert f"because {owner} was drained" in here
-    assert here.endswith(f"{now} was the least loaded available executor")
+    assert here.endswith(f"{new_owner} was the least loaded available executor")
 
 
 def test_a_drain_explanation_includes_the_operators_long_reason() -> None:
@@ -168,8 +188,8 @@ def test_a_shard_moved_to_its_pin_names_its_previous_owner() -> None:
 
 
 def test_a_hash_placement_is_explained() -> None:
-    by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
-    world = settled(World(3, 12, policy=by_name))
+    hash_policy = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
+    world = settled(World(executors=3, shards=12, policy=hash_policy))
     owner = world.namespace.shards["0"].executor
     assert explanation_of(world, "0").here == f"it had no owner, and its key hashes to {owner}"
 
@@ -186,12 +206,15 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
     world = settled_world()
     owned = sorted(world.namespace.owned("e1"))
     world.members["e1"].die(world.now)
-    world.run_until(lambda w: not w.namespace.owned("e1"), 30.0)
+    world.run_until(lambda w: not w.namespace.owned("e1"), within_s=30.0)
+    # Each shard moves once more, and its history still shows the loss and where it went then.
     for key in owned:
         new_owner = world.namespace.shards[key].executor or ""
         target = next(name for name in ("e2", "e3") if name != new_owner)
         world.apply_command(move(key, target))
-        world.run_until(lambda w, key=key, to=target: w.namespace.shards[key].executor == to, 10.0)
+        world.run_until(
+            lambda w, key=key, to=target: w.namespace.shards[key].executor == to, within_s=10.0
+        )
         (end,) = (
             event
             for event in explanation_of(world, key).events
@@ -199,6 +222,7 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
         )
         assert (end.shard, end.executor, end.target) == (key, "e1", new_owner)
         assert end.detail == "e1 was lost: its lease expired"
+    # A shard that e1 did not own has no such event.
     other = next(key for key in world.namespace.shards if key not in owned)
     assert EventKind.EXECUTOR_LOST not in {
         event.kind for event in explanation_of(world, other).events
@@ -210,9 +234,9 @@ def test_the_loss_of_a_former_owner_after_the_shard_left_is_not_in_the_shards_hi
     source = owner_of(world, "0")
     target = next(name for name in world.counts if name != source)
     world.apply_command(move("0", target))
-    world.run_until(lambda w: owner_of(w, "0") == target, 10.0)
+    world.run_until(lambda w: owner_of(w, "0") == target, within_s=10.0)
     world.members[source].die(world.now)
-    world.run_until(lambda w: not w.namespace.owned(source), 30.0)
+    world.run_until(lambda w: not w.namespace.owned(source), within_s=30.0)
     assert EventKind.EXECUTOR_LOST not in {
         event.kind for event in explanation_of(world, "0").events
     }
@@ -225,12 +249,12 @@ def test_a_paused_balancer_is_the_reason_why_nothing_moves() -> None:
 
 
 def test_a_single_executor_leaves_no_alternatives() -> None:
-    world = settled_world(1, 3).run(20)
+    world = settled_world(executors=1, shards=3).run(20)
     assert explanation_of(world, "0").stays == "no other executor can receive it"
 
 
 def test_an_unassigned_shard_reports_its_failed_start() -> None:
-    world = World(1, 1, policy=quick_policy(Policy()))
+    world = World(executors=1, shards=1, policy=quick_policy(Policy()))
     [(name, member)] = world.members.items()
     member.fails_on.add("0")
     explanation = explanation_of(world.run(30), "0")
@@ -239,31 +263,37 @@ def test_an_unassigned_shard_reports_its_failed_start() -> None:
 
 
 def test_unassigned_and_reserved_shards_are_explained() -> None:
-    world = World(0, 2, policy=quick_policy(Policy())).run(2)
+    # Without executors, a shard is unassigned.
+    world = World(executors=0, shards=2, policy=quick_policy(Policy())).run(2)
     assert explanation_of(world, "0").here == "it is waiting to be assigned"
     assert (
         explanation_of(world, "0").stays
         == "it will be assigned as soon as an executor is available"
     )
-    calm_world = settled_world(2, 4)
-    owned = list(calm_world.namespace.owned("e1"))
-    calm_world.members["e1"].announce_leaving(20)
-    calm_world.run(1)
-    assert calm_world.namespace.executors["e1"].profile.status is ExecutorStatus.LEAVING
-    calm_world.leave("e1")
-    assert explanation_of(calm_world, owned[0]).here.startswith(
+    # After e1 leaves for an announced restart, its shards are reserved for it.
+    restart_world = settled_world(executors=2, shards=4)
+    owned = list(restart_world.namespace.owned("e1"))
+    restart_world.members["e1"].announce_leaving(back_within_s=20)
+    restart_world.run(1)
+    assert restart_world.namespace.executors["e1"].profile.status is ExecutorStatus.LEAVING
+    restart_world.leave("e1")
+    assert explanation_of(restart_world, owned[0]).here.startswith(
         "e1 is restarting, and the shard is reserved"
     )
 
 
 def test_a_retiring_shard_is_explained() -> None:
-    world = settled(World(2, 4, policy=quick_policy(Policy()), kind=NamespaceKind.OPEN))
+    world = settled(
+        World(executors=2, shards=4, policy=quick_policy(Policy()), kind=NamespaceKind.OPEN)
+    )
     world.apply_command(retire("0"))
     assert explanation_of(world, "0").stays == "it will be deleted when its owner has stopped it"
 
 
 def test_an_unmeasured_shard_is_explained() -> None:
-    world = settled(World(2, 4, policy=quick_policy(Policy()), load=lambda _: None)).run(10)
+    world = settled(
+        World(executors=2, shards=4, policy=quick_policy(Policy()), load=lambda _: None)
+    ).run(10)
     world.apply_command(set_policy(quick_policy(by=BalanceBy.LOAD)))
     assert {item.rule for item in explanation_of(world, "0").elsewhere} == {
         RejectionRule.UNMEASURED
@@ -275,8 +305,10 @@ def test_an_unmeasured_shard_is_explained() -> None:
 
 def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
     """Shards are placed by hash and balanced. Then e1 is drained, e2 dies and e3 restarts."""
-    by_name = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
-    world = settled(World(5, 60, policy=by_name, load=lambda key: 1.0 + int(key) % 7))
+    hash_policy = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
+    world = settled(
+        World(executors=5, shards=60, policy=hash_policy, load=lambda key: 1.0 + int(key) % 7)
+    )
     world.run(40)
     world.apply_command(drain("e1"))
     world.run(20)
@@ -284,6 +316,7 @@ def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
     world.run(30)
     world.members["e3"].restart(is_proven_dead=True)
     world.run(20)
+    # A phrase of the explanation for each cause of a shard's last move.
     expected = {
         Cause.PLACED: "its key hashes to",
         Cause.BALANCE: "to balance the load",
@@ -307,9 +340,9 @@ def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
 
 
 # The first assignment waits 5 s for more executors to join, or for a claim window of one 10 s
-# lease. Of that time, 1.5 s have passed.
+# lease. Of that time, 1.5 s have passed, and the rest is rounded up to whole seconds.
 @pytest.mark.parametrize(("is_recovering", "wait_s"), [(False, 4), (True, 9)])
 def test_assignment_starts_at_the_announced_time(is_recovering, wait_s):
-    world = World(2, 4, is_recovering=is_recovering).run(1.5)
+    world = World(executors=2, shards=4, is_recovering=is_recovering).run(1.5)
     assert explanation_of(world, "0").stays == f"assignment starts in {wait_s} s"
-    assert wait_s - 1 < world.run_until(lambda _: world.namespace.has_owners, 20) <= wait_s
+    assert wait_s - 1 < world.run_until(lambda _: world.namespace.has_owners, within_s=20) <= wait_s

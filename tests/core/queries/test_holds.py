@@ -5,6 +5,9 @@ A hold is a condition that delays failover, assignment or balancing, written her
 `stale_data` without recent loads, and `quiet` if all executors are lightly loaded. `blocked/...`
 means that a pass cannot relieve the hottest executor: `floor` if its shards would overload any
 other. `failover/...` is the pause when half of the executors or more go silent.
+
+`World` runs a real controller against simulated executors, and `run` takes virtual seconds. A
+hold's `needs_attention` says whether an operator should act, and `retry_in_s` when the leader will.
 """
 
 import re
@@ -25,7 +28,7 @@ from tests.core.builders import pin
 from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 
 
-def times(world):
+def leader_clocks(world):
     """The leader's monotonic time in seconds and its wall time in milliseconds."""
     return world.now, WALL_MS + round(world.now * 1000)
 
@@ -34,7 +37,7 @@ def holds(world):
     """The current holds by "kind/reason". Also checks their remedies."""
     soft = world.soft
     result = list_holds(
-        world.namespace, soft, build_fleet(world.namespace, soft, world.now), *times(world)
+        world.namespace, soft, build_fleet(world.namespace, soft, world.now), *leader_clocks(world)
     )
     for hold in result:
         check_remedy(hold.reason)
@@ -50,7 +53,8 @@ def check_remedy(reason):
 
 
 def run_until_hold(world, name):
-    world.run_until(lambda _: name in holds(world), 120)
+    """Run until the hold is listed, and return it."""
+    world.run_until(lambda _: name in holds(world), within_s=120)
     return holds(world)[name]
 
 
@@ -70,7 +74,7 @@ def kill(world, count):
 
 
 def explanation_of(world, key):
-    return explain(world.namespace, world.soft, world.namespace.shards[key], *times(world))
+    return explain(world.namespace, world.soft, world.namespace.shards[key], *leader_clocks(world))
 
 
 @pytest.mark.parametrize("reason", sorted({*messages.SKIPS, *messages.BLOCKS, "quiet"}))
@@ -81,18 +85,20 @@ def test_remedies_name_real_commands(reason):
 def test_a_healthy_fleet_has_no_hold():
     world = running_world()
     assert holds(world) == {}
-    assert why_no_rebalance(world.namespace, world.soft, *times(world)) == ""
+    assert why_no_rebalance(world.namespace, world.soft, *leader_clocks(world)) == ""
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
 def test_a_balancer_that_an_operator_turned_off_or_to_dry_run_needs_no_attention(mode):
     world = running_world(policy=quick_policy(mode=mode)).run(70)
     assert not holds(world)[f"skipped/{mode}"].needs_attention
-    assert why_no_rebalance(world.namespace, world.soft, *times(world)) == mode
+    assert why_no_rebalance(world.namespace, world.soft, *leader_clocks(world)) == mode
 
 
 @pytest.mark.parametrize("heavy", [1.0, 2.0])
 def test_listening_needs_attention_only_on_an_uneven_fleet(heavy):
+    """`heavy` is the load of each shard of e1. All other shards have a load of 1."""
+    # Run until the executors' joins no longer count as a recent change of the fleet.
     world = running_world(capacity=20.0).run(CHANGE_WINDOW_S)
     keys = set(world.namespace.owned("e1"))
     world.load = lambda key: heavy if key in keys else 1.0
@@ -111,6 +117,7 @@ def test_stale_loads_need_attention_after_a_minute():
 
 def test_lasting_overload_keeps_smoothed_loads_that_agree_with_recent_reports():
     world = running_world(capacity=20.0)
+    # Pinning all shards to e1 overloads it for good.
     for key in world.owners:
         world.apply_command(pin(key, "e1"))
     world.run(240)
@@ -138,17 +145,20 @@ def test_a_very_heavy_shard_blocks_balancing_unless_its_executor_is_almost_idle(
 
 
 def test_failover_happens_at_the_announced_time():
-    world = kill(running_world(6), 3)
+    # Half of the six executors crash, which pauses failover.
+    world = kill(running_world(executors=6), count=3)
     left_s = run_until_hold(world, "failover/waiting").retry_in_s
+    # The hold still counts down 2 s before its announced end.
     assert holds(world.run(left_s - 2))["failover/waiting"].retry_in_s == pytest.approx(2)
+    # The crashed executors are gone 2 s after that end.
     assert not world.run(4).namespace.executors.keys() & {"e1", "e2", "e3"}
     assert "failover/waiting" not in holds(world)
 
 
-@pytest.mark.parametrize("dead", [3, 6])
-def test_failover_without_room_announces_no_time(dead):
+@pytest.mark.parametrize("crashed_count", [3, 6])
+def test_failover_without_room_announces_no_time(crashed_count):
     # Each executor has a load of 2, so none has room for another shard.
-    world = kill(running_world(6, capacity=2.5), dead)
+    world = kill(running_world(executors=6, capacity=2.5), crashed_count)
     assert run_until_hold(world, "failover/lacks_room").retry_in_s is None
 
 
@@ -156,7 +166,7 @@ def test_failover_without_room_announces_no_time(dead):
     ("setting", "value"), [("mass_failure_hold_s", None), ("on_lease_loss", LeaseLoss.CONTINUE)]
 )
 def test_an_indefinite_hold_names_its_setting(setting, value):
-    world = kill(running_world(6, policy=replace(Policy(), **{setting: value})), 3)
+    world = kill(running_world(executors=6, policy=replace(Policy(), **{setting: value})), count=3)
     assert setting in run_until_hold(world, "failover/indefinite").message
 
 
@@ -172,12 +182,14 @@ def test_failing_starts_are_listed_until_one_succeeds():
 
 def test_an_automatic_park_announces_its_retry():
     world = World()
+    # Shard 7 fails to start everywhere, so the leader parks it as poison.
     for member in world.members.values():
         member.fails_on = {"7"}
     run_until_hold(world, "parked/poison")
     hold = holds(world.run(2))["parked/poison"]
     assert ": 7. Next retry in" in hold.message
     assert "retried automatically" in explanation_of(world, "7").stays
+    # Once the shard can start, the announced retry ends the hold.
     for member in world.members.values():
         member.fails_on = set()
     assert "parked/poison" not in holds(world.run(hold.retry_in_s + 2))
@@ -185,13 +197,14 @@ def test_an_automatic_park_announces_its_retry():
 
 def test_a_backed_off_executor_is_named():
     world = World()
+    # e2 fails every start, so the leader gives it no shards until it probes it with one.
     world.members["e2"].fails_on = set(world.owners)
     assert ": e2. Next probe in" in run_until_hold(world, "backed_off/failed_starts").message
 
 
 def test_a_full_fleet_cannot_be_relieved():
     # Each executor has a load of 2, which is its whole capacity.
-    hold = holds(running_world(6, capacity=2.0))["saturated/no_relief"]
+    hold = holds(running_world(executors=6, capacity=2.0))["saturated/no_relief"]
     assert hold.message.endswith("e1, e2, e3, e4, e5 and 1 more.")
 
 
@@ -205,20 +218,22 @@ def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
     world = running_world(policy=quick_policy(by=by, mode=BalancerMode.OFF))
     keys = set(world.namespace.owned("e1"))
     world.load = lambda key: 30.0 if key in keys else 1.0
-    world.run_until(lambda _: world.soft.is_saturated(world.namespace, "e1"), 60)
+    world.run_until(lambda _: world.soft.is_saturated(world.namespace, "e1"), within_s=60)
     # Balancing by load could relieve e1, so its saturation is then no hold.
     expected = {"saturated/by_count"} if by is BalanceBy.COUNT else set()
     assert holds(world).keys() - {"skipped/off"} == expected
 
 
 def test_explanations_and_measured_results_use_shard_counts_if_no_load_is_reported():
-    world = running_world(1, capacity=1.0, load=lambda _: None, policy=quick_policy())
+    # e1 owns all 12 shards and reports no load. Then e2 joins, and a rebalance is requested.
+    world = running_world(executors=1, capacity=1.0, load=lambda _: None, policy=quick_policy())
     world.add("e2")
     world.run(1)
     world.soft.balancer.request_rebalance(world.now)
     key = next(iter(world.namespace.owned("e1")))
     assert "urgent rebalance" in explanation_of(world, key).stays
     world.run(120)
+    # Afterwards the other executor is rejected because it has just as many shards.
     assert explanation_of(world, key).elsewhere[0].rule is RejectionRule.NOT_COLDER
     # `realised` is the balance measured after the moves: 12 shards on two executors.
     assert world.soft.balancer.decisions.all()[0].realised.figures.hottest_utilisation == 6

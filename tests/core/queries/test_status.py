@@ -31,10 +31,12 @@ from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, r
 
 
 def test_executor_stats_count_moving_load_at_its_target() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     soft = new_soft_state(state)
     for executor in ("e1", "e2"):
-        reported = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned(executor)}
+        reported = {
+            key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned(executor)
+        }
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     start(state, "0", "e2")
     status = all_executor_stats(namespace_of(state), soft, NOW + 3)
@@ -47,10 +49,10 @@ def test_executor_stats_count_moving_load_at_its_target() -> None:
 
 
 def test_shard_stats_show_load_and_cooldown() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=2.0)))
-    soft.balancer.start_cooldown("0", 30, NOW)
+    soft.balancer.start_cooldown("0", seconds=30, now=NOW)
     measured, unmeasured = (shard_stats(soft, key, NOW + 10) for key in ("0", "1"))
     assert measured.load == pytest.approx(2.0)
     # The first report counts as one heartbeat interval of 2 s.
@@ -60,11 +62,12 @@ def test_shard_stats_show_load_and_cooldown() -> None:
 
 
 def test_balance_status_excludes_unavailable_capacity() -> None:
-    state = fleet(3, 6)
+    state = fleet(executors=3, shards=6)
     soft = new_soft_state(state)
     for executor in ("e1", "e2", "e3"):
         reported = {
-            key: ReportedShard(1, 1.0 + int(key)) for key in namespace_of(state).owned(executor)
+            key: ReportedShard(epoch=1, load=1.0 + int(key))
+            for key in namespace_of(state).owned(executor)
         }
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     full = balance_status(namespace_of(state), soft, NOW, AT_MS)
@@ -84,17 +87,19 @@ def test_balance_status_excludes_unavailable_capacity() -> None:
 
 
 def test_balance_status_reports_stale_loads() -> None:
-    state = fleet(3, 6, policy=balancer(by=BalanceBy.LOAD))
+    state = fleet(executors=3, shards=6, policy=balancer(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     assert balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
     for executor in ("e1", "e2", "e3"):
-        reported = {key: ReportedShard(1, 1.0) for key in namespace_of(state).owned(executor)}
+        reported = {
+            key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned(executor)
+        }
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     assert not balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
 
 
 def test_an_executor_removed_during_collection_is_omitted() -> None:
-    state = fleet(3, 6)
+    state = fleet(executors=3, shards=6)
     soft = new_soft_state(state)
     collecting = build_planner_input(namespace_of(state), soft, NOW)
     # The input is collected in slices. Run only the first.
@@ -107,5 +112,5 @@ def test_a_query_does_not_hash_a_large_namespace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coordinator.core.queries.status.HASHED_MAX", 5)
-    state = fleet(3, 6)
+    state = fleet(executors=3, shards=6)
     assert balance_status(namespace_of(state), new_soft_state(state), NOW, AT_MS).hashed is None

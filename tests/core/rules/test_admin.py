@@ -80,7 +80,7 @@ def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_set
 
 
 def test_second_drain_keeps_first_id() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     assert applied(state, drain("e1")).created
     second = applied(
         state,
@@ -98,7 +98,7 @@ def test_second_drain_keeps_first_id() -> None:
 
 
 def test_undrain_reports_whether_drain_existed() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     applied(state, drain("e1"))
     result = applied(state, undrain("e1"))
     assert (result.resource, result.count) == ("drain-e1", 1)
@@ -106,7 +106,7 @@ def test_undrain_reports_whether_drain_existed() -> None:
 
 
 def test_a_drained_executor_gets_no_shards_until_it_is_undrained() -> None:
-    state = fleet(2, 2, are_placed=False)
+    state = fleet(executors=2, shards=2, are_placed=False)
     applied(state, drain("e1"))
     assert assign(state, ("0", "e1")).count == 0
     applied(state, undrain("e1"))
@@ -114,7 +114,7 @@ def test_a_drained_executor_gets_no_shards_until_it_is_undrained() -> None:
 
 
 def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     assert applied(state, cordon("e1")).created
     assert not applied(state, cordon("e1")).created
     assert status(state, "e1") == "cordoned"
@@ -126,7 +126,7 @@ def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
 
 
 def test_empty_host_can_be_drained_or_cordoned() -> None:
-    state = empty(1)
+    state = empty(shards=1)
     applied(state, drain("h1", TargetKind.HOST))
     applied(state, cordon("h2", TargetKind.HOST))
     applied(state, join("e1"))
@@ -137,11 +137,11 @@ def test_empty_host_can_be_drained_or_cordoned() -> None:
 
 @pytest.mark.parametrize("action", [drain("e9"), cordon("e9")])
 def test_unknown_executor_cannot_be_drained_or_cordoned(action: c.Command) -> None:
-    assert refused(fleet(1, 0), action).reason is Reason.EXECUTOR_NOT_FOUND
+    assert refused(fleet(executors=1, shards=0), action).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     applied(state, drain("e1"))
     applied(state, drain("h1", TargetKind.HOST))
     assert status(state, "e1") == "draining"
@@ -157,7 +157,7 @@ def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> 
 
 
 def test_an_executor_is_still_draining_while_a_shard_is_moving_to_it() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     start(state, "1", "e1")
     applied(state, drain("e1"))
     start(state, "0", "e2", Cause.DRAIN)
@@ -166,7 +166,7 @@ def test_an_executor_is_still_draining_while_a_shard_is_moving_to_it() -> None:
 
 
 def test_leaving_executor_is_draining() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, leaving("e1"))
     assert status(state, "e1") == "draining"
     assert start(state, "1", "e1") == 0

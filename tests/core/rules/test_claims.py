@@ -5,6 +5,10 @@ executor stopped when its lease expired. The highest epoch wins, and the winner 
 under a new epoch, counted from `EPOCH_BASE`; `claimed_epoch` remembers what it claimed. An
 outcome's `count` is the number of shards adopted. A survivor is a process that outlived the
 previous cluster.
+
+`close` removes an executor and takes (shard, new owner) pairs. A successor is a restarted
+executor's new incarnation, which waits for its predecessor's lease to expire and then inherits its
+shards. A superseded incarnation has lost its name to another.
 """
 
 from dataclasses import replace
@@ -56,7 +60,7 @@ from tests.core.builders import (
     unpark,
 )
 
-OLD = 7
+OLD_EPOCH = 7
 """An epoch of the previous cluster."""
 
 
@@ -103,7 +107,7 @@ def survivor_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecuto
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_new_namespace_opens_window_of_one_lease(kind: NamespaceKind) -> None:
-    state = empty(2, kind=kind, policy=Policy(lease_ttl_s=30), is_recovering=True)
+    state = empty(shards=2, kind=kind, policy=Policy(lease_ttl_s=30), is_recovering=True)
     assert namespace_of(state).info.window == ClaimWindow(lease_s=30, epoch_floor=EPOCH_BASE)
 
 
@@ -117,12 +121,16 @@ def test_policy_change_does_not_extend_window() -> None:
 
 def test_window_blocks_placements_and_moves() -> None:
     state = recovering_state(shards=2)
+    # An unclaimed shard can be neither placed nor moved.
     assert assign(state, ("0", "e1")).count == 0
     assert refused(state, move("0", "e1")).reason is Reason.RECOVERING
-    applied(state, claim("e1", ("0", OLD)))
+    # A claimed shard cannot be moved.
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     assert refused(state, move("0", "e2")).reason is Reason.RECOVERING
+    # Nor is it failed over when its owner is lost.
     applied(state, close("e1", ("0", "e2")))
     assert owners(state) == {"0": None, "1": None}
+    # After the window, placements and moves work again.
     close_window(state)
     assert assign(state, ("0", "e1"), ("1", "e2")).count == 1  # e1 is gone
     applied(state, move("0", "e2"))
@@ -130,7 +138,8 @@ def test_window_blocks_placements_and_moves() -> None:
 
 def test_close_window_is_idempotent_and_checks_namespace() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    # A command for another namespace of the same name, created at another revision, is refused.
     created = namespace_of(state).info.created_revision
     other = c.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
     assert refused(state, other).reason is Reason.CONFLICT
@@ -145,7 +154,7 @@ def test_close_window_is_idempotent_and_checks_namespace() -> None:
 def test_claims_after_window_are_refused() -> None:
     state = recovering_state()
     close_window(state)
-    assert refused(state, claim("e1", ("0", OLD))).reason is Reason.CONFLICT
+    assert refused(state, claim("e1", ("0", OLD_EPOCH))).reason is Reason.CONFLICT
 
 
 # One claim.
@@ -153,9 +162,9 @@ def test_claims_after_window_are_refused() -> None:
 
 def test_held_shard_gets_new_epoch() -> None:
     state = recovering_state()
-    assert applied(state, claim("e1", ("0", OLD), ("2", OLD + 1))).count == 2
+    assert applied(state, claim("e1", ("0", OLD_EPOCH), ("2", OLD_EPOCH + 1))).count == 2
     assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
-    assert (epoch(state), shard(state).claimed_epoch) == (EPOCH_BASE, OLD)
+    assert (epoch(state), shard(state).claimed_epoch) == (EPOCH_BASE, OLD_EPOCH)
     assert shard(state).cause is Cause.CLAIM
     assert event_kinds(state)[-1] is EventKind.CLAIMS_ADOPTED
     assert list(namespace_of(state).events)[-1].count == 2
@@ -163,16 +172,16 @@ def test_held_shard_gets_new_epoch() -> None:
 
 def test_repeated_claim_changes_nothing() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     revision = namespace_of(state).revision
-    assert applied(state, claim("e1", ("0", OLD))).count == 0
-    assert applied(state, claim("e1", ("0", OLD - 1))).count == 0
+    assert applied(state, claim("e1", ("0", OLD_EPOCH))).count == 0
+    assert applied(state, claim("e1", ("0", OLD_EPOCH - 1))).count == 0
     assert namespace_of(state).revision == revision
 
 
 def test_new_epochs_are_higher_than_every_claimed_one() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", 5_000), ("1", OLD)))
+    applied(state, claim("e1", ("0", 5_000), ("1", OLD_EPOCH)))
     assert epoch(state, "0") == 5_001
     assert epoch(state, "1") == 5_002
     assert state.next_epoch == 5_003
@@ -202,33 +211,38 @@ def test_claims_create_shards_up_to_limit() -> None:
     assert event_kinds(state)[-2:] == [EventKind.CLAIMS_ADOPTED, EventKind.CLAIMS_REFUSED]
 
 
-@pytest.mark.parametrize("key", ["", "k" * 257, "a\nb", "\u0085", "é" * 129])
+@pytest.mark.parametrize(
+    "key",
+    ["", "k" * 257, "a\nb", "\u0085", "é" * 129],
+    ids=["empty", "too long", "newline", "control character", "too long in bytes"],
+)
 def test_invalid_key_is_refused(key: str) -> None:
     state = empty(is_recovering=True)
     applied(state, join("e1"))
+    # Only the valid second key is adopted.
     assert applied(state, claim("e1", (key, 1), ("é", 1))).count == 1
     assert list(namespace_of(state).shards) == ["é"]
 
 
 def test_fixed_namespace_refuses_unknown_keys() -> None:
     state = recovering_state(shards=2)
-    assert applied(state, claim("e1", ("1", OLD), ("2", OLD))).count == 1
+    assert applied(state, claim("e1", ("1", OLD_EPOCH), ("2", OLD_EPOCH))).count == 1
     assert list(namespace_of(state).shards) == ["0", "1"]
 
 
 def test_unregistered_claimant_is_refused() -> None:
     state = recovering_state()
-    assert refused(state, claim("e9", ("0", OLD))).reason is Reason.INCARNATION_CLOSED
-    assert refused(state, claim("e1", ("0", OLD), incarnation="x")).cause == "expired"
+    assert refused(state, claim("e9", ("0", OLD_EPOCH))).reason is Reason.INCARNATION_CLOSED
+    assert refused(state, claim("e1", ("0", OLD_EPOCH), incarnation="x")).cause == "expired"
     applied(state, evict("e1"))
-    assert refused(state, claim("e1", ("0", OLD))).cause == "evicted"
+    assert refused(state, claim("e1", ("0", OLD_EPOCH))).cause == "evicted"
 
 
 def test_waiting_successor_cannot_claim() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     applied(state, join("e1", "e1-2"))
-    assert applied(state, claim("e1", ("1", OLD), incarnation="e1-2")).count == 0
+    assert applied(state, claim("e1", ("1", OLD_EPOCH), incarnation="e1-2")).count == 0
     applied(state, inherit("e1"))
     assert owners(state) == {"0": "e1", "1": None, "2": None}
 
@@ -238,7 +252,7 @@ def test_waiting_successor_cannot_claim() -> None:
 
 def test_stopped_shard_returns_to_last_holder() -> None:
     state = recovering_state()
-    assert applied(state, claim("e1", ("0", OLD), is_held=False)).count == 1
+    assert applied(state, claim("e1", ("0", OLD_EPOCH), is_held=False)).count == 1
     assert owners(state)["0"] == "e1"
 
 
@@ -252,14 +266,14 @@ def test_ineligible_executor_adopts_only_running_shards(
 ) -> None:
     state = recovering_state()
     applied(state, action)
-    assert applied(state, claim("e1", ("0", OLD), is_held=False)).count == 0
-    assert applied(state, claim("e1", ("0", OLD))).count == 1
+    assert applied(state, claim("e1", ("0", OLD_EPOCH), is_held=False)).count == 0
+    assert applied(state, claim("e1", ("0", OLD_EPOCH))).count == 1
 
 
 def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
-    assert applied(state, claim("e2", ("0", OLD + 1), is_held=False)).count == 0
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    assert applied(state, claim("e2", ("0", OLD_EPOCH + 1), is_held=False)).count == 0
     assert (owners(state)["0"], epoch(state)) == ("e1", EPOCH_BASE)
     # A fenced store may have seen epoch 9,000, so the running owner needs a higher one.
     assert applied(state, claim("e2", ("0", 9_000), is_held=False)).count == 0
@@ -272,7 +286,7 @@ def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
 @pytest.mark.parametrize("first", ["e1", "e2"])
 def test_higher_epoch_wins_in_any_order(first: str) -> None:
     state = recovering_state()
-    epochs = {"e1": OLD, "e2": OLD + 1}
+    epochs = {"e1": OLD_EPOCH, "e2": OLD_EPOCH + 1}
     for name in (first, "e2" if first == "e1" else "e1"):
         applied(state, claim(name, ("0", epochs[name])))
     assert owners(state)["0"] == "e2"
@@ -282,33 +296,34 @@ def test_higher_epoch_wins_in_any_order(first: str) -> None:
 
 def test_first_of_equal_claims_wins() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
-    applied(state, claim("e2", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    applied(state, claim("e2", ("0", OLD_EPOCH)))
     assert owners(state)["0"] == "e1"
 
 
 def test_restart_does_not_strengthen_claim() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     # The restart issues a new epoch, but rival claims are still compared with the claimed one.
     applied(state, join("e1", "e1-2", dead="e1-1"))
-    assert (owners(state)["0"], shard(state).claimed_epoch) == ("e1", OLD)
-    applied(state, claim("e2", ("0", OLD + 1)))
+    assert (owners(state)["0"], shard(state).claimed_epoch) == ("e1", OLD_EPOCH)
+    applied(state, claim("e2", ("0", OLD_EPOCH + 1)))
     assert owners(state)["0"] == "e2"
 
 
 def test_unassigned_shard_keeps_claimed_epoch() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     applied(state, close("e1"))
-    assert applied(state, claim("e2", ("0", OLD - 1))).count == 0
+    # Although its claimant is gone, the shard refuses a lower claim and accepts an equal one.
+    assert applied(state, claim("e2", ("0", OLD_EPOCH - 1))).count == 0
     assert EventKind.CLAIM_CONFLICT not in event_kinds(state)
-    assert applied(state, claim("e2", ("0", OLD))).count == 1
+    assert applied(state, claim("e2", ("0", OLD_EPOCH))).count == 1
 
 
 def test_claimed_epoch_is_cleared_outside_window() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     close_window(state)
     applied(state, close("e1", ("0", "e2")))
     assert (owners(state)["0"], shard(state).claimed_epoch) == ("e2", 0)
@@ -321,7 +336,7 @@ def test_claimed_epoch_is_cleared_outside_window() -> None:
 def test_claimed_parked_shard_is_released() -> None:
     state = recovering_state()
     applied(state, park("0"))
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     assert (shard(state).state, shard(state).executor) == (ShardState.RELEASING, "e1")
     assert held(state, "e1") == {"0": "release"}
     applied(state, unpark("0"))
@@ -330,56 +345,60 @@ def test_claimed_parked_shard_is_released() -> None:
 
 def test_claim_does_not_cancel_retirement() -> None:
     state = recovering_state(kind=NamespaceKind.OPEN)
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     applied(state, retire("0"))
-    applied(state, claim("e1", ("0", OLD + 1)))
+    applied(state, claim("e1", ("0", OLD_EPOCH + 1)))
     assert (shard(state).fate, shard(state).state) == (Fate.RETIRED, ShardState.RELEASING)
 
 
 def test_claim_recreates_retired_shard() -> None:
     state = recovering_state(kind=NamespaceKind.OPEN)
     applied(state, retire("0"))
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     assert owners(state)["0"] == "e1"
 
 
 # Surviving incarnations.
 
 
-def test_surviving_incarnation_can_join() -> None:
+def test_a_survivor_can_join_and_repeat_its_join() -> None:
     state = recovering_state(executors=0)
-    assert applied(state, survivor_join("e1", OLD)).created
-    assert not applied(state, survivor_join("e1", OLD)).created
+    assert applied(state, survivor_join("e1", OLD_EPOCH)).created
+    assert not applied(state, survivor_join("e1", OLD_EPOCH)).created
 
 
 def test_unknown_incarnation_is_closed_after_window() -> None:
     state = recovering_state(executors=0)
     close_window(state)
-    assert refused(state, survivor_join("e1", OLD)).cause == "expired"
+    assert refused(state, survivor_join("e1", OLD_EPOCH)).cause == "expired"
+    # Once the same incarnation has joined without claims, its survivor's join is a mere repeat.
     applied(state, join("e1", "e1-2"))
-    assert not applied(state, survivor_join("e1", OLD)).created
+    assert not applied(state, survivor_join("e1", OLD_EPOCH)).created
 
 
 def test_survivor_does_not_supersede_new_process() -> None:
     state = recovering_state()
+    # e1-1 has joined this cluster and claimed nothing, so it counts as the newer process.
     assert refused(state, survivor_join("e1", 9_000)).cause == "superseded"
 
 
 def test_survivor_with_higher_epochs_gets_the_name() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
-    assert refused(state, survivor_join("e1", OLD)).cause == "superseded"
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    # Another process named e1 is refused with an equal epoch, or with an impossibly high one.
+    assert refused(state, survivor_join("e1", OLD_EPOCH)).cause == "superseded"
     assert refused(state, survivor_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
-    applied(state, survivor_join("e1", OLD + 1))
+    # With a higher epoch it takes the name and the shard at once, without waiting for a lease.
+    applied(state, survivor_join("e1", OLD_EPOCH + 1))
     assert namespace_of(state).executors["e1"].predecessor is None
     assert owners(state)["0"] == "e1"
 
 
 def test_claim_does_not_supersede_waiting_successor() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD)))
+    applied(state, claim("e1", ("0", OLD_EPOCH)))
     applied(state, join("e1", "e1-2"))
-    assert refused(state, survivor_join("e1", OLD + 1, number=3)).cause == "superseded"
+    assert refused(state, survivor_join("e1", OLD_EPOCH + 1, number=3)).cause == "superseded"
 
 
 # Stale tables.
@@ -427,15 +446,19 @@ def recreate_and_get_window_s(state: ClusterState) -> float:
 
 
 def test_recreated_namespace_waits_for_old_leases() -> None:
-    assert recreate_and_get_window_s(fleet(1, 1, policy=Policy(lease_ttl_s=30))) == 30
+    assert (
+        recreate_and_get_window_s(fleet(executors=1, shards=1, policy=Policy(lease_ttl_s=30))) == 30
+    )
     # The deleted namespace had no executors, so no old lease can exist.
     assert recreate_and_get_window_s(empty(policy=Policy(lease_ttl_s=30))) == 1
 
 
 def test_recreated_namespace_waits_for_old_window() -> None:
     state = empty(policy=Policy(lease_ttl_s=30), is_recovering=True)
+    # The deleted namespace's window was still open, so its length passes to each new one.
     assert recreate_and_get_window_s(state) == 30
     assert recreate_and_get_window_s(state) == 30
+    # Once a window has closed, no old lease remains.
     close_window(state)
     assert recreate_and_get_window_s(state) == 1
 

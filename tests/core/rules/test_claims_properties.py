@@ -31,10 +31,10 @@ from tests.core.ownership_model import Holder, OwnershipModel
 from tests.core.test_properties import initial_state, walk
 
 SEEDS = 120
-BEFORE_STEPS = 80
+STEPS_BEFORE_LOSS = 80
 WINDOW_STEPS = 50
-AFTER_STEPS = 40
-LATER_EPOCHS = 1_000_000
+STEPS_AFTER_WINDOW = 40
+NEW_EPOCH_BASE = 1_000_000
 """The first epoch of the second cluster."""
 
 _NOT_IN_A_WINDOW = (c.CloseWindow, c.AdoptClaims, c.SetPolicy)
@@ -50,28 +50,30 @@ class RecoveryModel:
     """An injected bug: deliver assignments during the window."""
     rng: random.Random = field(init=False)
     ownership: OwnershipModel = field(init=False)
-    previous: dict[Holder, dict[str, int]] = field(default_factory=dict)
+    ever_held: dict[Holder, dict[str, int]] = field(default_factory=dict)
     """Every shard and epoch that each executor ever held, for delayed claims."""
     reported: dict[Holder, None] = field(default_factory=dict)
     """The holders whose heartbeat the new cluster has accepted, as an ordered set."""
-    given_up: dict[Holder, dict[str, int]] = field(default_factory=dict)
+    stopped_shards: dict[Holder, dict[str, int]] = field(default_factory=dict)
     """The shards of executors whose lease expired before they reported."""
 
     def __post_init__(self) -> None:
         self.rng = random.Random(f"aftermath {self.seed}")
         self.ownership = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
+        # Run the first cluster, and note what each incarnation has held.
         before = initial_state()
-        for command in walk(self.seed, before, BEFORE_STEPS):
+        for command in walk(self.seed, before, STEPS_BEFORE_LOSS):
             self.ownership.before(command, before)
             before.apply(command)
             self.ownership.after(before)
             for key, holders in self.ownership.acting.items():
                 for holder, epochs in holders.items():
-                    self.previous.setdefault(holder, {})[key] = max(epochs)
-        self.state = bootstrapped(LATER_EPOCHS)
+                    self.ever_held.setdefault(holder, {})[key] = max(epochs)
+        # Replace it with an empty cluster, whose new namespace opens a claim window.
+        self.state = bootstrapped(NEW_EPOCH_BASE)
         applied(self.state, create())
 
-    def holds(self, holder: Holder) -> dict[str, int]:
+    def running_shards(self, holder: Holder) -> dict[str, int]:
         """The shards that the holder may be running, each with its highest epoch."""
         acting = self.ownership.acting.items()
         return {key: max(epochs[holder]) for key, epochs in acting if holder in epochs}
@@ -92,37 +94,40 @@ class RecoveryModel:
     def steps(self) -> Iterator[object]:
         """Run the window, close it and run more random commands, yielding a description of each."""
         for _ in range(WINDOW_STEPS):
-            yield self.in_window()
+            yield self.random_window_event()
             if self.are_assignments_served:
                 self.ownership.after(self.state)
         # A lease has passed, so executors that never reported have stopped.
         for holder in [holder for holder in self.survivors() if holder not in self.reported]:
             self.ownership.end(holder)
-        for (executor, incarnation), claims in sorted(self.given_up.items()):
+        # Executors that lost their lease and rejoined now claim the shards that they stopped.
+        for (executor, incarnation), claims in sorted(self.stopped_shards.items()):
             command = claim(executor, *claims.items(), incarnation=incarnation, is_held=False)
             self.state.apply(command)
             yield command
         close_window(self.state)
         self.ownership.after(self.state)
         yield "the window is closed"
-        for command in walk(-self.seed - 1, self.state, AFTER_STEPS):
+        for command in walk(-self.seed - 1, self.state, STEPS_AFTER_WINDOW):
             self.ownership.before(command, self.state)
             self.state.apply(command)
             self.ownership.after(self.state)
             yield command
 
-    def in_window(self) -> object:
+    def random_window_event(self) -> object:
         """Perform one random event of the claim window, and return a description of it."""
         holders = self.survivors()
-        match self.rng.choice(("beat", "beat", "late", "lapse", "other")):
-            case "beat" if holders:
+        match self.rng.choice(("heartbeat", "heartbeat", "delayed", "lease expiry", "other")):
+            case "heartbeat" if holders:
                 holder = self.rng.choice(holders)
-                return self.heartbeat(holder, self.holds(holder))
-            case "late" if self.previous:
+                return self.heartbeat(holder, self.running_shards(holder))
+            case "delayed" if self.ever_held:
                 # A delayed heartbeat with outdated claims.
-                holder = self.rng.choice(sorted(self.previous))
-                return self.heartbeat(holder, {**self.previous[holder], **self.holds(holder)})
-            case "lapse" if holders:
+                holder = self.rng.choice(sorted(self.ever_held))
+                return self.heartbeat(
+                    holder, {**self.ever_held[holder], **self.running_shards(holder)}
+                )
+            case "lease expiry" if holders:
                 return self.expire_lease(self.rng.choice(holders))
             case _:
                 command = resolve_placeholders(any_command(self.rng.choice), self.state)
@@ -154,7 +159,9 @@ class RecoveryModel:
         if isinstance(outcome, c.Applied):
             self.reported[holder] = None
             self.ownership.known[holder] = None
-            assert set(self.holds(holder)) <= set(namespace_of(self.state).owned(executor)), holder
+            assert set(self.running_shards(holder)) <= set(
+                namespace_of(self.state).owned(executor)
+            ), holder
         else:
             self.ownership.end(holder)  # The incarnation is closed and stops.
         return holder, claims, outcome
@@ -163,11 +170,11 @@ class RecoveryModel:
         """Expire an unreported holder's lease. It rejoins, and claims its shards later."""
         if holder in self.reported:
             return None
-        claims = self.holds(holder)
+        claims = self.running_shards(holder)
         self.ownership.end(holder)
         outcome = self.heartbeat(holder, {})
         if holder in self.reported:
-            self.given_up[holder] = claims
+            self.stopped_shards[holder] = claims
         return outcome
 
 
@@ -180,14 +187,17 @@ def test_reporting_survivor_keeps_its_shards() -> None:
     claimed = 0
     for seed in range(SEEDS):
         model = RecoveryModel(seed)
-        held = {holder: model.holds(holder) for holder in model.survivors()}
+        held = {holder: model.running_shards(holder) for holder in model.survivors()}
         for holder, claims in held.items():
             model.heartbeat(holder, claims)
         close_window(model.state)
-        now = namespace_of(model.state)
+        namespace = namespace_of(model.state)
         for (executor, incarnation), claims in held.items():
+            # A survivor whose heartbeat was refused has stopped, and keeps nothing.
             if (executor, incarnation) in model.reported:
-                assigned = {key: epoch for key, epoch, _ in now.assignments(executor, incarnation)}
+                assigned = {
+                    key: epoch for key, epoch, _ in namespace.assignments(executor, incarnation)
+                }
                 assert assigned.keys() >= claims.keys()
                 assert all(assigned[key] > epoch for key, epoch in claims.items())
                 claimed += len(claims)
@@ -222,12 +232,14 @@ def test_model_detects_ignored_claims_of_leaving_executors(
 ) -> None:
     original = claim_rules._apply_claim
 
-    def take(txn: object, record: Executor, claim: Claim, command: c.AdoptClaims) -> ClaimResult:
+    def ignore_if_leaving(
+        txn: object, record: Executor, claim: Claim, command: c.AdoptClaims
+    ) -> ClaimResult:
         if record.profile.status is ExecutorStatus.LEAVING:
             return ClaimResult.LOST
         return original(txn, record, claim, command)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(claim_rules, "_apply_claim", take)
+    monkeypatch.setattr(claim_rules, "_apply_claim", ignore_if_leaving)
     assert _is_detected()
 
 

@@ -18,7 +18,7 @@ def reissue(*keys):
 
 
 def test_the_floor_only_rises_and_is_recorded_once():
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     for above in (FLOOR, FLOOR, 5):
         applied(state, c.RaiseEpochFloor(above=above, at_ms=1, by="ops"))
         assert state.next_epoch == FLOOR + 1
@@ -27,13 +27,16 @@ def test_the_floor_only_rises_and_is_recorded_once():
 
 
 def test_a_floor_far_ahead_of_the_clock_is_refused():
-    state, command = fleet(2, 2), c.RaiseEpochFloor(above=epoch_ceiling(1) + 1, at_ms=1)
+    state, command = (
+        fleet(executors=2, shards=2),
+        c.RaiseEpochFloor(above=epoch_ceiling(1) + 1, at_ms=1),
+    )
     assert "correct the clock" in refused(state, command).detail
     assert state.check(command).reason is c.Reason.INVALID
 
 
 def test_running_shards_get_one_new_epoch_in_place_and_releasing_ones_none():
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     start(state, "0", "e2")
     before = owners(state)
     assert applied(state, reissue("1")).count == 0  # the floor is not raised yet
@@ -45,7 +48,10 @@ def test_running_shards_get_one_new_epoch_in_place_and_releasing_ones_none():
 
 
 def test_a_recovery_skips_lost_epochs_even_if_the_clock_went_back():
-    # The arguments are the clock's epoch and the surviving counter. The clock is first 600 s behind
-    # the counter, and then 5 s ahead.
-    assert recovery_base(FLOOR - (600 << 20), FLOOR) == FLOOR + EPOCH_MARGIN
-    assert recovery_base(FLOOR + (5 << 20), FLOOR) == FLOOR + (5 << 20)
+    """`recovery_base` is the first epoch after log entries were lost."""
+    epochs_per_s = 1 << 20
+    # A clock that is behind the surviving counter is ignored, and a safety margin is skipped.
+    clock_behind = FLOOR - 600 * epochs_per_s
+    assert recovery_base(clock_behind, next_epoch=FLOOR) == FLOOR + EPOCH_MARGIN
+    clock_ahead = FLOOR + 5 * epochs_per_s
+    assert recovery_base(clock_ahead, next_epoch=FLOOR) == clock_ahead

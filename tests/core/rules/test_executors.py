@@ -43,7 +43,11 @@ from tests.core.builders import (
 
 def restarted_state(*, warmup: bool = False) -> ClusterState:
     """e1 owns 0 and 1, e2 owns nothing, and e1-2 waits for e1-1."""
-    state = fleet(2, 2, are_placed=False, policy=WARM) if warmup else fleet(2, 2, are_placed=False)
+    state = (
+        fleet(executors=2, shards=2, are_placed=False, policy=WARM)
+        if warmup
+        else fleet(executors=2, shards=2, are_placed=False)
+    )
     for key in ("0", "1"):
         applied(state, move(key, "e1"))
     applied(state, join("e1", "e1-2"))
@@ -54,26 +58,26 @@ def restarted_state(*, warmup: bool = False) -> ClusterState:
 
 
 def test_a_new_name_joins_and_owns_nothing() -> None:
-    state = empty(4)
+    state = empty(shards=4)
     assert applied(state, join("e1")).created
     assert held(state, "e1") == {}
 
 
 def test_join_is_idempotent() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     revision = namespace_of(state).revision
     assert not applied(state, join("e1")).created
     assert namespace_of(state).revision == revision
 
 
 def test_repeated_join_updates_profile() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     applied(state, join("e1", capacity=4.0))
     assert namespace_of(state).executors["e1"].profile.capacity == 4.0
 
 
 def test_executor_count_is_bounded() -> None:
-    state = empty(1)
+    state = empty(shards=1)
     one_more = join("e0")
     for number in range(EXECUTORS_MAX):
         state.apply(join(f"x{number}", "1"))
@@ -83,7 +87,7 @@ def test_executor_count_is_bounded() -> None:
 
 
 def test_closed_incarnation_cannot_rejoin() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, close("e1", cause=CloseCause.LEFT))
     outcome = refused(state, join("e1"))
     assert (outcome.reason, outcome.cause) == (Reason.INCARNATION_CLOSED, "left")
@@ -111,13 +115,13 @@ def test_inheritance_issues_new_epochs_in_place() -> None:
 
 
 def test_dead_predecessor_skips_the_wait() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     applied(state, join("e1", "e1-2", dead="e1-1"))
     assert held(state, "e1", "e1-2") == {"0": "run", "1": "run"}
 
 
 def test_wrong_dead_predecessor_is_ignored() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     applied(state, join("e1", "e1-2", dead="e1-0"))
     assert held(state, "e1", "e1-2") == {}
 
@@ -133,7 +137,7 @@ def test_third_incarnation_waits_for_first() -> None:
 
 
 def test_restart_without_shards_does_not_wait() -> None:
-    state = fleet(2, 2, are_placed=False)
+    state = fleet(executors=2, shards=2, are_placed=False)
     applied(state, join("e1", "e1-2"))
     assert namespace_of(state).executors["e1"].predecessor is None
 
@@ -183,7 +187,7 @@ def test_successor_cannot_acknowledge_for_predecessor() -> None:
 
 
 def test_profile_update_is_idempotent() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     applied(state, update("e1", zone="b"))
     revision = namespace_of(state).revision
     applied(state, update("e1", zone="b"))
@@ -201,7 +205,7 @@ def test_profile_update_is_idempotent() -> None:
     ],
 )
 def test_closed_incarnation_gets_close_cause(ending: Command, cause: str) -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, ending)
     for command in (update("e1", zone="b"), ack("e1", released=[("0", epoch(state))])):
         outcome = refused(state, command)
@@ -209,7 +213,7 @@ def test_closed_incarnation_gets_close_cause(ending: Command, cause: str) -> Non
 
 
 def test_unknown_incarnation_is_reported_expired() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     assert refused(state, update("e1", "other")).cause == "expired"
     assert refused(state, ack("e9")).cause == "expired"
 
@@ -218,7 +222,7 @@ def test_unknown_incarnation_is_reported_expired() -> None:
 
 
 def test_evicted_executor_owns_shards_until_lease_expires() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, evict("e1"))
     assert held(state, "e1") == {}
     assert "e1" in owners(state).values()
@@ -228,7 +232,7 @@ def test_evicted_executor_owns_shards_until_lease_expires() -> None:
 
 
 def test_eviction_is_idempotent_and_needs_known_executor() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     applied(state, evict("e1"))
     revision = namespace_of(state).revision
     applied(state, evict("e1"))
@@ -237,7 +241,7 @@ def test_eviction_is_idempotent_and_needs_known_executor() -> None:
 
 
 def test_eviction_spares_newer_incarnation() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     incarnation = namespace_of(state).executors["e1"].incarnation
     applied(state, join("e1", "e1-2"))
     late = refused(state, evict("e1", incarnation))
@@ -252,7 +256,7 @@ def test_evicted_incarnation_cannot_rejoin_after_close_record_is_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(namespace_module, "CLOSED_MAX", 1)
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, evict("e1"))
     applied(state, evict("e2"))
     assert ("e1", "e1-1") not in namespace_of(state).closed
@@ -260,7 +264,7 @@ def test_evicted_incarnation_cannot_rejoin_after_close_record_is_dropped(
 
 
 def test_successor_of_evicted_incarnation_waits() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, evict("e1"))
     applied(state, join("e1", "e1-2"))
     assert namespace_of(state).closed["e1", "e1-1"] is CloseCause.EVICTED
@@ -283,7 +287,7 @@ def test_evicted_successor_frees_inherited_shards() -> None:
 
 
 def test_loss_moves_only_the_lost_shards() -> None:
-    state = fleet(3, 6)
+    state = fleet(executors=3, shards=6)
     before = owners(state)
     owned = [key for key, owner in before.items() if owner == "e1"]
     assert applied(state, close("e1", *((key, "e2") for key in owned))).count == 2
@@ -295,7 +299,7 @@ def test_loss_moves_only_the_lost_shards() -> None:
 
 
 def test_shards_without_placement_are_freed() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     owned = [key for key, owner in owners(state).items() if owner == "e1"]
     applied(state, close("e1", (owned[0], "e2")))
     assert owners(state)[owned[0]] == "e2"
@@ -303,14 +307,14 @@ def test_shards_without_placement_are_freed() -> None:
 
 
 def test_placement_on_ineligible_executor_frees_shard() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, cordon("e2"))
     applied(state, close("e1", ("0", "e2"), ("1", "e2")))
     assert None in owners(state).values()
 
 
 def test_owner_loss_completes_handoff() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     start(state, key, "e3")
     applied(state, close("e1"))
@@ -318,7 +322,7 @@ def test_owner_loss_completes_handoff() -> None:
 
 
 def test_target_loss_during_release_issues_new_epoch() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     start(state, key, "e2")
     before = epoch(state, key)
@@ -330,7 +334,7 @@ def test_target_loss_during_release_issues_new_epoch() -> None:
 
 
 def test_target_loss_during_warmup_keeps_epoch() -> None:
-    state = fleet(2, 2, policy=WARM)
+    state = fleet(executors=2, shards=2, policy=WARM)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     start(state, key, "e2")
     before = epoch(state, key)
@@ -340,7 +344,7 @@ def test_target_loss_during_warmup_keeps_epoch() -> None:
 
 
 def test_owner_loss_completes_park() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     applied(state, park(key))
     applied(state, close("e1", (key, "e2")))
@@ -348,7 +352,7 @@ def test_owner_loss_completes_park() -> None:
 
 
 def test_leave_is_recorded_as_move_cause() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     applied(state, close("e1", (key, "e2"), cause=CloseCause.LEFT))
     assert shard(state, key).cause is Cause.LEAVING
@@ -363,7 +367,7 @@ def test_close_needs_current_incarnation_without_predecessor() -> None:
 
 def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(namespace_module, "CLOSED_MAX", 3)
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     for number in range(2, 8):
         applied(state, join("e1", f"e1-{number}"))
     assert [incarnation for _, incarnation in namespace_of(state).closed] == [
@@ -382,7 +386,7 @@ def test_a_drained_or_leaving_successor_still_inherits() -> None:
 
 
 def test_release_to_waiting_successor_frees_shard() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     key = next(k for k, owner in owners(state).items() if owner == "e1")
     start(state, key, "e2")
     # The handoff's target restarts, and cannot receive shards while it waits for its predecessor.

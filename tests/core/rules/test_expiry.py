@@ -48,7 +48,7 @@ def apply_due_commands(state: ClusterState, at_ms: int = AT_MS) -> list[Event]:
 
 
 def test_drain_finishes_once_when_empty() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, drain("e1"))
     assert apply_due_commands(state) == []
     start(state, "0", "e2", Cause.DRAIN)
@@ -62,7 +62,7 @@ def test_drain_finishes_once_when_empty() -> None:
 
 
 def test_host_drain_waits_for_all_executors_and_incoming_shards() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     applied(state, join("e4", host="h1"))
     start(state, "1", "e4")
     applied(state, drain("h1", HOST))
@@ -75,14 +75,14 @@ def test_host_drain_waits_for_all_executors_and_incoming_shards() -> None:
 
 
 def test_drain_of_removed_executor_finishes() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, drain("e1"))
     applied(state, close("e1", ("0", "e2")))
     assert [event.kind for event in apply_due_commands(state)] == [EventKind.DRAIN_FINISHED]
 
 
 def test_finish_skips_busy_targets() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, drain("e1"))
     applied(state, drain("h9", HOST))
     # Only h9 finishes: e1 still owns a shard, and "nowhere" has no drain.
@@ -93,7 +93,7 @@ def test_finish_skips_busy_targets() -> None:
 
 
 def test_actions_expire_on_time() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, replace(drain("e1"), until_ms=EXPIRES_MS))
     applied(state, replace(cordon("h2", HOST), until_ms=EXPIRES_MS))
     applied(state, replace(pin("0", "e1", "cache"), until_ms=EXPIRES_MS))
@@ -124,7 +124,7 @@ def test_actions_expire_on_time() -> None:
 
 
 def test_actions_without_expiry_remain() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     for action in (drain("e1"), cordon("e2"), pin("0", "e1")):
         applied(state, action)
     applied(state, c.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS))
@@ -133,7 +133,7 @@ def test_actions_without_expiry_remain() -> None:
 
 
 def test_replaced_pin_uses_new_expiry() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, replace(pin("0", "e1"), until_ms=EXPIRES_MS))
     applied(state, pin("0", "e1"))
     assert apply_due_commands(state, EXPIRES_MS) == []
@@ -141,7 +141,7 @@ def test_replaced_pin_uses_new_expiry() -> None:
 
 
 def test_restarted_drain_finishes_again() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, drain("h9", HOST))
     assert len(apply_due_commands(state)) == 1
     applied(state, undrain("h9", HOST))
@@ -162,7 +162,7 @@ def test_expiry_is_batched() -> None:
 
 
 def test_only_named_pins_that_have_expired_are_removed() -> None:
-    state = fleet(2, 5)
+    state = fleet(executors=2, shards=5)
     for key, until_ms in {"0": EXPIRES_MS, "1": EXPIRES_MS, "2": EXPIRES_MS + 1, "3": None}.items():
         applied(state, replace(pin(key, "e1"), until_ms=until_ms))
     # Shard 0 is not named, 2 expires later, 3 never expires, and 4 has no pin.
@@ -172,7 +172,7 @@ def test_only_named_pins_that_have_expired_are_removed() -> None:
 
 
 def test_planned_expiry_gives_the_same_state_after_a_snapshot() -> None:
-    state = fleet(2, 8)
+    state = fleet(executors=2, shards=8)
     for key in sorted(namespace_of(state).shards):
         applied(state, replace(pin(key, "e1"), until_ms=EXPIRES_MS))
     reloaded = ClusterState.from_image(state.image())

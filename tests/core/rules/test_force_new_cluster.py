@@ -2,7 +2,11 @@
 
 The command lets a surviving node continue when the other members are lost for good. They may have
 committed moves that it never saw, so each namespace keeps its table but opens a claim window. New
-epochs start at `BASE`.
+epochs start at `NEW_EPOCH_BASE`.
+
+In the window, executors report the shards that they run, and the highest epoch wins. A reservation
+keeps shards for an executor that left for an announced restart (`leave_for_restart`), and
+`placeable` holds the shards that are free to be assigned.
 """
 
 from coordinator.core import commands as c
@@ -24,7 +28,7 @@ from tests.core.builders import (
     refused,
 )
 
-BASE = 1 << 40
+NEW_EPOCH_BASE = 1 << 40
 FIXED = NamespaceKind.FIXED
 
 
@@ -33,7 +37,7 @@ def forced_state(executors: int = 2, shards: int = 2) -> ClusterState:
     state = fleet(executors, shards)
     applied(
         state,
-        c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=BASE, at_ms=9),
+        c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=9),
     )
     return state
 
@@ -50,16 +54,16 @@ def claim(executor: str, key: str, at: int, *, is_held: bool = True) -> c.AdoptC
     )
 
 
-def ttl(seconds: float) -> Policy:
+def policy_with_lease(seconds: float) -> Policy:
     return Policy(lease_ttl_s=seconds)
 
 
 def test_every_namespace_opens_a_window_and_keeps_its_table() -> None:
-    before = namespace_of(fleet(2, 2))
+    before = namespace_of(fleet(executors=2, shards=2))
     state = forced_state()
     window = namespace_of(state).info.window
     assert window is not None
-    assert (window.lease_s, window.epoch_floor) == (before.info.lease_bound_s, BASE)
+    assert (window.lease_s, window.epoch_floor) == (before.info.lease_bound_s, NEW_EPOCH_BASE)
     assert namespace_of(state).image().shards == before.image().shards
     assert namespace_of(state).revision > before.revision
     (opened,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIMS_OPENED]
@@ -73,7 +77,7 @@ def test_open_window_keeps_longest_lease() -> None:
     state = ClusterState()
     applied(state, c.Bootstrap(cluster_id="cluster", epoch_base=1))
     # The namespace is recreated twice, and its window must still outlast the first lease of 30 s.
-    for policy in (ttl(30.0), ttl(10.0)):
+    for policy in (policy_with_lease(30.0), policy_with_lease(10.0)):
         applied(
             state,
             c.CreateNamespace(namespace=NS, kind=FIXED, shard_count=1, policy=policy, at_ms=0),
@@ -81,10 +85,13 @@ def test_open_window_keeps_longest_lease() -> None:
         applied(state, c.DeleteNamespace(namespace=NS, force=True))
     applied(
         state,
-        c.CreateNamespace(namespace=NS, kind=FIXED, shard_count=1, policy=ttl(5.0), at_ms=0),
+        c.CreateNamespace(
+            namespace=NS, kind=FIXED, shard_count=1, policy=policy_with_lease(5.0), at_ms=0
+        ),
     )
     applied(
-        state, c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=BASE, at_ms=9)
+        state,
+        c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=9),
     )
     window = namespace_of(state).info.window
     assert window is not None
@@ -98,7 +105,7 @@ def test_a_move_that_only_the_lost_members_knew_is_adopted_from_a_higher_claim()
     applied(state, claim(other, "0", old_epoch + 7))
     shard = namespace_of(state).shards["0"]
     assert (shard.executor, shard.cause, shard.previous) == (other, Cause.CLAIM, owner)
-    assert shard.epoch >= BASE
+    assert shard.epoch >= NEW_EPOCH_BASE
 
 
 def test_an_older_claim_changes_nothing() -> None:
@@ -110,11 +117,14 @@ def test_an_older_claim_changes_nothing() -> None:
 
 
 def test_reservations_are_cancelled() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     leave_for_restart(state, "e1")
-    force = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=BASE, at_ms=9)
+    force = c.ForceNewCluster(
+        cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=9
+    )
     applied(state, force)
     assert not namespace_of(state).reservations
+    # The returning executor does not get its shard back, and another one can claim it.
     applied(state, join("e1", "e1-2"))
     assert not namespace_of(state).owned("e1")
     (key,) = namespace_of(state).placeable
@@ -127,6 +137,7 @@ def test_leave_during_window_reserves_nothing() -> None:
     leave_for_restart(state, "e1")
     assert not namespace_of(state).reservations
     assert namespace_of(state).placeable
+    # After the window, the same announcement does reserve shards.
     close_window(state)
     leave_for_restart(state, "e2")
     assert list(namespace_of(state).reservations) == ["e2"]

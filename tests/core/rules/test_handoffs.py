@@ -48,7 +48,7 @@ from tests.core.builders import (
 
 def state_in_handoff(*, warmup: bool = False) -> ClusterState:
     """Shard 0 goes from e1 to e2; e3 stands by."""
-    state = fleet(3, 1, policy=WARM if warmup else PLAIN)
+    state = fleet(executors=3, shards=1, policy=WARM if warmup else PLAIN)
     assert owners(state) == {"0": "e1"}
     assert start(state, "0", "e2") == 1
     return state
@@ -58,7 +58,7 @@ def state_in_handoff(*, warmup: bool = False) -> ClusterState:
 
 
 def test_assignment_issues_increasing_epochs() -> None:
-    state = fleet(2, 3, are_placed=False)
+    state = fleet(executors=2, shards=3, are_placed=False)
     outcome = assign(state, ("0", "e1"), ("1", "e2"), ("2", "e1"))
     assert outcome.count == 3
     assert owners(state) == {"0": "e1", "1": "e2", "2": "e1"}
@@ -66,7 +66,7 @@ def test_assignment_issues_increasing_epochs() -> None:
 
 
 def test_stale_placement_is_skipped() -> None:
-    state = fleet(2, 3, are_placed=False)
+    state = fleet(executors=2, shards=3, are_placed=False)
     assign(state, ("0", "e1"))
     applied(state, cordon("e2"))
     before = epoch(state)
@@ -78,7 +78,7 @@ def test_stale_placement_is_skipped() -> None:
 
 
 def test_empty_assignment_takes_no_revision() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     revision = namespace_of(state).revision
     assert assign(state, ("0", "e1")).count == 0
     assert namespace_of(state).revision == revision
@@ -113,7 +113,7 @@ def test_the_acknowledged_stop_gives_the_shard_to_the_target_under_a_new_epoch()
 
 
 def test_a_move_begins_only_for_the_epoch_it_was_planned_for() -> None:
-    state = fleet(2, 1)
+    state = fleet(executors=2, shards=1)
     stale = HandoffStart("0", epoch(state) - 1, "e2", Cause.BALANCE)
     unknown = HandoffStart("9", 1, "e2", Cause.BALANCE)
     outcome = applied(state, c.StartHandoffs(namespace=NS, moves=(stale, unknown)))
@@ -123,14 +123,14 @@ def test_a_move_begins_only_for_the_epoch_it_was_planned_for() -> None:
 
 @pytest.mark.parametrize("action", [cordon("e2"), drain("e2"), evict("e2")])
 def test_move_to_ineligible_executor_is_skipped(action: c.Command) -> None:
-    state = fleet(2, 1)
+    state = fleet(executors=2, shards=1)
     applied(state, action)
     assert start(state, "0", "e2") == 0
     assert start(state, "0", "e1") == 0  # e1 is the owner already
 
 
 def test_pin_blocks_only_balancing_moves_away() -> None:
-    state = fleet(3, 1)
+    state = fleet(executors=3, shards=1)
     applied(state, pin("0", "e1"))
     assert start(state, "0", "e2", Cause.BALANCE) == 0
     assert start(state, "0", "e2", Cause.DRAIN) == 1
@@ -191,7 +191,7 @@ def test_only_owner_can_release() -> None:
 
 
 def test_unrequested_release_is_ignored() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     assert applied(state, ack("e1", released=[("0", epoch(state))])).count == 0
     state = state_in_handoff(warmup=True)
     assert applied(state, ack("e1", released=[("0", epoch(state))])).count == 0
@@ -207,7 +207,7 @@ def test_a_warm_up_acknowledged_twice_or_by_another_does_not_count() -> None:
 
 
 def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     claim = [("9", 1)]
     assert applied(state, ack("e1", released=claim, prepared=claim, failed=claim)).count == 0
 
@@ -216,7 +216,7 @@ def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
 
 
 def test_a_failed_start_unassigns_the_shard_and_records_the_executor() -> None:
-    state = fleet(2, 1)
+    state = fleet(executors=2, shards=1)
     owner = shard(state).executor or ""
     assert applied(state, ack(owner, failed=[("0", epoch(state))])).count == 1
     after = shard(state)
@@ -270,7 +270,7 @@ def test_abort_checks_epoch() -> None:
 
 
 def test_release_for_park_cannot_be_aborted() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, park("0"))
     assert abort(state) == 0
     assert shard(state).state is ShardState.RELEASING
@@ -347,7 +347,7 @@ def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_ends_the_
 
 
 def test_an_operator_move_uses_a_handoff_only_for_an_owned_shard() -> None:
-    state = fleet(2, 2, are_placed=False)
+    state = fleet(executors=2, shards=2, are_placed=False)
     applied(state, move("0", "e1"))
     assert (owners(state)["0"], shard(state).cause) == ("e1", Cause.OPERATOR)
     applied(state, move("0", "e2"))
@@ -381,6 +381,6 @@ def test_invalid_moves_are_refused() -> None:
 
 
 def test_a_shard_being_retired_cannot_be_moved() -> None:
-    state = fleet(2, 2, kind=NamespaceKind.OPEN)
+    state = fleet(executors=2, shards=2, kind=NamespaceKind.OPEN)
     applied(state, retire("0"))
     assert refused(state, move("0", "e1")).reason is Reason.SHARD_PARKED

@@ -3,6 +3,9 @@
 `b.fleet(executors, shards)` deals shards to e1, e2, ... in turn; none of them is in zone "eu".
 `b.assign` and `b.close` take (shard, new owner) pairs, and `b.start` returns the number of handoffs
 begun. `placeable` holds the unassigned shards.
+
+`b.close` removes an executor, and `b.release` acknowledges the owner's stop in a handoff. An
+outcome's `count` is the number of shards affected.
 """
 
 from dataclasses import replace
@@ -19,8 +22,9 @@ from tests.core import builders as b
 from tests.core.builders import applied, namespace_of, owners, refused
 
 TWO_PER_EXECUTOR = Policy(max_shards_per_executor=2)
-EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
-MEMORY = Policy(max_memory_per_executor=100, default_shard_memory=10)
+SHARD_0_IN_EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
+"""Shard 0 is in a pool named "eu", which may run only on executors in the zone of that name."""
+MEMORY_CEILING = Policy(max_memory_per_executor=100, default_shard_memory=10)
 
 
 def record_memory(*pairs):
@@ -29,14 +33,16 @@ def record_memory(*pairs):
 
 
 def test_one_command_cannot_overfill_an_executor():
-    state = b.fleet(2, 4, policy=TWO_PER_EXECUTOR, are_placed=False)
+    state = b.fleet(executors=2, shards=4, policy=TWO_PER_EXECUTOR, are_placed=False)
+    # The third placement on e1 is skipped.
     assert b.assign(state, ("0", "e1"), ("1", "e1"), ("2", "e1"), ("3", "e2")).count == 3
+    # When e1 is lost, e2 has room for only one of its two shards.
     applied(state, b.close("e1", ("0", "e2"), ("1", "e2")))
     assert owners(state) == {"0": "e2", "1": None, "2": None, "3": "e2"}
 
 
 def test_a_shard_in_a_handoff_counts_at_both_ends():
-    state = b.fleet(3, 4, policy=TWO_PER_EXECUTOR)
+    state = b.fleet(executors=3, shards=4, policy=TWO_PER_EXECUTOR)
     # e1 owns shards 0 and 3, and e2 owns 1. While shard 0 moves, both are full.
     assert b.start(state, "0", "e2") == 1
     assert b.start(state, "2", "e2") == b.start(state, "2", "e1") == 0
@@ -56,52 +62,60 @@ def import_pin(key, executor):
     ("policy", "error"),
     [
         (TWO_PER_EXECUTOR, "'e2' is at its ceiling of 2 shards"),
-        (EU, "belongs to pool 'eu', but executor 'e2' to pool 'default'"),
-        (MEMORY, "needs 81 of memory, but executor 'e2' already uses 20 of 100"),
+        (SHARD_0_IN_EU, "belongs to pool 'eu', but executor 'e2' to pool 'default'"),
+        (MEMORY_CEILING, "needs 81 of memory, but executor 'e2' already uses 20 of 100"),
     ],
 )
 def test_moves_and_pins_are_refused_with_the_limit(action, policy, error):
-    state = b.fleet(2, 4)
+    state = b.fleet(executors=2, shards=4)
     applied(state, b.set_policy(policy))
+    # e2 owns two shards of the default memory 10, so one of 81 exceeds its ceiling of 100.
     applied(state, record_memory(("0", 81)))
     assert error in refused(state, action("0", "e2")).detail
 
 
 def test_a_policy_that_contradicts_a_pin_is_refused():
-    state = b.fleet(2, 4)
+    state = b.fleet(executors=2, shards=4)
     for key, executor in owners(state).items():
         applied(state, b.pin(key, executor))
+    # Shards 0 and 2 are pinned to e1. Pins to the absent e2 are not checked.
     applied(state, b.close("e2"))
-    assert "shard '0' would be in pool 'eu'" in refused(state, b.set_policy(EU)).detail
+    # A pool that excludes e1, or a ceiling below its two pins, is refused.
+    assert "shard '0' would be in pool 'eu'" in refused(state, b.set_policy(SHARD_0_IN_EU)).detail
     policy = Policy(max_shards_per_executor=1)
     assert "pinned to 'e1'" in refused(state, b.set_policy(policy)).detail
+    # With both changes, shard 0 must be unpinned for its pool, and shard 2 then fits the ceiling.
     assert dict(
-        pin_conflicts(namespace_of(state), replace(EU, max_shards_per_executor=1))
+        pin_conflicts(namespace_of(state), replace(SHARD_0_IN_EU, max_shards_per_executor=1))
     ).keys() == {"0"}
+    # A ceiling that fits the pins is accepted.
     applied(state, b.set_policy(TWO_PER_EXECUTOR))
 
 
 def test_an_import_may_pin_to_the_full_owner_or_an_absent_executor():
-    state = b.fleet(2, 4, policy=TWO_PER_EXECUTOR)
+    state = b.fleet(executors=2, shards=4, policy=TWO_PER_EXECUTOR)
+    # e1 is full but owns the shard already, the second pin is a repeat, and "late" has not joined.
     for executor in ("e1", "e1", "late"):
         applied(state, import_pin("0", executor))
         assert namespace_of(state).shards["0"].pin == executor
 
 
 def test_a_pin_that_is_outside_its_pool_already_does_not_block_adding_another_pool():
-    state = b.fleet(1, 2)
-    applied(state, b.set_policy(EU))
+    state = b.fleet(executors=1, shards=2)
+    applied(state, b.set_policy(SHARD_0_IN_EU))
+    # The pin is accepted because "late" is unknown. It then joins outside the pool of shard 0.
     applied(state, import_pin("0", "late"))
     applied(state, b.join("late"))
+    # The new policy must be applied, not refused.
     other = Pool(name="other", keys=("x",), zones=("x",))
-    applied(state, b.set_policy(Policy(pools=(*EU.pools, other))))
+    applied(state, b.set_policy(Policy(pools=(*SHARD_0_IN_EU.pools, other))))
 
 
 @pytest.mark.parametrize("warmup", [False, True])
 def test_a_handoff_does_not_complete_against_a_newer_rule(warmup):
-    state = b.fleet(2, 2, policy=Policy(handoff=HandoffPolicy(warmup=warmup)))
+    state = b.fleet(executors=2, shards=2, policy=Policy(handoff=HandoffPolicy(warmup=warmup)))
     b.start(state, "0", "e2")
-    applied(state, b.set_policy(EU))
+    applied(state, b.set_policy(SHARD_0_IN_EU))
     applied(state, b.ack("e2", prepared=[("0", b.epoch(state))]))
     b.release(state, "0")
     # After a warm-up the owner keeps the shard. Otherwise it has stopped it, and nobody gets it.
@@ -110,7 +124,7 @@ def test_a_handoff_does_not_complete_against_a_newer_rule(warmup):
 
 @pytest.mark.parametrize("is_announced", [False, True])
 def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
-    state = b.fleet(1, 5)
+    state = b.fleet(executors=1, shards=5)
     if is_announced:
         b.leave_for_restart(state, "e1")
     applied(state, b.join("e1", "e1-2", dead="e1-1", max_shards=2))
@@ -119,16 +133,18 @@ def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
 
 @pytest.mark.parametrize("is_held", [False, True])
 def test_only_a_running_shard_is_adopted_outside_its_pool(is_held):
-    state = b.empty(policy=EU, is_recovering=True)
+    # After a loss of state, e1 claims shard 0. `is_held` says that it still runs the shard.
+    state = b.empty(policy=SHARD_0_IN_EU, is_recovering=True)
     applied(state, b.join("e1"))
     claimed = state.next_epoch + 50
     applied(state, b.claim("e1", ("0", claimed), is_held=is_held))
     assert owners(state) == {"0": "e1" if is_held else None}
+    # Either way, later epochs are above the claimed one.
     assert state.next_epoch > claimed
 
 
 def test_memory_follows_a_shard_and_survives_a_snapshot():
-    state = b.fleet(2, 4, policy=MEMORY)
+    state = b.fleet(executors=2, shards=4, policy=MEMORY_CEILING)
     assert applied(state, record_memory(("0", 5), ("1", 7), ("missing", 1))).count == 2
     applied(state, record_memory(("0", 30)))
     b.start(state, "0", "e2")
@@ -147,13 +163,13 @@ def test_memory_follows_a_shard_and_survives_a_snapshot():
 @pytest.mark.parametrize(
     "command",
     [
-        *map(b.set_policy, (TWO_PER_EXECUTOR, EU, MEMORY)),
+        *map(b.set_policy, (TWO_PER_EXECUTOR, SHARD_0_IN_EU, MEMORY_CEILING)),
         b.join("e1", max_memory=1),
         record_memory(("0", 1)),
     ],
 )
 def test_limits_need_format_2(command):
     """Nodes that read only storage format 1 must never be sent these commands."""
-    assert FORMATS.decode(FORMATS.encode(command, 2)) == (2, command)
+    assert FORMATS.decode(FORMATS.encode(command, readable=2)) == (2, command)
     with pytest.raises(NotReadableYetError):
-        FORMATS.encode(command, 1)
+        FORMATS.encode(command, readable=1)

@@ -40,7 +40,7 @@ def event_kinds_since(state: ClusterState, since: int) -> list[EventKind]:
 
 
 def test_alarm_is_raised_once_with_counts_and_names() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     assert applied(state, RAISE).created
     assert alarm(state) == MassFailure(since_ms=AT_MS, silent=3, total=4, executors=("e1", "e2"))
     revision = namespace_of(state).revision
@@ -52,7 +52,7 @@ def test_alarm_is_raised_once_with_counts_and_names() -> None:
 
 
 def test_proceed_marks_only_listed_incarnations() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     applied(state, RAISE)
     applied(state, join("e2", "e2-2"))
     # The command lists e2-1, which has been superseded, and e9, which does not exist.
@@ -74,7 +74,7 @@ def test_proceed_marks_only_listed_incarnations() -> None:
 
 
 def test_proceed_without_executors_ends_hold() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     applied(state, RAISE)
     assert applied(state, proceed()).count == 0
     current = alarm(state)
@@ -83,7 +83,7 @@ def test_proceed_without_executors_ends_hold() -> None:
 
 
 def test_proceed_and_end_without_alarm_change_nothing() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     before = state.image()
     for command in (proceed("e1"), END):
         assert applied(state, command) == c.Applied(resource=NS)
@@ -91,7 +91,7 @@ def test_proceed_and_end_without_alarm_change_nothing() -> None:
 
 
 def test_new_alarm_keeps_given_up_flags() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
     revision = namespace_of(state).revision
@@ -105,7 +105,7 @@ def test_new_alarm_keeps_given_up_flags() -> None:
 
 
 def test_end_clears_given_up_flags() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
     revision = namespace_of(state).revision
@@ -116,7 +116,7 @@ def test_end_clears_given_up_flags() -> None:
 
 
 def test_restart_clears_given_up_flag() -> None:
-    state = fleet(4, 4)
+    state = fleet(executors=4, shards=4)
     applied(state, RAISE)
     applied(state, proceed("e1"))
     applied(state, join("e1", "e1-2"))
@@ -124,6 +124,6 @@ def test_restart_clears_given_up_flag() -> None:
 
 
 def test_an_alarm_of_an_unknown_namespace_is_refused() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     outcome = refused(state, replace(RAISE, namespace="other"))
     assert outcome.reason is c.Reason.NAMESPACE_NOT_FOUND

@@ -62,7 +62,7 @@ def event_kinds(state: ClusterState) -> list[EventKind]:
 
 
 def test_crash_strikes_only_owned_shards() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     owned = [key for key, owner in owners(state).items() if owner == "e1"]
     crash(state, "e1")
     assert {key: strikes(state, key) for key in owners(state)} == {
@@ -72,13 +72,13 @@ def test_crash_strikes_only_owned_shards() -> None:
 
 
 def test_clean_close_adds_no_strike() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     crash(state, "e1", is_crash=False, withhold_at=1)
     assert not namespace_of(state).strikes
 
 
 def test_strike_after_restart_in_place_is_not_fresh() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     for number in (2, 3):
         applied(
             state,
@@ -89,7 +89,7 @@ def test_strike_after_restart_in_place_is_not_fresh() -> None:
 
 
 def test_a_successor_that_waited_inherits_with_a_strike() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     applied(state, join("e1", "e1-2"))
     assert not namespace_of(state).strikes
     applied(
@@ -102,7 +102,7 @@ def test_a_successor_that_waited_inherits_with_a_strike() -> None:
 
 
 def test_suspects_are_freed_instead_of_inherited() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     crash(state, "e2")
     move_to(state, "1", "e1")
     applied(
@@ -116,14 +116,14 @@ def test_suspects_are_freed_instead_of_inherited() -> None:
 
 
 def test_placements_of_suspects_are_ignored() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1", (owned_key, "e2"), withhold_at=1)
     assert shard(state, owned_key).state is ShardState.VACANT
 
 
 def test_a_failed_start_is_a_strike() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     owner = owners(state)["0"]
     assert owner is not None
     applied(state, ack(owner, failed=[("0", shard(state).epoch)]))
@@ -139,7 +139,7 @@ def test_strikes_are_bounded_and_the_oldest_go_first() -> None:
 
 
 def test_park_keeps_strikes_and_emits_event() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
     applied(state, park_as_poison(owned_key))
@@ -155,7 +155,7 @@ def test_park_keeps_strikes_and_emits_event() -> None:
 
 
 def test_stale_park_is_refused() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     assert refused(state, park_as_poison("nope")).reason is c.Reason.SHARD_NOT_FOUND
     crash(state, "e1")
@@ -165,7 +165,7 @@ def test_stale_park_is_refused() -> None:
 
 
 def test_unpark_clears_strikes() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
     applied(state, park_as_poison(owned_key))
@@ -175,7 +175,7 @@ def test_unpark_clears_strikes() -> None:
 
 
 def test_forget_skips_parked_shards() -> None:
-    state = fleet(2, 6)
+    state = fleet(executors=2, shards=6)
     first, second, third = (key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
     applied(state, park(third))
@@ -188,7 +188,7 @@ def test_forget_skips_parked_shards() -> None:
 
 
 def test_strikes_survive_moves() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")
     move_to(state, owned_key, "e2")

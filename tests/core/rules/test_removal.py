@@ -4,6 +4,11 @@ The command that closes or supersedes the incarnation handles the first batch, a
 `ContinueRemoval` the next. Meanwhile the executor's record has `ending` set. In a removal the
 shards go to other executors or become unassigned (`placeable`); in a transfer they go to the
 executor's next incarnation. Batches here have two shards, so e1's seven shards take four.
+
+`close` removes an incarnation, and takes (shard, new owner) pairs. Incarnations of e1 are named
+e1-1, e1-2 and so on; a new one inherits at once if it joins with its predecessor known to be
+`dead`. `held` gives an incarnation's assignments. `controller.step` returns the leader's next
+commands.
 """
 
 import pytest
@@ -43,13 +48,13 @@ NOW = 1000.0
 
 
 @pytest.fixture(autouse=True)
-def two_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def _batches_of_two_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 2)
 
 
-def loaded_state() -> ClusterState:
+def state_with_all_shards_on_e1() -> ClusterState:
     """Two executors, of which e1 owns all shards."""
-    state = fleet(1, SHARDS)
+    state = fleet(executors=1, shards=SHARDS)
     applied(state, join("e2"))
     return state
 
@@ -82,7 +87,8 @@ def finish_removal(state: ClusterState, executor: str = "e1") -> int:
 
 
 def test_large_loss_is_processed_in_batches() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
+    # Shards are taken in key order. The first batch places shard 0 and unassigns shard 1.
     first = applied(state, close("e1", ("0", "e2")))
     assert first.count == 2
     assert owners(state)["0"] == "e2"
@@ -91,13 +97,14 @@ def test_large_loss_is_processed_in_batches() -> None:
     assert namespace_of(state).executors["e1"].evicted
     assert continue_removal(state, ("2", "e2")).count == 2
     assert owners(state)["2"] == "e2"
+    # Two more batches remain. All shards but the two placed ones end unassigned.
     assert finish_removal(state) == 2
     assert "e1" not in namespace_of(state).executors
     assert len(namespace_of(state).placeable) == SHARDS - 2
 
 
 def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     command = close("e1")
@@ -109,8 +116,8 @@ def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
     assert refused(state, close("e1", incarnation="other")).reason is Reason.CONFLICT
 
 
-def test_any_leader_continues_removal_immediately() -> None:
-    state = loaded_state()
+def test_a_new_leader_continues_a_removal_at_once() -> None:
+    state = state_with_all_shards_on_e1()
     applied(state, close("e1"))
     controller = Controller(state, NOW)  # the next leader
     soft = controller.soft_state(namespace_of(state), NOW)
@@ -129,7 +136,7 @@ def test_any_leader_continues_removal_immediately() -> None:
 
 
 def test_leader_places_each_batch() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # Only e2 renews its lease. That of e1 has expired by NOW + 10.2.
@@ -149,7 +156,7 @@ def test_leader_places_each_batch() -> None:
 
 
 def test_successor_gets_no_assignments_before_last_batch() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     before = {key: shard.epoch for key, shard in namespace_of(state).shards.items()}
     applied(state, join("e1", "e1-2", dead="e1-1"))
     assert held(state, "e1", "e1-2") == {}
@@ -165,7 +172,7 @@ def test_successor_gets_no_assignments_before_last_batch() -> None:
 
 
 def test_leader_continues_transfer_without_placements() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     applied(state, join("e1", "e1-2", dead="e1-1"))
     controller = Controller(state, NOW)
     controller.soft_state(namespace_of(state), NOW).balancer.next_pass_at = NOW + 1e6
@@ -178,17 +185,18 @@ def test_leader_continues_transfer_without_placements() -> None:
 
 
 def test_expired_predecessor_is_transferred_in_batches() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     applied(state, join("e1", "e1-2"))
     applied(state, inherit("e1", "e1-1"))
     assert namespace_of(state).executors["e1"].predecessor == "e1-1"
     applied(state, inherit("e1", "e1-1"))  # proposed twice
+    # Each of the two commands handled a batch, so two of the four remain.
     assert finish_removal(state) == 2
     assert len(held(state, "e1", "e1-2")) == SHARDS
 
 
 def test_join_during_removal_inherits_remaining_shards() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     applied(state, close("e1", ("0", "e2"), ("1", "e2")))
     applied(state, join("e1", "e1-2"))
     finish_removal(state)
@@ -197,7 +205,7 @@ def test_join_during_removal_inherits_remaining_shards() -> None:
 
 
 def test_join_during_transfer_inherits_all_shards() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     applied(state, join("e1", "e1-2", dead="e1-1"))
     applied(state, join("e1", "e1-3"))
     assert namespace_of(state).executors["e1"].predecessor == "e1-1"
@@ -207,7 +215,7 @@ def test_join_during_transfer_inherits_all_shards() -> None:
 
 
 def test_eviction_during_transfer_frees_all_shards() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     applied(state, join("e1", "e1-2", dead="e1-1"))
     continue_removal(state)
     applied(state, evict("e1"))
@@ -217,7 +225,7 @@ def test_eviction_during_transfer_frees_all_shards() -> None:
 
 
 def test_second_close_continues_removal() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     applied(state, close("e1"))
     applied(state, evict("e1"))
     assert applied(state, close("e1", cause=CloseCause.EVICTED)).count == 2
@@ -226,7 +234,9 @@ def test_second_close_continues_removal() -> None:
 
 
 def test_crash_strikes_all_batches_equally() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
+    # A crash adds a strike to each shard, which marks it as a possible cause. With `withhold_at=1`,
+    # one strike is enough for the placement of shard 2 to be ignored.
     command = close("e1")
     applied(
         state,
@@ -248,7 +258,7 @@ def test_crash_strikes_all_batches_equally() -> None:
 
 
 def test_later_batches_complete_handoffs_and_parks() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     start(state, "5", "e2")
     applied(state, park("6"))
     applied(state, close("e1"))
@@ -259,7 +269,7 @@ def test_later_batches_complete_handoffs_and_parks() -> None:
 
 def test_reservation_is_not_batched() -> None:
     """Without `is_batched`, one command reserves all shards and one join returns them."""
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     leave_for_restart(state, "e1")
     assert "e1" not in namespace_of(state).executors
     assert len(namespace_of(state).reserved("e1")) == SHARDS
@@ -268,11 +278,12 @@ def test_reservation_is_not_batched() -> None:
 
 
 def test_continue_without_removal_is_refused() -> None:
-    state = loaded_state()
+    state = state_with_all_shards_on_e1()
     command = c.ContinueRemoval(
         namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=AT_MS
     )
     assert refused(state, command).reason is Reason.CONFLICT
+    # Without a removal, the executor's heartbeats are not made to wait either.
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     assert (
@@ -288,19 +299,22 @@ def test_invariants_hold_with_small_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
-    under_way = 0
+    steps_with_removal = 0
     for seed in range(WALKS):
         state = initial_state()
         for command in walk(seed, state):
             state.apply(command)
             assert check_invariants(state) == [], (seed, command)
-            under_way += any(executor.ending for executor in namespace_of(state).executors.values())
+            steps_with_removal += any(
+                executor.ending for executor in namespace_of(state).executors.values()
+            )
     # The histories must often have a removal in progress.
-    assert under_way > WALKS
+    assert steps_with_removal > WALKS
 
 
 def test_ownership_is_exclusive_with_small_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
+    # `find_overlap` runs one random history and describes any shard that had two owners.
     assert [violation for seed in range(2 * WALKS) if (violation := find_overlap(seed))] == []

@@ -49,7 +49,7 @@ E1_KEYS = ("0", "2")
 
 def reserved_state(policy: Policy | None = None) -> ClusterState:
     """A fleet in which e1 has left for an announced restart."""
-    state = fleet(2, 4, policy=policy or Policy(), kind=NamespaceKind.OPEN)
+    state = fleet(executors=2, shards=4, policy=policy or Policy(), kind=NamespaceKind.OPEN)
     assert leave_for_restart(state, "e1").count == 2
     return state
 
@@ -72,7 +72,7 @@ def test_announced_restart_reserves_shards() -> None:
 
 
 def test_announced_restart_does_not_drain() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     applied(state, leaving("e1", 10))
     record = namespace_of(state).executors["e1"]
     assert not namespace_of(state).is_draining(record)
@@ -94,7 +94,7 @@ def test_announced_restart_does_not_drain() -> None:
 def test_policy_caps_return_window(
     status: ExecutorStatus, back_within_s: float, window_s: float, expected: float
 ) -> None:
-    state = fleet(1, 1, policy=Policy(return_window_s=window_s))
+    state = fleet(executors=1, shards=1, policy=Policy(return_window_s=window_s))
     applied(state, update("e1", status=status, back_within_s=back_within_s))
     record = namespace_of(state).executors["e1"]
     assert namespace_of(state).return_window_s(record) == expected
@@ -103,7 +103,7 @@ def test_policy_caps_return_window(
 
 
 def test_unannounced_leave_reserves_nothing() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     applied(state, leaving("e1"))
     applied(state, close("e1", cause=CloseCause.LEFT, reserve_s=30.0))
     assert not namespace_of(state).reservations
@@ -112,7 +112,7 @@ def test_unannounced_leave_reserves_nothing() -> None:
 
 def test_drained_or_evicted_executor_reserves_nothing() -> None:
     for action in (drain("e1"), drain("h1", TargetKind.HOST), evict("e1")):
-        state = fleet(2, 4)
+        state = fleet(executors=2, shards=4)
         applied(state, leaving("e1", 30))
         applied(state, action)
         cause = CloseCause.EVICTED if action == evict("e1") else CloseCause.LEFT
@@ -122,14 +122,14 @@ def test_drained_or_evicted_executor_reserves_nothing() -> None:
 
 
 def test_an_executor_without_shards_reserves_nothing() -> None:
-    state = fleet(2, 1)
+    state = fleet(executors=2, shards=1)
     applied(state, join("e3"))
     assert leave_for_restart(state, "e3").count == 0
     assert not namespace_of(state).reservations
 
 
 def test_handoffs_and_placements_override_reservation() -> None:
-    state = fleet(2, 6)
+    state = fleet(executors=2, shards=6)
     start(state, "0", "e2")
     applied(state, leaving("e1", 30))
     # Of e1's shards, 0 is already moving to e2 and 2 is placed there by this command.
@@ -139,7 +139,7 @@ def test_handoffs_and_placements_override_reservation() -> None:
 
 
 def test_parked_or_pinned_elsewhere_shard_is_not_reserved() -> None:
-    state = fleet(2, 6)
+    state = fleet(executors=2, shards=6)
     applied(state, park("0"))
     applied(state, pin("2", "e2"))
     applied(state, pin("4", "e1"))
@@ -277,7 +277,7 @@ def newest_version(state: ClusterState) -> str:
 
 
 def test_last_joined_version_is_newest_even_in_rollback() -> None:
-    state = fleet(0, 2)
+    state = fleet(executors=0, shards=2)
     applied(state, join("e1", version="v1"))
     applied(state, join("e2", version="v1"))
     assert newest_version(state) == "v1"
@@ -288,7 +288,7 @@ def test_last_joined_version_is_newest_even_in_rollback() -> None:
 
 
 def test_an_executor_restarting_with_its_old_version_does_not_change_the_newest_version() -> None:
-    state = fleet(0, 4)
+    state = fleet(executors=0, shards=4)
     applied(state, join("e1", version="v1"))
     assign(state, ("0", "e1"))
     applied(state, join("e2", version="v2"))
@@ -305,7 +305,7 @@ def test_an_executor_restarting_with_its_old_version_does_not_change_the_newest_
 
 
 def test_empty_version_is_ignored() -> None:
-    state = fleet(0, 1)
+    state = fleet(executors=0, shards=1)
     applied(state, join("e1", version="v1"))
     applied(state, join("e1", "e1-2"))
     assert newest_version(state) == "v1"

@@ -4,6 +4,9 @@ The owner's report is `EndShards`. Only a temporary shard, which a lookup create
 idle, and only if the policy has an `idle_shard_ttl_s`. A shard that an operator declared can still
 be finished. An outcome's `count` is the number of shards affected, and `b.held` gives an executor's
 assignments.
+
+`b.applied` applies a command and asserts that it succeeds. `temporary` holds the keys of the
+temporary shards, and a VACANT shard has no owner.
 """
 
 from dataclasses import replace
@@ -20,7 +23,7 @@ from coordinator.core.tracking.stats import LeaderStats
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
 from tests.core import builders as b
 
-TTL = Policy(idle_shard_ttl_s=60.0)
+WITH_IDLE_TTL = Policy(idle_shard_ttl_s=60.0)
 
 
 def look_up(state, *keys):
@@ -28,9 +31,9 @@ def look_up(state, *keys):
     return b.applied(state, c.DeclareShards(namespace=b.NS, keys=keys, are_temporary=True))
 
 
-def open_state(*keys, policy=TTL):
+def open_state(*keys, policy=WITH_IDLE_TTL):
     """An open namespace in which e1 owns these looked-up shards and the declared shard "0"."""
-    state = b.fleet(2, 1, policy=policy, kind=NamespaceKind.OPEN)
+    state = b.fleet(executors=2, shards=1, policy=policy, kind=NamespaceKind.OPEN)
     look_up(state, *keys)
     b.assign(state, *((key, "e1") for key in keys))
     return state
@@ -82,14 +85,17 @@ def import_command(key, **fields):
 def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch():
     state = open_state("a")
     report, epoch = end_report(state, "a"), b.epoch(state, "a")
+    # The report asks the owner to stop the shard. Neither a repeat nor a lookup changes that.
     assert b.applied(state, report).count == 1
     assert b.applied(state, report).count == 0
     assert look_up(state, "a").count == 0
     assert b.held(state, "e1")["a"] == "release"
+    # The acknowledged stop deletes the shard, and a late report is ignored.
     release(state, "a")
     assert "a" not in b.namespace_of(state).shards
     assert not b.namespace_of(state).temporary
     assert b.applied(state, report).count == 0
+    # A lookup creates it again under a higher epoch, to which the old report does not apply.
     look_up(state, "a")
     b.assign(state, ("a", "e1"))
     assert b.epoch(state, "a") > epoch
@@ -112,6 +118,7 @@ def test_declared_pinned_and_parked_shards_do_not_time_out():
     b.applied(state, pin("pinned"))
     b.applied(state, park("parked"))
     b.applied(state, c.DeclareShards(namespace=b.NS, keys=("declared",)))
+    # A lookup does not make a declared shard temporary again.
     look_up(state, "0", "declared")
     assert b.applied(state, end_report(state, "0", "pinned", "parked", "declared")).count == 0
 
@@ -119,6 +126,7 @@ def test_declared_pinned_and_parked_shards_do_not_time_out():
 def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
     state = open_state("a", "pinned", policy=b.PLAIN)
     b.applied(state, pin("pinned"))
+    # Without a TTL, a report of idleness is ignored.
     assert b.applied(state, end_report(state, "a")).count == 0
     assert b.applied(state, end_report(state, "0", "a", "pinned", is_idle=False)).count == 2
     assert b.held(state, "e1") == {"0": "release", "a": "release", "pinned": "run"}
@@ -126,18 +134,18 @@ def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
 
 def test_a_ttl_applies_to_shards_that_were_looked_up_before_it_was_set():
     state = open_state("a", policy=b.PLAIN)
-    b.applied(state, c.SetPolicy(namespace=b.NS, policy=TTL))
+    b.applied(state, c.SetPolicy(namespace=b.NS, policy=WITH_IDLE_TTL))
     assert b.applied(state, end_report(state, "0", "a")).count == 1
 
 
 def test_a_fixed_namespace_keeps_its_shards_and_takes_no_ttl():
-    state = b.fleet(1, 1)
+    state = b.fleet(executors=1, shards=1)
     b.applied(state, import_command("0", is_temporary=True))
     assert not b.namespace_of(state).temporary
     assert b.applied(state, end_report(state, "0", is_idle=False)).count == 0
     for command in (
-        c.SetPolicy(namespace=b.NS, policy=TTL),
-        b.create(NamespaceKind.FIXED, 4, name="other", policy=TTL),
+        c.SetPolicy(namespace=b.NS, policy=WITH_IDLE_TTL),
+        b.create(NamespaceKind.FIXED, 4, name="other", policy=WITH_IDLE_TTL),
     ):
         assert "idle_shard_ttl_s" in b.refused(state, command).detail
 
@@ -179,11 +187,13 @@ def test_an_import_creates_declared_shards_and_changes_is_temporary_only_if_give
         import_command("0", is_temporary=True),
     ):
         b.applied(state, command)
+    # The new shard is declared, a is unchanged, b is now declared, and 0 is now temporary.
     assert [*b.namespace_of(state).temporary] == ["a", "0"]
 
 
-@pytest.mark.parametrize(("policy", "temporary"), [(TTL, ["a"]), (b.PLAIN, [])])
+@pytest.mark.parametrize(("policy", "temporary"), [(WITH_IDLE_TTL, ["a"]), (b.PLAIN, [])])
 def test_a_claimed_shard_can_time_out_once_the_window_has_closed(policy, temporary):
+    # After a loss of state, e1 claims a shard. It becomes temporary only if the policy has a TTL.
     state = b.empty(policy=policy, is_recovering=True)
     b.applied(state, b.join("e1"))
     adopt = c.AdoptClaims(
@@ -209,8 +219,9 @@ def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
     with pytest.raises(StopIteration) as raised:  # noqa: PT012
         while True:
             next(reader)
-    assert [*b.namespace_of(raised.value.value).temporary] == ["b", "a"]
-    assert b.shard(raised.value.value, "a").is_ending
+    restored = raised.value.value
+    assert [*b.namespace_of(restored).temporary] == ["b", "a"]
+    assert b.shard(restored, "a").is_ending
 
 
 def test_retirement_commands_wait_for_upgraded_nodes():
@@ -219,18 +230,19 @@ def test_retirement_commands_wait_for_upgraded_nodes():
     for command in (
         end_report(state, "a"),
         c.DeclareShards(namespace=b.NS, keys=("a",), are_temporary=True),
-        c.SetPolicy(namespace=b.NS, policy=TTL),
+        c.SetPolicy(namespace=b.NS, policy=WITH_IDLE_TTL),
     ):
         with pytest.raises(NotReadableYetError):
-            FORMATS.encode(command, 1)
+            FORMATS.encode(command, readable=1)
 
 
 def test_a_retirement_does_not_count_as_an_aborted_handoff():
     state, stats = open_state("a"), LeaderStats()
     b.applied(state, end_report(state, "a"))
-    stats.update_handoffs(b.namespace_of(state), [("a", b.epoch(state, "a"))], 0.0)
+    # `update_handoffs` is given the open handoffs, and counts how the missing ones ended.
+    stats.update_handoffs(b.namespace_of(state), [("a", b.epoch(state, "a"))], now=0.0)
     release(state, "a")
-    stats.update_handoffs(b.namespace_of(state), [], 1.0)
+    stats.update_handoffs(b.namespace_of(state), [], now=1.0)
     assert stats.handoff_ends == {}
 
 
@@ -240,7 +252,7 @@ def test_the_loads_of_ended_shards_are_dropped_without_waiting_for_a_balancing_p
     soft = controller.soft_state(b.namespace_of(state), 0.0)
     # Ten shards, b to k, have ended but still have loads. Only "a" exists.
     soft.stats.ended_total["idle"] = 10
-    soft.loads.record_loads("e1", dict.fromkeys("abcdefghijk", 1.0), tuple("abcdefghijk"), 0.0)
+    soft.loads.record_loads("e1", dict.fromkeys("abcdefghijk", 1.0), tuple("abcdefghijk"), now=0.0)
     assert len(soft.loads) == 11
     controller.step(state, 0.1, b.AT_MS)
     assert soft.loads.known() == ("a",)

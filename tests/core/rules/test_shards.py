@@ -51,7 +51,7 @@ def test_declare_is_idempotent() -> None:
 
 
 def test_fixed_namespace_refuses_new_keys() -> None:
-    state = empty(2)
+    state = empty(shards=2)
     assert applied(state, declare("0", "1")).count == 0
     assert refused(state, declare("0", "2")).reason is Reason.SHARD_NOT_FOUND
 
@@ -77,7 +77,7 @@ def test_unowned_shard_is_retired_at_once_and_can_be_recreated() -> None:
 
 
 def test_owned_shard_is_retired_after_release() -> None:
-    state = fleet(1, 1, kind=OPEN)
+    state = fleet(executors=1, shards=1, kind=OPEN)
     first = epoch(state)
     applied(state, retire("0"))
     assert held(state, "e1") == {"0": "release"}
@@ -90,7 +90,7 @@ def test_owned_shard_is_retired_after_release() -> None:
 
 
 def test_a_parked_shard_can_be_retired_before_and_after_its_owner_stopped() -> None:
-    state = fleet(1, 2, kind=OPEN)
+    state = fleet(executors=1, shards=2, kind=OPEN)
     applied(state, park("0"))
     release(state, "0")
     applied(state, retire("0"))
@@ -104,14 +104,14 @@ def test_a_parked_shard_can_be_retired_before_and_after_its_owner_stopped() -> N
 
 
 def test_owner_loss_completes_retirement() -> None:
-    state = fleet(2, 2, kind=OPEN)
+    state = fleet(executors=2, shards=2, kind=OPEN)
     applied(state, retire("0"))
     applied(state, close("e1", ("0", "e2")))
     assert owners(state) == {"1": "e2"}
 
 
 def test_shards_of_a_fixed_namespace_cannot_be_retired() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     assert refused(state, retire("0")).reason is Reason.CONFLICT
 
 
@@ -119,7 +119,7 @@ def test_shards_of_a_fixed_namespace_cannot_be_retired() -> None:
 
 
 def test_park_stops_and_unassigns_shard() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, park("0", "poison"))
     assert held(state, "e1") == {"0": "release"}
     release(state)
@@ -129,27 +129,27 @@ def test_park_stops_and_unassigns_shard() -> None:
 
 
 def test_an_unassigned_shard_is_parked_at_once() -> None:
-    state = empty(1)
+    state = empty(shards=1)
     applied(state, park("0"))
     assert (shard(state).state, shard(state).cause) == (ShardState.PARKED, Cause.OPERATOR)
 
 
 def test_park_keeps_previous_owner() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, close("e1"))
     applied(state, park("0"))
     assert shard(state).previous == "e1"
 
 
 def test_second_park_keeps_first_reason() -> None:
-    state = empty(1)
+    state = empty(shards=1)
     applied(state, park("0", "first"))
     applied(state, park("0", "second"))
     assert shard(state).note == "first"
 
 
 def test_unpark_frees_only_parked_shards() -> None:
-    state = empty(2)
+    state = empty(shards=2)
     applied(state, park("0"))
     assert applied(state, unpark("0")).count == 1
     assert (shard(state).state, shard(state).note) == (ShardState.VACANT, "")
@@ -157,7 +157,7 @@ def test_unpark_frees_only_parked_shards() -> None:
 
 
 def test_unknown_shard_is_refused() -> None:
-    state = fleet(1, 1, kind=OPEN)
+    state = fleet(executors=1, shards=1, kind=OPEN)
     actions: tuple[c.Command, ...] = (retire("9"), park("9"), unpark("9"), pin("9", "e1"))
     for action in (*actions, unpin("9")):
         assert refused(state, action).reason is Reason.SHARD_NOT_FOUND
@@ -167,7 +167,7 @@ def test_unknown_shard_is_refused() -> None:
 
 
 def test_pin_does_not_move_shard() -> None:
-    state = fleet(2, 1)
+    state = fleet(executors=2, shards=1)
     applied(state, pin("0", "e2", "cache"))
     assert (shard(state).pin, shard(state).pin_note) == ("e2", "cache")
     assert owners(state) == {"0": "e1"}
@@ -178,12 +178,12 @@ def test_pin_does_not_move_shard() -> None:
 
 
 def test_pin_requires_known_executor() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     assert refused(state, pin("0", "e9")).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_unpin_is_idempotent() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, pin("0", "e1"))
     applied(state, unpin("0"))
     assert (shard(state).pin, shard(state).pin_note) == (None, "")
@@ -193,7 +193,7 @@ def test_unpin_is_idempotent() -> None:
 
 
 def test_the_reasons_of_a_park_and_of_a_pin_do_not_mix() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     applied(state, park("0", "poison"))
     applied(state, pin("0", "e1", "cache"))
     applied(state, unpin("0"))
@@ -204,7 +204,7 @@ def test_the_reasons_of_a_park_and_of_a_pin_do_not_mix() -> None:
 
 
 def test_a_pin_outlives_moves_and_the_loss_of_its_executor() -> None:
-    state = fleet(2, 1)
+    state = fleet(executors=2, shards=1)
     applied(state, pin("0", "e1"))
     assert start(state, "0", "e2", Cause.OPERATOR) == 1
     release(state)

@@ -4,6 +4,9 @@ An undo names the action's event, whose `former` field holds what the action rep
 emits an event of its own, so undoing that redoes the action. Every undo happens at `UNDO_MS`, so an
 action with `until_ms=UNDO_MS` has expired by then. `fleet(executors, shards)` deals shards to e1,
 e2, ... in turn.
+
+`start` begins a handoff, `release` acknowledges the owner's stop, and `close` removes an executor.
+With the `WARM` policy, a handoff's target warms the shard up before the owner is asked to stop.
 """
 
 from dataclasses import replace
@@ -80,19 +83,21 @@ def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
     ],
 )
 def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     event = apply_action(state, action)
     in_effect = (dict(namespace_of(state).drains), dict(namespace_of(state).cordons))
-    entry = apply_undo(state, event, "wrong host")
-    assert (entry.kind, entry.reason) == (kind, "wrong host")
+    undo_event = apply_undo(state, event, "wrong host")
+    assert (undo_event.kind, undo_event.reason) == (kind, "wrong host")
     assert not namespace_of(state).drains
     assert not namespace_of(state).cordons
-    redone = apply_undo(state, entry)
+    # Undoing the undo repeats the original action.
+    redone = apply_undo(state, undo_event)
     assert (redone.executor, redone.host, redone.reason) == (
         event.executor,
         event.host,
         event.reason,
     )
+    # The records are as before, apart from who made them and when.
     for before, now in zip(
         in_effect, (namespace_of(state).drains, namespace_of(state).cordons), strict=True
     ):
@@ -102,9 +107,10 @@ def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> N
 
 
 def test_undo_undrain_restores_id() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     first = apply_action(state, drain("e1"))
     event = apply_action(state, undrain("e1"))
+    # The detail of both events is the drain's id.
     assert first.detail == event.detail
     apply_undo(state, event)
     assert namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].id == first.detail
@@ -112,7 +118,7 @@ def test_undo_undrain_restores_id() -> None:
 
 @pytest.mark.parametrize(("begin", "end"), [(drain, undrain), (cordon, uncordon)])
 def test_expired_action_is_not_restored(begin, end) -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     applied(state, replace(begin("e1"), until_ms=UNDO_MS))
     event = apply_action(state, end("e1"))
     outcome = refused(state, undo(event))
@@ -121,36 +127,38 @@ def test_expired_action_is_not_restored(begin, end) -> None:
 
 
 def test_undo_and_redo_park() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     event = apply_action(state, park("0", "poison"))
     release(state)
-    entry = apply_undo(state, event)
-    assert entry.kind is EventKind.SHARD_UNPARKED
+    undo_event = apply_undo(state, event)
+    assert undo_event.kind is EventKind.SHARD_UNPARKED
     assert shard(state).state is ShardState.VACANT
-    redone = apply_undo(state, entry)
+    redone = apply_undo(state, undo_event)
     assert (redone.kind, shard(state).note) == (EventKind.SHARD_PARKED, "poison")
 
 
 def test_undo_pin_restores_previous_pin() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     first = apply_action(state, replace(pin("0", "e2", "cache"), until_ms=UNDO_MS + 1))
     second = apply_action(state, pin("0", "e3", "wrong"))
     event = apply_undo(state, second)
-    now = shard(state)
+    restored = shard(state)
     assert (event.kind, event.target) == (EventKind.SHARD_PINNED, "e2")
-    assert (now.pin, now.pin_note, now.pin_until_ms) == ("e2", "cache", UNDO_MS + 1)
+    assert (restored.pin, restored.pin_note, restored.pin_until_ms) == ("e2", "cache", UNDO_MS + 1)
     # The first pin can no longer be undone, because later actions changed the same pin.
     assert "came after it" in refused(state, undo(first)).detail
+    # Undoing an unpin restores the pin.
     unpinned = apply_action(state, unpin("0"))
     assert apply_undo(state, unpinned).kind is EventKind.SHARD_PINNED
     assert shard(state).pin == "e2"
-    entry = apply_action(state, pin("1", "e1"))
-    assert apply_undo(state, entry).kind is EventKind.SHARD_UNPINNED
+    # Undoing a shard's first pin leaves it unpinned.
+    first_pin_of_shard_1 = apply_action(state, pin("1", "e1"))
+    assert apply_undo(state, first_pin_of_shard_1).kind is EventKind.SHARD_UNPINNED
     assert shard(state, "1").pin is None
 
 
-def test_expired_or_orphaned_pin_is_not_restored() -> None:
-    state = fleet(3, 3)
+def test_a_pin_that_has_expired_or_whose_executor_is_gone_is_not_restored() -> None:
+    state = fleet(executors=3, shards=3)
     applied(state, replace(pin("0", "e2"), until_ms=UNDO_MS))
     assert "over by now" in refused(state, undo(apply_action(state, unpin("0")))).detail
     applied(state, pin("0", "e3"))
@@ -160,25 +168,29 @@ def test_expired_or_orphaned_pin_is_not_restored() -> None:
 
 
 def test_undo_finished_move_starts_handoff() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     owner = shard(state).executor
     assert owner == "e1"
     event = apply_action(state, move("0", "e2"))
     release(state)
     assert shard(state).executor == "e2"
-    entry = apply_undo(state, event, "it was fine there")
-    assert (entry.kind, entry.executor, entry.target) == (EventKind.MOVE_ORDERED, "e2", "e1")
+    undo_event = apply_undo(state, event, "it was fine there")
+    assert (undo_event.kind, undo_event.executor, undo_event.target) == (
+        EventKind.MOVE_ORDERED,
+        "e2",
+        "e1",
+    )
     release(state)
     assert shard(state).executor == "e1"
 
 
 @pytest.mark.parametrize("policy", [Policy(), WARM])
 def test_undo_open_move_aborts_handoff(policy: Policy) -> None:
-    state = fleet(2, 2, policy=policy)
+    state = fleet(executors=2, shards=2, policy=policy)
     before = epoch(state)
     event = apply_action(state, move("0", "e2"))
-    entry = apply_undo(state, event)
-    assert (entry.executor, entry.target) == ("e2", "e1")
+    undo_event = apply_undo(state, event)
+    assert (undo_event.executor, undo_event.target) == ("e2", "e1")
     assert (shard(state).state, shard(state).executor) == (ShardState.OWNED, "e1")
     # The owner may have stopped the shard, so it needs a new epoch.
     assert (epoch(state) > before) == (policy is not WARM)
@@ -189,7 +201,7 @@ def test_undo_open_move_aborts_handoff(policy: Policy) -> None:
 
 
 def test_undo_move_is_refused_after_another_move() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     event = apply_action(state, move("0", "e2"))
     release(state)
     start(state, "0", "e3", Cause.BALANCE)
@@ -204,9 +216,11 @@ def test_undo_move_is_refused_after_another_move() -> None:
 
 
 def test_undo_move_requires_previous_owner() -> None:
-    state = fleet(2, 2, are_placed=False)
+    state = fleet(executors=2, shards=2, are_placed=False)
     event = apply_action(state, move("0", "e2"))
+    # The moved shard had no owner to return to.
     assert "nobody owned '0'" in refused(state, undo(event)).detail
+    # This shard had one, but that executor is gone.
     assign(state, ("1", "e1"))
     event = apply_action(state, move("1", "e2"))
     release(state, "1")
@@ -244,9 +258,9 @@ RESUME = c.ResumeBalancer(namespace=NS, by="me", at_ms=AT_MS)
 def test_undo_pause_and_resume() -> None:
     state = empty()
     event = apply_action(state, pause())
-    entry = apply_undo(state, event)
-    assert (entry.kind, namespace_of(state).info.pause) == (EventKind.BALANCER_RESUMED, None)
-    apply_undo(state, entry)
+    undo_event = apply_undo(state, event)
+    assert (undo_event.kind, namespace_of(state).info.pause) == (EventKind.BALANCER_RESUMED, None)
+    apply_undo(state, undo_event)
     assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=UNDO_MS)
 
 
@@ -269,16 +283,18 @@ def test_undo_pause_restores_unexpired_previous_pause() -> None:
 def test_undo_policy_unless_changed_since() -> None:
     state = empty(policy=Policy(lease_ttl_s=10.0))
     event = apply_action(state, set_policy(Policy(lease_ttl_s=5.0)))
-    entry = apply_undo(state, event, "too short")
+    undo_event = apply_undo(state, event, "too short")
     assert namespace_of(state).info.policy == Policy(lease_ttl_s=10.0)
-    assert (entry.reason, entry.detail) == ("too short", "lease_ttl_s 5.0 -> 10.0")
+    assert (undo_event.reason, undo_event.detail) == ("too short", "lease_ttl_s 5.0 -> 10.0")
     assert namespace_of(state).info.policy_version == 3
+    # The undo itself changed the policy, so the same event cannot be undone again.
     outcome = refused(state, undo(event))
-    assert (outcome.reason, f"event {entry.id}" in outcome.detail) == (Reason.CONFLICT, True)
+    assert outcome.reason is Reason.CONFLICT
+    assert f"event {undo_event.id}" in outcome.detail
 
 
 def test_only_reversible_actions_can_be_undone() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     assert refused(state, undo(1)).reason is Reason.EVENT_NOT_FOUND
     joined = next(iter(namespace_of(state).events))
     assert refused(state, undo(joined)).reason is Reason.CONFLICT
@@ -289,14 +305,14 @@ def test_only_reversible_actions_can_be_undone() -> None:
 
 
 def test_expired_action_cannot_be_undone() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     event = apply_action(state, replace(drain("e1"), until_ms=AT_MS + 1))
     applied(state, c.ExpireActions(namespace=NS, at_ms=AT_MS + 1))
     assert "(drain_ended) came after it" in refused(state, undo(event)).detail
 
 
 def test_unrelated_actions_do_not_block_undo() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     event = apply_action(state, pin("0", "e1"))
     for other in (pin("1", "e1"), park("0"), cordon("e1"), drain("e2"), pause(), move("2", "e2")):
         state.apply(other)
@@ -305,7 +321,7 @@ def test_unrelated_actions_do_not_block_undo() -> None:
 
 
 def test_a_dry_run_of_an_undo_changes_nothing() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     event = apply_action(state, pin("0", "e1"))
     before = state.image()
     assert state.check(undo(event)) == c.Applied(resource="0")
@@ -313,7 +329,7 @@ def test_a_dry_run_of_an_undo_changes_nothing() -> None:
 
 
 def test_undo_without_effect_is_refused() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     event = apply_action(state, park("0"))
     release(state)
     # Unpark the shard directly, so that no later event blocks the undo.
@@ -325,6 +341,7 @@ def test_undo_without_effect_is_refused() -> None:
 @pytest.mark.parametrize(("build", "table"), [(drain, "drains"), (cordon, "cordons")])
 @pytest.mark.parametrize("former_ms", [None, UNDO_MS + 1, UNDO_MS])
 def test_a_changed_expiry_is_restored_unless_it_has_passed(build, table, former_ms):
+    """A host's drain or cordon that ends at `former_ms` is given a new end, which is undone."""
     state, target = fleet(), (TargetKind.HOST, "h")
     first = replace(build("h", TargetKind.HOST), until_ms=former_ms, replaces_expiry=True)
     applied(state, first)
@@ -337,4 +354,5 @@ def test_a_changed_expiry_is_restored_unless_it_has_passed(build, table, former_
     event = apply_action(state, second)
     assert records[target] == replace(original, until_ms=2 * UNDO_MS)
     apply_undo(state, event)
+    # If the original end has passed, the undo ends the action instead.
     assert records.get(target) == (None if former_ms == UNDO_MS else original)

@@ -80,10 +80,10 @@ def undo(event: Event) -> c.UndoAction:
 
 
 def test_immediate_undo_restores_state() -> None:
-    counts: dict[EventKind, int] = {}
+    undos_by_kind: dict[EventKind, int] = {}
     for seed in range(10 * len(SEEDS)):
         # Continue beyond `SEEDS` only until the rarest kinds have occurred.
-        if seed not in SEEDS and len(counts) == REVERSIBLE_KINDS:
+        if seed not in SEEDS and len(undos_by_kind) == REVERSIBLE_KINDS:
             break
         state, rng = initial_state(), random.Random(seed)
         for command in random_commands(seed, state):
@@ -94,15 +94,16 @@ def test_immediate_undo_restores_state() -> None:
                 owner, _, *rest = before["shard", shard.key]
                 before["shard", shard.key] = (owner, None, *rest)
             event = apply_action(state, command)
-            # Half of the actions stay in force, so that later commands have something to end.
+            # Half of the actions stay in force, so that later commands have something to end. A
+            # command that cannot be undone, or whose undo is refused, is not checked either.
             if event is None or rng.random() < 0.5 or apply_action(state, undo(event)) is None:
                 continue
             assert active_actions(namespace_of(state)) == expected_after_undo(before, event), (
                 f"walk {seed}: {command}"
             )
-            counts[event.kind] = counts.get(event.kind, 0) + 1
+            undos_by_kind[event.kind] = undos_by_kind.get(event.kind, 0) + 1
     # Every kind of reversible action was undone at least once.
-    assert len(counts) == REVERSIBLE_KINDS, sorted(counts)
+    assert len(undos_by_kind) == REVERSIBLE_KINDS, sorted(undos_by_kind)
 
 
 def test_undo_can_be_undone() -> None:
@@ -114,7 +115,7 @@ def test_undo_can_be_undone() -> None:
             before = active_actions(namespace_of(state))
             undone = None if event is None else apply_action(state, undo(event))
             redone = None if undone is None else apply_action(state, undo(undone))
-            # Undoing a move aborts it; redoing it starts a new handoff.
+            # Moves are not compared: the undo aborts the handoff, and the redo starts another.
             if redone is not None and redone.kind is not EventKind.MOVE_ORDERED:
                 assert active_actions(namespace_of(state)) == expected_after_undo(before, redone), (
                     f"walk {seed}: {command}"

@@ -36,7 +36,7 @@ FINISH = c.FinishDrains(namespace=NS, targets=((ZONE, "eu"),), at_ms=AT_MS)
 @pytest.fixture
 def state():
     """e1 is in zone "eu" and owns the only shard. e2 is in "us", on a host that is named "eu"."""
-    state = empty(1, policy=Policy())
+    state = empty(shards=1, policy=Policy())
     applied(state, join("e1", zone="eu"))
     applied(state, join("e2", zone="us", host="eu"))
     assign(state, ("0", "e1"))
@@ -56,9 +56,11 @@ def last_event(state):
 
 def test_drain_covers_present_and_future_executors(state):
     applied(state, drain("eu", ZONE))
+    # e3 joins the drained zone. It has no shards, so it is drained at once.
     applied(state, join("e3", zone="eu"))
     assert statuses(state) == ["draining", "active", "drained"]
     assert applied(state, FINISH).count == 0
+    # Hand e1's shard to e2, which empties the zone.
     start(state, "0", "e2")
     release(state)
     assert applied(state, FINISH).count == 1
@@ -93,7 +95,7 @@ def test_drain_frees_reserved_shards(state):
 def test_only_zone_actions_need_format_2(build):
     """An entry is written in the oldest storage format that can hold it, which `decode` returns."""
     host, zone = build("eu", TargetKind.HOST), build("eu", ZONE)
-    assert FORMATS.decode(FORMATS.encode(host, 2)) == (1, host)
-    assert FORMATS.decode(FORMATS.encode(zone, 2)) == (2, zone)
+    assert FORMATS.decode(FORMATS.encode(host, readable=2)) == (1, host)
+    assert FORMATS.decode(FORMATS.encode(zone, readable=2)) == (2, zone)
     with pytest.raises(NotReadableYetError, match="kind 'zone' needs format 2"):
-        FORMATS.encode(zone, 1)
+        FORMATS.encode(zone, readable=1)

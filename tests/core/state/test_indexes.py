@@ -17,7 +17,7 @@ from tests.core.builders import fleet, namespace_of
 @pytest.mark.parametrize("sorted_max", [0, 2_000])
 def test_key_order_matches_sorting_under_changes(seed: int, sorted_max, monkeypatch) -> None:
     monkeypatch.setattr("coordinator.core.state.indexes.SORTED_MAX", sorted_max)
-    rng, namespace = random.Random(seed), namespace_of(fleet(2, 30))
+    rng, namespace = random.Random(seed), namespace_of(fleet(executors=2, shards=30))
     keys, after = sorted(namespace.shards), ""
     for _ in range(400):
         # Mostly ask about e1 again, so that the cache is reused. "none" owns nothing.

@@ -4,6 +4,9 @@ An executor's long poll wakes when its `assignments_revision` rises. `image()` c
 a snapshot, and `view()` gives the same content but reads shards lazily. `fleet(executors, shards)`
 deals shards to e1, e2, ... in turn, on hosts h1, h2, ... `start` begins a handoff and `release`
 completes it.
+
+An overdue shard is one whose owner did not stop it in time. `placeable` holds the unassigned
+shards, `in_flight` those in a handoff, and `incoming` those moving to an executor.
 """
 
 from dataclasses import replace
@@ -37,7 +40,7 @@ from tests.core.invariants import check_namespace
 
 
 def test_assignments_are_sorted_and_empty_for_unknown_executor() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     rows = namespace_of(state).assignments("e1", "e1-1")
     assert [key for key, _, _ in rows] == ["0", "2"]
     assert namespace_of(state).assignments("e1", "other") == []
@@ -45,7 +48,7 @@ def test_assignments_are_sorted_and_empty_for_unknown_executor() -> None:
 
 
 def test_indexes_follow_every_change() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     assert list(namespace_of(state).owned("e1")) == ["0"]
     start(state, "0", "e2")
     assert (list(namespace_of(state).incoming("e2")), list(namespace_of(state).in_flight)) == (
@@ -61,8 +64,8 @@ def test_indexes_follow_every_change() -> None:
     assert sorted(namespace_of(state).placeable) == ["0", "1"]
 
 
-def test_executor_action_overrides_host_action() -> None:
-    state = fleet(1, 0)
+def test_an_executors_own_drain_or_cordon_takes_precedence_over_that_of_its_host() -> None:
+    state = fleet(executors=1, shards=0)
     record = namespace_of(state).executors["e1"]
     for action in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
         applied(state, action)
@@ -83,7 +86,7 @@ def test_executor_action_overrides_host_action() -> None:
 
 
 def test_target_covers_executor_or_whole_host() -> None:
-    state = fleet(2, 0)
+    state = fleet(executors=2, shards=0)
     applied(state, join("e3", host="h1"))
     names = {
         target: [record.id for record in namespace_of(state).covered(target)]
@@ -97,7 +100,7 @@ def test_target_covers_executor_or_whole_host() -> None:
 
 
 def test_overdue_shards_are_listed_by_key_for_their_owner_alone() -> None:
-    state = fleet(2, 6)
+    state = fleet(executors=2, shards=6)
     for key in ("4", "0", "2"):
         start(state, key, "e2")
     for key in ("4", "0"):
@@ -110,7 +113,7 @@ def test_overdue_shards_are_listed_by_key_for_their_owner_alone() -> None:
 
 
 def test_only_the_executors_whose_sets_change_are_woken() -> None:
-    state = fleet(3, 3)
+    state = fleet(executors=3, shards=3)
     before = {e: namespace_of(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
     start(state, "0", "e2")
     after = {e: namespace_of(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
@@ -120,14 +123,14 @@ def test_only_the_executors_whose_sets_change_are_woken() -> None:
 
 @pytest.mark.parametrize("action", [pin("0", "e2"), update("e1", zone="b"), drain("e1")])
 def test_unrelated_changes_wake_no_executor(action: object) -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     before = namespace_of(state).assignments_revision("e1")
     applied(state, action)  # type: ignore[arg-type]
     assert namespace_of(state).assignments_revision("e1") == before
 
 
 def test_superseded_or_closed_executor_is_woken() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     before = namespace_of(state).revision
     applied(state, join("e1", "e1-2"))
     assert namespace_of(state).assignments_revision("e1") > before
@@ -140,7 +143,7 @@ def test_superseded_or_closed_executor_is_woken() -> None:
 
 
 def test_restore_rebuilds_indexes_and_resets_revisions() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     start(state, "0", "e2")
     applied(state, pin("1", "e2"))
     twin = NamespaceState.from_image(namespace_of(state).image())
@@ -181,25 +184,25 @@ def violations_with(state: ClusterState, *shards: Shard) -> list[str]:
     ],
 )
 def test_invariants_detect_inconsistent_shard(changes: dict[str, object], expected: str) -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     wrong = shard(state).replace(**changes)
     assert any(expected in message for message in violations_with(state, wrong))
 
 
 def test_invariants_detect_duplicate_epoch() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     twice = shard(state, "1").replace(epoch=shard(state, "0").epoch)
     assert any("share an epoch" in message for message in violations_with(state, twice))
 
 
 def test_invariants_detect_stale_index() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     namespace_of(state).placeable["9"] = None
     assert check_namespace(namespace_of(state)) == ["index placeable disagrees with the tables"]
 
 
 def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
-    state = fleet(2, 0)
+    state = fleet(executors=2, shards=0)
     namespace_of(state).executors["e1"] = replace(
         namespace_of(state).executors["e1"], predecessor="e1-1"
     )
@@ -214,7 +217,7 @@ def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
 
 
 def test_invariants_detect_invalid_reservation() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     leave_for_restart(state, "e1")
     namespace = namespace_of(state)
     namespace.executors["e1"] = replace(namespace.executors["e2"], id="e1", incarnation="e1-2")
@@ -226,12 +229,12 @@ def test_invariants_detect_invalid_reservation() -> None:
 
 
 def test_invariants_detect_invalid_event_ids() -> None:
-    state = fleet(2, 0)
+    state = fleet(executors=2, shards=0)
     ring = namespace_of(state).events
     # Append every event a second time.
     ring.load([*ring])
     assert check_namespace(namespace_of(state)) == ["events share ids or are out of order"]
-    state = fleet(1, 0)
+    state = fleet(executors=1, shards=0)
     late = Event(id=position_at(99), at_ms=0, kind=EventKind.EXECUTOR_JOINED)
     namespace_of(state).events.load([late])
     assert check_namespace(namespace_of(state)) == [f"event {late.id} has a future revision"]
@@ -240,16 +243,17 @@ def test_invariants_detect_invalid_event_ids() -> None:
 # Large tables and views.
 
 
-def test_tables_lists_all_large_tables() -> None:
-    state = fleet(2, 4)
+def test_tables_returns_the_shard_table_and_every_index_of_keys() -> None:
+    state = fleet(executors=2, shards=4)
     start(state, "0", "e2")
     keys = sorted(key for table in namespace_of(state).tables() for key in table)
-    # The shard table and owner index, plus the moving shard's two handoff entries.
+    # All four keys are in the shard table and in the owner index. The moving shard 0 is also in
+    # `in_flight` and in its target's `incoming`.
     assert keys == sorted("0123" + "0123" + "0" + "0")
 
 
 def test_cluster_view_ignores_later_changes() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     before, view = state.image(), state.view()
     start(state, "0", "e2")
     assert tuple(view.namespaces[0].shards) == before.namespaces[0].shards

@@ -4,6 +4,11 @@
 park the shard, or None if it is poison. `peers` is the number of other shards with as many crashes,
 and the context holds the namespace's totals. Executors are single letters, so `crashed(*"aba")` is
 a shard that was in two crashes of a and one of b.
+
+A strike is a crash or failed start that the shard was involved in. A restart in place returns all
+shards to the same executor. Among the reasons, ONE_PLACE means that too few executors failed to
+rule them out as the cause, CHANCE that the crashes could be coincidence, and OTHER_CRASHES that
+most crashes did not involve the shard.
 """
 
 from collections import Counter
@@ -32,13 +37,13 @@ def crash_counts(*executors: str) -> Counter[str]:
 
 
 CONTEXT = PoisonContext(
-    threshold=3,
+    threshold=3,  # the strikes needed for a park
     shards=1000,
     parked=0,
     running=1000,
-    failing=1,
+    failing=1,  # shards that are unassigned after a failed start
     executors=50,
-    open_executors=3,
+    open_executors=3,  # executors that can receive shards
     crashes=crash_counts(*"abc"),
 )
 
@@ -47,9 +52,9 @@ def with_strikes(strikes) -> Shard:
     return Shard(key="x", marks=Marks(strikes=tuple(strikes)))
 
 
-def crashed(*executors: str, again: int = 0) -> Shard:
-    """A shard with a crash on each executor. The last `again` followed restarts in place."""
-    fresh = len(executors) - again
+def crashed(*executors: str, restarts_in_place: int = 0) -> Shard:
+    """A shard with a crash on each executor. The last few can follow restarts in place."""
+    fresh = len(executors) - restarts_in_place
     return with_strikes(
         Strike(kind=StrikeKind.CRASH, executor=executor, at_ms=at, is_fresh=at < fresh)
         for at, executor in enumerate(executors)
@@ -71,7 +76,7 @@ def test_crashes_and_failed_starts_are_counted_separately() -> None:
 
 
 def test_the_only_shard_that_was_in_every_crash_is_poison() -> None:
-    assert crash_exemption(crashed("a", "b", "c"), 0, CONTEXT) is None
+    assert crash_exemption(crashed("a", "b", "c"), peers=0, context=CONTEXT) is None
 
 
 @pytest.mark.parametrize(
@@ -97,7 +102,7 @@ def test_the_only_shard_that_was_in_every_crash_is_poison() -> None:
         # Of 1,000 shards on ten executors, one is in three crashes by chance.
         (crashed("a", "b", "c"), 0, replace(CONTEXT, executors=10), ParkExemption.CHANCE),
         # A restart in place keeps the same shards together, so it is no new evidence.
-        (crashed("a", "b", "c", again=2), 0, CONTEXT, ParkExemption.CHANCE),
+        (crashed("a", "b", "c", restarts_in_place=2), 0, CONTEXT, ParkExemption.CHANCE),
         # At most 1 % of the 1,000 shards are parked automatically.
         (crashed("a", "b", "c"), 0, replace(CONTEXT, parked=10), ParkExemption.LIMIT),
     ],
@@ -111,17 +116,17 @@ def test_crash_exemptions(
 def test_two_executors_need_14_crashes_for_1000_shards() -> None:
     # At most 0.1 healthy shards may be expected to match by chance. With one of 14 crashes missed,
     # that is 1000 * 14 / 2^13; with none missed, 1000 / 2^14.
-    thirteen = crashed(*"ab" * 6, "a")
+    in_13_crashes = crashed(*"ab" * 6, "a")
     context = replace(CONTEXT, executors=2, crashes=crash_counts(*"ab" * 7))
-    assert crash_exemption(thirteen, 0, context) is ParkExemption.CHANCE
-    assert crash_exemption(crashed(*"ab" * 7), 0, context) is None
+    assert crash_exemption(in_13_crashes, peers=0, context=context) is ParkExemption.CHANCE
+    assert crash_exemption(crashed(*"ab" * 7), peers=0, context=context) is None
 
 
 def test_single_executor_counts_as_two() -> None:
     # With one executor left, the chance is computed as for two: 3 / 2^5 is just below 0.1.
     context = replace(CONTEXT, executors=1, shards=3, crashes=crash_counts(*"ababa"))
-    assert crash_exemption(crashed(*"abab"), 0, context) is ParkExemption.CHANCE
-    assert crash_exemption(crashed(*"ababa"), 0, context) is None
+    assert crash_exemption(crashed(*"abab"), peers=0, context=context) is ParkExemption.CHANCE
+    assert crash_exemption(crashed(*"ababa"), peers=0, context=context) is None
 
 
 def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
@@ -129,12 +134,15 @@ def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
     # which a fleet of 50 executors still tolerates.
     suspect = crashed("a", "b", "c")
     context = replace(CONTEXT, shards=100, executors=10, crashes=crash_counts(*"abc"))
-    assert crash_exemption(suspect, 0, context) is None
+    assert crash_exemption(suspect, peers=0, context=context) is None
     assert (
-        crash_exemption(suspect, 0, replace(context, crashes=crash_counts(*"abcd")))
+        crash_exemption(suspect, peers=0, context=replace(context, crashes=crash_counts(*"abcd")))
         is ParkExemption.CHANCE
     )
-    assert crash_exemption(suspect, 0, replace(CONTEXT, crashes=crash_counts(*"abcd"))) is None
+    assert (
+        crash_exemption(suspect, peers=0, context=replace(CONTEXT, crashes=crash_counts(*"abcd")))
+        is None
+    )
 
 
 def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
@@ -142,7 +150,7 @@ def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
     assert failed_start_exemption(failed("a", "a", "a"), replace(CONTEXT, open_executors=1)) is None
 
 
-def test_a_shard_that_failed_on_eight_executors_is_not_tried_on_fifty() -> None:
+def test_failed_starts_on_eight_of_fifty_executors_are_enough_to_park_a_shard() -> None:
     context = replace(CONTEXT, open_executors=50)
     assert failed_start_exemption(failed(*"abcdefg"), context) is ParkExemption.ONE_PLACE
     assert failed_start_exemption(failed(*"abcdefgh"), context) is None
@@ -171,15 +179,16 @@ def test_failed_start_exemptions(
 
 
 @pytest.mark.parametrize(
-    ("least", "executors"), [(2, 1), (2, 2), (2, 4), (3, 5), (6, 12), (25, 50)]
+    ("least_crashed", "executors"), [(2, 1), (2, 2), (2, 4), (3, 5), (6, 12), (25, 50)]
 )
-def test_storm_needs_half_the_fleet_and_two_executors(least: int, executors: int) -> None:
+def test_storm_needs_half_the_fleet_and_two_executors(least_crashed: int, executors: int) -> None:
     """In a storm, too many executors crash together for one shard to be the cause."""
-    assert not is_storm(least - 1, executors)
-    assert is_storm(least, executors)
+    assert not is_storm(least_crashed - 1, executors)
+    assert is_storm(least_crashed, executors)
 
 
 def test_suspects_are_spread_out_one_crash_before_parking_but_not_before_two_crashes() -> None:
+    """`scatter_threshold` maps the crashes that park a shard to those that separate suspects."""
     assert [scatter_threshold(threshold) for threshold in (2, 3, 5)] == [2, 2, 4]
 
 

@@ -20,7 +20,7 @@ def test_creation_does_not_depend_on_preparation(counts, left):
 
     The creation uses up the cache unless that is larger than the namespace.
     """
-    state, expected = bootstrapped(), empty(300, is_recovering=True)
+    state, expected = bootstrapped(), empty(shards=300, is_recovering=True)
     for count in counts:
         assert state.check(PrepareShards(count=count)) == applied(state, PrepareShards(count=count))
     assert state.image() == bootstrapped().image()

@@ -30,7 +30,7 @@ from tests.core.builders import (
 
 
 def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -> None:
-    state = fleet(2, 3)
+    state = fleet(executors=2, shards=3)
     table = changes_after(namespace_of(state), None)
     assert table.is_snapshot
     assert table.revision == namespace_of(state).revision
@@ -40,7 +40,7 @@ def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -
 
 
 def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     delta = changes_after(namespace_of(state), namespace_of(state).revision)
     assert not delta.is_snapshot
     assert (delta.owners, delta.executors, delta.removed) == ({}, {}, [])
@@ -48,13 +48,13 @@ def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
 
 @pytest.mark.parametrize("shift", [-10_000, 1])
 def test_a_reader_too_far_behind_or_ahead_gets_the_whole_table(shift: int) -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     assert changes_after(namespace_of(state), namespace_of(state).revision + shift).is_snapshot
 
 
 @pytest.mark.parametrize("warmup", [True, False])
 def test_handoff_lists_owner_and_target(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
-    state = fleet(2, 2, policy=WARM) if warmup else fleet(2, 2)
+    state = fleet(executors=2, shards=2, policy=WARM) if warmup else fleet(executors=2, shards=2)
     revision = namespace_of(state).revision
     start(state, "0", "e2")
     delta = changes_after(namespace_of(state), revision)
@@ -64,7 +64,7 @@ def test_handoff_lists_owner_and_target(warmup: bool) -> None:  # noqa: FBT001 -
 
 
 def test_delta_contains_only_moved_shard() -> None:
-    state = fleet(2, 4)
+    state = fleet(executors=2, shards=4)
     start(state, "0", "e2")
     revision = namespace_of(state).revision
     release(state)
@@ -74,7 +74,7 @@ def test_delta_contains_only_moved_shard() -> None:
 
 
 def test_park_is_visible_immediately() -> None:
-    state = fleet(1, 1)
+    state = fleet(executors=1, shards=1)
     revision = namespace_of(state).revision
     applied(state, park("0"))
     assert changes_after(namespace_of(state), revision).parked == ["0"]
@@ -88,7 +88,7 @@ def test_park_is_visible_immediately() -> None:
 
 
 def test_retirement_is_visible_immediately() -> None:
-    state = fleet(1, 1, kind=NamespaceKind.OPEN)
+    state = fleet(executors=1, shards=1, kind=NamespaceKind.OPEN)
     revision = namespace_of(state).revision
     assert is_routable(shard(state))
     applied(state, retire("0"))
@@ -100,7 +100,7 @@ def test_retirement_is_visible_immediately() -> None:
 
 
 def test_only_deltas_list_unowned_shards() -> None:
-    state = fleet(1, 2)
+    state = fleet(executors=1, shards=2)
     revision = namespace_of(state).revision
     applied(state, close("e1"))
     delta = changes_after(namespace_of(state), revision)
@@ -110,7 +110,7 @@ def test_only_deltas_list_unowned_shards() -> None:
 
 
 def test_host_action_updates_all_its_executors() -> None:
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     for action in (cordon("h1", TargetKind.HOST), drain("h1", TargetKind.HOST)):
         revision = namespace_of(state).revision
         applied(state, action)
@@ -122,7 +122,7 @@ def test_host_action_updates_all_its_executors() -> None:
 
 
 def test_ring_returns_later_names_sorted_and_unique() -> None:
-    ring = ChangeRing(0)
+    ring = ChangeRing(floor=0)
     ring.add(1, ["b", "a"], ["e2"])
     ring.add(2, ["b"], ["e1", "e2"])
     assert ring.since(0) == (["a", "b"], ["e1", "e2"])
@@ -131,7 +131,7 @@ def test_ring_returns_later_names_sorted_and_unique() -> None:
 
 
 def test_full_ring_raises_its_floor() -> None:
-    ring = ChangeRing(0, names_max=6)
+    ring = ChangeRing(floor=0, names_max=6)
     for revision in range(1, 6):
         ring.add(revision, ["a"], [])
     # Each revision counts as its names plus one, so only revisions 3 to 5 fit.
@@ -141,7 +141,7 @@ def test_full_ring_raises_its_floor() -> None:
 
 
 def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> None:
-    ring = ChangeRing(0, names_max=3)
+    ring = ChangeRing(floor=0, names_max=3)
     ring.add(1, ["a", "b", "c", "d"], [])
     assert ring.floor == 1
     assert ring.since(0) is None
@@ -151,9 +151,9 @@ def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> Non
 
 
 def test_slices_ignore_later_changes() -> None:
-    state = fleet(2, 10)
+    state = fleet(executors=2, shards=10)
     full = changes_after(namespace_of(state), None)
-    slices = snapshot_slices(namespace_of(state), 4)
+    slices = snapshot_slices(namespace_of(state), size=4)
     applied(state, park("3"))
     owner_slices = [rows.owners for rows in slices]
     assert [len(chunk) for chunk in owner_slices] == [4, 4, 2]

@@ -3,6 +3,9 @@
 The index holds the shards that have strikes, with counts for the poison rules. `update(shards, 1)`
 adds records and `update(shards, -1)` removes them. A shard's `fate` is set if it is parked or being
 retired.
+
+A strike is a crash or failed start that a shard was involved in. The poison rules use strikes to
+find and park shards that cause such failures.
 """
 
 import sys
@@ -49,8 +52,10 @@ records = st.builds(
 def scan_shards(shards: list[Shard]) -> dict[str, object]:
     """Compute the expected result of every index query directly from the records."""
     struck = [shard for shard in shards if shard.strikes]
+    # Shards that wait for the leader to place them: unassigned, and not reserved for a restart.
     waiting = [s for s in struck if s.state is ShardState.VACANT and s.reserved is None]
     in_service = [shard for shard in struck if shard.fate is None]
+    # One crash strikes many shards, so it is identified by its executor and time.
     crashes = {
         (strike.executor, strike.at_ms)
         for shard in struck
@@ -63,7 +68,9 @@ def scan_shards(shards: list[Shard]) -> dict[str, object]:
         "with_crashes": {
             n: {s.key for s in struck if crashes_of(s) == n} for n in (LISTED_CRASHES_MIN, 3, 4)
         },
+        # For each n, the shards with at least n crashes.
         "at_least": [sum(crashes_of(s) >= n for s in in_service) for n in range(5)],
+        # For each n, the shards with at least n crashes or at least n failed starts.
         "suspected": [
             sum(max(crashes_of(s), len(s.strikes) - crashes_of(s)) >= n for s in in_service)
             for n in range(5)
@@ -96,22 +103,26 @@ def query_index(struck: StrikeIndex) -> dict[str, object]:
 
 @given(st.lists(records, max_size=30))
 def test_counts_follow_every_change(changes: list[Shard]) -> None:
-    struck, shards = StrikeIndex(), dict[str, Shard]()
+    index, shards = StrikeIndex(), dict[str, Shard]()
     for record in changes:
         if record.key in shards:
-            struck.update([shards[record.key]], -1)
+            index.update([shards[record.key]], -1)
         shards[record.key] = record
-        struck.update([record], 1)
-        assert query_index(struck) == scan_shards(list(shards.values()))
-    assert len(struck) == sum(bool(shard.strikes) for shard in shards.values())
-    assert all(("s" in struck) == bool(shards["s"].strikes) for _ in shards if "s" in shards)
+        index.update([record], 1)
+        assert query_index(index) == scan_shards(list(shards.values()))
+    assert len(index) == sum(bool(shard.strikes) for shard in shards.values())
+    # The index contains a key exactly if its shard has strikes.
+    if "s" in shards:
+        assert ("s" in index) == bool(shards["s"].strikes)
+    # An index built from the final records is equal.
     fresh = StrikeIndex()
     fresh.update(shards.values(), 1)
-    assert fresh == struck
-    struck.update(shards.values(), -1)
-    assert struck == StrikeIndex()
-    assert not any(struck.tables())
-    assert struck != shards
+    assert fresh == index
+    # Removing all records leaves it empty.
+    index.update(shards.values(), -1)
+    assert index == StrikeIndex()
+    assert not any(index.tables())
+    assert index != shards
 
 
 def calls_per_step_after_a_crash(shards: int) -> int:
@@ -169,6 +180,7 @@ def calls_per_step_after_a_crash(shards: int) -> int:
 
 def test_step_cost_is_independent_of_strike_count() -> None:
     """With a million shards, a scan in each step would exceed the election timeout."""
+    # More than twice as many struck shards must cost less than 20 % more calls.
     assert calls_per_step_after_a_crash(9_000) < 1.2 * calls_per_step_after_a_crash(4_000)
 
 

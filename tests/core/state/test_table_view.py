@@ -22,7 +22,7 @@ actions = st.lists(
 @given(st.sampled_from([0, 2]), actions, actions, st.integers(0, 6))
 @example(0, [(declare, "x")], [], 0)
 def test_view_ignores_later_changes(executors, before_reading, while_reading, read_first):
-    state = fleet(executors, 6, kind=NamespaceKind.OPEN)  # an unowned shard retires at once
+    state = fleet(executors, shards=6, kind=NamespaceKind.OPEN)  # an unowned shard retires at once
     before = namespace_of(state).image()
     view = namespace_of(state).view()
     for action, key in before_reading:
@@ -36,7 +36,7 @@ def test_view_ignores_later_changes(executors, before_reading, while_reading, re
 
 
 def test_views_are_independent():
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     first = namespace_of(state).view()
     applied(state, park("0"))
     second = namespace_of(state).view()
@@ -47,7 +47,7 @@ def test_views_are_independent():
 
 
 def test_unreferenced_view_is_unregistered():
-    state = fleet(2, 2)
+    state = fleet(executors=2, shards=2)
     view = namespace_of(state).view()
     assert len(namespace_of(state)._observers) == 1
     del view

@@ -24,10 +24,16 @@ class Leader:
     """The admission check of a leader with ten executors, which send five heartbeats per second."""
 
     def __init__(self):
-        self.state, self.admission, self.now, self.busy_s = fleet(10, 10), Admission(), 0.0, 0.0
+        self.state, self.admission, self.now, self.busy_s = (
+            fleet(executors=10, shards=10),
+            Admission(),
+            0.0,
+            0.0,
+        )
 
     def run(self, seconds, busy, heartbeats_per_s=5):
         """Let time pass, with the leader busy for the fraction `busy` of it."""
+        # Time advances in half seconds, and a sample is due once per second.
         for _ in range(int(2 * seconds)):
             if self.admission.is_sample_due(self.now):
                 self.admission.record_sample(self.state, self.busy_s, self.now)
@@ -42,7 +48,7 @@ class Leader:
         return self.admission.refusal(self.state, namespace_of(self.state), heartbeat)
 
     def count_admitted(self):
-        """Count how many executors may join at once."""
+        """Count how many executors may join at once, by keeping each admitted join pending."""
         count = 0
         with ExitStack() as stack:
             while self.refusal() is None:
@@ -59,45 +65,50 @@ def _small_fleet(monkeypatch):
 # The leader can serve 10 * 0.6 / busy executors. `room` is that number less the present ten.
 @pytest.mark.parametrize(("busy", "room"), [(0.099, 50), (0.29, 10), (0.6, 0), (1.0, 0)])
 def test_a_faster_leader_admits_more(busy, room):
-    leader = Leader().run(10, busy)
+    leader = Leader().run(seconds=10, busy=busy)
     # Counting twice shows that the pending joins of the first count were released.
     assert leader.count_admitted() == leader.count_admitted() == room
 
 
 def test_a_small_fleet_is_admitted_by_a_saturated_leader(monkeypatch):
     monkeypatch.setattr(admission, "SMALL_FLEET", 12)
-    assert Leader().count_admitted() == Leader().run(10, 1.0).count_admitted() == 2
+    # Two executors fill the fleet up to 12, both before any measurement and at 100 % busy.
+    assert Leader().count_admitted() == Leader().run(seconds=10, busy=1.0).count_admitted() == 2
 
 
 def test_only_lasting_saturation_lowers_the_limit():
-    leader = Leader().run(10, 0.29)
-    assert leader.run(MEMORY_S / 2, 1.0).count_admitted() == 10
-    assert leader.run(MEMORY_S, 1.0).count_admitted() == 0
+    leader = Leader().run(seconds=10, busy=0.29)
+    # The earlier, better estimate still applies.
+    assert leader.run(MEMORY_S / 2, busy=1.0).count_admitted() == 10
+    # That estimate is now too old.
+    assert leader.run(MEMORY_S, busy=1.0).count_admitted() == 0
     assert leader.refusal().reason is Reason.CLUSTER_FULL
     assert "with 10, the leader is short of its CPU time" in leader.refusal().detail
-    assert leader.run(10, 0.29).count_admitted() == 10
+    # The limit rises again as soon as the leader is less busy.
+    assert leader.run(seconds=10, busy=0.29).count_admitted() == 10
 
 
 def test_silent_executors_do_not_make_the_leader_look_fast():
     # Only one heartbeat per second arrives. At its cost, all five would already take 60 %.
-    assert Leader().run(10, 0.12, heartbeats_per_s=1).count_admitted() == 0
+    assert Leader().run(seconds=10, busy=0.12, heartbeats_per_s=1).count_admitted() == 0
 
 
 def test_time_as_a_follower_does_not_count():
-    leader = Leader().run(10, 1.0)
+    leader = Leader().run(seconds=10, busy=1.0)
+    # The node is busy for a long time as a follower, and is then elected again.
     leader.busy_s += 1000.0
     leader.admission.begin_term()
-    assert leader.run(2, 0.29).count_admitted() == 10
+    assert leader.run(seconds=2, busy=0.29).count_admitted() == 10
 
 
 def test_a_full_cluster_replaces_an_executor_that_ended():
-    leader = Leader().run(10, 1.0)
+    leader = Leader().run(seconds=10, busy=1.0)
     applied(leader.state, close("e1"))
-    assert leader.run(10, 1.0).count_admitted() == 1
+    assert leader.run(seconds=10, busy=1.0).count_admitted() == 1
 
 
 def test_a_full_cluster_admits_returning_executors():
-    leader = Leader().run(10, 1.0)
+    leader = Leader().run(seconds=10, busy=1.0)
     applied(leader.state, close("e1"))
     leave_for_restart(leader.state, "e2")
     # Two others take the places of e1, which was lost, and e2, which is restarting.
@@ -111,7 +122,7 @@ def test_a_full_cluster_admits_returning_executors():
 
 
 def test_connections_limit_a_fast_leader():
-    leader = Leader().run(10, 0.01)
+    leader = Leader().run(seconds=10, busy=0.01)
     # An executor takes 1.5 of the leader's connections, so 18 suffice for 12 executors.
     leader.admission.connections_max = 18
     assert leader.count_admitted() == 2
@@ -123,11 +134,12 @@ def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuratio
     path = Path(__file__).parents[3] / "configs" / "large-fleet.toml"
     published = tomllib.loads(path.read_text())
     published |= published["namespaces"]["fleet"]["policy"]
-    leader = Leader().run(10, 1.0)
+    leader = Leader().run(seconds=10, busy=1.0)
     details = leader.refusal().detail
     leader.admission.connections_max = 15
     details += leader.refusal().detail
     named = re.findall(r"`([a-z_.]+) = (\d+)`", details)
     assert len(named) == 6  # four for CPU time and two for connections
+    # A dotted name is a path into the nested tables of the file.
     for name, value in named:
         assert reduce(dict.get, name.split("."), published) == int(value)

@@ -1,9 +1,8 @@
 """`ExecutorBackoff` withholds shards from executors that fail their starts or crash repeatedly.
 
 After a delay the executor is probed with one shard, and a successful start returns it to service.
-The calls are `record_failed_start(executor, key, epoch, now)`, `record_crash(executor, incarnation,
-now)` and `record_success(executor, epoch)`. `excluded(candidates, now)` returns the backed-off
-executors with their reasons.
+`excluded` returns the backed-off executors with their reasons, and `probe_at` the time of an
+executor's next probe, or None during a probe. Executors are named a, b and c, and shards x and y.
 """
 
 from coordinator.core.tracking.failures.backoff import (
@@ -16,45 +15,45 @@ from coordinator.core.tracking.failures.backoff import (
     ExecutorBackoff,
 )
 
-NAMES = ("a", "b", "c")
+EXECUTORS = ("a", "b", "c")
 FAILED, CRASHES = BackoffReason.FAILED_STARTS, BackoffReason.CRASHES
 
 
-def failing(*names):
+def backoff_after_failed_starts(*names):
     """A backoff in which each named executor has failed to start two shards."""
     backoff = ExecutorBackoff()
     for name in names:
-        backoff.record_failed_start(name, "x", 1, 0.0)
-        backoff.record_failed_start(name, "y", 2, 0.0)
+        backoff.record_failed_start(name, "x", epoch=1, now=0.0)
+        backoff.record_failed_start(name, "y", epoch=2, now=0.0)
     return backoff
 
 
-def crashing(*names):
+def backoff_after_crashes(*names):
     """A backoff in which each named executor has crashed twice."""
     backoff = ExecutorBackoff()
     for name in names:
-        backoff.record_crash(name, "first", 0.0)
-        backoff.record_crash(name, "second", 0.0)
+        backoff.record_crash(name, "first", now=0.0)
+        backoff.record_crash(name, "second", now=0.0)
     return backoff
 
 
 def test_repeated_reports_of_one_failing_shard_or_one_crash_start_no_backoff():
     backoff = ExecutorBackoff()
     for epoch in (1, 2):
-        backoff.record_failed_start("a", "x", epoch, 0.0)
-        backoff.record_crash("a", "first", 0.0)
-    assert backoff.excluded(NAMES, 0.0) == {}
+        backoff.record_failed_start("a", "x", epoch, now=0.0)
+        backoff.record_crash("a", "first", now=0.0)
+    assert backoff.excluded(EXECUTORS, now=0.0) == {}
 
 
 def test_more_failures_during_the_delay_do_not_extend_it():
-    backoff = failing("a")
+    backoff = backoff_after_failed_starts("a")
     for number in range(2 * INCIDENTS_MAX):
-        backoff.record_failed_start("a", str(number), 3, 1.0)
+        backoff.record_failed_start("a", str(number), epoch=3, now=1.0)
     assert backoff.probe_at("a") == FIRST_DELAY_S[FAILED]
 
 
 def test_each_failed_probe_doubles_the_delay_up_to_a_limit():
-    backoff = failing("a")
+    backoff = backoff_after_failed_starts("a")
     for attempt in range(1, 9):
         now = backoff.probe_at("a")
         backoff.record_probe("a")
@@ -66,43 +65,48 @@ def test_each_failed_probe_doubles_the_delay_up_to_a_limit():
 
 
 def test_only_a_start_after_the_failures_ends_the_backoff():
-    backoff = failing("a")
+    backoff = backoff_after_failed_starts("a")
     # The failures had epochs 1 and 2, so only epoch 3 was assigned after them.
-    backoff.record_success("a", 2)
-    assert backoff.excluded(NAMES, 1.0) == {"a": FAILED}
-    backoff.record_success("a", 3)
-    assert backoff.excluded(NAMES, 1.0) == {}
+    backoff.record_success("a", epoch=2)
+    assert backoff.excluded(EXECUTORS, now=1.0) == {"a": FAILED}
+    backoff.record_success("a", epoch=3)
+    assert backoff.excluded(EXECUTORS, now=1.0) == {}
 
 
 def test_only_a_probe_ends_the_backoff_after_crashes():
-    backoff = crashing("a")
-    backoff.record_success("a", 9)
-    assert backoff.excluded(NAMES, 1.0) == {"a": CRASHES}
+    backoff = backoff_after_crashes("a")
+    backoff.record_success("a", epoch=9)
+    assert backoff.excluded(EXECUTORS, now=1.0) == {"a": CRASHES}
     backoff.record_probe("a")
-    backoff.record_success("a", 10)
-    assert backoff.excluded(NAMES, 1.0) == {}
+    backoff.record_success("a", epoch=10)
+    assert backoff.excluded(EXECUTORS, now=1.0) == {}
 
 
 def test_shards_that_fail_everywhere_do_not_count():
-    backoff = failing("a")
+    backoff = backoff_after_failed_starts("a")
     # The leader excuses a failure once it finds that the shard fails on other executors too.
     backoff.excuse("a", "x")
-    assert backoff.excluded(NAMES, 1.0) == {"a": FAILED}
+    assert backoff.excluded(EXECUTORS, now=1.0) == {"a": FAILED}
     backoff.excuse("a", "y")
-    assert backoff.excluded(NAMES, 1.0) == {}
+    assert backoff.excluded(EXECUTORS, now=1.0) == {}
 
 
 def test_enough_executors_stay_in_service():
     # Failed starts may exclude all executors but one, and crashes at most a third of them.
-    assert failing("a", "b").excluded(NAMES, 1.0) == {"a": FAILED, "b": FAILED}
-    assert failing(*NAMES).excluded(NAMES, 1.0) == {}
-    assert crashing("a", "b").excluded(NAMES, 1.0) == {}
+    assert backoff_after_failed_starts("a", "b").excluded(EXECUTORS, now=1.0) == {
+        "a": FAILED,
+        "b": FAILED,
+    }
+    assert backoff_after_failed_starts(*EXECUTORS).excluded(EXECUTORS, now=1.0) == {}
+    assert backoff_after_crashes("a", "b").excluded(EXECUTORS, now=1.0) == {}
 
 
 def test_a_backoff_ends_without_a_probe_and_is_forgotten():
-    backoff, delay_s = failing("a"), FIRST_DELAY_S[FAILED]
-    assert backoff.excluded(NAMES, delay_s + PROBE_WINDOW_S - 1)
-    assert not backoff.excluded(NAMES, delay_s + PROBE_WINDOW_S)
+    backoff, delay_s = backoff_after_failed_starts("a"), FIRST_DELAY_S[FAILED]
+    # If no probe is made within `PROBE_WINDOW_S` after the delay, the executor returns anyway.
+    assert backoff.excluded(EXECUTORS, delay_s + PROBE_WINDOW_S - 1)
+    assert not backoff.excluded(EXECUTORS, delay_s + PROBE_WINDOW_S)
+    # Its record is kept for `MEMORY_S` after the delay.
     backoff.forget_old(delay_s + MEMORY_S)
     assert len(backoff) == 1
     backoff.forget_old(delay_s + MEMORY_S + 1)
