@@ -3,6 +3,9 @@
 `api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
 `value_of` returns None if a series is absent. `api.owner` looks up a shard and waits until it is
 assigned.
+
+`api.join` and `api.heartbeat` simulate executors, and `api.release` acknowledges their pending
+stops. `ns.rpartition("/")[2]` is the namespace's name.
 """
 
 import asyncio
@@ -128,6 +131,7 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
         ("fleet_load_spread_ratio", "spread"),
     ):
         assert value_of(samples, metric, namespace=name) == pytest.approx(balance[field]), metric
+    # If the drained executor were included, the lowest utilisation would be 0.
     assert balance["coldest"] > 0.0
 
 
@@ -185,6 +189,7 @@ async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: A
     assert value_of(after, "raft_members") == 1
     assert value_of(after, "raft_applied_index") <= value_of(after, "raft_commit_index")
     assert 1 <= value_of(after, "http_connections") <= value_of(after, "http_connections_max")
+    # The default limit on open long polls.
     assert value_of(after, "watch_waiters_max") == 10_000
 
 
@@ -345,6 +350,8 @@ async def test_followers_omit_leader_only_metrics():
             assert value_of(samples, "raft_is_leader") == is_leader
             assert value_of(samples, "raft_members") == 3
             assert value_of(samples, "raft_peers_connected") == 2
+            # Every node exports replicated state, such as the open claim window. Only the leader
+            # knows which executors are silent.
             assert value_of(samples, "claims_open", namespace="shared") == 1
             silent = value_of(samples, "executors_silent", namespace="shared")
             assert silent == (0 if is_leader else None)

@@ -2,6 +2,9 @@
 
 Every stray counts in the metric `shards_held_astray`. If its real owner reports it too, it is also
 *double-owned*. The executors are simulated by requests to a real node.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+namespace. `api.release` acknowledges an executor's pending stops, and returns their number.
 """
 
 import asyncio
@@ -56,6 +59,7 @@ async def test_running_a_released_shard_raises_a_metric_and_an_event(api: ApiCli
             return page.body["events"]
 
         (entry,) = await until(get_double_owner_events)
+        # The event names the former owner in `executor` and the real owner in `target`.
         assert (entry["shard"], entry["executor"], entry["target"]) == ("a", "e1", "e2")
         assert entry["detail"] == f"held under epoch {old_epoch}"
         assert await gauge(api, ns, "shards_double_owned") == 1.0

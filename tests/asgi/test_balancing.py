@@ -3,6 +3,9 @@
 Worker a starts with 24 shards: 12 chat rooms with an open WebSocket each, and 12 shards that are no
 longer used. When worker b joins, shard counts must even out by moving only unused shards, because
 moving a room would close its WebSocket.
+
+The `servers` fixture runs a coordinator and the web servers as separate processes. The
+application in `counters.py` uses the path segment after `/k/` as the shard key.
 """
 
 import asyncio

@@ -3,6 +3,10 @@
 Each worker holds a file lock on its executor name, which the kernel releases when the process dies.
 A *sibling* (another worker on the machine) or a replacement takes that as proof of the exit. The
 lease outlasts the tests, so only the lock can explain a failover.
+
+The `servers` fixture runs web servers as separate processes in `servers.folder`, and
+`servers.urls` has their URLs by name. `operator` starts a single coordinator node and is a
+client of it. `http` opens a new connection for each request.
 """
 
 import asyncio

@@ -3,6 +3,14 @@
 Two workers run the same FastAPI or Litestar application. Worker a owns the key "x", so it serves
 requests for it locally, and worker b forwards them to a. The main test compares the two, for each
 way of installing the middleware. Applications record what they do in `events`.
+
+The `fleet` fixture runs a real coordinator node, and the workers under uvicorn in this process:
+- `fleet.serve("a", app)` starts worker a, which joins as the executor "a-0".
+- `fleet.json(worker, path)` sends a GET to a worker, asserts a 200 and returns the JSON body.
+- `fleet.state` is the generator that the middleware runs for each shard. It records "start" in
+  `fleet.events`, yields "state of <key>", and records "stop" after the `yield`, where a real
+  application would save its state. Handlers get the yielded value as
+  `request.state.shard_state`.
 """
 
 # ruff: noqa: FAST003 - the middleware reads the key
@@ -68,6 +76,8 @@ def fastapi_app(events):
 
     @app.get("/k/{key}/misdirected")
     async def misdirected():
+        # The kit raises this error for a request that reached a non-owner. Raised by the
+        # application, it must reach the exception handler like any other error.
         raise Misdirected("raised by the application")
 
     @app.get("/k/{key}/subclasses")
@@ -212,6 +222,7 @@ async def close_while_receiving(http, url):
 
 # Each case has the path below /k/x, the function that sends the request, the expected status, a
 # part of the expected response, and the application's last event to wait for, if any.
+# 4001 is the WebSocket close code that the ticker records, and 101 an accepted handshake.
 FASTAPI_CASES = [
     ("", get, 200, '["x",{', None),
     ("/quota", get, 409, '["QuotaError","x is over its quota",3]', "handled"),
@@ -293,9 +304,11 @@ async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(fleet)
     assert await fleet.json("b", "/k/x/quota") == "state of x"
 
 
-async def test_litestar_saves_state_before_its_own_shutdown(fleet):
+async def test_shards_stop_before_the_shutdown_of_a_litestar_application(fleet):
     await start_pair(fleet, in_litestar)
     await fleet.stop("a")
+    # "stop" is where a shard saves its state, and "shutdown" is the end of the application's
+    # lifespan. In this order, a save can still use resources such as a database pool.
     assert [event for event in fleet.events if event != "start"] == ["stop", "shutdown"]
 
 
@@ -318,5 +331,7 @@ async def test_requests_that_share_a_state_dict_get_their_own_shard(fleet):
     options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "key": "/k/{key}"}
     options |= {"state": fleet.state, "name": "a"}
     await fleet.serve("a", install(options), interface="asgi3")
+    # The barrier keeps both requests open at once. Each must see the state of its own shard, and
+    # the middleware must not write to the shared dict.
     states = await asyncio.gather(*(fleet.json("a", f"/k/{key}?wait=1") for key in "xy"))
     assert (states, shared) == (["state of x", "state of y"], {"pool": 1})

@@ -4,6 +4,11 @@ A key in `always` runs on one worker without any request. The application's `sta
 a shard before its `yield` and saves it afterwards; it rejects a key by raising `Reject` or its
 framework's HTTP error. `fleet` runs real workers, whose requests use the key "x" by default.
 `fleet.events` records each shard's "start" and "stop" and each application's "shutdown".
+
+`fleet.start("a", ...)` starts a worker with these middleware options, which joins as the
+executor "a-0". `fleet.get(worker)` sends it a request and returns the response, and `fleet.json`
+returns the body, whose "state" is the value that the generator yielded. `fleet.operator` is a
+client of the coordinator.
 """
 
 import asyncio

@@ -3,6 +3,11 @@
 A link is one WebSocket that carries the frames of many requests in batches. It is *busy* if it sent
 a batch within `_BUSY_S`, and then waits one loop iteration to collect more frames. The `pair`
 fixture runs the workers a and b, of which a owns the key "x".
+
+Worker c joins as the executor "c-0", and likewise for the others. `pair.json(worker)` requests
+the key "x" through that worker; the response names the worker that served it. The `digest` route
+returns the SHA-256 of the request body. `pair.events` records each shard's "start" and each
+"digest" call.
 """
 
 import asyncio

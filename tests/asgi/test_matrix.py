@@ -4,6 +4,10 @@ Two worker processes run the application in `counters.py`, which keeps a counter
 and saves it when the shard stops. At the end, the saved counts must equal the increments that
 clients were told of. A step names the `Service` method that ends the workers or their incarnations;
 with "busy", streams, WebSockets, polls and background tasks are still open.
+
+The `servers` fixture runs the web servers as processes, and `fleet` supplies only a coordinator
+node and its `operator` client. The *journal* is the file in which the application records each
+load and save of a counter, and each arrival of a poll.
 """
 
 import asyncio
@@ -191,6 +195,7 @@ class Service:
         return [row[0] for row in self.journal("poll")].count(key)
 
     async def _poll(self, key):
+        # The handler never responds, so the middleware ends the poll when its shard stops.
         with pytest.raises(aiohttp.ClientResponseError, match="504"):
             await self.http.get(self.url(f"/k/{key}/poll"))
 

@@ -5,6 +5,10 @@ Executors are simulated by requests: `api.join` sends a first heartbeat, `api.ow
 creates a shard, and `api.release` acknowledges an executor's pending handoffs. Draining a shard
 parks it, and declaring one creates it without a lookup. Status 202 means that an action is accepted
 but not finished.
+
+An executor's incarnation is `<executor>-a` unless a test names another. `response.reason` is the
+error code of a failed request. The node has no tokens, so it records the client's address,
+127.0.0.1, as the actor (`by`).
 """
 
 import asyncio
@@ -215,6 +219,7 @@ async def test_shard_shows_its_assignment_cause(api: ApiClient):
     ns = await create_fleet(api, "a")
     shard = (await api.get(f"{ns}/shards/a")).body
     assert (shard["state"], shard["executor"], shard["host"]) == ("owned", "e1", "h1")
+    # `why` is the cause of the assignment, and `next_why` that of a handoff in progress.
     assert (shard["why"], shard["next_why"], shard["previous"]) == ("placed", None, None)
     await api.post(f"{ns}/shards/a/move", {"to": "e2", "reason": "test"})
     await api.release(ns, "e1")
@@ -283,6 +288,7 @@ async def test_a_parked_shard_is_stopped_and_placed_again_when_undrained(api: Ap
     assert (parked["state"], parked["executor"], parked["parked"]) == ("parked", None, "poison")
     await api.post(f"{ns}/shards/a/undrain")
     assert (await api.owner(ns, "a"))["state"] == "owned"
+    # `parked` holds the reason for the park, and is None once the shard is unparked.
     assert (await api.get(f"{ns}/shards/a")).body["parked"] is None
 
 
@@ -538,6 +544,7 @@ async def test_dry_run_describes_the_action_and_changes_nothing(
     response = await api.request(method, f"{ns}{path}?dry_run=true", body)
     assert response.status == 200, response.raw
     assert response.body["dry_run"]
+    # `would` describes the action in a sentence. An unchanged cursor shows that nothing changed.
     assert response.body["would"]
     assert (await api.get(ns)).body["cursor"] == before
     after = (await api.get(ns + unchanged)).body
@@ -638,6 +645,7 @@ async def test_idempotency_key_is_at_most_128_printable_bytes(api: ApiClient):
 )
 async def test_malformed_action_is_not_applied(api: ApiClient, data: bytes):
     ns = await create_fleet(api)
+    # The body is cut to the route's limit of 64 KiB, so that its size is not the error.
     response = await api.request("POST", f"{ns}/executors/e1/cordon", data=data[: 64 << 10])
     assert (response.status, response.reason) == (422, "invalid")
     assert (await api.get(f"{ns}/executors/e1")).body["status"] == "active"

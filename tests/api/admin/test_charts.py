@@ -4,6 +4,20 @@
 `[key, load, hold]`, and sums up the others in `rest` and `rest_load`. `balance/series` returns
 utilisation over time. `create_uneven_fleet` gives e1 six shards, k0 to k5, and e2 and e3 one each;
 every shard has a load of 1.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+namespace. `api.join`, `api.heartbeat` and `api.release` (which acknowledges pending stops)
+simulate executors.
+
+Other fields of the placement:
+- A cell's `hold` says why balancing may not move that shard. It is empty if the shard may move.
+- `in_flight` counts the handoffs in progress, and `may_receive` marks an open executor.
+- `skipped` says why balancing is suspended, and `blocked` why the busiest executor cannot shed
+  load.
+- `static_hash_hottest` is the highest utilisation that assignment by `hash(key) % n` would give.
+- `high_mark`, `start_gap` and `quiet_mark` repeat the balancer's policy: the highest acceptable
+  utilisation, the imbalance that starts a pass, and the utilisation up to which an executor
+  keeps its shards.
 """
 
 import asyncio
@@ -86,6 +100,7 @@ async def test_placement_agrees_with_balance_status(api: ApiClient):
     assert result["static_hash_hottest"] == balance["static_hash_hottest"]
     # A total load of 8 on three executors.
     assert result["best_possible_hottest"] == pytest.approx(8 / 3)
+    # This test set `high_mark`. The other two values are the policy's defaults.
     assert (result["high_mark"], result["start_gap"], result["quiet_mark"]) == (5.0, 0.2, None)
     assert (result["shards"], result["vacant"], result["parked"]) == (8, 0, 0)
     shares = {item["executor"]: item for item in balance["executors"]}
@@ -135,6 +150,7 @@ async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
     columns = {item["executor"]: item for item in (await get_placement(api, ns))["executors"]}
     crowded = columns["e1"]
     assert [key for key, _, _ in crowded["cells"]] == ["k0", "k1"]
+    # The other four of e1's six shards are only counted and summed.
     assert (crowded["rest"], crowded["rest_load"]) == (4, pytest.approx(4.0))
     assert crowded["load"] == pytest.approx(6.0)
 
@@ -145,6 +161,8 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
 ):
     monkeypatch.setattr(charts, "CELLS_MAX", cells_max)
     monkeypatch.setattr(charts, "HEAVIEST_MAX", 4)
+    # Each shard is named after its load. With one or two cells per executor, the column of e2
+    # omits k7, which must still be listed among the four heaviest shards.
     loads = {"e1": [1, 2, 3, 4, 6], "e2": [5, 7, 8, 9], "e3": [0.5]}
     ns = await create_with_loads(
         api, {name: {f"k{n}": n for n in keys} for name, keys in loads.items()}
@@ -158,6 +176,7 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
 async def test_a_saturated_executor_is_marked(api: ApiClient):
     ns = await create_uneven_fleet(api)
     # Lasting event loop lag marks an executor as saturated: it has more work than it can do.
+    # `create_uneven_fleet` has already sent heartbeats 1 and 2.
     for sequence in (3, 4, 5):
         await report_loads(api, ns, "e1", sequence, event_loop_lag_s=0.5)
     result = {
@@ -261,8 +280,10 @@ async def test_cache_survives_cancellation_and_does_not_store_failures():
         await proceed.wait()
         return b"there"
 
+    # A failed build is not cached, so the next request for the same key builds again.
     with pytest.raises(RuntimeError):
         await cache.get("ns", failing)
+    # Two requests share one build. Cancelling the first must not fail the second.
     cancelled, remaining = (asyncio.ensure_future(cache.get("ns", waiting)) for _ in range(2))
     await asyncio.sleep(0)
     cancelled.cancel()

@@ -7,6 +7,10 @@ the tests share, and `ns` is the URL path of a new namespace.
 
 `create_with_loads` takes `{executor: {shard key: load}}`. Its executors have sent heartbeats 1 to
 3, so a test continues with sequence 4.
+
+`high_mark` is the highest acceptable utilisation, and *headroom* is the room left below the
+mark. In a preview, `shards` and `moved_load` are the number and the load of the shards that
+would move, and `would` describes the action.
 """
 
 from typing import Any
@@ -49,6 +53,7 @@ async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: 
     ns = await create_with_loads(api, LOADS)
     preview = (await api.post(f"{ns}/hosts/h1/drain?dry_run=true")).body
     room = preview["room"]
+    # The two shards of e1 would move to the two remaining executors, each of capacity 1.
     assert (preview["shards"], room["executors"], room["capacity"]) == (2, 2, 2.0)
     assert preview["moved_load"] == pytest.approx(0.4)
     assert room["mean_before"] == pytest.approx(0.3)
@@ -104,6 +109,7 @@ async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
     event = (await api.get(f"{ns}/events?orders=true")).body["events"][-1]
     undo = f"{ns}/events/{event['id']}/undo"
     preview = (await api.post(f"{undo}?dry_run=true")).body
+    # Two shards would move, and two executors would remain.
     assert (preview["shards"], preview["room"]["executors"]) == (2, 2)
 
     # With the mark below the resulting mean of 0.45, the undo needs `force`.
@@ -160,6 +166,7 @@ async def test_a_drain_preview_counts_pinned_shards(api: ApiClient):
 
 async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient):
     ns = await create_with_loads(api, LOADS)
+    # The shard "a" has a load of 0.3, and would raise the utilisation of e2 from 0.2 to 0.5.
     for path, body in (
         ("shards/a/move", {"to": "e2"}),
         ("shards/a/pin", {"executor": "e2"}),

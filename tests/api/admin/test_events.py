@@ -3,6 +3,11 @@
 A page has `more` if further events follow, and `missed` if some events after the given cursor are
 no longer retained. A cursor is `<cluster ID>:<revision>`. `api` is a client of a real node that the
 tests share, and `ns` is the URL path of a new namespace.
+
+Executors are simulated by requests. `api.join` sends a first heartbeat as the incarnation
+`<executor>-a`, by default from the host h1. `api.owner` looks up a shard, which creates and
+assigns it if it is new. The node has no tokens, so it records the client's address, 127.0.0.1,
+as the actor (`by`).
 """
 
 import asyncio
@@ -83,6 +88,7 @@ async def test_every_action_records_actor_and_reason(api: ApiClient):
         assert event["at"] > "2020"
     await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 30}})
     changed = (await get_events(api, ns, "?kind=policy_changed"))["events"][-1]
+    # Test namespaces start with a lease of 20 s.
     assert changed["detail"] == "lease_ttl_s 20.0 -> 30.0"
     assert changed["by"] == "127.0.0.1"
     await api.request("DELETE", f"{ns}/shards/a")

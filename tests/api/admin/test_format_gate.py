@@ -8,6 +8,11 @@ equivalent. The policy values `budget_scope` and `mass_failure_hold_s = "forever
 `budget_scope` says which moves the move budget limits: "tuning" exempts urgent moves, and "all"
 does not. `budget_caps_all` is the resulting behaviour. Despite its name, `is_ready` waits for
 readiness.
+
+`Cluster` extends the `Fleet` of the upgrade tests, which runs three real nodes. `start(name,
+FORMATS)` starts one that reads all current formats, and `request(name, ...)` sends it an HTTP
+request. `format_for_all` is the newest format that every member is known to read. The *move
+budget* limits how much the balancer moves in a period.
 """
 
 import asyncio
@@ -177,6 +182,7 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable_for
 
         # An automatic unpark must not be listed as an operator action (`orders=true`), because an
         # undo without an ID takes the newest event of that list.
+        # This is the command with which the leader unparks a shard for a trial.
         retry = UnparkShard(namespace=name, key="7", by="coordinator")
         assert (await cluster.nodes["n1"].store.execute(retry)).count == 1
         actions = (await api.get(f"{ns}/events?orders=true")).body["events"]

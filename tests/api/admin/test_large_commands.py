@@ -4,6 +4,10 @@ With format 2, the leader splits such a command into batches or compresses it. I
 every member can read that format, and the request must succeed either way. Of the cluster's three
 nodes, n3 reads only format 1 until `upgrade_n3`. Each test lowers the size from which a command
 counts as large to 100 shards.
+
+The `cluster` fixture runs real nodes with the open namespace `jobs`. n1 is the leader, and
+`cluster.state` is its replicated state. `state.format` stays 1 until an entry in format 2 is
+written, so a value of 2 is the evidence that a command was batched or compressed.
 """
 
 import pytest

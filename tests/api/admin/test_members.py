@@ -3,6 +3,9 @@
 Moving a member gives it new Raft and API addresses. Adding one needs log format 2.
 `membership.version` counts membership changes and `state.moved` holds the recorded moves, so `(0,
 {})` means that nothing changed. The nodes are real and store their state on disk.
+
+`shardctl(...)` returns the command's exit `status`, its `out` and its `err`. `Operator` is the
+kit's client for operators. `running(*settings_of(1))` starts a separate single-node cluster.
 """
 
 import asyncio
@@ -204,6 +207,7 @@ async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
     ):
         await operator.create_namespace("test")
         assert "restart" not in {hold.kind for hold in await operator.holds()}
+    # Restart the cluster's only node from its disk, and wait until the hold has begun.
     async with running(node.settings) as (node,):
         await until(lambda: node.leader.is_leading and node.leader.restart.hold_ends)
         result = await asyncio.to_thread(run, "--endpoints", node.settings.api_url, "status")
@@ -275,6 +279,7 @@ async def test_moved_members_get_new_addresses_from_the_files_and_move_again(tmp
         for name in ("n2", "n3"):
             shutil.rmtree(tmp_path / name)
             peers[name] = free_address()
+        # `former_id` names the lost cluster from whose stored state n1 recovers.
         await start("n1", former_id=former_id)
         await start("n2", "n3")
         await until(is_cluster_connected)

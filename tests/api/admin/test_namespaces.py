@@ -48,6 +48,7 @@ async def test_another_kind_or_count_is_rejected(api: ApiClient, body: dict[str,
             {"kind": "open", "policy": {"lease_ttl_s": 2, "heartbeat_interval_s": 1.1}},
             "policy.heartbeat_interval_s",
         ),
+        # The imbalance at which balancing stops may not exceed the one at which it starts (0.2).
         ({"kind": "open", "policy": {"balancer": {"stop_gap": 0.5}}}, "policy.balancer.stop_gap"),
         ({"kind": "open", "policy": {"balancer": {"mode": "dry"}}}, "policy.balancer.mode"),
         ({"kind": "open", "extra": 1}, "body"),

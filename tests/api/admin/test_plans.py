@@ -5,6 +5,15 @@ fleet sizes, and `history` lists past decisions. The *gap* is the spread minus i
 value; balancing starts above `start_gap` and stops at `stop_gap`. `high_mark` is the highest
 acceptable utilisation, and a *saturated* executor has more work than its load shows. Most tests use
 `create_uneven_fleet`: a total load of 8 on three executors of capacity 1.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+namespace. Other fields of the responses:
+- `skipped` says why the balancer is not running. A preview plans its moves anyway.
+- `hottest` is the highest utilisation, and `static_hash` is the result that assignment by
+  `hash(key) % n` would give, for comparison.
+- `demand` is the total load, and `needed` the smallest fleet that stays within `high_mark`.
+- `lower_bound` is true if an executor is saturated, so that the real demand is higher than
+  measured.
 """
 
 import asyncio
@@ -65,6 +74,7 @@ async def test_a_plan_previews_a_pass_without_moving_shards(api: ApiClient):
     assert (plan["skipped"], plan["moves"] > 0) == ("off", True)
     move = plan["moved"][0]
     assert (move["source"], move["source_before"], move["source_after"]) == ("e1", 6.0, 5.0)
+    # The message says "weight" for the quantity being balanced, which here is the load.
     effect = f"it takes e1 from 6 to 5 in weight and {move['target']} from 1 to 2"
     assert move["why"] == effect
     assert plan["after"]["spread"] < plan["before"]["spread"]
@@ -202,6 +212,7 @@ async def test_dry_run_mode_records_decisions_and_moves_nothing(api: ApiClient, 
     soft.balancer.next_pass_at = soft.balancer.tuning_from = 0.0  # skip the warm-up
     history = await until(lambda: get_history_if_it_has_decisions(api, ns))
     (result,) = history["decisions"]
+    # The decision's effect has not been measured yet, so it has no `realised` result.
     assert (result["dry_run"], result["effect"], result["realised"]) == (True, "pending", None)
     assert result["hottest_predicted"] < result["hottest_before"] == 6.0
     assert history["passes"][0]["decision"] == result["id"]
@@ -234,11 +245,13 @@ async def test_a_shard_explanation_has_readable_text(api: ApiClient):
     await api.post(f"{ns}/shards/k0/pin", {"executor": "e1"})
     shard = (await api.get(f"{ns}/shards/k0")).body
     assert {item["rule"] for item in shard["why_not_there"]} == {"pinned"}
+    # The list of shards omits the explanations.
     assert "why_here" not in (await api.get(f"{ns}/shards")).body["shards"][0]
 
 
 async def test_only_one_simulation_runs_at_a_time(api: ApiClient):
     ns = await create_uneven_fleet(api)
+    # A `PlanWorker` runs simulations in a thread. Waiting for `gate` stands in for a long one.
     worker = PlanWorker(SystemClock())
     gate = threading.Event()
     first = asyncio.create_task(worker.run_in_thread(gate.wait))

@@ -2,6 +2,9 @@
 
 Only the controller's step may change that state. The test turns the step off on a real node, and
 compares the serialized soft state before and after each request.
+
+`api` is a client of that `node`. `create_uneven_fleet` creates a namespace with three executors
+and eight shards that report loads, and returns its URL path.
 """
 
 import pickle
@@ -30,6 +33,7 @@ def snapshot(soft):
 
 async def test_reads_do_not_change_soft_state(api, node, monkeypatch):
     path = await create_uneven_fleet(api)
+    # A step now returns no commands and asks to run again in 1 s. Stalls extend no timers.
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
     soft = node.leader.current()._soft_states[path.rpartition("/")[2]]

@@ -2,6 +2,12 @@
 
 Every action records an event, and an undo names the ID of that event. `api` is a client of a real
 node that the tests share, and `ns` is the URL path of a new namespace.
+
+Executors are simulated by requests. `api.join` sends a first heartbeat as the incarnation
+`<executor>-a`, by default from the host h1. `api.owner` looks up a shard, which creates and
+assigns it if it is new. `api.release` acknowledges the stops that an executor was asked for, and
+returns their number. The node has no tokens, so it records the client's address, 127.0.0.1, as
+the actor (`by`).
 """
 
 import asyncio
@@ -38,6 +44,7 @@ async def test_undoing_a_pin_records_an_event(api: ApiClient):
     ns = await create_fleet(api)
     await api.post(f"{ns}/shards/a/pin", {"executor": "e2", "reason": "oops"})
     (pinned,) = await get_action_events(api, ns)
+    # `undoes` is the ID of the event that this one reverses, if any.
     assert (pinned["can_undo"], pinned["undoes"]) == (True, None)
     preview = await api.post(f"{ns}/events/{pinned['id']}/undo?dry_run=true")
     assert preview.body["would"] == (
@@ -113,6 +120,7 @@ async def test_shard_shows_its_owner_at_a_past_time(api: ApiClient):
     placed = (await api.get(f"{ns}/shards/a")).body
     assert "then" not in placed
     created = (await api.get(ns)).body["created_at"]
+    # It is known that the shard had no owner from the namespace's creation until its placement.
     at_creation = await owner_at(api, ns, created)
     assert (at_creation["known"], at_creation["executor"], at_creation["until"]) == (
         True,
@@ -131,6 +139,7 @@ async def test_shard_shows_its_owner_at_a_past_time(api: ApiClient):
     )
     second = await owner_at(api, ns, moved["since"])
     assert (second["executor"], second["epoch"], second["until"]) == ("e2", moved["epoch"], None)
+    # History begins at the namespace's creation, which the response gives as `known_from`.
     unknown = await owner_at(api, ns, "2020-01-01T00:00:00Z")
     assert (unknown["known"], unknown["executor"], unknown["known_from"]) == (False, None, created)
     assert unknown["told"] == f"the owner before {created} is unknown"
@@ -159,6 +168,7 @@ async def test_actions_expire_with_an_event(api: ApiClient):
         return events if len(events) == 3 else []
 
     result = await until(get_all_three_end_events)
+    # No operator ended these actions, so the events have no actor.
     assert {(item["cause"], item["by"]) for item in result} == {("expired", "")}
     assert (await api.get(f"{ns}/drains")).body["drains"] == []
     shard = (await api.get(f"{ns}/shards/a")).body
@@ -179,6 +189,7 @@ async def test_finished_drain_records_an_event(api: ApiClient):
         return (await api.get(f"{ns}/events?kind=drain_finished")).body["events"]
 
     (event,) = await until(get_finish_events)
+    # The event names the executor, the number of shards moved and the drain.
     assert (event["executor"], event["count"], event["detail"]) == ("e1", 1, drain["id"])
     assert (await api.get(f"{ns}/drains/{drain['id']}")).body["finished_at"] == event["at"]
 

@@ -3,6 +3,10 @@
 For each role, the token `any-<role>` covers all namespaces and `mine-<role>` only the namespace
 `mine`. The namespace `other` exists and `absent` does not. Most requests have no body, so an
 authorized one may still fail: only 401 and 403 count as denials.
+
+`ROUTES` is the node's route table, and a route's `audience` is the kind of client that it is
+meant for. `keys[label]` is the secret token with that label, and `keys.bearer(label)` its
+`Authorization` header.
 """
 
 import asyncio

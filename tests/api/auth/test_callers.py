@@ -3,6 +3,10 @@
 The token labelled `boss` is an operator's, and `eye` is a viewer's. A node watches its tokens file,
 and `node.reload()` forces a read; it logs `tokens_read`, or `tokens_kept` if the file is invalid.
 Nodes without tokens must still reject requests that a foreign web page makes.
+
+`keys` manages the tokens file: `add` and `revoke` rewrite it, and `bearer(label)` returns a
+token's `Authorization` header. `node.app[APP_CONTEXT].access.tokens` holds the tokens that a
+node has loaded. `close_window` ends a namespace's claim window, so that shards can be assigned.
 """
 
 import asyncio

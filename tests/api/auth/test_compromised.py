@@ -122,6 +122,7 @@ async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster)
         "bad", "GET", f"{NS}/executors/bad/assignments?incarnation=bad-1"
     )
     assert {line["key"] for line in response.body["assignments"]} == set(cluster.held_by("bad"))
+    # The attacker's own assignments reveal nothing about the other executor.
     assert "good" not in response.raw.decode()
 
 
@@ -162,6 +163,7 @@ async def test_false_ownership_report_is_detected(cluster: CompromisedCluster):
     async def heartbeat_and_check_for_stray_event() -> bool:
         await cluster.heartbeat("bad", shards=claims)
         events = (await cluster.request("boss", "GET", f"{NS}/events?limit=50")).body["events"]
+        # The leader records a stray, a shard reported by a non-owner, as "held astray".
         return any(event["shard"] == key and "held_astray" in event["kind"] for event in events)
 
     await until(heartbeat_and_check_for_stray_event)
@@ -239,6 +241,7 @@ async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
     assert record["process"]["cpu_cores"] == pytest.approx(1.9)
     assert record["shards"] == len(owned)
     # An inflated capacity or an invalid load cannot make it look idle.
+    # The token allows a capacity of at most 2.
     assert (await cluster.heartbeat("bad", capacity=2.5)).reason == "forbidden"
     for capacity in (0, -1):
         assert (await cluster.heartbeat("bad", capacity=capacity)).reason == "invalid"

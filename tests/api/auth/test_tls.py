@@ -3,6 +3,10 @@
 `folder` holds a CA and the certificates that it signed. `Keys(folder)` writes the tokens file that
 the nodes need to start. The bytes `16 03 01` begin a TLS record, so a client that sends only those
 stalls in its handshake.
+
+In `Keys(folder, boss=...)`, `boss` is the label of a token, and `keys.bearer(label)` is its
+`Authorization` header. `running` starts nodes and stops them on exit. A node's `_listener.count`
+is its number of open connections, and `held_back` the number that throttling has queued.
 """
 
 import asyncio

@@ -3,6 +3,9 @@
 `api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
 `limited_api` is a client of a separate node that allows two long polls and waits 0.3 s for a header
 or a body. An error response is a problem document, whose `reason` names the error.
+
+`running(*settings_of(extra=...))` starts a separate node with additional TOML settings.
+`wait_for_polls` waits until a node has exactly that many waiting requests.
 """
 
 import asyncio
@@ -323,6 +326,7 @@ async def test_total_size_of_incoming_bodies_is_limited():
                 item.cancel()
         # A disconnect frees its share.
         json_headers = {"Content-Type": "application/json"}
+        # A body of 15 MiB fits only after the node has dropped all three incomplete ones.
         body = b'{"incarnation":"e1-1","sequence":2}' + b" " * (15 << 20)
 
         async def is_accepted() -> bool:
@@ -371,6 +375,7 @@ async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiC
 
 async def test_waiting_lookups_use_long_poll_slots(limited_api: ApiClient):
     ns = await limited_api.namespace()
+    # There is no executor yet, so these two lookups wait for an owner and take both slots.
     waiting = [asyncio.ensure_future(limited_api.get(f"{ns}/shards/{key}/owner")) for key in "ab"]
     await wait_for_polls(limited_api, count=2)
     assert (await limited_api.get(f"{ns}/shards/c/owner")).reason == "too_many_waiters"

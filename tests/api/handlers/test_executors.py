@@ -4,6 +4,9 @@
 `api.heartbeat(ns, executor, sequence)` uses the incarnation `<executor>-a` by default. Sequence 1
 joins, as `api.join` does. An incarnation is *closed* once it has ended, and the error's `cause`
 says how. The `path` of a validation error names the invalid field.
+
+`api.owner` looks up a shard and waits for its owner. `api.release` acknowledges the stops that
+an executor was asked for. Status 304 means that a poll ended without a change.
 """
 
 import asyncio
@@ -37,6 +40,8 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "heartbeat_interval_s": 1.0,
         "status": "active",
         "on_lease_loss": "stop",
+        # No shard is excluded from the lease, and the node understands the heartbeat field
+        # `starting`. A report interval of 0 asks for the shard list in the next heartbeat.
         "not_renewed": [],
         "accepts_starting": True,
         "report_interval_s": 0.0,
@@ -385,6 +390,7 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
 
 
 async def test_expired_reservation_reassigns_the_shards(api: ApiClient):
+    # The policy limits the reservation to 0.3 s, although e1 asks for 20 s.
     ns = await api.namespace(return_window_s=0.3)
     await leave_for_restart(api, ns)
 
@@ -426,6 +432,7 @@ async def test_balance_reports_mixed_versions(api: ApiClient):
     ns = await api.namespace()
     await api.join(ns, "e1", version="v1")
     await api.join(ns, "e2", version="v2")
+    # `skipped` says why balancing is suspended.
     assert (await api.get(f"{ns}/balance")).body["skipped"] == "mixed_versions"
 
 

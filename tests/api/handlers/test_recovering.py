@@ -4,6 +4,10 @@
 executor claims its running shards in a heartbeat's `shards`, and those that it has already stopped
 in `last_held`. The leader *adopts* a claim by assigning the shard to it with a higher epoch.
 `not_renewed` lists the shards that the executor's lease no longer covers.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+namespace. `api.heartbeat` and `api.join` simulate an executor, whose incarnation is
+`<executor>-a` by default.
 """
 
 import asyncio
@@ -135,6 +139,7 @@ async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     )
     assert repeated.body["not_renewed"] == ["a"]
     conflicts = (await api.get(f"{ns}/events?kind=claim_conflict")).body["events"]
+    # A conflict event names the loser in `executor` and the winner in `target`.
     pairs = {(item["executor"], item["target"], item["shard"]) for item in conflicts}
     assert pairs == {("e1", "e2", "a")}
 

@@ -4,6 +4,10 @@
 The table comes as a full `snapshot`, or as a `delta` since the cursor in `after`, which has the
 form `<cluster ID>:<revision>`. `api.owner` performs a lookup, and `api.release` acknowledges an
 executor's pending stops.
+
+`api.join` simulates an executor on the host h1, with the address `<executor>:1` and the
+incarnation `<executor>-a`. In a table, `owners` maps each key to `[executor, epoch]`, and
+`moving` maps it to the target of its handoff.
 """
 
 import asyncio

@@ -64,6 +64,7 @@ async def test_every_route_specific_reason_is_documented():
         for operation in operations.values()
         for response in operation["responses"].values()
     )
+    # This error belongs to no operation: it is the response to a method that a path lacks.
     assert {reason for reason in PROBLEMS if reason not in documented} == {"method_not_allowed"}
 
 
@@ -92,6 +93,7 @@ async def test_metrics_reflect_the_state(api: ApiClient):
     await api.join(ns, "e1")
     for key in "0123":
         await api.owner(ns, key)
+    # Park the shard "0". It is "releasing" until `api.release` acknowledges its stop for e1.
     await api.post(f"{ns}/shards/0/drain")
     before = await scrape_metrics(api)
     assert before["raft_is_leader", ()] == before["raft_has_quorum", ()] == 1

@@ -3,6 +3,11 @@
 Most tests share a cluster of three real nodes; a *caller* is an HTTP client of one node. A
 forwarded request carries `HOP_HEADER`, and a request with that header is never forwarded again. The
 last tests run a `Forwarder` against a fake leader that fails.
+
+`caller.namespace()` creates a namespace and returns its URL path. `join` and `heartbeat`
+simulate an executor with the incarnation `<executor>-a`, and `owner` looks up a shard, which
+creates it if it is new. `caller.base` is the node's URL. `/leader` responds with 200 only on the
+leader.
 """
 
 import asyncio

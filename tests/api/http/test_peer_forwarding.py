@@ -2,6 +2,10 @@
 
 In the `api_partition` fixture, that port is closed. Its `operator` (with the token `boss`) and its
 `executor` are both clients of a follower, and e1 has joined the namespace at the path `ns`.
+
+The fixture also has the `leader` and `follower` nodes. A node's `consensus._links` holds its
+Raft connections (`up`) and a handler for each kind of message; forwarded requests arrive as
+`streams` messages. `HOP_HEADER` marks a request that was already forwarded once.
 """
 
 import asyncio

@@ -3,6 +3,10 @@
 A *variant* is one combination of the client's revision (`after`), the encoding and compression. A
 large table is built in slices, while the state may change. `fleet` builds a state whose
 numbered shards are all assigned, and `start` begins a handoff. "c" is the cluster ID.
+
+`namespace_of(state)` returns the only namespace of such a state, and `applied` applies a command
+and asserts that it succeeds. A table is built in slices of `SLICE_SHARDS` if it has more than
+`INLINE_SHARDS_MAX` shards.
 """
 
 import asyncio
@@ -166,6 +170,7 @@ async def test_sliced_table_ignores_concurrent_changes(
     start(state, "0", "e2")
     park(state, "1")
     unsliced = decode(await get_table(RoutingCache(), namespace_of(state)))
+    # Of the 200 shards, only the parked one has no owner.
     assert (len(unsliced["owners"]), unsliced["moving"], unsliced["parked"]) == (
         199,
         {"0": "e2"},

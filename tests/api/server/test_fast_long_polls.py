@@ -4,6 +4,11 @@
 fast path accepts only a `Host` header that the ordinary path has already checked. `raw_get(path,
 id)` builds a request with that request ID, and `wait_for_polls(api, n)` waits until the node has
 exactly n open polls.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+namespace. `comparable` reduces a response to its status, body and stable headers.
+`read_request_ids` reads responses from a raw connection, asserts that each is a 200, and returns
+their request IDs.
 """
 
 import asyncio
@@ -298,6 +303,8 @@ async def test_pending_requests_are_freed_without_garbage_collection(
         await api.heartbeat(ns, "e1")
         await api.get(f"{routing_url}&wait=10ms")
         assert fast_path_counts == {True: 2}
+        # A `PendingRequest` is the fast path's record of a waiting request. With the collector
+        # off, one that was part of a reference cycle would still exist.
         assert not [item for item in gc.get_objects(0) if type(item) is PendingRequest]
     finally:
         gc.enable()

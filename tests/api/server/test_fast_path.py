@@ -4,6 +4,12 @@
 accepted request can still fall back later, for example to commit a change. `escaped(path)` forces
 the ordinary path. A heartbeat is answered only after a quorum has confirmed the leader, which
 `DelayedConfirmations` lets a test postpone.
+
+`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+namespace. Helpers for comparing and ordering responses:
+- `comparable` reduces a response to its status, body and the headers that do not vary.
+- `raw_get(path, id)` returns the bytes of a GET request with that request ID.
+- `read_request_ids` reads responses, asserts that each is a 200, and returns their request IDs.
 """
 
 import asyncio
@@ -91,6 +97,7 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
     assert view is not None
     _, soft_state = view
+    # The reported load has reached the leader's soft state.
     assert soft_state.loads.smoothed("7") == 0.5
 
 
@@ -416,6 +423,7 @@ async def test_many_assignments_fall_back_with_the_same_response(
     path = f"{ns}/executors/e1/assignments?incarnation=e1-a"
     fast_path_counts.clear()
     fast = await api.get(path)
+    # e1 has two shards, which is now more than the fast path will list.
     monkeypatch.setattr(executors, "FAST_SHARDS_MAX", 1)
     deferred = await api.get(path)
     assert fast_path_counts == {True: 1, False: 1}

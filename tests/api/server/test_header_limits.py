@@ -2,6 +2,10 @@
 
 They apply again after a first request, whether that took the fast path or the ordinary path. The
 bytes of a body never count toward the size limit.
+
+`raw_get(path, id)` builds a request with that request ID, and `read_request_ids` reads
+successful responses and returns their IDs. `escaped(path)` percent-encodes one letter, which
+forces the ordinary path.
 """
 
 import asyncio

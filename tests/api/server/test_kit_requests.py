@@ -1,6 +1,10 @@
 """The kit's long polls take the node's fast path, exactly as the kit encodes them.
 
 `calls` builds the kit's requests, and `Connection.once` sends one without retries.
+
+`api` is a client of the real `node`, and creates a namespace and the executor e1 (incarnation
+e1-a). `count_fast_path` counts the requests that the fast path accepts (True) and declines
+(False).
 """
 
 import pytest
