@@ -3,6 +3,10 @@
 `applied` and `refused` apply a command and assert that outcome. `state.check` is a dry run, and
 `image()` a comparable copy of the state. The builders bootstrap a cluster with the id "cluster".
 `ForceNewCluster` and `RecoverCluster` continue it under a new id after log entries were lost.
+
+An outcome's `created` is false if the command was a repeat, and `resource` names what it concerns.
+`epoch_base` is the lowest epoch that a cluster may issue. `state.moved` holds the new addresses of
+Raft members. `check_invariants` returns a message for each inconsistency.
 """
 
 import pytest
@@ -125,7 +129,7 @@ def test_force_requires_bootstrap() -> None:
     assert refused(ClusterState(), force(former_id="")).reason is Reason.CONFLICT
 
 
-def test_exhausted_epochs_block_only_grants() -> None:
+def test_after_the_last_epoch_assignments_are_refused_but_an_executor_can_be_removed() -> None:
     state = ClusterState()
     applied(state, c.Bootstrap(cluster_id="c1", epoch_base=EPOCH_MAX))
     applied(state, create(FIXED, 2))
@@ -305,7 +309,7 @@ def test_a_refusal_is_remembered_like_any_outcome() -> None:
     assert isinstance(first, c.Refused)
 
 
-def test_reused_key_is_refused() -> None:
+def test_an_idempotency_key_reused_for_another_request_is_refused() -> None:
     state = empty()
     state.apply(once(declare("a")))
     other = once(declare("b"), digest="other")
@@ -333,6 +337,7 @@ def test_image_round_trip() -> None:
     state.apply(once(declare("0")))
     twin = ClusterState.from_image(state.image())
     assert twin.image() == state.image()
+    # The three shards took one epoch each.
     assert twin.next_epoch == EPOCH_BASE + 3
     assert twin.apply(once(declare("0"))) == c.Applied()
     assert ClusterState.from_image(ClusterState().image()).cluster_id is None
@@ -358,6 +363,7 @@ def test_a_membership_change_forgets_the_members_move() -> None:
 
 def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back() -> None:
     state = ClusterState()
+    # A cluster that was never bootstrapped cannot be recovered.
     assert isinstance(
         state.apply(c.RecoverCluster(cluster_id="a", epoch_base=1, at_ms=1)), c.Refused
     )
@@ -367,5 +373,6 @@ def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back(
     # Revisions skip ahead too.
     assert (state.cluster_id, state.next_epoch) == ("first.a", (1 << 30) + (1 << 26))
     assert state.next_revision > 1 << 20
+    # A second recovery replaces the id's suffix. Its `epoch_base` is ahead, and is used as it is.
     state.apply(c.RecoverCluster(cluster_id="b", epoch_base=1 << 40, at_ms=1))
     assert (state.cluster_id, state.next_epoch) == ("first.b", 1 << 40)

@@ -5,6 +5,10 @@ is the routine kind of balancing; it starts at `tuning_from`, once enough loads 
 The leader's term begins at `NOW`.
 
 `settled` runs a simulated `World` until every shard is running, and `run` takes virtual seconds.
+
+`soft` is the leader's soft state, and `report(s0=1.0)` reports a load of 1 for shard 0.
+`fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `balancer(...)` is the
+default policy with those balancer settings.
 """
 
 import pytest
@@ -72,7 +76,7 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
     assert skip_reason(state, soft, stale_at + 5.1) == "suspect_executor"
 
 
-def test_the_last_pass_is_recorded_with_its_reason() -> None:
+def test_the_last_pass_is_recorded_with_its_skip_reason_or_its_plan() -> None:
     world = settled(World(executors=2, shards=8, policy=quick_policy()))
     soft = world.soft
     world.apply_command(c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))

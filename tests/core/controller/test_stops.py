@@ -6,6 +6,9 @@ shards whose stops are queued or still within their time, in the owner's order.
 
 `fleet` deals shards to e1, e2, ... in turn, and `start` begins a handoff. `plan_deadlines` returns
 the commands that are due at a given time.
+
+`build_heartbeat` builds a heartbeat of e1, and the leader's term begins at `NOW`. `applied` applies
+a command and asserts that it succeeds.
 """
 
 import json
@@ -36,6 +39,7 @@ def test_a_release_is_overdue_only_once_its_owner_no_longer_reports_it_as_stoppi
     # After 100 s the release is far past its 30 s, but the owner still reports the stop.
     soft.record_heartbeat(namespace, build_heartbeat(stopping=("0",)))
     assert plan_deadlines(namespace, soft, NOW + 100, AT_MS) == []
+    # Nor does the leader schedule a wake-up for this release.
     assert next_deadline(namespace, soft, NOW + 100) is None
     # The next heartbeat lists no stop, although the release was not acknowledged.
     soft.record_heartbeat(namespace, build_heartbeat(sequence=2))
@@ -52,6 +56,7 @@ def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
     # lease, which is 10 s.
     soft.handoffs.open["0", epoch(state)] = (ShardState.RELEASING, NOW - 100)
     assert plan_deadlines(namespace, soft, NOW + 9, AT_MS) == []
+    # After that lease, a command is due.
     assert plan_deadlines(namespace, soft, NOW + 10, AT_MS)
 
 
@@ -94,6 +99,7 @@ def test_many_unfinished_stops_share_events_that_name_them_all():
         fleet(executors=1, shards=1),
         [f'é"\\{number}'.ljust(100, '"') for number in range(63)],
     )
+    # The arguments are the key, an arbitrary epoch and the kind of failure.
     stops = [c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in keys]
     # A stop with an error text gets an event of its own.
     stops.append(c.FailedStop("gone", 8, StopFailure.ERROR, "disk full"))

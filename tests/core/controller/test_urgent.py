@@ -8,6 +8,10 @@ is in progress. `World` simulates the executors; `run` takes virtual seconds.
 `settled` runs the world until every shard is running, `elect` starts a new leader, `counts` is the
 number of shards by executor, and `moved(since)` lists the shards that changed owner. The balancer
 normally uses smoothed loads, which are long-term averages and lag behind a sudden change.
+
+`balancer(...)` is the default policy with those balancer settings. Its `by` chooses what is evened
+out: load, shard count, or (AUTO) load if any is reported. `BudgetScope.ALL` applies the move budget
+to urgent moves too.
 """
 
 import pytest
@@ -60,7 +64,7 @@ def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
 
 
 @pytest.mark.parametrize("policy", [{"move_budget_ratio": 0.02}, {"budget_scope": BudgetScope.ALL}])
-def test_a_users_budget_caps_urgent_moves(policy):
+def test_a_non_default_move_budget_also_limits_urgent_moves(policy):
     # With 24 shards, both budgets come to the minimum of two moves per minute.
     assert scaled_out_world(**policy).run(25).counts["new"] == 2
 
@@ -92,7 +96,7 @@ def world_after_load_shift(capacity, **policy):
 
 # A load of 18 saturates a capacity of 15. With a capacity of 25, e1 is only hot.
 @pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (25.0, HOT_S)])
-def test_lasting_overload_is_relieved_by_recent_load(capacity, wait_s):
+def test_a_lasting_overload_is_relieved_using_recent_rather_than_smoothed_loads(capacity, wait_s):
     world, _ = world_after_load_shift(capacity)
     # Nothing has moved 10 s before the wait ends. Two shards have moved 30 s after it.
     assert world.run(wait_s - 10).counts == {"e1": 6, "e2": 6}
@@ -109,7 +113,7 @@ def test_short_repeated_overloads_move_nothing():
     assert world.moved(started_at) == []
 
 
-def test_a_shift_that_reverses_is_not_followed_again():
+def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_rise():
     world, loads = world_after_load_shift(capacity=25.0)
     counts = []
     for load in (3.0, 1.0, 3.0):

@@ -9,6 +9,10 @@ to e1, e2, ... in turn, so e1 owns shard 0.
 target first warms the shard up. `overdue` marks a stop that missed its deadline, and `finish` then
 completes the handoff without the owner. `close` removes an executor, and `inherit` passes shards to
 its next incarnation.
+
+`applied` and `refused` apply a command and assert that outcome. `ack` builds an executor's
+acknowledgement from (key, epoch) pairs. `namespace_of(state).events` is the event log, an
+`EventRing`. `state.check` is a dry run.
 """
 
 from dataclasses import replace
@@ -177,6 +181,7 @@ def test_evicted_successor_closes_when_predecessor_expires() -> None:
 def test_lost_target_emits_handoff_abort() -> None:
     state = fleet(executors=3, shards=3)
     start(state, "0", "e2")
+    # e2 is lost while shard 0 is moving to it.
     lost = apply_and_get_events(state, close("e2"))
     assert (EventKind.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1) in summary_of(lost)
 
@@ -325,6 +330,7 @@ def test_retirement_is_emitted_once() -> None:
 
 def test_pin_events_have_operator_and_reason() -> None:
     state = fleet(executors=2, shards=2)
+    # The builder `pin` gives the reason "cache". The event's executor is the current owner.
     (event,) = apply_and_get_events(state, replace(pin("0", "e2"), by="ops"))
     assert (event.kind, event.shard, event.executor, event.target, event.by, event.reason) == (
         EventKind.SHARD_PINNED,
@@ -443,6 +449,7 @@ def test_too_many_events_of_one_kind_in_a_commit_are_merged_into_one() -> None:
     assert summarize(events) == events
     one_more = build_event(EventKind.HANDOFF_STARTED, EVENTS_PER_KIND_MAX, target="e2")
     other = build_event(EventKind.START_FAILED, 1)
+    # The merged event keeps the executor, which all share, but neither shard nor target.
     assert summarize([*events, other, one_more]) == [
         Event(
             at_ms=AT_MS,

@@ -97,6 +97,7 @@ def test_every_new_owner_appears_in_an_event() -> None:
             # An event about many shards names none of them and gives only their number.
             counted = sum(event.count for event in events if event.shard is None)
             unreported = moved - event_keys
+            # Those events must count at least the moved shards that no event names.
             assert len(unreported) <= counted, (
                 f"walk {seed}: {command} moved {unreported} without an event: {events}"
             )

@@ -94,6 +94,7 @@ def test_a_new_checkpoint_replaces_the_old_one_only_when_its_last_chunk_arrives(
 @pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
 def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
     state = fleet()
+    # `record_chunk` uses a `sweep_ms` of 7 by default.
     record_chunk(state, number=0)
     before = namespace_of(state).saved_loads
     outcome = record_chunk(state, number, sweep_ms=sweep_ms)
@@ -114,7 +115,7 @@ def test_chunks_are_bounded_in_size_and_number() -> None:
     assert outcome.reason is Reason.QUOTA_EXCEEDED
 
 
-def test_checkpoint_takes_no_revision() -> None:
+def test_recording_a_checkpoint_does_not_advance_the_revision() -> None:
     state = fleet()
     before = (state.next_revision, namespace_of(state).revision)
     applied(state, c.RecordLoads(namespace=NS, sweep_ms=1, number=0, chunk=b"x", is_last=True))

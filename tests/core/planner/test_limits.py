@@ -5,6 +5,11 @@ counts the shards for which no executor has room. `plan.bound` is the best possi
 
 Ceilings are the most shards (`max_shards`) and the most memory (`max_memory`) that an executor may
 be given.
+
+`plan_of` plans one balancing pass, whose `after` is the predicted balance. The gaps in `OPTIONS`
+are the imbalances, as fractions of the mean load, at which balancing starts and stops, and `budget`
+is the most moves in a plan. An urgent plan relieves an overload quickly. A rejection names the rule
+that kept a move out of a plan.
 """
 
 import random
@@ -107,6 +112,7 @@ def test_a_cold_executor_full_of_light_shards_makes_room(monkeypatch):
 
 
 def test_a_full_fleet_is_blocked_by_its_ceiling():
+    # Both us executors have their two shards, and the empty eu1 is in another pool.
     fleet = scenario({"us1": [5.0, 5.0], "us2": [0.1, 0.1], "eu1": []}, max_shards=2)
     plan = plan_of(fleet)
     assert (plan.moves, plan.blocked.reason) == ((), BlockedReason.CEILING)
@@ -114,7 +120,7 @@ def test_a_full_fleet_is_blocked_by_its_ceiling():
     assert {(r.target, r.rule) for r in rejections} == {("us2", RejectionRule.NO_ROOM)}
 
 
-def test_simulations_add_and_remove_executors_by_need():
+def test_resizing_a_scenario_adds_and_keeps_executors_in_the_pool_that_needs_room():
     fleet = scenario(
         {"eu1": [0.1] * 3, "eu2": [0.1], "us1": [5.0], "us2": [5.0], "us3": []}, max_shards=3
     )
@@ -133,6 +139,8 @@ def test_simulations_add_and_remove_executors_by_need():
 
 @pytest.mark.parametrize(("shards", "executors"), [(53, 4), (1350, 8), (1350, 20)])
 def test_skewed_loads_under_a_memory_ceiling_end_near_the_lower_bound(shards, executors):
+    # `skewed_case` generates shards with uneven loads and memory sizes, and `balance` runs the
+    # planner on them.
     case = skewed_case(shards, executors)
     final_placement = balance(case)[0]
     # The hottest executor is within 5 % of a load that no placement can get below.

@@ -66,6 +66,7 @@ def test_ties_go_to_each_zone_in_turn() -> None:
     targets = list(
         placed(place(unassigned(5, 4, 3), executors[::-1], loads={}, counts={})).values()
     )
+    # All executors are empty. The a, b and c executors are in three different zones.
     assert targets == ["a1", "b1", "c1"]
     every = list(
         placed(place(unassigned(6, 5, 4, 3, 2, 1), executors, loads={}, counts={})).values()
@@ -79,6 +80,7 @@ def test_ties_go_to_each_zone_in_turn() -> None:
 def test_shards_without_any_known_load_are_spread_by_count() -> None:
     result = place(unassigned(*[0.0] * 7), EXECUTORS_ABC, loads={}, counts={"a": 2})
     targets = list(placed(result).values())
+    # With the two shards that a already has, each executor ends with three.
     assert {name: targets.count(name) for name in "abc"} == {"a": 1, "b": 3, "c": 3}
 
 
@@ -254,6 +256,7 @@ def test_idle_levelling_fills_a_newcomer_no_faster_than_its_ramp() -> None:
     slow = counts_after_levelling(
         unbalanced, ramps={"b": RampAllowance(count=3), "c": RampAllowance(count=2)}
     )
+    # b and c each had one shard, and receive only the three and two that their ramps allow.
     assert slow == [55, 4, 3]
 
 
@@ -355,6 +358,7 @@ def test_four_times_the_capacity_divides_the_bound_by_four_and_keeps_its_spread(
 
 def test_under_mixed_capacities_a_heavy_shard_bounds_by_the_largest_executor() -> None:
     bound = best_possible({"x": 9.0, "y": 1.0, "z": 1.0}, [1.0, 3.0, 1.0])
+    # x has a load of 9, and the largest capacity is 3.
     assert bound.max == 3.0
     assert bound.level == 1.0
     assert [item.key for item in bound.dominant] == ["x"]
@@ -398,6 +402,7 @@ def budget(ratio: float = 0.01, window_s: float = 60.0, **options: float) -> Mov
 def test_the_allowance_is_the_ratio_rounded_up_and_at_least_two(
     ratio: float, shards: int, moves: int
 ) -> None:
+    # The exception is a ratio of zero or an empty namespace, which allows no moves.
     assert budget(ratio).allowance(shards) == moves
     assert budget(ratio).available(shards, now=0.0) == moves
 
@@ -452,7 +457,8 @@ def test_the_budget_does_not_become_negative_when_the_namespace_shrinks() -> Non
     assert move_budget.available(shards=100, now=0.0) == 0
 
 
-def test_a_ramp_is_not_full_before_its_guaranteed_shards() -> None:
+def test_a_ramp_with_a_count_of_zero_is_full_only_after_its_at_least_shards_arrived() -> None:
+    # `RampUse` tracks what each executor has received. `use` records one shard and its load.
     ramps = RampUse({"a": RampAllowance(count=0, at_least=1)})
     assert not ramps.is_full("a")
     ramps.use("a", 1.0)

@@ -14,6 +14,11 @@ An open executor may receive shards; a closed one may not. A shard with a `hold`
 `banned` names executors that it may not move to. `per_executor` limits an executor's concurrent
 handoffs, and a ramp limits what a newly joined one receives. A dominant shard is so heavy that it
 needs an executor of its own.
+
+`StopReason.LEVEL` means that the hottest and coldest executors are closer than the gap, and
+`NOTHING_WORTH_IT` that they are not, but no allowed step is worth its cost. `budget` is the most
+moves in a plan. `plan.before` and `plan.after` are the fleet's statistics without and with the
+moves. `hashed(snapshot(file), n)` places a file's shards on n executors by the hash of their keys.
 """
 
 from dataclasses import replace
@@ -130,6 +135,7 @@ def test_an_empty_executor_is_filled_however_light_the_shards_are(shards: int) -
 def test_light_shards_still_move_in_a_fleet_with_a_few_heavy_and_many_idle_ones() -> None:
     rest = {name: [9.0, *[0.01] * 1000, *[0.0] * 2000] for name in "abc"}
     plan = plan_tuning(fleet(**rest, d=[40.0], z=[]), start_gap=0.2, stop_gap=0.1, budget=3000)
+    # Over 100 of the shards of 0.01 move, while neither the idle ones nor that of 40 do.
     light = [move for move in plan.moves if move.load == 0.01]
     assert len(light) > 100
     assert {move.load for move in plan.moves} <= {0.01, 9.0}
@@ -256,7 +262,7 @@ def test_held_shards_count_as_load_and_are_reported_as_the_blocker(
     assert plan.blocked == BlockedExecutor("a", reason)
 
 
-def test_a_single_hot_shard_is_reported_as_the_floor() -> None:
+def test_an_executor_with_one_hot_shard_is_blocked_by_its_size_and_not_by_its_cooldown() -> None:
     layout = Fleet(
         fleet(a=[], b=[]).executors, {"a": [PlanShard("x", 1.0, ShardHold.COOLDOWN)], "b": []}
     )
@@ -344,6 +350,7 @@ def test_a_closed_executor_that_is_no_source_takes_no_part() -> None:
     )
     plan = plan_tuning(suspect)
     assert plan.stop is StopReason.LEVEL
+    # The load of 90 on a is left out of the statistics.
     assert plan.before.hottest_utilisation == 2.0
 
 
@@ -437,17 +444,19 @@ def test_a_shard_too_big_for_a_small_executor_stays_even_if_the_potential_would_
         (PlanExecutor("large", 10.0), PlanExecutor("small", 1.0)),
         {"large": [PlanShard(f"s{at}", 2.5) for at in range(8)], "small": []},
     )
+    # One shard would put `small` at a utilisation of 2.5, above the 2.0 of `large`.
     assert plan_tuning(layout).moves == ()
     assert plan_tuning(layout).blocked == BlockedExecutor("large", BlockedReason.FLOOR)
 
 
-def test_equal_loads_are_ordered_by_key() -> None:
+def test_a_plan_for_equal_loads_does_not_depend_on_the_order_of_the_input() -> None:
     layout = fleet(a=[1] * 9, b=[])
     # The same fleet, with executors and shards listed in reverse.
     reversed_layout = Fleet(
         layout.executors[::-1], {name: owned[::-1] for name, owned in layout.shards.items()}
     )
     assert plan_tuning(reversed_layout) == plan_tuning(layout)
+    # The compared plans are not empty: four of the nine shards move.
     assert len(plan_tuning(layout).moves) == 4
 
 
@@ -461,6 +470,7 @@ def test_a_light_shard_is_preferred_to_a_heavy_one_for_the_same_gain() -> None:
 def test_without_a_load_cost_the_larger_gain_wins() -> None:
     # Moving 0.9 gains a little more than moving 0.59, but moves half as much load again.
     layout = fleet(a=[0.9, 0.59, 0.51], b=[0.4])
+    # `load_cost` sets how much a shard's load adds to the cost of moving it.
     assert plan_tuning(layout, load_cost=0.0).moves[0].load == 0.9
     assert plan_tuning(layout, load_cost=5.0).moves[0].load == 0.59
 

@@ -7,6 +7,11 @@ a source is an executor that may give up shards, and one at or below the `quiet_
 
 An open executor may receive shards; a closed one may not. A shard with a hold may not move, and
 `banned` names executors that it may not move to. A ramp limits what an executor may receive.
+
+`start_gap` is the imbalance at which balancing starts, and `stop_gap` that at which it ends.
+`budget` is the most moves in a plan, and `per_executor` the most concurrent handoffs of one
+executor. A plan's `stop` says why it ends: LEVEL if it finds nothing more to improve, and BUDGET if
+a limit prevents further moves. `fleets()` draws arbitrary fleets with executors named a to g.
 """
 
 from collections import Counter

@@ -7,6 +7,11 @@ hash baseline is the balance that static hashing would give, by modulo or on a c
 
 An open executor may receive shards, and a source may give them up. A shard's hold is a reason why
 it may not move. An executor at or below the `quiet_mark` utilisation keeps its shards.
+
+`start_gap` and `stop_gap` are the imbalances, as fractions of the mean load, at which balancing
+starts and stops, and `budget` is the most moves in a plan. `plan.bound` is the best possible
+balance. `high_mark` is the highest acceptable utilisation. `snapshot` reads shard loads from
+bench/data, and `hashed` places them by the hash of their keys.
 """
 
 from bisect import bisect_right
@@ -138,6 +143,7 @@ def test_simulations_of_each_fleet_size_lie_between_the_best_possible_and_hashin
     needed = executors_needed(scenario_of(layout), high_mark=75.0)
     assert needed is not None
     assert needed <= 8
+    # The simulated plan for eight executors comes close to that mark.
     assert table[8].plan.after.hottest_utilisation <= 80.0
 
 
@@ -159,6 +165,7 @@ def test_the_needed_executor_count_is_minimal(loads: list[float], high_mark: flo
 
 def test_a_scenario_result_is_the_planners_own_plan() -> None:
     scenario = scenario_of(fleet(a=[3, 2, 2], b=[1]))
+    # `without_limits` lifts the rate limits, so that one plan shows the result of many passes.
     result = simulate_scenario(scenario, without_limits(OPTIONS, scenario.shards))
     assert result.plan == plan_pass(
         scenario.executors, scenario.holdings, without_limits(OPTIONS, scenario.shards)
@@ -173,6 +180,7 @@ def rejection_rule(
     shard: PlanShard, executors: tuple[PlanExecutor, ...], loads: dict[str, float], **options: float
 ) -> str:
     """The rule that rejects moving the shard from a to b, given each executor's total load."""
+    # `typical` is the load of a typical shard, as a fraction of the mean executor load.
     evaluator = MoveEvaluator.of_totals(
         executors, loads, PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9, **options), typical=0.5
     )
@@ -188,6 +196,7 @@ def rejection_rule(
             PlanShard("s", 1.0),
             (PlanExecutor("a", is_source=False), PlanExecutor("b")),
             {"a": 4, "b": 1},
+            # a may not give up shards.
             RejectionRule.SOURCE_WAITS,
         ),
         *(
@@ -221,6 +230,7 @@ def rejection_rule(
             PlanShard("s", 3.0),
             (PlanExecutor("a"), PlanExecutor("b")),
             {"a": 4, "b": 1},
+            # The move would only reverse the imbalance, to 1 and 4.
             RejectionRule.TOO_HEAVY,
         ),
         (
@@ -233,6 +243,7 @@ def rejection_rule(
             PlanShard("s", 1.5),
             (PlanExecutor("a"), PlanExecutor("b")),
             {"a": 4, "b": 1},
+            # Nothing forbids this move, so the reason given is that better moves come first.
             RejectionRule.OUTSCORED,
         ),
     ],
@@ -259,6 +270,7 @@ def test_excluded_executors_are_not_evaluated() -> None:
         (PlanExecutor("a"), PlanExecutor("b", is_open=False, is_source=False)),
         {"a": 1.0},
         OPTIONS,
+        # The load of a typical shard, as in `rejection_rule`.
         0.5,
     )
     # The arguments are the shard, the source and the target. There is no verdict for a target that
@@ -268,7 +280,7 @@ def test_excluded_executors_are_not_evaluated() -> None:
     assert evaluator.evaluate(PlanShard("s", 1.0), "gone", "a") is None
 
 
-def test_no_open_executor_gives_no_rejection_and_no_load_gives_a_worthless_one() -> None:
+def test_a_closed_fleet_has_no_rejections_and_an_unloaded_one_has_one_of_zero_worth() -> None:
     closed = (PlanExecutor("a", is_open=False),)
     holdings = Holdings({"a": ShardLoads.of(["s"], [1.0])})
     assert list_rejections(closed, holdings, OPTIONS, plan_pass(closed, holdings, OPTIONS)) == []

@@ -7,6 +7,11 @@ real controller in virtual seconds; `skewed_world` has uneven load.
 
 `settled_world` runs a fleet until every shard is running. `run_until` fails if its condition does
 not hold in time, and `elect` starts a new leader.
+
+`world.members` holds the simulated executors e1, e2, ... and `world.counts` the number of shards of
+each, so iterating over either gives their names. `world.moved(since)` lists the shards that changed
+owner. A shard's `cause` is the reason for its last move, and `previous` its former owner. In the
+messages, an executor's "weight" is its load or shard count divided by its capacity.
 """
 
 from dataclasses import replace
@@ -39,14 +44,16 @@ def settled_world(executors: int = 3, shards: int = 12) -> World:
     return settled(World(executors, shards, policy=quick_policy(Policy())))
 
 
-def test_every_rule_reason_stop_and_cause_has_a_message() -> None:
+def test_every_enum_value_that_an_explanation_can_mention_has_a_message() -> None:
+    # In order: why a plan makes no more moves, why the hottest executor is not relieved, why one
+    # move was rejected, and why a shard moved.
     assert set(messages.STOPS) == set(StopReason)
     assert set(messages.BLOCKS) == set(BlockedReason)
     assert set(messages._REJECTIONS) == set(RejectionRule)
     assert set(messages._CAUSES) == set(Cause)
 
 
-def test_swaps_and_idle_shards_are_explained() -> None:
+def test_a_plain_move_a_swap_and_the_move_of_an_idle_shard_each_have_a_description() -> None:
     plain = Move(
         key="s",
         source="a",
@@ -63,6 +70,7 @@ def test_swaps_and_idle_shards_are_explained() -> None:
     assert messages.describe_move(plain) == effect
     swap = replace(plain, reason=MoveReason.SWAP, swap_with="t")
     assert messages.describe_move(swap) == f"in exchange for t {effect}"
+    # LEVEL_IDLE moves a shard with almost no load, to even out the numbers of shards.
     assert "piled up on a" in messages.describe_move(replace(plain, reason=MoveReason.LEVEL_IDLE))
 
 
@@ -99,6 +107,7 @@ def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
 
 
 def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
+    # After a move, the balancer leaves a shard in place for a time, which is its cooldown.
     def keys_in_cooldown(w: World) -> list[str]:
         until = w.soft.balancer.cooldown_until
         return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
@@ -112,6 +121,7 @@ def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
 def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
     world = settled_world(executors=4, shards=12).run(30)
     explanation = explanation_of(world, "0")
+    # Every executor but the owner is listed, and `words` is the sentence that rules it out.
     assert {item.executor for item in explanation.elsewhere} == set(world.counts) - {
         world.namespace.shards["0"].executor
     }
@@ -119,12 +129,13 @@ def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
     assert "its best move was rejected" in explanation.stays
 
 
-def test_of_many_executors_only_the_coldest_are_listed() -> None:
+def test_the_number_of_other_executors_in_an_explanation_is_limited() -> None:
+    # `elsewhere` lists at most `TARGETS_MAX` executors.
     world = settled_world(TARGETS_MAX + 4, shards=40).run(30)
     assert len(explanation_of(world, "0").elsewhere) == TARGETS_MAX
 
 
-def test_an_operators_move_is_explained_by_the_operator() -> None:
+def test_a_manual_move_is_explained_with_the_reason_that_the_operator_gave() -> None:
     world = settled_world()
     source = world.namespace.shards["0"].executor
     target = next(name for name in world.counts if name != source)
@@ -133,6 +144,7 @@ def test_an_operators_move_is_explained_by_the_operator() -> None:
     world.run_until(lambda w: w.namespace.shards["0"].executor == target, within_s=10.0)
     explanation = explanation_of(world, "0")
     assert explanation.here == f"an operator moved it here from {source}: it is too loud there"
+    # The history is bounded, and lists the newest event first.
     assert len(explanation.events) <= EVENTS_MAX
     assert explanation.events[0].id > explanation.events[-1].id
 
@@ -165,7 +177,7 @@ def test_pins_parks_and_drains_are_explained() -> None:
     assert here.endswith(f"{new_owner} was the least loaded available executor")
 
 
-def test_a_drain_explanation_includes_the_operators_long_reason() -> None:
+def test_a_drain_explanation_includes_the_start_of_the_operators_long_reason() -> None:
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
     world.apply_command(replace(drain(owner), reason="kernel " * 100))
@@ -173,6 +185,7 @@ def test_a_drain_explanation_includes_the_operators_long_reason() -> None:
     here = explanation_of(world, "0").here
     assert f"because {owner} was drained: kernel kernel" in here
     # The reason is cut to its length limit.
+    # The reason is cut to `REASON_CHARS_MAX` characters.
     assert here.count("kernel ") == messages.REASON_CHARS_MAX // len("kernel ")
 
 
@@ -291,6 +304,7 @@ def test_a_retiring_shard_is_explained() -> None:
 
 
 def test_an_unmeasured_shard_is_explained() -> None:
+    # No shard reports a load, so balancing by load rejects a move to any other executor.
     world = settled(
         World(executors=2, shards=4, policy=quick_policy(Policy()), load=lambda _: None)
     ).run(10)
@@ -328,6 +342,7 @@ def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
     for key, shard in world.namespace.shards.items():
         explanation = explanation_of(world, key)
         seen.add(shard.cause)
+        # A shard that had an owner before its placement has another wording than a first one.
         was_reassigned = shard.cause is Cause.PLACED and shard.previous is not None
         assert (
             "without an owner by" if was_reassigned else expected[shard.cause]
@@ -345,4 +360,5 @@ def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
 def test_assignment_starts_at_the_announced_time(is_recovering, wait_s):
     world = World(executors=2, shards=4, is_recovering=is_recovering).run(1.5)
     assert explanation_of(world, "0").stays == f"assignment starts in {wait_s} s"
+    # `run_until` returns the seconds that passed until the first shard had an owner.
     assert wait_s - 1 < world.run_until(lambda _: world.namespace.has_owners, within_s=20) <= wait_s

@@ -8,6 +8,12 @@ other. `failover/...` is the pause when half of the executors or more go silent.
 
 `World` runs a real controller against simulated executors, and `run` takes virtual seconds. A
 hold's `needs_attention` says whether an operator should act, and `retry_in_s` when the leader will.
+
+`world.members` holds the executors e1, e2, ..., `world.owners` maps every shard key to its owner,
+and `world.load` gives each shard's load. `elect` starts a new leader. `quick_policy` shortens the
+balancer's periods. `why_no_rebalance` returns the reason why a requested rebalance could not run,
+or "". In `explanation_of`, `stays` says why a shard is not moving, and `elsewhere` why each other
+executor does not get it.
 """
 
 import re

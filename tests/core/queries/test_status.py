@@ -3,6 +3,10 @@
 The leader's term begins at `NOW`. `fleet(executors, shards)` deals shards to e1, e2, ... in turn,
 and `ReportedShard` takes an epoch and a load. In a balance status, `figures` describes the present
 balance, `bound` the best possible one, and `hashed` the one that static hashing would give.
+
+`soft` is the leader's soft state. `start` begins a handoff, `close` removes an executor, and
+`report(s0=2.0)` reports a load of 2 for shard 0. Static hashing is computed both by `modulo` and on
+a consistent-hash `ring`.
 """
 
 import pytest
@@ -40,11 +44,14 @@ def test_executor_stats_count_moving_load_at_its_target() -> None:
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     start(state, "0", "e2")
     status = all_executor_stats(namespace_of(state), soft, NOW + 3)
+    # The query for one executor agrees with that for all.
     for name, expected in status.items():
         assert executor_stats(namespace_of(state), soft, name, NOW + 3) == expected
+    # e1 still owns the moving shard, but its load already counts for e2.
     assert (status["e1"].shard_count, status["e2"].incoming_count) == (2, 1)
     assert (status["e1"].load, status["e2"].load) == pytest.approx((1.0, 3.0))
     assert status["e1"].heartbeat_age_s == 3.0
+    # The heartbeats carried no measurements of the process, such as its event loop lag.
     assert status["e1"].process is None
 
 
@@ -111,6 +118,7 @@ def test_an_executor_removed_during_collection_is_omitted() -> None:
 def test_a_query_does_not_hash_a_large_namespace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # A query computes the hash baseline for at most `HASHED_MAX` shards. This fleet has six.
     monkeypatch.setattr("coordinator.core.queries.status.HASHED_MAX", 5)
     state = fleet(executors=3, shards=6)
     assert balance_status(namespace_of(state), new_soft_state(state), NOW, AT_MS).hashed is None

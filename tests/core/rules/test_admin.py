@@ -46,6 +46,7 @@ def status(state: ClusterState, executor: str) -> str:
 
 def test_policy_update_checks_version() -> None:
     state = empty()
+    # `version` is the policy version that the update expects. Without it, nothing is checked.
     applied(state, set_policy(Policy(drain_in_flight=1), version=1))
     assert namespace_of(state).info.policy_version == 2
     stale = refused(state, set_policy(Policy(drain_in_flight=2), version=1))
@@ -67,6 +68,7 @@ def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_set
     applied(state, set_policy(Policy(lease_ttl_s=20)))
     applied(state, set_policy(Policy(lease_ttl_s=5)))
     assert namespace_of(state).info.lease_bound_s == 20
+    # The two changes made policy versions 2 and 3. Only the current one can be settled.
     stale = refused(state, c.SettleLease(namespace=NS, policy_version=2))
     assert stale.reason is Reason.PRECONDITION_FAILED
     applied(state, c.SettleLease(namespace=NS, policy_version=3))
@@ -94,6 +96,7 @@ def test_second_drain_keeps_first_id() -> None:
             at_ms=AT_MS,
         ),
     )
+    # `resource` is the id of the drain in effect. The builder gave the first the id "drain-e1".
     assert (second.resource, second.created) == ("drain-e1", False)
 
 

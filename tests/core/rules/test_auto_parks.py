@@ -2,6 +2,11 @@
 
 The leader retries only its own parks. No stored field says who parked a shard, so
 `Shard.is_auto_parked` infers it from the shard's cause, strikes and note.
+
+`ParkPoison` is the leader's park and `park` an operator's; each stores a note with its reason.
+`poison_note` is the note that the leader writes for given strikes. `fleet()` has three executors,
+and e1 owns shard 0. `shard(state)` and `epoch(state)` read shard 0 unless given a key. `ack(...,
+failed=...)` reports a failed start, `release` acknowledges a stop, and `close` removes an executor.
 """
 
 from dataclasses import replace

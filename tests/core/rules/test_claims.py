@@ -9,6 +9,11 @@ previous cluster.
 `close` removes an executor and takes (shard, new owner) pairs. A successor is a restarted
 executor's new incarnation, which waits for its predecessor's lease to expire and then inherits its
 shards. A superseded incarnation has lost its name to another.
+
+`applied` and `refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)`
+read shard 0 unless given a key. `held` gives what an executor is told to do with each shard, and a
+shard's `fate` says that it is being parked or retired. A window's `epoch_floor` is the first epoch
+issued during it. A refusal's `cause` says why an incarnation is closed.
 """
 
 from dataclasses import replace
@@ -160,7 +165,7 @@ def test_claims_after_window_are_refused() -> None:
 # One claim.
 
 
-def test_held_shard_gets_new_epoch() -> None:
+def test_a_claimed_running_shard_stays_with_its_claimant_under_a_new_epoch() -> None:
     state = recovering_state()
     assert applied(state, claim("e1", ("0", OLD_EPOCH), ("2", OLD_EPOCH + 1))).count == 2
     assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
@@ -291,6 +296,7 @@ def test_higher_epoch_wins_in_any_order(first: str) -> None:
         applied(state, claim(name, ("0", epochs[name])))
     assert owners(state)["0"] == "e2"
     (conflict,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIM_CONFLICT]
+    # The event's `executor` is the loser, and its `target` the winner.
     assert (conflict.executor, conflict.target, conflict.shard) == ("e1", "e2", "0")
 
 
@@ -327,6 +333,7 @@ def test_claimed_epoch_is_cleared_outside_window() -> None:
     close_window(state)
     applied(state, close("e1", ("0", "e2")))
     assert (owners(state)["0"], shard(state).claimed_epoch) == ("e2", 0)
+    # Without a window (None), a claim would be compared with the shard's own epoch.
     assert effective_epoch(None, shard(state)) == epoch(state)
 
 

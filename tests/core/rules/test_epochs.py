@@ -3,6 +3,11 @@
 `RaiseEpochFloor` makes all later epochs higher than a given number. `ReissueEpochs` then gives
 running shards new epochs without moving them. A cluster's first epoch is the clock's seconds
 shifted left by 20 bits.
+
+`fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `applied` and
+`refused` apply a command and assert that outcome. An outcome's `count` is the number of shards
+affected. `start` begins a handoff. `epoch_ceiling(at_ms)` is the highest epoch that any cluster can
+have issued by that time, and `state.check` is a dry run.
 """
 
 from coordinator.core import commands as c

@@ -5,6 +5,12 @@ Incarnations of e1 are named e1-1, e1-2 and so on. A new one (the successor) sup
 once if the old process is known to be `dead`. `close` removes an incarnation and takes (shard, new
 owner) pairs. `held` gives an incarnation's assignments, `start` begins a handoff, and `placeable`
 holds the unassigned shards.
+
+`fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `applied` and
+`refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)` read shard 0
+unless given a key. `ack` builds an executor's acknowledgement, and `update` a change of its
+profile, such as its zone. `closed` remembers why each of the last `CLOSED_MAX` incarnations ended.
+With the `WARM` policy, a handoff's target warms the shard up before the owner stops it.
 """
 
 import pytest
@@ -111,6 +117,7 @@ def test_inheritance_issues_new_epochs_in_place() -> None:
     assert held(state, "e1", "e1-2") == {"0": "run", "1": "run"}
     assert min(epoch(state, "0"), epoch(state, "1")) > max(before)
     assert shard(state).cause is Cause.RESTART
+    # The shard did not change executors, so it records no previous owner.
     assert shard(state).previous is None
 
 
@@ -310,6 +317,7 @@ def test_placement_on_ineligible_executor_frees_shard() -> None:
     state = fleet(executors=2, shards=2)
     applied(state, cordon("e2"))
     applied(state, close("e1", ("0", "e2"), ("1", "e2")))
+    # Shard 0, the only one of e1, is left without an owner.
     assert None in owners(state).values()
 
 
@@ -370,6 +378,7 @@ def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     state = fleet(executors=1, shards=0)
     for number in range(2, 8):
         applied(state, join("e1", f"e1-{number}"))
+    # e1-7 is current. Of the six incarnations before it, the last three are remembered.
     assert [incarnation for _, incarnation in namespace_of(state).closed] == [
         "e1-4",
         "e1-5",

@@ -68,6 +68,7 @@ def test_host_drain_waits_for_all_executors_and_incoming_shards() -> None:
     applied(state, drain("h1", HOST))
     start(state, "0", "e3", Cause.DRAIN)
     release(state)
+    # e1 is empty, but shard 1 is still moving to e4 on the same host, until that is aborted.
     assert apply_due_commands(state) == []
     abort(state, "1")
     (event,) = apply_due_commands(state)
@@ -108,6 +109,7 @@ def test_actions_expire_on_time() -> None:
         EventKind.SHARD_UNPINNED,
         EventKind.BALANCER_RESUMED,
     ]
+    # No operator ended the actions, so `by` is empty.
     assert {(event.cause, event.by) for event in by_kind.values()} == {("expired", "")}
     assert by_kind[EventKind.SHARD_UNPINNED].reason == "cache"
     assert (by_kind[EventKind.CORDON_ENDED].host, by_kind[EventKind.DRAIN_ENDED].executor) == (
@@ -120,6 +122,7 @@ def test_actions_expire_on_time() -> None:
         *namespace_of(state).pinned,
     ]
     assert namespace_of(state).info.pause is None
+    # The index of the pins with an expiry time is empty too.
     assert not namespace_of(state).expiring
 
 
@@ -135,6 +138,7 @@ def test_actions_without_expiry_remain() -> None:
 def test_replaced_pin_uses_new_expiry() -> None:
     state = fleet(executors=2, shards=2)
     applied(state, replace(pin("0", "e1"), until_ms=EXPIRES_MS))
+    # The second pin has no expiry.
     applied(state, pin("0", "e1"))
     assert apply_due_commands(state, EXPIRES_MS) == []
     assert shard(state).pin == "e1"
@@ -158,6 +162,7 @@ def test_expiry_is_batched() -> None:
     for key in keys:
         state.apply(replace(pin(key, "e1"), until_ms=EXPIRES_MS))
     expire = c.ExpireActions(namespace=NS, at_ms=EXPIRES_MS)
+    # One command removes at most `EXPIRED_MAX` pins.
     assert [applied(state, expire).count for _ in range(3)] == [EXPIRED_MAX, 1, 0]
 
 

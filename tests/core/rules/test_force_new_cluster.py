@@ -63,6 +63,7 @@ def test_every_namespace_opens_a_window_and_keeps_its_table() -> None:
     state = forced_state()
     window = namespace_of(state).info.window
     assert window is not None
+    # The window lasts for the longest possible lease. `epoch_floor` is its first new epoch.
     assert (window.lease_s, window.epoch_floor) == (before.info.lease_bound_s, NEW_EPOCH_BASE)
     assert namespace_of(state).image().shards == before.image().shards
     assert namespace_of(state).revision > before.revision

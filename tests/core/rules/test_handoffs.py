@@ -5,6 +5,12 @@ and the target runs it. `held` gives what an executor is told to do with each sh
 misses its deadline is marked overdue, and finished once the shard's lease has expired. `start`,
 `release`, `abort`, `overdue` and `finish` apply these steps, by default to shard 0, and return the
 number of shards affected. `placeable` holds the unassigned shards.
+
+`fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `applied` and
+`refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)` read shard 0
+unless given a key. `ack` builds an executor's acknowledgement from (key, epoch) pairs. A shard's
+`cause` is the reason for its last move, and `next_cause` that of the handoff in progress. `image()`
+is a comparable copy of the state.
 """
 
 import pytest
@@ -257,6 +263,7 @@ def test_an_aborted_warm_up_keeps_the_epoch_and_an_aborted_stop_gets_a_new_one()
     assert abort(state) == 1
     assert held(state, "e1") == {"0": "run"}
     assert epoch(state) > before
+    # The shard did not move, so it keeps the cause of its first placement.
     assert shard(state).cause is Cause.PLACED
 
 
@@ -265,6 +272,7 @@ def test_abort_checks_epoch() -> None:
     claims = (Claim("0", epoch(state) - 1), Claim("9", 1))
     outcome = applied(state, c.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS))
     assert outcome.count == 0
+    # A completed handoff cannot be aborted either.
     release(state)
     assert abort(state) == 0
 

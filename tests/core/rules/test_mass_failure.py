@@ -3,6 +3,11 @@
 When many executors go silent together, the leader raises an alarm that pauses failover
 (`is_holding`). `ProceedMassFailure` ends the pause and marks the listed incarnations as `given_up`,
 which lets their shards move. `EndMassFailure` clears the alarm.
+
+`applied` applies a command and asserts that it succeeds. In its outcome, `created` says that a new
+alarm was raised, and `count` is the number of incarnations given up. A plain `Applied(resource=NS)`
+and an unchanged revision show that a command had no effect. The executors are e1 to e4, with
+incarnations e1-1, e1-2 and so on.
 """
 
 from dataclasses import replace

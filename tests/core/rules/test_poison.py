@@ -4,6 +4,11 @@ A crash adds a strike to every shard of the executor. With `withhold_at=n`, shar
 crashes are suspects: they are left unassigned for the leader to place. A strike is fresh if the
 shard was reassigned since its previous one. `fleet(executors, shards)` deals shards to e1, e2, ...
 in turn.
+
+`applied` and `refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)`
+read shard 0 unless given a key. `namespace_of(state).strikes` holds the keys of the shards with
+strikes, and a VACANT shard has no owner. Incarnations of e1 are named e1-1, e1-2 and so on. A new
+one that joins with `predecessor_dead` inherits the shards at once, which is a restart in place.
 """
 
 from dataclasses import replace
@@ -159,6 +164,7 @@ def test_stale_park_is_refused() -> None:
     owned_key = next(key for key, owner in owners(state).items() if owner == "e1")
     assert refused(state, park_as_poison("nope")).reason is c.Reason.SHARD_NOT_FOUND
     crash(state, "e1")
+    # The park names the wrong number of strikes here, and below the shard has an owner again.
     assert refused(state, park_as_poison(owned_key, strikes=2)).reason is c.Reason.CONFLICT
     move_to(state, owned_key, "e2")
     assert refused(state, park_as_poison(owned_key)).reason is c.Reason.CONFLICT
@@ -174,7 +180,7 @@ def test_unpark_clears_strikes() -> None:
     assert not shard(state, owned_key).strikes
 
 
-def test_forget_skips_parked_shards() -> None:
+def test_forgetting_strikes_clears_them_except_on_parked_shards() -> None:
     state = fleet(executors=2, shards=6)
     first, second, third = (key for key, owner in owners(state).items() if owner == "e1")
     crash(state, "e1")

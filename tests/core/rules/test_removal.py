@@ -113,6 +113,7 @@ def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
     outcome = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
     assert isinstance(outcome, c.Refused)
     assert outcome.cause is CloseCause.EXPIRED
+    # The removal in progress does not make a close of another incarnation acceptable.
     assert refused(state, close("e1", incarnation="other")).reason is Reason.CONFLICT
 
 
@@ -128,6 +129,7 @@ def test_a_new_leader_continues_a_removal_at_once() -> None:
         for command in commands:
             outcome = state.apply(command)
             assert isinstance(outcome, c.Applied)
+            # No batch handles more than two shards.
             assert outcome.count <= 2 or not isinstance(command, c.ContinueRemoval)
             controller.record_outcome(command, outcome, state, NOW)
             sent.append(type(command))
@@ -200,6 +202,7 @@ def test_join_during_removal_inherits_remaining_shards() -> None:
     applied(state, close("e1", ("0", "e2"), ("1", "e2")))
     applied(state, join("e1", "e1-2"))
     finish_removal(state)
+    # The first batch had already given two shards to e2.
     assert len(held(state, "e1", "e1-2")) == SHARDS - 2
     assert owners(state)["0"] == "e2"
 

@@ -4,6 +4,11 @@ An executor that leaves with `back_within_s` has its shards kept, without an own
 incarnation. The return window is that time, capped by the policy. `placeable` holds the shards that
 are free to be assigned, and `held` gives an incarnation's assignments. `fleet(executors, shards)`
 deals shards to e1, e2, ... in turn, on hosts h1, h2, ...
+
+`applied` and `refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)`
+read shard 0 unless given a key. `leaving(executor, back_within_s)` announces a shutdown, `close`
+removes the incarnation, and `leave_for_restart` does both, announcing 30 s. Incarnations of e1 are
+named e1-1, e1-2 and so on. `accepts(record)` says whether an executor can receive shards.
 """
 
 import pytest
@@ -98,6 +103,7 @@ def test_policy_caps_return_window(
     applied(state, update("e1", status=status, back_within_s=back_within_s))
     record = namespace_of(state).executors["e1"]
     assert namespace_of(state).return_window_s(record) == expected
+    # A leaving executor without a return window is drained instead.
     is_emptied = status is ExecutorStatus.LEAVING and expected == 0.0
     assert namespace_of(state).is_draining(record) is is_emptied
 
@@ -294,6 +300,7 @@ def test_an_executor_restarting_with_its_old_version_does_not_change_the_newest_
     applied(state, join("e2", version="v2"))
     applied(state, join("e1", "e1-2", version="v1"))
     assert newest_version(state) == "v2"
+    # The same holds for an announced restart, once e1-2 has inherited the shard.
     applied(state, c.InheritShards(namespace="ns", executor="e1", predecessor="e1-1", at_ms=0))
     applied(
         state,

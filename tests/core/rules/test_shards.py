@@ -4,6 +4,11 @@
 n shards, `empty()` an open one, and `fleet(executors, shards)` deals shards to e1, e2, ... in turn.
 A shard's `fate` says that it is parked or retired, or will be once its owner has stopped it;
 `release` acknowledges that stop.
+
+`shard(state)` and `epoch(state)` read shard 0 unless given a key. `held` gives what an executor is
+told to do with each shard, and `placeable` holds the unassigned shards. `close` removes an executor
+and takes (shard, new owner) pairs. An outcome's `count` is the number of shards affected. An
+unchanged revision shows that a command had no effect.
 """
 
 from coordinator.core import commands as c
@@ -84,6 +89,7 @@ def test_owned_shard_is_retired_after_release() -> None:
     applied(state, retire("0"))
     release(state)
     assert namespace_of(state).shards == {}
+    # A shard that is created again under the same key gets a higher epoch.
     applied(state, declare("0"))
     assign(state, ("0", "e1"))
     assert epoch(state) > first

@@ -190,9 +190,10 @@ def test_undo_open_move_aborts_handoff(policy: Policy) -> None:
     before = epoch(state)
     event = apply_action(state, move("0", "e2"))
     undo_event = apply_undo(state, event)
+    # The undo's event describes a move back, from e2 to e1.
     assert (undo_event.executor, undo_event.target) == ("e2", "e1")
     assert (shard(state).state, shard(state).executor) == (ShardState.OWNED, "e1")
-    # The owner may have stopped the shard, so it needs a new epoch.
+    # Without a warm-up, the owner may already have stopped the shard, so it needs a new epoch.
     assert (epoch(state) > before) == (policy is not WARM)
     assert [event.kind for event in list(namespace_of(state).events)[-2:]] == [
         EventKind.MOVE_ORDERED,
@@ -280,7 +281,7 @@ def test_undo_pause_restores_unexpired_previous_pause() -> None:
     assert "over by now" in refused(state, undo(apply_action(state, RESUME))).detail
 
 
-def test_undo_policy_unless_changed_since() -> None:
+def test_a_policy_change_can_be_undone_unless_the_policy_changed_again() -> None:
     state = empty(policy=Policy(lease_ttl_s=10.0))
     event = apply_action(state, set_policy(Policy(lease_ttl_s=5.0)))
     undo_event = apply_undo(state, event, "too short")
@@ -295,6 +296,7 @@ def test_undo_policy_unless_changed_since() -> None:
 
 def test_only_reversible_actions_can_be_undone() -> None:
     state = fleet(executors=2, shards=2)
+    # No event has the id 1. Joins and evictions have events, but cannot be undone.
     assert refused(state, undo(1)).reason is Reason.EVENT_NOT_FOUND
     joined = next(iter(namespace_of(state).events))
     assert refused(state, undo(joined)).reason is Reason.CONFLICT

@@ -65,6 +65,7 @@ def test_drain_covers_present_and_future_executors(state):
     release(state)
     assert applied(state, FINISH).count == 1
     event = last_event(state)
+    # The drain's final event names only the zone, and counts the one shard that left it.
     assert (event.zone, event.host, event.executor, event.count) == ("eu", None, None, 1)
 
 
@@ -85,6 +86,7 @@ def test_cordon_expires(state):
 
 
 def test_drain_frees_reserved_shards(state):
+    # e1 leaves for an announced restart, so its shard is reserved and not free (`placeable`).
     leave_for_restart(state, "e1")
     assert not namespace_of(state).placeable
     applied(state, drain("eu", ZONE))

@@ -3,6 +3,9 @@
 `assignment_log.since(executor, revision)` returns the keys of each later change, newest first, or
 None if the executor needs its whole set. The log is limited to `LOGGED_KEYS_MAX` keys, and each
 entry counts as 20 keys more than it has. An assignment row is (key, epoch, state).
+
+`walk(seed, state)` yields a random history of commands. `assign` takes (shard, executor) pairs,
+`join("e2", "e2-2")` restarts e2 as a new incarnation, and `close` removes an executor.
 """
 
 import pytest
@@ -38,7 +41,7 @@ def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
                             sorted(delta + [row for row in rows if row[0] not in keys])
                             == current_rows
                         )
-    assert non_empty_deltas > 100  # the histories must produce enough non-empty non_empty_deltas
+    assert non_empty_deltas > 100  # the histories must produce enough non-empty deltas
 
 
 def test_no_delta_is_offered_across_a_restart_or_beyond_the_limit(monkeypatch):

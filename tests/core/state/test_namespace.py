@@ -85,7 +85,7 @@ def test_an_executors_own_drain_or_cordon_takes_precedence_over_that_of_its_host
     )
 
 
-def test_target_covers_executor_or_whole_host() -> None:
+def test_the_target_of_a_drain_or_cordon_covers_one_executor_or_all_on_a_host() -> None:
     state = fleet(executors=2, shards=0)
     applied(state, join("e3", host="h1"))
     names = {
@@ -122,7 +122,9 @@ def test_only_the_executors_whose_sets_change_are_woken() -> None:
 
 
 @pytest.mark.parametrize("action", [pin("0", "e2"), update("e1", zone="b"), drain("e1")])
-def test_unrelated_changes_wake_no_executor(action: object) -> None:
+def test_a_pin_a_profile_update_or_a_drain_does_not_by_itself_wake_the_owner(
+    action: object,
+) -> None:
     state = fleet(executors=2, shards=2)
     before = namespace_of(state).assignments_revision("e1")
     applied(state, action)  # type: ignore[arg-type]
@@ -142,7 +144,7 @@ def test_superseded_or_closed_executor_is_woken() -> None:
 # Restoring a snapshot.
 
 
-def test_restore_rebuilds_indexes_and_resets_revisions() -> None:
+def test_a_restore_rebuilds_indexes_and_starts_change_tracking_at_its_revision() -> None:
     state = fleet(executors=2, shards=4)
     start(state, "0", "e2")
     applied(state, pin("1", "e2"))
@@ -203,6 +205,8 @@ def test_invariants_detect_stale_index() -> None:
 
 def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
     state = fleet(executors=2, shards=0)
+    # Three corruptions: e1 is its own predecessor, the registered e2 is recorded as closed, and the
+    # lease bound is below the policy's lease.
     namespace_of(state).executors["e1"] = replace(
         namespace_of(state).executors["e1"], predecessor="e1-1"
     )
@@ -220,6 +224,7 @@ def test_invariants_detect_invalid_reservation() -> None:
     state = fleet(executors=2, shards=2)
     leave_for_restart(state, "e1")
     namespace = namespace_of(state)
+    # Register e1 again without ending its reservation, and open a claim window.
     namespace.executors["e1"] = replace(namespace.executors["e2"], id="e1", incarnation="e1-2")
     namespace.info = replace(namespace.info, window=ClaimWindow(lease_s=10.0, epoch_floor=1))
     assert check_namespace(namespace) == [

@@ -9,6 +9,9 @@ A strike is a crash or failed start that the shard was involved in. A restart in
 shards to the same executor. Among the reasons, ONE_PLACE means that too few executors failed to
 rule them out as the cause, CHANCE that the crashes could be coincidence, and OTHER_CRASHES that
 most crashes did not involve the shard.
+
+NOT_ALONE means that other shards were in as many crashes, OTHERS_FAIL that too many other shards
+fail to start as well, and LIMIT that no more shards may be parked automatically.
 """
 
 from collections import Counter

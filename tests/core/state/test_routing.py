@@ -4,6 +4,10 @@
 (`is_snapshot`) for None or a revision that it cannot serve. `owners` maps keys to (executor,
 epoch), `moving` maps them to handoff targets, and `removed` lists the keys that have no route any
 more. `fleet(executors, shards)` deals shards to e1, e2, ... in turn.
+
+`start` begins a handoff, `release` acknowledges the owner's stop of shard 0, and `close` removes an
+executor. Executor e1 runs on host h1. A table's `executors` holds the executor records that a
+router needs.
 """
 
 import pytest
@@ -96,6 +100,7 @@ def test_retirement_is_visible_immediately() -> None:
     assert changes_after(namespace_of(state), revision).removed == ["0"]
     release(state)
     assert changes_after(namespace_of(state), revision).removed == ["0"]
+    # A whole table simply omits the shard.
     assert changes_after(namespace_of(state), None).removed == []
 
 
@@ -153,6 +158,7 @@ def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> Non
 def test_slices_ignore_later_changes() -> None:
     state = fleet(executors=2, shards=10)
     full = changes_after(namespace_of(state), None)
+    # `snapshot_slices` yields the whole table in parts. The park comes before any part is read.
     slices = snapshot_slices(namespace_of(state), size=4)
     applied(state, park("3"))
     owner_slices = [rows.owners for rows in slices]

@@ -6,6 +6,10 @@ retired.
 
 A strike is a crash or failed start that a shard was involved in. The poison rules use strikes to
 find and park shards that cause such failures.
+
+Each test record is one of the shards s to v, with up to four strikes from executors a and b.
+`scan_shards` defines what each query of the index must return. A shard is "in service" if it is
+neither parked nor being retired.
 """
 
 import sys
@@ -64,21 +68,26 @@ def scan_shards(shards: list[Shard]) -> dict[str, object]:
     }
     return {
         "keys": {shard.key for shard in struck},
+        # The shards with strikes that executor a owns.
         "owned": {s.key for s in struck if s.executor == "a"},
+        # For each n, the shards with exactly n crashes. The index lists keys only from
+        # `LISTED_CRASHES_MIN` (2) crashes on, and a record here has at most four.
         "with_crashes": {
             n: {s.key for s in struck if crashes_of(s) == n} for n in (LISTED_CRASHES_MIN, 3, 4)
         },
-        # For each n, the shards with at least n crashes.
+        # For each n, the number of shards in service with at least n crashes.
         "at_least": [sum(crashes_of(s) >= n for s in in_service) for n in range(5)],
-        # For each n, the shards with at least n crashes or at least n failed starts.
+        # The same, counting also the shards with at least n failed starts.
         "suspected": [
             sum(max(crashes_of(s), len(s.strikes) - crashes_of(s)) >= n for s in in_service)
             for n in range(5)
         ],
         "waiting": len(waiting),
+        # The highest number of crashes that any waiting shard has.
         "most_waiting": max(map(crashes_of, waiting), default=0),
         "crashes": len(crashes),
         "by_executor": Counter(executor for executor, _ in crashes),
+        # The shards that are waiting because their last start failed.
         "failed": {s.key for s in waiting if s.cause is Cause.FAILED},
         "parked": sum(shard.fate is Fate.PARKED for shard in struck),
     }
@@ -102,7 +111,7 @@ def query_index(struck: StrikeIndex) -> dict[str, object]:
 
 
 @given(st.lists(records, max_size=30))
-def test_counts_follow_every_change(changes: list[Shard]) -> None:
+def test_every_query_matches_a_scan_after_each_change_of_a_record(changes: list[Shard]) -> None:
     index, shards = StrikeIndex(), dict[str, Shard]()
     for record in changes:
         if record.key in shards:
@@ -121,7 +130,9 @@ def test_counts_follow_every_change(changes: list[Shard]) -> None:
     # Removing all records leaves it empty.
     index.update(shards.values(), -1)
     assert index == StrikeIndex()
+    # `tables` returns the index's internal collections of keys.
     assert not any(index.tables())
+    # An index never equals an object of another type.
     assert index != shards
 
 
@@ -151,6 +162,7 @@ def calls_per_step_after_a_crash(shards: int) -> int:
         is_crash=True,
     )
     applied(state, close)
+    # An executor's shards are removed in batches, and its record goes with the last batch.
     while "e1" in namespace_of(state).executors:
         applied(
             state,
@@ -158,6 +170,7 @@ def calls_per_step_after_a_crash(shards: int) -> int:
                 namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=0
             ),
         )
+    # Each shard of e1 now has a strike and is unassigned (`placeable`).
     assert len(namespace_of(state).strikes) == len(namespace_of(state).placeable) == shards - 1
     controller, calls = Controller(state, 0.0), 0
 
