@@ -6,6 +6,9 @@ under the namespace's policy. They never acknowledge a release, nor rejoin after
 
 Use `simulate` in a running event loop, or run this module as a process, with the
 path of a `Group` in JSON. The process then answers each line on stdin with its `Counts`.
+
+A heartbeat carries a *report* of shard loads only when the kit's `ReportSchedule` says that one is
+due. `Client` is a minimal HTTP client, which returns the status `NO_RESPONSE` if a request fails.
 """
 
 import asyncio
@@ -199,6 +202,7 @@ class SimulatedExecutor:
             renewal = self._renewal
             timing = PollTiming.of(renewal.lease_ttl_s, renewal.release_timeout_s or 0.0)
             wait_s = 0.0 if cursor is None else poll_wait_s(timing.wait_s, self._rng)
+            # The name also serves as the incarnation id.
             call = calls.assignments(
                 self._group.namespace, self.name, self.name, after=cursor, wait_s=wait_s
             )

@@ -3,6 +3,10 @@
 Nodes and clients report to one `ConsensusChecker`, which raises `Violation`. It uses only what a
 client or a comparison of nodes can observe, so it is independent of the consensus implementation. A
 command is identified by its number, and a `node_id` such as "n1.2" names one process of a node.
+
+A leader is *ready* once it can commit. A *confirmation* is its check with a majority that it still
+leads, before it serves a read. When a majority of nodes lose their state, committed entries may be
+lost. The next leader must then commit a *recovery* entry to report that.
 """
 
 from typing import Any

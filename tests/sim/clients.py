@@ -4,6 +4,10 @@ The clients write and read *registers*: small, independent parts of the state, w
 models. A register is a shard's pin ("pin:0"), an executor's drain ("drain:d1") or a shard's owner
 ("own:2"). A request that may have taken effect is retried only with its idempotency key. Clients
 know neither the injected faults nor the expected responses.
+
+A node answers an attempt with "done" and the result, "refused" if it can never take effect, or
+"unknown". `c.Once` wraps a command with an idempotency key. `machine.registry.state` is a node's
+replicated state. `explain` returns None for a linearizable history, and otherwise the conflict.
 """
 
 import math

@@ -3,6 +3,11 @@
 Runs the member's steps, serves client requests, and reports to the cluster's checker after each
 step. A node that starts empty is *quarantined*: it may have voted before, so it does not vote until
 it has caught up and is *admitted*.
+
+In one *step*, the member handles its timers and input, writes to its disk and queues messages in
+its outbox. `raft.engine` is the underlying PySyncObj object. `raft.fatal` is the reason why a real
+process would exit now, and `raft.disk_fault` is set while the disk is full. A *numbered command* is
+an entry that only records its number (see `machine.py`).
 """
 
 import random

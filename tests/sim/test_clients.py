@@ -2,6 +2,10 @@
 
 Each test injects one bug, runs seeds of random faults, and expects the history of the simulated
 clients to be rejected.
+
+The clients read and write pins, drains and owners. `run_seed(seed).violation` describes the first
+failed check of a run, or is None. `SimNode.look_up` serves their reads, and answers with ("done",
+result) or ("refused", the leader's name).
 """
 
 import logging

@@ -3,6 +3,11 @@
 In the classic case, the leader and one follower are partitioned but both reach the third node.
 Without pre-vote, in which a node first asks whether it could win, that follower repeatedly deposes
 the leader. Pre-vote is one of the *patches* that this project applies to its Raft library.
+
+`cluster.world` is the virtual clock, `node.raft` a node's Raft member, and `node.machine.commands`
+the numbers that it has applied. `cluster.checker` records the leader of each term (`leaders`) and
+the commands that were `acknowledged`. A *ready* leader can commit. The cluster is *settled* when
+all members vote, follow one leader and have applied the same entries.
 """
 
 import pytest
@@ -33,6 +38,7 @@ def start_cluster(*without, skew=0.0):
 
 
 def leadership_and_term(cluster, leader):
+    """Return whether this node still leads, and the highest term that has had a leader."""
     return cluster.nodes[leader].raft.is_ready_leader, max(cluster.checker.leaders)
 
 
@@ -77,6 +83,7 @@ def test_a_leader_replaced_while_paused_serves_no_write_or_read_on_resume():
     node.look_up(lambda machine: list(machine.commands), lambda *result: responses.append(result))
     cluster.resume(leader)
     cluster.world.run_until(cluster.world.now + 2.0)
+    # The write was not acknowledged, and the read was refused without naming a leader.
     assert cluster.checker.acknowledged == {}
     assert responses == [("refused", None)]
     assert not node.raft.engine.is_leader

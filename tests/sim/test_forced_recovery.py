@@ -6,6 +6,12 @@ needs replies from all other members. A forced survivor instead *adopts* the emp
 
 These tests use simulated disks and time, and commands that are just numbers. `tests/consensus` and
 `tests/system` cover the real journal and real processes.
+
+`cluster.world` is the virtual clock, `node.raft` a node's Raft member, and `node.machine.commands`
+the numbers that it has applied. `cluster.checker` records the leader of each term (`leaders`) and
+the commands that were `acknowledged`. A *ready* leader can commit. The cluster is *settled* when
+all members vote, follow one leader and have applied the same entries. `node.machine.registry.state`
+is the product's replicated state.
 """
 
 import random
@@ -60,6 +66,7 @@ def run_until_true(cluster, condition, within_s=20.0):
 
 
 def resource_of(outcome):
+    """Return the cluster id from the outcome of a `ForceNewCluster` command."""
     return outcome.resource
 
 
@@ -95,6 +102,8 @@ def lose_two_disks(cluster, survivor):
 @pytest.mark.parametrize("seed", range(12))
 def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     rng = random.Random(seed)
+    # With a snapshot every 10 entries, the new members catch up from a snapshot. With 100,000, they
+    # catch up from the log.
     cluster = start_cluster(seed, compaction=rng.choice([10, 100_000]))
     survivor = rng.choice(cluster.names)
     lost, survivor_commands = lose_two_disks(cluster, survivor)
@@ -168,6 +177,7 @@ def test_each_member_name_is_adopted_only_once():
     run_until_true(cluster, cluster.is_settled)
 
 
+# The interrupted disk commit is lost with `CUT_BEFORE`, and stored with `CUT_AFTER`.
 @pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
 def test_forcing_can_be_retried_after_a_power_cut_at_any_point(fault):
     # Cut the power at the first disk commit, then at the second, and so on until forcing finishes.

@@ -3,6 +3,11 @@
 It runs one script of faults per seed and prints a summary. `--without` disables fixes to the Raft
 library (*patches*), `--shrink` minimizes a failing script, `--only` selects lines of a script, and
 `--resume` saves outcomes in a file so that a later run skips those seeds.
+
+A *scope* is the kind of simulation; the default, "consensus", runs Raft alone. The exit status is 1
+if a seed fails. In the summary, `operations` counts the clients' requests and `committed` the log
+entries, over all seeds. A resume file has one line per outcome, after a first line with a hash of
+the source code, and is valid only for that source.
 """
 
 import io

@@ -8,6 +8,12 @@ means that the write survived and that a recovery was reported.
 in a node's settings. A *journal* is a node's log on disk. An empty node is *quarantined*, and does
 not vote, until it has caught up and is *admitted*. `change_member` removes a node if it is a member
 and adds it otherwise.
+
+`cluster.world` is the virtual clock, `node.raft` a node's Raft member, and `node.machine.commands`
+the numbers that it has applied. `cluster.checker` records the leader of each term (`leaders`) and
+the commands that were `acknowledged`. A *ready* leader can commit. The cluster is *settled* when
+all members vote, follow one leader and have applied the same entries. `provision` gives a stopped
+machine an empty disk and settings that list the current members.
 """
 
 import pytest
@@ -91,6 +97,7 @@ def test_two_empty_followers_of_five_catch_up_without_an_election():
     wipe(cluster, followers(cluster)[:2])
     start_all(cluster)
     assert histories(cluster) == {(1,)}
+    # No new term had a leader.
     assert cluster.checker.leaders == terms
 
 
@@ -98,6 +105,7 @@ def test_two_empty_followers_of_five_catch_up_without_an_election():
 @pytest.mark.parametrize("seed", range(6))
 def test_two_empty_nodes_of_three_continue_from_the_survivor(seed, bootstrap):
     cluster = start_cluster(seed)
+    # Even with `--bootstrap`, the two empty nodes must not found a new cluster of their own.
     cluster.bootstrap = bootstrap
     wipe(cluster, [name for name in cluster.names if name != cluster.names[seed % 3]])
     start_all(cluster)
@@ -173,6 +181,8 @@ def test_membership_changes_are_refused_while_a_needed_member_is_down_or_outdate
 def test_an_uncommitted_removal_is_undone_when_a_new_leader_truncates_it():
     cluster = start_cluster(has_disks=True)
     old, others = leader(cluster), followers(cluster)
+    # The leader appends a removal, and is paused before it can send it. The other two elect a new
+    # leader, whose log lacks that entry.
     old.change_member(others[0])
     cluster.pause(old.name)
     wait(cluster, seconds=3)
@@ -239,6 +249,7 @@ def test_a_node_with_edited_peers_follows_its_journal_and_never_leads_alone(peer
 def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, peers):
     cluster = start_cluster(founders=founders, has_disks=True)
     cluster.kill("n1")
+    # `notes` is the journal's metadata, in which a node normally stores the member list.
     del cluster.disks["n1"].notes["members"]
     cluster.peers["n1"] = peers
     with pytest.raises(JournalRefused, match="but the members are n1"):

@@ -4,6 +4,12 @@
 owner. A model returns the next state, or None if an operation's result is impossible. `Owned` is
 (owner, handoff target, epoch, whether that epoch is the current one), and a read of it returns
 (owner, target, epoch). The last test covers snapshots of the simulation's state machine.
+
+A result is `Applied` or `Refused`. In `Applied`, `resource` names what was acted on, such as a
+drain's id, and `count` is how many records changed. The state of a drain register is the drain's
+id, such as "d-1", or "" without a drain. A *release* is the owner's acknowledgement (executor,
+epoch) that completes a handoff. `Clients.history` holds the operations by register: "own:2" is the
+owner of shard 2.
 """
 
 import random
@@ -144,6 +150,7 @@ def test_state_machine_survives_a_snapshot_round_trip():
     parts = node.machine.parts()
     node.machine.apply(99, numbered(7))  # after the snapshot was taken
     copy = SimStateMachine()
+    # `prepare` is a generator that decodes the parts, and returns a function that installs them.
     reading = copy.prepare(iter(list(parts)))
     while True:
         try:
@@ -151,6 +158,7 @@ def test_state_machine_survives_a_snapshot_round_trip():
         except StopIteration as done:
             done.value()  # install the decoded snapshot
             break
+    # The copy has every numbered command but the last, and the same product state (`registry`).
     assert copy.commands == node.machine.commands[:-1]
     assert copy.registry.digest() == node.machine.registry.digest()
     node.machine = copy

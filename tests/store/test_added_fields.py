@@ -3,6 +3,10 @@
 Log entries and snapshots have a format number, and a node writes a format only once all nodes can
 read it. `readable` is the newest such format. Added fields are omitted at their defaults, so data
 from a release (the fixtures) encodes to the same bytes as before.
+
+The two fixtures hold encoded log entries and the parts of a snapshot. `empty()` builds a state with
+one namespace, `NS`, and `state.image()` copies a state into a comparable value. In the last test,
+each policy sets the one added field that `path` names.
 """
 
 import pytest

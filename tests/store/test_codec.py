@@ -5,6 +5,11 @@ idempotency key. A snapshot is a sequence of small parts `[tag, body]`. `FORMAT`
 format, 1. `MalformedError` is the subclass for data that no version can read, as opposed to data
 from a newer version. `state.image()` copies a state into a comparable value, and `state.view()`
 gives the same content lazily. `fleet` builds a state with assigned shards.
+
+`applied` and `refused` apply a command and assert that outcome. `declare`, `park`, `pin` and the
+like build commands for the namespace `NS`, whose executors are e1, e2, … and whose shards are "0",
+"1", …. `any_command` builds one with random fields. A snapshot begins with a "head" part and ends
+with an "end" part, and holds at most `SLICE_RECORDS` shards per part.
 """
 
 import random
@@ -180,6 +185,7 @@ HYPOTHESIS_SETTINGS = settings(max_examples=150, deadline=None, derandomize=True
 @example(b"", 0)
 def test_arbitrary_bytes_decode_or_are_rejected(junk: bytes, at: int) -> None:
     content = encode_entry(c.MarkOverdue(namespace=NS, claims=(Claim("a", 1), Claim("b", 2**53))))
+    # Random bytes alone, after the start of a valid entry, and written over a part of it.
     for payload in (junk, content[:at] + junk, content[:at] + junk + content[at + len(junk) :]):
         try:
             decode_entry(payload)
@@ -203,6 +209,8 @@ def test_a_snapshot_round_trips_to_the_same_state_and_bytes() -> None:
 
 def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
     state = fleet()
+    # The leader saves the shards' loads in `RecordLoads` chunks. `sweep_ms` is the time of their
+    # checkpoint, and `number` a chunk's position in it.
     # Two chunks complete one load checkpoint. The third begins the next, which stays partial.
     chunks = [bytes([number]) * CHUNK_BYTES_MAX for number in range(3)]
     # The values of this point of the balance history do not matter.
@@ -284,6 +292,7 @@ def test_a_restored_state_keeps_one_string_object_per_executor_name() -> None:
     state = decode_snapshot(encode_snapshot(fleet(executors=2, shards=100).image()))
     owners = {id(shard.executor) for shard in state.namespaces[NS].shards.values()}
     assert len(owners) == 2
+    # The records of the ownership history share those two objects.
     assert owners == {id(tenure.executor) for tenure in state.namespaces[NS].tenures.kept()}
 
 

@@ -8,6 +8,10 @@ a *recovery*, which gives it a new id and makes clients start over.
 
 `Comparison("n1")` is what node n1 concludes. `state.image()` copies a state, and `state.view()`
 gives the same content lazily.
+
+Its `differing` lists the nodes whose digest differs from n1's, and `is_outvoted` is about n1
+itself. `needs_recovery` takes the current cluster id. `fleet()` builds a state with executors e1 to
+e3 and the assigned shards "0" to "11".
 """
 
 from dataclasses import replace

@@ -2,6 +2,11 @@
 
 The leader takes a snapshot. A follower then restarts empty, so it can catch up only from a
 snapshot.
+
+A slice is one part of the snapshot, with at most `SLICE_RECORDS` shards. A state machine produces
+the parts in `parts()`, and reads them in the generator `prepare()`, one per step. `Cluster` runs
+three nodes in this process. A restarted node reports the role "follower" only once it has caught
+up.
 """
 
 import asyncio

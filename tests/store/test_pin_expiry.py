@@ -3,6 +3,11 @@
 That format cannot name pins in `ExpireActions`, so each expired pin gets its own `UnpinShard`. That
 command is unconditional, so it must not follow an entry that renews the pin. In both tests, eight
 pins and a cordon expire at the same time.
+
+`ExpireActions` is the command that ends expired operator actions, and `plan_action_expiry` is the
+leader's function that returns it while any remain. `fleet` builds a state with executors e1 and e2
+and shards "0" to "7". `state.image()` copies a state into a comparable value, from which
+`from_image` reloads it as from a snapshot. A pin without `until_ms` never expires.
 """
 
 import asyncio

@@ -2,6 +2,10 @@
 
 It has converged when there is one leader, every shard runs on its recorded owner, no handoff is
 open, and all nodes and routers agree. The `_check_*` methods return what is still wrong, or None.
+
+`checker.acting()` gives the executor and epoch of each shard that really runs, as its callbacks see
+it. `namespace.in_flight` holds the shards in a handoff. A *false alarm* is an event that wrongly
+reports a shard running outside its owner (see `alarms.py`).
 """
 
 from collections.abc import Iterable, Mapping

@@ -3,6 +3,10 @@
 A line of kind `x` runs the method `Injector._x`. The line's `names` are the machines that it
 affects, `span_s` is its duration, and `share` is a random number from 0 to 1 that sets its severity
 or variant. To *wipe* a node is to restart it without its state.
+
+A `NodeHost` is a node's machine, whose `node` is None while it is down. A node that starts empty is
+*admitted* once it has caught up and may vote, and it `has_state` once it also knows of an election.
+`Replicas` is the checker that must be told when a fault may have lost committed entries.
 """
 
 from collections.abc import Callable

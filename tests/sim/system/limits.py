@@ -2,6 +2,10 @@
 
 No assignment may break a limit. After the faults, a shard may lack an owner or stay in the wrong
 place only if no eligible executor has room for it.
+
+`checked_assignments` checks the first rule at every assignment. `needless_wait` checks the second,
+and describes a shard that waits although an executor has room. In a pool, `when_empty` says whether
+its shards wait or run anywhere while it has no executor.
 """
 
 import random

@@ -6,6 +6,9 @@ switch. Each private function here takes the original attribute and returns its 
 A new incarnation *supersedes* the previous one of the same name. A stop is *overdue* once it has
 exceeded the release timeout. The *claim window* is the time in which a cluster that lost its state
 collects executors' claims. *Siblings* are executors on one host that watch each other's lock files.
+
+Each entry of `RULES` gives the rule in words, the module or class and the attribute that implement
+it, and the function that builds the replacement.
 """
 
 import contextlib
@@ -89,15 +92,19 @@ def _treat_overdue_stops_as_finished(original: Any) -> Any:
 
 
 def _renew_every_shard(original: Any) -> Any:
+    # `not_renewed` lists the shards whose lease a heartbeat response does not extend.
     return lambda *args: original(*args)._replace(not_renewed=())
 
 
 def _keep_renewing_while_closing(_: Any) -> Any:
+    # The original marks the incarnation as closing, which stops its renewals. This does nothing.
     return lambda _self, _executor, _incarnation, by=None: by
 
 
 def _accept_stale_assignments(_: Any) -> Any:
     def arrived(self: Reconciler, assigned: AssignmentSet, _delta: object, now: float) -> Any:
+        # `_floor` is the cursor that assignments must have reached. The original also compares them
+        # with it, and this replacement does not.
         if self._floor is None:
             return []
         if self._assigned is not None and assigned.cursor.revision < self._assigned.cursor.revision:

@@ -104,6 +104,7 @@ class Aim(NamedTuple):
 
 
 AIMS: Final = {
+    # An executor has a `predecessor` while it waits for its previous incarnation to end.
     "restart": Aim(
         lambda namespace: any(record.predecessor for record in namespace.executors.values()),
         ("crash_executor", "crash_twice", "twin_executor"),
@@ -113,6 +114,7 @@ AIMS: Final = {
 }
 MOVES: Final = ("move", "move_many", "brief_drain")
 """Every seed has one of these, because a shard that never moves cannot get two owners."""
+# The weight of a kind that a seed is required to have.
 USUAL_WEIGHT: Final = 6
 STOPS_ALL_SHARDS: Final = ("drain", "leave_executor", "deploy_executor")
 SLOW_SAVE_LEASES: Final = 0.2
@@ -121,6 +123,7 @@ SLOW_SAVE_LEASES: Final = 0.2
 
 def _choose(rng: random.Random, weights: Mapping[str, float], count: int) -> dict[str, float]:
     """Choose some kinds, preferring those with high weights."""
+    # Sorting by exponential draws gives a weighted sample without replacement.
     ranked = sorted(weights, key=lambda kind: rng.expovariate(weights[kind]))
     return {kind: weights[kind] for kind in ranked[:count]}
 

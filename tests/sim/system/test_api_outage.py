@@ -2,6 +2,10 @@
 
 The test runs the system simulation with no other fault, and keeps the port closed for four leases.
 A shard that stopped would have to start again, so it counts starts.
+
+`only=()` selects none of the seed's random faults. `faults_s` is how long the run lasts after the
+processes have started at `BOOT_S`, and the port closes 8 s into that. `checker.starts` counts the
+shard starts so far, and `outcome.starts` those of the whole run.
 """
 
 from dataclasses import replace

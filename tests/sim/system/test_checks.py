@@ -5,6 +5,12 @@ simulated shard has a counter that its stop saves; an unexcused loss of incremen
 A `RuleCase` is a script with settings. `line(time, kind, machines)` is one fault or operator action
 in it; `span_s` is the duration, and `share` the severity or the choice of shards. A drain of
 "e1 e2" drains e1, and a move of "e3 e1" moves shards to e1.
+
+The system has nodes n1 to n3, executors e1 to e3 and eight shards, and a lease of 2 s unless a test
+sets another. `config` overrides the settings: `faults_s` is the length of the phase with faults,
+and `has_reads` adds a client that makes linearizable lookups. "transfer" makes the named node the
+leader. A *recovery* rebuilds ownership from the executors' claims, and is justified only after the
+nodes have lost state.
 """
 
 import asyncio
@@ -58,6 +64,7 @@ def test_a_recovery_without_a_recorded_loss_is_detected(monkeypatch):
 @pytest.mark.parametrize("kind", ["drain", "leave_executor", "deploy_executor"])
 def test_more_stops_than_can_run_at_once_lose_no_saved_state(kind):
     # e1 must stop all its shards, one at a time, and each save takes up to 0.15 leases.
+    # A loss of increments would be reported as a violation.
     config = {"shards": 24, "save_leases": 0.15, "concurrent_callbacks": 1, "faults_s": 10.0}
     scenario = scenario_of(RuleCase([line(7.0, kind, "e1 e2")], config=config), seed=1)
     outcome = scenario.run()
@@ -69,7 +76,8 @@ def test_more_stops_than_can_run_at_once_lose_no_saved_state(kind):
 
 
 def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
-    # Every callback of e1 raises when it is drained.
+    # Every callback of e1 raises when it is drained, so its counters are not saved. That is no
+    # violation as long as the executor reports the failed stops.
     script = [line(6.9, "fail", "e1", share=1.0), line(7.0, "drain", "e1 e2")]
     case = RuleCase(script, config={"faults_s": 7.0})
     assert violation_of(case, seed=1) is None
@@ -78,6 +86,7 @@ def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
 
 
 def test_a_shard_that_starts_before_its_previous_stop_ends_or_times_out_is_detected():
+    # In `HUNG_STOPS`, e1 is drained while its callbacks hang.
     scenario = scenario_of(HUNG_STOPS, seed=1)
     # The hung stops exceed the real release timeout. Make the checker believe that there is none.
     scenario.counters._release_timeout_s = inf

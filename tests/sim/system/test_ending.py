@@ -3,6 +3,10 @@
 The simulation's `ending` scope looks up keys whose shards time out or finish. After the faults,
 every shard except a declared one must end. The last two tests plant bugs to show that the checks
 can fail.
+
+`run_seed` runs one simulation, with random faults that the seed determines. Its `violation`
+describes the first broken invariant, or is None. A *declared* shard is one that an operator
+created, and it never times out.
 """
 
 import pytest
@@ -26,9 +30,11 @@ def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
 
     monkeypatch.setattr(retirement, "release_for", delete)
     # A lookup recreates the shard, which starts while its previous run is still active.
+    # The violation reads "PROCESS starts SHARD ...".
     assert any(" starts " in (run_seed(seed).violation or "") for seed in range(5))
 
 
 def test_a_shard_that_never_times_out_is_detected(monkeypatch):
+    # Executors now never end an idle shard.
     monkeypatch.setattr(Activity, "close_if_idle", lambda *_: False)
     assert "remaining shards" in run_seed(0, only=()).violation  # no faults

@@ -4,6 +4,10 @@ In a *recovery*, the cluster has lost log entries and rebuilds ownership from th
 `run_script` runs the system simulation and asserts that no invariant is violated. `shard_times`
 lists when shards started or stopped. `line(time, kind, machines)` is one fault or operator action,
 which lasts `span_s`. A drain of "e2 e1" drains e2; the second name is unused.
+
+The system has nodes n1 to n3 and executors e1 to e3. "transfer" makes the named node the leader,
+and a crashed executor restarts by itself within 1.5 s. `lease_s` is the lease, `faults_s` the
+length of the phase with faults, and without `has_disks` a node that restarts is empty.
 """
 
 import pytest
@@ -41,6 +45,7 @@ def test_a_restarted_executor_keeps_the_shards_assigned_to_it_in_lost_entries():
         *only_n3_survives(behind_s=10.0, lost_s=15.0), crash, drain, lease_s=4.0, faults_s=22.0
     )
     assert count_recoveries(scenario) == 1
+    # No shard stops in the two leases after the loss, so e1 kept those that it got from e2.
     assert not shard_times(scenario, "stops", since=15.0, until=23.0)
 
 
@@ -51,4 +56,5 @@ def test_a_hung_stop_starts_no_recovery_after_a_restart_of_all_nodes(command):
     # `share` selects the shard to park.
     actions = [line(7.1, command, "e1 e2", share=n / 4) for n in range(4)]
     scenario = run_script(*hangs, *actions, line(12.0, "crash_all", span_s=0.1), has_disks=True)
+    # The nodes restarted from their disks and lost nothing, so a recovery would be a false alarm.
     assert count_recoveries(scenario) == 0

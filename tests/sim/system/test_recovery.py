@@ -5,6 +5,11 @@ main fault strikes at `FAULT_S`. In a *recovery*, the cluster has lost log entri
 ownership from the executors' claims. A *journal* is a node's log on disk. `line(time, kind,
 machines)` is one fault or operator action; `span_s` is its duration and `share` its severity or
 variant. A cordon or drain of "e1 e2" applies to e1, and a pin is to e2.
+
+The system has nodes n1 to n3, executors e1 to e3 and eight shards, and a lease of 2 s unless a test
+sets another. Its namespace is "jobs". Without `has_disks`, a node that restarts is empty. `spares`
+is how many of the `nodes` are not members at first, and `boots` counts the processes that a node
+has started. "transfer" makes the named node the leader.
 """
 
 import pytest
@@ -27,6 +32,7 @@ def run_script(*script, **config):
 def shard_times(scenario, verb, since=FAULT_S, until=18.0):
     """Return the times in a period at which a shard "starts" or "stops", as `verb` selects."""
     assert float(scenario.checker.lines[0].split()[0]) < since, "the history was truncated"
+    # A line of the history reads like "12.345678 e1.1 stops 3": time, process, verb and shard.
     lines = (text.split() for text in scenario.checker.lines)
     return [float(at) for at, *words in lines if verb in words and since < float(at) < until]
 
@@ -49,6 +55,8 @@ def test_old_journals_cause_one_recovery(lost_change, down_leases):
     lease_s = 4.0  # covers an election and a refused heartbeat
     # Copy the journals at 6 s. At `FAULT_S`, stop all nodes for `down_leases` leases and restart
     # them from the copies, which lack the change made at 7 s.
+    # For this fault, `span_s` is the age of the copies in leases, and the outage lasts `2 * share`
+    # leases.
     restore = line(FAULT_S - 6.0, "old_journals", span_s=6.0 / lease_s, share=down_leases / 2)
     scenario = run_script(restore, line(7.0, lost_change, "e1 e2"), has_disks=True, lease_s=lease_s)
     assert count_recoveries(scenario) == 1
@@ -71,6 +79,7 @@ def test_a_rolling_restart_withholds_no_assignments():
         _process, node = host.started_processes[-1]
         assert host.boots == 2
         # Only a restart of all nodes at once makes the leader withhold assignments for a lease.
+        # `hold_ends` would have the end of that period for each namespace.
         assert node.leader.restart.hold_ends == {}
 
 
@@ -81,6 +90,7 @@ def test_with_clocks_set_back_one_survivor_raises_the_epochs_of_unclaimed_shards
     crashes = [line(FAULT_S, "crash_executor", name) for name in ("e2", "e3")]
     scenario = run_script(*moves, *crashes, line(FAULT_S, "clocks_back", span_s=0.1))
     events = state_of(scenario).namespaces["jobs"].events
+    # This event records that the cluster raised its next epoch above those that e1 has seen.
     assert EventKind.EPOCH_FLOOR_RAISED in {event.kind for event in events}
 
 

@@ -4,6 +4,17 @@
 without its rule, and with no other faults. The system has nodes n1 to n3, executors e1 to e3,
 routers r1 and r2, and a lease of 2 s. Timing-dependent scripts list several seeds, of which one
 must fail.
+
+`BASE_CONFIG` turns the optional features off; `config.py` explains its fields. The keys of `CASES`
+are the names of rules. In the scripts:
+
+- "isolate_executor" and "isolate_node" cut a machine off from the (other) nodes, and "block_pair"
+  cuts one link.
+- "hang" and "slow" affect an executor's callbacks.
+- "lease" with a low `share` halves the lease in the policy.
+- "old_journals" copies the nodes' disks, and restarts the nodes from the copies `span_s` leases
+  later.
+- "crash_twice" kills an executor, and its next process `0.2 * share` seconds later.
 """
 
 import ast
@@ -103,6 +114,8 @@ CASES = {
     ),
     # A second process joins as e1 while the first still runs its shards.
     "supersession-wait": RuleCase([line(8.0, "twin_executor", "e1")]),
+    # Both sides allow for clock drift: the leader waits longer than the lease, and the executor
+    # ends it early.
     "lease-stretch": SKEWED_PAUSE,
     "lease-margin": SKEWED_PAUSE,
     # The leader changes while e1 is cut off but still has its lease.
@@ -125,6 +138,8 @@ CASES = {
         ],
         seeds=(2, 6, *range(20, 40)),
     ),
+    # A shard whose stop hangs is reassigned only after its own lease has run out, and the executor
+    # must be told that this lease is no longer renewed.
     "overdue-lease": HUNG_STOPS,
     "not-renewed": HUNG_STOPS,
     # A heartbeat arrives while the entry that ends its incarnation is still being committed.
@@ -292,4 +307,5 @@ def test_hung_stop_does_not_block_reassignment():
     for_ever = 1e6
     script = [line(9.9, "hang", "e1", span_s=1.0, share=for_ever), line(10.0, "drain", "e1 e2")]
     # With seed 2, the balancer later sends a shard back to e1, where its old stop still hangs.
+    # A shard that did not run again after the faults would be a violation.
     assert violation_of(RuleCase(script), seed=2) is None
