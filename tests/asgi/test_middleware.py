@@ -10,6 +10,13 @@ worker that receives a request, so via "b" the request is forwarded over a *link
 `pair.json(via, path)` and `pair.get(via, path)` send a GET, by default for `/k/x`. `pair.move("b")`
 moves "x" to worker "b". A worker declares an *outage* after `OUTAGE_S` without a current lease, and
 then fails requests instead of holding them.
+
+`/k/KEY` describes the request as the application saw it. Its "state" is what the middleware's
+`state` generator yielded for the shard, by default "state of KEY". `/digest` returns the SHA-256 of
+the body, `/bytes` returns `count` blocks of 250 bytes, and `/fail` raises `Misdirected`; each
+records its name. `/stream` endlessly sends "data: WORKER" and records "chunk". `/ws` echoes with
+the prefix "WORKER:" and records the close code. `/loop` and `/thread` use `cpu_s` of CPU time, on
+the event loop and in a thread.
 """
 
 import asyncio
@@ -143,6 +150,7 @@ async def test_a_clients_close_code_reaches_the_owner(pair):
 
 
 async def test_a_request_that_never_ends_is_cancelled_before_the_stop(fleet):
+    # `finish_timeout_s` is how long a shard's stop waits for requests in progress.
     await fleet.start("a", finish_timeout_s=0.1)
     slow = asyncio.create_task(fleet.get("a", "/k/x/slow"))
     await until(lambda: "begun" in fleet.events)
@@ -151,6 +159,7 @@ async def test_a_request_that_never_ends_is_cancelled_before_the_stop(fleet):
     await until(lambda: fleet.events == ["start", "begun", "ended", "stop"])
 
 
+# `timeout_s` is how long a request may wait for an owner. At 600, a wait would hang the test.
 async def test_a_parked_shard_gets_503_without_waiting(fleet):
     await fleet.start("a", timeout_s=600)
     await fleet.json("a")
@@ -168,6 +177,7 @@ async def test_a_shard_that_is_being_retired_is_created_again(pair, via):
     await until(lambda: "begun" in pair.events)
     await pair.operator.retire_shard(NAMESPACE, "x")
     await until(lambda: not pair.worker("a").executor.owned("x"))
+    # The slow request delays the retirement for 0.3 s more, and the new request arrives meanwhile.
     asyncio.get_running_loop().call_later(0.3, pair.gate.set)
     await asyncio.gather(slow, pair.json(via))
     assert pair.events == ["start", "begun", "ended", "stop", "start"]
@@ -197,6 +207,7 @@ async def test_a_stalled_event_loop_is_not_an_outage(fleet, monkeypatch):
     await fleet.start("a")
     monkeypatch.setattr(worker, "OUTAGE_S", 1.0)
     stalled = fleet.worker("a")
+    # Begin with a current lease, so that no earlier time counts toward an outage.
     await until(lambda: stalled._ticks_without_lease == 0)
     # Block the event loop for longer than OUTAGE_S, until the lease renewal is overdue.
     time.sleep(1.0)  # noqa: ASYNC251
@@ -233,6 +244,7 @@ async def test_an_evicted_worker_stops_its_shards_and_joins_again(pair):
 
 
 async def test_a_superseded_worker_takes_another_name(pair):
+    # Another executor joins under the name of worker "b". `id` serves as a callback without effect.
     async with Executor(pair.endpoints, namespace=NAMESPACE, name="b-0", on_start=id, on_stop=id):
         await until(lambda: pair.worker("b").executor.name == "b-1")
         assert (await pair.json("b"))["worker"] == "a"

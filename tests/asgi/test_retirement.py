@@ -2,6 +2,11 @@
 
 `pair` has web workers "a" and "b", of which "a" owns the key "x". `via` is the worker that receives
 a request. `events` records "start" and "stop" of each shard's state.
+
+`pair.json(via, path)` sends a GET, by default for `/k/x`, and returns the "shard" and "worker" that
+served it. `fleet` is the same harness before any worker starts; worker "b" joins as the executor
+"b-0". A shard is retired after `idle_shard_ttl_s` without use, or when it calls `finish()`.
+`max_shards` limits how many shards exist at once.
 """
 
 import asyncio
@@ -52,4 +57,5 @@ async def test_a_shard_that_calls_finish_while_starting_still_serves_the_request
     # With "b" cordoned, the shard must start on "a".
     await fleet.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
     assert (await fleet.json(via))["worker"] == "a"
+    # One start was enough: the shard was not retired and created again for the request.
     assert fleet.events == ["start"]

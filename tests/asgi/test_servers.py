@@ -3,6 +3,10 @@
 Most tests extract the example from its page and run it in the folder of the `servers` fixture. The
 README's example counts requests per key: `POST /count/KEY` returns the count and the PID of the
 worker process, as "worker". It saves a count to `counts.db` when the key's shard stops.
+
+`servers` starts and stops web server processes by name, and has their `urls` and `log`. `Nodes`
+runs coordinator nodes as processes, three by default. The `operator` fixture runs a single node
+instead.
 """
 
 import asyncio
@@ -135,6 +139,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
         operator = await stack.enter_async_context(Operator(nodes.urls))
         await nodes.start_all()
         servers.endpoints = ",".join(nodes.urls)
+        # The balancer takes no load off an executor whose utilisation is below `quiet_mark`.
         policy = {"balancer": {"quiet_mark": 0.001}}  # this traffic is too light for the default
         await operator.create_namespace("counts", kind="open", policy=policy)
         await start("a")
@@ -159,6 +164,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
                 await servers.stop(name)
                 await start(name)
                 await traffic.wait_until_served()
+            # Every key is now served by a new process.
             assert not before & traffic.owner_pids()
 
             # Kill the coordinator's leader.
@@ -222,6 +228,7 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
     async def has_two_workers():
         return len(await executors()) == 2
 
+    # The example responds with the key's count and the name of the executor that owns it.
     await count("first")
     await until(has_two_workers, within_s=60)
     names = await executors()
@@ -334,6 +341,7 @@ async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http
         servers.folder, servers.processes, size=1, has_tokens=True, has_tls=True, extra=extra
     )
     await nodes.start_all()
+    # This closes only the harness's HTTP client. The node keeps running.
     await nodes.close()
     servers.endpoints = nodes.urls[0]
     # A worker also looks up owners. With only the executor's token it fails, and names the remedy.

@@ -6,6 +6,11 @@ session cookie, the middleware sets its own, `sid-worker`.
 
 The first tests check this rewriting alone. The others run uvicorn workers with a real node; `via`
 is the worker that receives a request.
+
+`fleet.get(via, path)` and `fleet.json(via, path)` send a GET. Worker "b" joins as the executor
+"b-0". Besides `/session`, each worker has routes that reveal its name: `/plain` returns it,
+`/k/x/stream` sends "data: NAME", and `/k/x/ws` echoes with the prefix "NAME:". `/k/x/slow` adds
+"begun" to `fleet.events`, and returns the name once `fleet.gate` is set.
 """
 
 import asyncio
@@ -64,6 +69,7 @@ async def test_the_application_sees_its_original_session_id(value):
 async def test_a_deleted_cookie_names_no_worker(deletion):
     request = [("cookie", f"sid=w{TAG}~1; sid-worker=w{TAG}~2")]
     _, cookies, sent = await rewrite_headers(COOKIE, request, [("set-cookie", deletion)])
+    # The application sees no tag. Its deletion passes unchanged, and `sid-worker` is deleted too.
     assert cookies == ["sid=1"]
     assert sent == [deletion, "sid-worker=; Max-Age=0; Path=/; HttpOnly; SameSite=Lax"]
 
@@ -158,6 +164,7 @@ async def test_sessions_spread_over_workers_and_stay_there_after_a_scale_out(two
 @pytest.mark.long
 async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two_workers, monkeypatch):
     for name, cpu in (("a", 0.1), ("b", 0.95)):  # they share this process's CPU clock
+        # Turn the measurement off, and set the worker's CPU use by hand, in cores.
         monkeypatch.setattr(two_workers.worker(name).sessions, "sample", lambda: None)
         two_workers.worker(name).sessions._own.cpu = cpu
     assert {(await begin_session(two_workers, "a"))[0] for _ in range(10)} == {"a"}
@@ -166,6 +173,7 @@ async def test_a_worker_with_a_busy_core_gets_no_new_sessions(two_workers, monke
 @pytest.mark.long
 async def test_sessions_work_in_litestar_together_with_the_always_option(fleet):
     """`always=["cron"]` runs that shard without any request, on exactly one of the two workers."""
+    # This generator adds "start" to `fleet.events` each time a shard starts.
     state = fleet.state
 
     def build(name):
@@ -269,6 +277,7 @@ async def test_an_exit_finishes_requests_and_ends_streams(two_workers, via):
         stopping = asyncio.create_task(two_workers.stop("b"))
         assert (await socket.receive()).data == 1012  # close code: service restart
         assert await stream.read() == b"\n"
+    # The exiting worker gets no new session, but still finishes the slow request.
     assert (await begin_session(two_workers, "a"))[0] == "a"
     two_workers.gate.set()
     assert await slow == "b"
@@ -288,6 +297,7 @@ async def test_an_unreachable_worker_is_not_treated_as_gone(fleet):
     await start_worker(fleet, "b")
     headers = await begin_session_on(fleet, "b")
     await start_worker(fleet, "a", timeout_s=0.5)
+    # While "b" is registered but rejects requests, its session gets 503 instead of moving to "a".
     sessions = fleet.worker("b").sessions
     address, sessions.address = sessions.address, ""  # it rejects all requests
     response = await fleet.get("a", "/session", headers=headers)

@@ -7,6 +7,11 @@ The `fleet` fixture runs uvicorn workers in this process, and `events` records e
 
 A worker cancels a GET that has no response after `POLL_GRACE_S`, and a response of unknown length
 after `STREAM_GRACE_S`. `pair` is a `fleet` with workers "a" and "b", of which "a" owns the key "x".
+
+`fleet.start("a", ...)` passes its options to the middleware, where `finish_timeout_s` limits how
+long a stop waits for requests. `fleet.get(via, path)` and `fleet.json(via, path)` send a GET to the
+worker `via`, by default for `/k/x`, which creates the shard "x". `fleet.move("b")` hands "x" to
+worker "b". `/stream` never ends, and its client gets `ClientPayloadError` if it is cut off.
 """
 
 import asyncio
@@ -56,6 +61,8 @@ async def test_a_move_ends_long_polls_and_waits_for_writes(fleet, monkeypatch):
 @pytest.mark.long
 async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, monkeypatch):
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 2.0)
+    # 60 shards stop two at a time. If each waited 2 s for its stream, the exit would run out of
+    # time before all had stopped.
     await fleet.start("a", max_concurrent_callbacks=2)  # one wait per stop would take 60 s
     urls = [fleet.url("a", f"/k/{key}/stream?kind=application/x-ndjson") for key in range(60)]
     streams = await asyncio.gather(*map(fleet.http.get, urls))
@@ -77,6 +84,7 @@ async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fa
     await fleet.json("a")
     fleet.worker("a")._leave()  # as a signal does, before the server closes its socket
     await asyncio.sleep(0.3)
+    # The readiness probe fails at once, while the shard still serves.
     assert (await fleet.get("a", "/readyz")).status == 503
     assert (await fleet.json("a"))["worker"] == "a"
     await until(lambda: "stop" in fleet.events)
@@ -86,6 +94,7 @@ async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fa
 @pytest.mark.long
 async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(pair, monkeypatch):
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
+    # How long this worker lets a GET go without a response before it cancels it.
     pair.worker("b").shards.limits.poll_s = 0.1
     poll = asyncio.create_task(pair.get("b", "/k/x/slow"))
     stream = await pair.http.get(pair.url("b", "/k/x/stream?kind=application/x-ndjson"))

@@ -8,6 +8,12 @@ times the mean until it is at 1.10 times. A *snapshot* here is a CSV file of sha
 `fleet_of([6, 3], [5])` has two executors: the first runs `a0` with load 6 and `a1` with load 3, and
 the second runs `b0`. `run(rule, fleet)` repeats cycles until nothing moves, and `hottest` is the
 highest executor load. A *guarded* Uber rule skips a move that would overload its target.
+
+`Uber` and `Mergify` are named after the companies that published the rules. `Ours` is the product's
+planner, and `Hashing` keeps the hashed placement from which all methods start. Our planner starts
+when a move would close a load gap of `start_gap` times the mean load, and continues down to
+`stop_gap`. It takes no load off an executor at or below `quiet_mark`. `high_mark` is the highest
+acceptable utilisation.
 """
 
 import gzip
@@ -164,6 +170,7 @@ def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
     assert (shipped["quiet_mark"], shipped["high_mark"]) == (0.65, 0.75)
     rules = [
         Ours(shipped["start_gap"], shipped["stop_gap"], quiet_mark=65.0),
+        # `mean=1.0` makes the thresholds absolute loads. A move must gain at least 2.
         Mergify(high=75, low=65, improvement=2, mean=1.0),
     ]
     ours, theirs = (run(rule, hashed_fleet("mergify_like.csv", processes)) for rule in rules)
@@ -175,6 +182,8 @@ def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
 
 @pytest.mark.long
 def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
+    # Hourly loads from real flight data. The replay smooths them over `horizon_h` hours, and leaves
+    # a moved shard in place for `cooldown_h` hours.
     series = replay.read_flights()
     # The excess is how far the hottest executor is above the best possible, on average.
     uber_excess, _ = replay.replay(series, Uber(), horizon_h=72, cooldown_h=0)

@@ -3,6 +3,12 @@
 `window(url)` opens a browser `tab`; its `page` is Playwright's, and `errors` collects console
 errors. The shared `fleet` has three nodes, 6 executors and 90 shards, with balancing off. `#map` is
 the canvas that draws each executor's shards, and `#chart` is the history of utilisation.
+
+Its namespace is "flights", with executors "executor-1" to "executor-6" and shards "route-000" to
+"route-089". `fleet.get(path)` returns the API's JSON. `text(tab, selector)` reads an element, and
+`table(tab, id)` reads a table as {first cell: {heading: text}}. `screenshot` only saves a picture
+on request, and checks nothing. `Keys` writes a tokens file, and `running` starts nodes in this
+process. `axe` is the source of the accessibility checker axe-core.
 """
 
 import asyncio
@@ -191,8 +197,10 @@ async def test_request_rate_is_bounded(window: OpenPage, fleet: Fleet):
     started_at = time.monotonic()
     await asyncio.sleep(10.0)
     # Three requests every 2 s, three every 5 s, and the rest less often.
+    # That is a little over two requests per second, and the limit is four.
     assert len(requested) < 4 * (time.monotonic() - started_at), requested
     assert len([item for item in requested if "wait=" in item]) <= 2  # long polls
+    # The page never downloads the list of shards.
     assert not any("/shards" in item for item in requested)
 
 
@@ -241,7 +249,7 @@ async def test_the_map_chart_search_and_all_controls_work_by_keyboard(
     assert tab.errors_except("404") == []  # from the search for no-such-shard
 
 
-async def test_user_supplied_names_stay_text(window: OpenPage, fleet: Fleet):
+async def test_html_in_a_shard_key_is_shown_as_text(window: OpenPage, fleet: Fleet):
     name = "<img src=x onerror=document.title='owned'>"
     await fleet.operator.declare_shards(NAMESPACE, [name])
     await fleet.operator.drain_shard(NAMESPACE, name, reason="<b>&amp; why</b>")

@@ -2,6 +2,11 @@
 
 The page asks every node for its health. The faults here are a tokens file that cannot be reloaded,
 tokens that differ between nodes, and replicas whose state has diverged.
+
+`running(*settings_of(3))` runs nodes n1 to n3 in this process, and `window(url)` opens a browser
+tab. `Keys` writes a tokens file, which nodes reload when it changes; `shared["wall"]` is the secret
+of the token named "wall". A node is *outvoted* if a majority has another state. Requests without an
+accepted token log a 401 in the console, which the tests allow.
 """
 
 import asyncio
@@ -51,6 +56,7 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
         await wait_for_health(tab, "no faults", "no faults", "no faults")
         assert await tab.page.is_visible("#nodes")
 
+        # n3 refuses to reload an empty tokens file.
         n3_tokens.write_text("")
         await wait_for_health(tab, "no faults", "no faults", "reload refused")
         await tab.page.wait_for_selector("#banner:has-text('Faults on n3.')")
@@ -58,6 +64,8 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
         await screenshot(tab.page, "refused-reload-narrow")
 
         n3_tokens.write_text(shared.path.read_text())
+        # n3's file is valid again, but only n1 and n2 get a new token. Each node's row then names
+        # the nodes whose tokens differ from its own.
         shared.add("new", role="viewer")
         await wait_for_health(tab, "tokens than n3", "tokens than n3", "tokens than n1, n2")
         assert tab.errors_except("401") == []
@@ -71,8 +79,11 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
 async def test_divergence_is_shown(
     window: OpenPage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, screenshot: Screenshot
 ):
+    # Nodes compare their states every second.
     monkeypatch.setattr(divergence, "INTERVAL_S", 1.0)
     monkeypatch.setattr(divergence, "RETRY_S", 0.2)
+    # One log entry expires only 4 of the 8 pins that are due below. With the bug, a node that
+    # restarted from a snapshot picks other pins than the rest.
     monkeypatch.setattr(expiry, "EXPIRED_MAX", 4)
     cluster = Cluster(tmp_path)
     try:
@@ -90,6 +101,8 @@ async def test_divergence_is_shown(
 
 async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: OpenPage):
     async with running(*settings_of(3)) as nodes:
+        # The nodes advertise 127.0.0.1. A page opened as localhost cannot ask the other nodes, and
+        # names the URL to use instead.
         tab = await window(nodes[0].settings.api_url.replace("127.0.0.1", "localhost"))
         await tab.page.wait_for_selector("#advice:has-text('check the other nodes')")
         await wait_for_health(tab, "no faults", "unknown", "unknown")

@@ -3,6 +3,12 @@
 The tests share a real cluster. Pool `eu` has 17 shards and room for 10 + 4. The default pool runs
 the 16 `us` shards, and the 2 of the empty pool `batch`. The only shard of `acme` has nowhere to
 run. Its key, and one zone's name, contain HTML that the page must show as text.
+
+`window(url)` opens a browser tab, and `table(tab, id)` reads a table as {first cell: {heading:
+text}}. Every shard counts as 100 units of memory. With `when_empty: anywhere`, a pool's shards may
+run elsewhere while it has no executor. "Needed" is the number of executors that a pool's shards
+require under the ceilings and the policy's highest utilisation, and "Waiting" counts its shards
+without room.
 """
 
 import asyncio

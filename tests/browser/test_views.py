@@ -3,6 +3,11 @@
 The tests cover labels, utilisation bars, colours, sorting, narrow screens and right-to-left keys.
 `#map` is the canvas with one column per executor. `LOADS` gives each executor's shards and their
 loads; with a capacity of 2, the utilisation of `e1` is 0.7 / 2 = 0.35.
+
+`create_with_loads` creates a namespace with each shard pinned to its executor, and returns its API
+path. `window(url)` opens a browser tab, `table(tab, id)` reads a table as {first cell: {heading:
+text}}, and `overflowing(tab)` lists the elements that are wider than their box. `axe` is the source
+of an accessibility checker. `high_mark` is the policy's highest acceptable utilisation.
 """
 
 from collections.abc import AsyncIterator
@@ -107,6 +112,10 @@ async def test_column_labels_are_centered(window: OpenPage, url: str):
 async def test_bars_are_scaled_to_capacity(
     window: OpenPage, api: ApiClient, *, capacity, high_mark, loads, widths, warnings
 ):
+    """A full bar is the capacity, or else `high_mark`. Without either, there are no bars.
+
+    `warnings` counts the bars that are marked for exceeding `high_mark` or the capacity.
+    """
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
     name = (await create_with_loads(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
     tab = await open_dashboard(window, f"{api.base}/#ns={name}")
@@ -137,6 +146,7 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
     assert drawn == pytest.approx(expected, abs=8)  # the tint's transparency rounds the colour
     await screenshot(tab.page, f"views-{'dark' if dark else 'light'}")
     await tab.page.focus("#map")
+    # Move to the last column, that of the drained executor.
     for _ in LOADS:
         await tab.page.keyboard.press("ArrowRight")
     assert await text(tab, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
@@ -243,6 +253,7 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
         await operator.pause_balance(name, reason=f"{HEBREW}: 3 - 4")
     await tab.page.wait_for_selector("#tile-balancer-more:has-text('3 - 4')")
     await tab.page.focus("#map")
+    # Select the shard with the Hebrew key in the column of `e1`.
     for key in ("ArrowRight", "ArrowUp", "ArrowUp"):
         await tab.page.keyboard.press(key)
     assert HEBREW in await text(tab, "#map-readout")

@@ -4,6 +4,12 @@ The `shardctl` fixture runs the command against a real node, in a namespace of t
 `serving` replaces that node with a server that returns the given responses in order.
 `Terminal(text)` is a terminal on which the user types `text`, and `events list --orders` lists only
 operator actions.
+
+A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
+(`err`). `callback_log.executor(..., "e1")` is a real executor on the host "host-e1", and its
+`running()` has the shards that it has started. `ok(body)` and `problem(status, reason)` are a
+success and an error for `serving`, which repeats its last response. In a shard's view, "releasing"
+means that a handoff to the executor `next` is in progress.
 """
 
 import asyncio
@@ -35,6 +41,7 @@ async def test_undo_of_the_latest_action_requires_confirmation(
         # Without a terminal, `undo` names the action and refuses.
         unconfirmed = await shardctl("undo")
         assert unconfirmed.status == cli_errors.USAGE
+        # The action is described with its reason and its author, here the client's address.
         assert "shard_pinned of a to e1 (wrong), by 127.0.0.1" in unconfirmed.err
         # A declined prompt and a dry run both leave the pin in place.
         monkeypatch.setattr("sys.stdin", Terminal("no\n"))
@@ -103,6 +110,7 @@ async def test_a_dry_run_shows_moved_load_and_remaining_headroom(
         as_json = await shardctl(
             "executor", "drain", "e1", "--reason", "x", "--dry-run", "-o", "json"
         )
+        # "room" describes the executors that would remain.
         assert as_json.json["room"]["executors"] == 1
 
 
@@ -163,6 +171,7 @@ async def test_wait_follows_a_move_a_pin_a_drain_and_an_undrain_to_their_end(
 
 async def test_wait_exits_with_a_conflict_if_the_move_is_cancelled():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
+    # The move is accepted and in progress. After an election, the shard is back with its owner.
     unmoved = {"key": "a", "state": "owned", "executor": "e1"}
     async with serving(
         ok(releasing), ok(releasing), problem(503, "no_leader"), ok(unmoved)
@@ -232,6 +241,7 @@ class StopWatchingError(Exception):
 
 
 async def test_watch_refreshes_on_events(cluster, namespace, operator, monkeypatch):
+    # Without an event, the next redraw would come too late for the timeout below.
     monkeypatch.setattr("shard_coordinator.cli.session.WATCH_WAIT_S", 20.0)
     await operator.declare_shards(namespace, ["a"])
     states = []
@@ -248,7 +258,7 @@ async def test_watch_refreshes_on_events(cluster, namespace, operator, monkeypat
     assert states == ["vacant", "parked"]
 
 
-async def test_a_watch_outlives_an_outage():
+async def test_a_watch_retries_after_a_503_and_then_draws():
     responses = (problem(503, "no_leader"), ok({"events": [], "cursor": "c:1"}))
     async with serving(*responses) as node, Operator([node.url], timeout_s=0.1) as operator:
 

@@ -3,6 +3,10 @@
 The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
 `callback_log.executor` is a real executor on the host `host-NAME`. Where a healthy node would not
 give the response that a test needs, `serving` returns it.
+
+A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
+(`err`). `Terminal(text)` is a terminal on which the user types `text`. `events list --orders` lists
+only operator actions, and `shard drain` parks a shard. The namespace has balancing off.
 """
 
 import asyncio
@@ -73,6 +77,7 @@ async def test_a_dry_run_changes_nothing(shardctl):
 
 
 async def test_a_policy_that_has_changed_meanwhile_is_a_conflict(shardctl, namespace):
+    # `--if-version` applies the change only if the policy is at that version, which it is not.
     change = ("namespace", "update", namespace, "--set", "lease_ttl_s=5", "--if-version", "99")
     assert (await shardctl(*change)).status == cli_errors.CONFLICT
 
@@ -134,6 +139,7 @@ async def test_waiting_for_a_drain_that_cannot_end_times_out(
             *("--wait", "--timeout", "0.6"),
         )
     assert late.status == cli_errors.WAIT_TIMED_OUT
+    # e1 is the only executor, so its shard has nowhere to go. The drain outlasts the command.
     assert "blocked (no_target)" in late.err
     assert "continues" in late.err
 

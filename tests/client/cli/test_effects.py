@@ -3,6 +3,11 @@
 A dry run gives the same warnings as the real run, a destructive restore asks first, and an import
 that fails midway says how far it got. The `shardctl` fixture runs the command against a real node,
 in a namespace of the test's own.
+
+A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
+(`err`). `CallbackLog().executor` is a real executor. `Terminal(text)` is a terminal on which the
+user types `text`. The namespace has a lease of 1.5 s and balancing off, and the cluster has one
+node. `backup abandon` ends an unfinished restore.
 """
 
 import asyncio
@@ -92,6 +97,7 @@ async def test_a_repeated_action_replaces_the_expiry_only_once_every_node_is_upg
     args = ("executor", action, "--host", "h1", "--reason", "r")
     await shardctl(*args, "--expires-in", "1h")
     result = await shardctl(*args)  # without an expiry
+    # The node's only drain or cordon. Its `until_ms` is the expiry.
     (record,) = getattr(node.store.state.namespaces[namespace], f"{action}s").values()
     assert result.status == 0
     has_lost_expiry = record.until_ms is None
@@ -110,7 +116,7 @@ async def test_an_action_on_an_executor_that_left_can_be_ended(
             assert (await shardctl("executor", f"un{action}", "e1", *options)).status == expected
 
 
-async def test_a_shard_that_is_being_deleted_is_not_skipped_silently(
+async def test_declaring_or_importing_a_shard_that_is_being_deleted_reports_the_conflict(
     shardctl, cluster, namespace, tmp_path
 ):
     (file := tmp_path / "shards.csv").write_text("key\na\n")
@@ -164,6 +170,7 @@ async def test_only_a_terminal_asks_before_a_destructive_restore(
         monkeypatch.setattr("sys.stdin", Terminal(typed))
     result = await restore(*options)
     assert result.status == status
+    # The destructive step is printed exactly once, whether or not the command asks.
     assert result.err.count(f"! {namespace}: delete pools: eu\n") == 1
     assert ((await shardctl("pool", "show", "eu")).status == 0) == keeps_pool
 

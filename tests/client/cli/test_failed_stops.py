@@ -2,6 +2,10 @@
 
 Such a shard may not have saved its state, so the command exits with STOP_FAILED. The `shardctl`
 fixture runs the command against a real node, in a namespace of the test's own.
+
+`callback_log.executor(..., "e1")` is a real executor on the host "host-e1", and its `running()` has
+the shards that it has started. A result has the exit code (`status`), stdout (`out`, also as
+`lines` and `json`) and stderr (`err`). `balance now` asks the balancer for an immediate rebalance.
 """
 
 import asyncio

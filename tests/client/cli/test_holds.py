@@ -3,6 +3,10 @@
 The tests cover `balance now` (an urgent rebalance), load that is too light to balance, an executor
 that is backed off after failed starts, and executors without a declared capacity. The `shardctl`
 fixture runs the command against a real node, in a namespace of the test's own.
+
+A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
+(`err`). `callback_log.executor` is a real executor. In the balance view, `urgent` describes a
+requested rebalance until it ends, and `hottest` is the highest utilisation.
 """
 
 import aiohttp
@@ -86,12 +90,13 @@ async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metri
         assert "failed starts: e2" in check.out
         assert "failed starts: e2" in (await shardctl("balance", "status")).out
         text = await metrics(cluster)
+        # The metric is 1 for the kind of hold that applies, and 0 for another kind.
         assert f'hold{{kind="backed_off",namespace="{namespace}"}} 1.0' in text
         assert f'hold{{kind="skipped",namespace="{namespace}"}} 0.0' in text
 
 
 @pytest.mark.parametrize("options", [{}, {"capacity": 2.0}], ids=["no capacity", "capacity"])
-async def test_percentages_need_a_declared_capacity(
+async def test_load_is_printed_as_a_percentage_only_if_a_capacity_is_declared(
     shardctl, cluster, operator, namespace, callback_log, *, options
 ):
     async def start(shard):

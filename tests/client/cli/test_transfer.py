@@ -1,6 +1,10 @@
 """`shardctl shard import`, `shard export` and `backup` preserve shards, owners, loads and pins.
 
 The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
+
+A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
+(`err`). In the imported file, `executor` is the *preferred owner*: an unassigned shard waits for
+it, while a running shard stays where it is. With `pinned`, the shard is pinned there instead.
 """
 
 import pytest
@@ -59,6 +63,7 @@ async def test_deleted_namespace_is_restored(shardctl, operator, namespace, shar
     assert "use --only" in (await shardctl("backup", "restore", file)).err
     assert "3 shards" in (await shardctl("backup", "restore", file, "--only", namespace)).err
     assert (await shardctl("shard", "export")).out == SHARDS
+    # `abandon` ends a restore that was interrupted. It also succeeds after a complete one.
     assert "ended the restore" in (await shardctl("backup", "abandon", "--yes")).err
 
 

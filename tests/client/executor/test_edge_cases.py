@@ -5,6 +5,12 @@
 fake records the `heartbeats`, `polls`, `acks` and deregistrations (`left`) that it receives.
 `fake.clock.skip` advances the lease's clock without running timers, like a paused process.
 `callback_log.of("a")` lists the (executor, callback) pairs of shard "a" in order.
+
+While `fake.heartbeat_error` or `fake.poll_error` is set, it is the response to every such request.
+The assignment (5, "release") asks the executor to stop the shard and acknowledge that.
+`executor.running()` maps each started shard to its epoch. `callback_log.shards["e1", "a"]` is the
+latest `Shard` handle that the executor "e1" got for "a". Its `may_act()` says whether the executor
+may work on the shard now. `callback_log.lines` has every callback as (executor, callback, key).
 """
 
 import asyncio
@@ -34,6 +40,8 @@ async def test_the_lease_starts_at_the_send_time_despite_a_late_response(fake, c
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) >= count_before + 3)
         # The 3 s that the response took are already used up.
+        # The executor also shortens its lease by the fraction `CLOCK_ERROR`, to allow for clock
+        # drift.
         assert 5.0 < shard.lease_left_s <= TTL_S * (1 - CLOCK_ERROR) - 3.0
 
 
@@ -67,10 +75,12 @@ async def test_an_expired_incarnation_rejoins_as_a_new_one(fake, callback_log):
         fake.assign(a=(9, "run"))
         fake.heartbeat_error = None
         await until(lambda: executor.running() == {"a": 9})
+        # The new incarnation's first heartbeat joins afresh and claims no shards.
         fresh = next(b for b in fake.heartbeats if b["incarnation"] == executor.incarnation)
         assert (fresh["joining"], fresh["sequence"], fresh["shards"]) == (True, 1, {})
         assert callback_log.of("a") == [("e1", "start"), ("e1", "stop"), ("e1", "start")]
         assert not shard.may_act()
+        # The old handle stays invalid, and only the one from the second start may act.
         assert callback_log.shards["e1", "a"].may_act()
 
 
@@ -138,6 +148,7 @@ async def test_an_internal_error_after_a_callback_ends_the_executor(
 ):
     async def run_executor():
         async with fake.executor(callback_log) as executor:
+            # Simulate a bug in the kit's handling of a finished callback.
             runner = executor._components.runner
             feed = runner.feed
 

@@ -6,6 +6,12 @@ The lease is 1.5 s. It is SUSPENDED while renewals are late, and LOST when shard
 the callbacks received.
 
 The *body* is the code inside `async with executor`. A *hung* callback is one that does not return.
+
+`executor.running()` maps each started shard to its epoch. A handle's `may_act()` says whether its
+executor may work on the shard now. `new_executor("e1")` has the host "host-e1" and the address
+"e1:80". `on_lease` is called with each new lease state. Balancing is off, and a release times out
+after 1 s. `cluster.advance`, `until` and `settle` let virtual time pass: for a duration, until a
+condition holds, and for pending work.
 """
 
 import asyncio
@@ -168,6 +174,7 @@ async def test_plain_callbacks_run_in_threads(new_executor, callback_log, operat
     async with new_executor("e1", **plain) as executor:
         await until(executor.running)
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    # The names of the threads in which the callbacks ran.
     assert callback_log.threads == {"shard-callback"}
 
 
@@ -227,6 +234,7 @@ async def test_max_concurrent_callbacks_limits_starts_and_stops(new_executor, op
 async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
     new_executor, callback_log, operator, namespace
 ):
+    # With `warmup`, the target of a handoff runs `on_prepare` while the owner still serves.
     await operator.change_policy(namespace, {"handoff": {"warmup": True}})
     await operator.declare_shards(namespace, ["a"])
 
@@ -459,6 +467,7 @@ async def test_an_evicted_executor_stops_its_shards_and_raises(
         await body()
     assert closed.value.cause == "evicted"
     assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    # The executor cancelled the body to end it, and has withdrawn that cancellation.
     assert asyncio.current_task().cancelling() == 0
 
 

@@ -1,4 +1,9 @@
-"""Leader changes in a real three-node cluster do not affect executors and routers."""
+"""Leader changes in a real three-node cluster do not affect executors and routers.
+
+`three_nodes` runs the nodes in this process. `callback_log.lines` records each start and stop as
+(executor, callback, key), and `on_lease` reports each new lease state. `len(router)` is the number
+of shards in the router's table.
+"""
 
 import asyncio
 

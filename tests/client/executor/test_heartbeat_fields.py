@@ -2,6 +2,10 @@
 
 The `starting` field is newer than the released API, so an executor must stop sending it to a leader
 of an older release. The tests run a real node on virtual time.
+
+`starting` lists the shards whose start is queued or running. A node that knows the field says so
+with `accepts_starting` in its response. A `LoadRecorder` measures load in CPU cores, and so implies
+a capacity of one core. `on_lease` is called with each new lease state; the default lease is 10 s.
 """
 
 import asyncio

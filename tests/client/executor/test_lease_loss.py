@@ -6,6 +6,12 @@ but none start. Any sign of a working coordinator makes it LOST instead, and the
 `fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 `fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
 `fake.clock.skip` advances the lease's clock without running timers, like a paused process.
+
+`fake.is_down` refuses all connections. While `fake.heartbeat_error` or `fake.poll_error` is set, it
+is the response to every such request. A lease is SUSPENDED while renewals are late.
+`callback_log.of("a")` lists the (executor, callback) pairs of shard "a" in order.
+`callback_log.shards["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
+Its `may_act()` says whether the executor may work on the shard now.
 """
 
 import asyncio
@@ -128,6 +134,7 @@ async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbe
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.heartbeat_error = response
+        # 304 means no change. The contact header is the time since the node heard from a leader.
         fake.poll_error = Response(304, {"x-revision": "2", **contact})
         await asyncio.sleep(1.1 * TTL_S)
         assert executor.lease_state is state

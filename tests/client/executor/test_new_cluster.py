@@ -5,6 +5,13 @@ that still run. `last_held` in a heartbeat lists those that stopped when the lea
 
 `fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 `fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+
+The fake begins as cluster "c1", and records the `heartbeats` and `polls` that it receives.
+`fake.is_down` refuses all connections, and `fake.clock.skip` advances the lease's clock.
+`executor.running()` maps each started shard to its epoch. `callback_log.shards["e1", "a"]` is the
+latest `Shard` handle that the executor "e1" got for "a". Its `may_act()` says whether the executor
+may work on the shard now. The last test uses a real node instead, where `cut` partitions an
+executor and `owned(key)` is a shard's handle, or None.
 """
 
 import asyncio
@@ -100,6 +107,8 @@ async def test_last_held_is_reported_until_assignments_arrive(fake, callback_log
         fake.is_down = False
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) > count_before + 5)
+        # Nothing runs, so heartbeats claim no shards, but name those that were held and their
+        # epochs.
         for heartbeat in fake.heartbeats[count_before + 1 :]:
             assert (heartbeat["shards"], heartbeat["last_held"]) == ({}, {"a": 5, "b": 6})
         fake.assign(a=(50, "run"), b=(60, "run"))

@@ -2,6 +2,10 @@
 
 A long poll waits 5 s by default. With a long lease it waits up to a sixth of the handoff's release
 timeout, and at most 20 s. The tests run on virtual time.
+
+The *release timeout* is how long an owner may take to stop a shard in a handoff. The tests observe
+polls by wrapping `calls.assignments`, which builds each poll's request. `LocalCluster` is a real
+node, and `FakeCoordinator` answers every poll with its `poll_error`.
 """
 
 import asyncio
@@ -67,6 +71,7 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(
         times.append(asyncio.get_running_loop().time())
         return assignments(*args, **options)
 
+    # The namespace "new" has a claim window as long as its lease, so it rejects every poll below.
     async with LocalCluster() as cluster:
         await cluster.operator().create_namespace("new", kind="open", policy={"lease_ttl_s": 40})
         monkeypatch.setattr(calls, "assignments", record_time)

@@ -13,6 +13,12 @@ permission to act from a shard that is still starting.
 5. `Start("a", 5)` and the other actions also take a key and an epoch. `CallbackEnded("a")` ends the
 callback that is in progress for "a"; a second argument is its error. `feed` returns only the
 actions of its last event. `running_driver()` already runs "a" under epoch 5.
+
+A shard's desired state is "run", "release" (stop it and acknowledge) or "prepare" (warm it up for a
+handoff); an entry with "run" is a *grant*. `Renewed(cursor(3))` is a heartbeat response at revision
+3. `TimePassed` lets the reconciler act on `driver.now`, and `wake_at()` is when it next needs that.
+`Leaving` begins the executor's exit. `live_count` counts the shards that are prepared, running or
+in a callback. `reconciler.cursor` is None until assignments are accepted under the current lease.
 """
 
 import sys
@@ -312,6 +318,7 @@ def test_an_overdue_notice_that_is_older_than_the_grant_is_ignored():
 def test_a_late_renewal_stops_overdue_shards_and_starts_none():
     driver = running_driver()
     driver.feed(Suspended())
+    # `is_late`: the response took so long that the lease is still suspended.
     assert driver.feed(Renewed(cursor(3), overdue=frozenset({"a"}), is_late=True)) == [Stop("a", 5)]
     assert driver.feed(assigned(4, a=(6, "run"), b=(7, "run"))) == []
     assert driver.feed(CallbackEnded("a")) == [ack_released("a", 5)]
@@ -548,6 +555,7 @@ def test_a_prepared_shard_stays_warm_while_its_owner_releases_it():
     driver = connected_driver(has_prepare=True)
     driver.feed(assigned(2, a=(5, "prepare")), CallbackEnded("a"))
     assert driver.feed(assigned(3)) == []
+    # A prepared shard that is no longer assigned is kept for `PREPARED_LINGER_S`.
     driver.now = PREPARED_LINGER_S - 0.1
     assert driver.feed(TimePassed(), assigned(4, a=(6, "run"))) == [Start("a", 6)]
 
@@ -698,7 +706,7 @@ def test_an_assignment_blocked_by_a_hung_stop_fails(is_closed):
         )
     # The shard is assigned again, but cannot start while its stop runs.
     assert driver.feed(assigned(4, a=(9, "run"))) == []
-    assert driver.reconciler.wake_at() == 10.0  # one lease, which is longer than HUNG_STOP_S
+    assert driver.reconciler.wake_at() == 10.0  # a stop counts as hung after one lease
     driver.now = 10.0
     assert driver.feed(TimePassed()) == [ack_failed("a", 9, HUNG_STOP)]
     assert driver.reconciler.wake_at() is None

@@ -5,6 +5,11 @@ The recorder charges CPU time to the shard whose `busy(key)` block is open. The 
 
 `fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 `fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+
+The executor is in the namespace "jobs". `fake.heartbeats` has the bodies received, and
+`fake.is_down` refuses connections. A test simulates work by advancing both wall time
+(`fake.clock.skip`) and CPU time (`clocks.cpu_s`) inside a `busy` block. `recorder.take(namespace)`
+returns and resets the CPU time that has not been collected yet.
 """
 
 import asyncio
@@ -79,7 +84,7 @@ async def test_cpu_time_from_a_failed_heartbeat_is_reported_in_a_later_one(fake)
         assert max(reported_loads(fake, count_before, "a")) > 0.5  # 1 s of CPU in about 1.1 s
 
 
-async def test_executors_of_one_process_share_a_recorder(fake):
+async def test_cpu_time_is_reported_once_if_two_executors_share_a_recorder(fake):
     clocks = ManualClocks(fake.clock)
     async with (
         fake.executor(recorder=clocks.recorder) as executor,

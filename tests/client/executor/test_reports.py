@@ -3,6 +3,11 @@
 A *report* is a heartbeat that lists the shards and their loads. While nothing changes, one is due
 every 10 s, which is every fifth heartbeat. Each test has one executor with four shards of load 0.1,
 and a real node on virtual time.
+
+The shards are "0" to "3", and the executor is "a". `backlog` is the user's figure for queued work,
+and `loads` is a callback that returns the load of each shard. `shard.in_use()` marks a shard as
+serving a connection. `cluster.elect` simulates an election, and `cluster.forget` the loss of all
+state.
 """
 
 import asyncio
@@ -91,6 +96,7 @@ async def test_a_small_change_is_averaged_into_the_periodic_report():
         await asyncio.sleep(4.5)
         loads_by_key["0"] = 1.0
         await service.cluster.until(lambda: service.reported_totals)
+        # The report was the usual fifth heartbeat, so the change caused no early one.
         assert len(service.sent) == 5
         # The load was 1.05 for about half of the period, and 1.0 for the rest.
         assert 1.005 < service.reported_totals[0] < 1.045

@@ -11,6 +11,11 @@ The node is a `LocalCluster`: `down()` and `up()` bracket an outage, `elect()` s
 election, and `until(condition)` advances time until the condition holds, or fails after a limit.
 `executor.owned(key)` is the shard's handle while it may act, and otherwise None. An exit stops the
 most recently used shards first.
+
+`Switchboard.call(key, local, forward)` waits for the shard's owner, and runs `local` if that is
+this process. The namespace is "test". `drain_shard` parks a shard, and `shard.finish()` retires it.
+`cluster.owners()` maps each assigned shard to its executor. `leave_timeout_s` is the time that an
+executor has to exit, and `idle_shard_ttl_s` the time after which an unused shard is retired.
 """
 
 import asyncio
@@ -196,6 +201,7 @@ async def test_both_halves_of_a_plain_generator_share_a_thread_and_a_context():
         # The first four stops wait for each other, which proves that they run concurrently.
         if next(stop_numbers) < 4:
             barrier.wait(30)
+        # SQLite raises in another thread, and `variable.reset` raises in another context.
         database.close()
         saved.append(variable.get())
         variable.reset(token)
@@ -231,6 +237,7 @@ async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(ca
         a.owned("0").touch()  # the most recently used shard stops first
     assert sorted(saved) == list("12345")
     hung_save_may_end.set()
+    # The other stops moved to another thread, with a warning. Only the hung shard is unsaved.
     assert "stop_changes_thread" in caplog.text
     assert "shards_not_saved executor=a keys=['0']" in caplog.text
 

@@ -4,6 +4,12 @@
 `fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
 `fake.left` records deregistrations. `callback_log.of("a")` lists the (executor, callback) pairs of
 shard "a" in order.
+
+The fake also records `heartbeats`, and in `acks` the releases that the executor acknowledges.
+`fake.heartbeat_error` is the response to every heartbeat while it is set. `leave_timeout_s` limits
+the time to exit, and the *body* is the code inside `async with executor`.
+`callback_log.shards["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
+Its `may_act()` says whether the executor may work on the shard now.
 """
 
 import asyncio

@@ -9,6 +9,10 @@ An empty result therefore means that no exit is proven. A record is valid only i
 to which it was written, and under the same kernel boot ID, because a copy is unlocked even while
 its process lives. `write` takes the lock if it can, and moves to a new file if its own was
 replaced.
+
+`new_lock("e2", "i2")` is the lock of executor "e2", held by its incarnation "i2", in the file
+`jobs+e2.lock`. `take()` tries to acquire a lock. After that, `predecessor` is the dead incarnation
+that the file recorded, or "" if there is none.
 """
 
 import fcntl
@@ -93,6 +97,7 @@ def test_siblings_differ_only_in_their_final_number(new_lock):
     for name in ("a.b-0", "a.b-12", "axb-1", "a.b-1-1", "other-1"):
         new_lock(name, "dead").close()
     new_lock("a.b-3", "dead", namespace="other").close()
+    # Its own name, other stems and other namespaces do not count. The dot is no wildcard.
     assert new_lock("a.b-0").exited_siblings() == {"a.b-12": "dead"}
 
 

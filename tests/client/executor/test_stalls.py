@@ -3,6 +3,11 @@
 No shard may act after that, even one whose start is still running. The executor talks to a
 `FakeCoordinator` with a lease of 0.3 s, and `virtual_time.skip` simulates the stall.
 `fake.assign(a=(5, "run"))` replaces its assignments: run shard "a" under epoch 5.
+
+`on_lease` is the user's callback for each new lease state: CONNECTED, SUSPENDED (renewals are late)
+or LOST (shards must stop). `loads` is the user's callback that samples shard loads. A shard
+handle's `may_act()` says whether the executor may work on it now. `executor.running()` maps each
+started shard to its epoch. While `fake.heartbeat_error` is set, every heartbeat gets that response.
 """
 
 import asyncio
