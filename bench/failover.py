@@ -63,6 +63,7 @@ async def measure(folder: Path, rounds: int) -> Result:
             await until_they_own(executors, SHARDS)
             running = list(executors)
             for _ in range(rounds):
+                # `epochs` maps each shard that an executor owns to its epoch.
                 epochs_before = [dict(one.epochs) for one in running]
                 for label, failure in LEADER_FAILURES.items():
                     await asyncio.sleep(rng.uniform(*PAUSE_S))

@@ -101,6 +101,7 @@ async def on_etcd(folder: Path, ownership: Ownership) -> AsyncIterator[Move]:
                     ownership.record_start(name, key)
                 elif entry.value["owner"] == name:  # the value also has `moving_to`
                     ownership.record_stop(key)
+                    # `cluster` is bound below, before this function first runs.
                     await cluster.replace(entry, {"owner": entry.value["moving_to"]})
 
     async def move(key: str, target: str) -> None:

@@ -8,6 +8,11 @@ The tests cause real divergence with the `ExpireActions` entry of earlier releas
 name its pins. A node then expires them in the order of an index, and that order changes when the
 node restarts from a snapshot. Log format 3 names the pins. `FORMATS` is what this version can read,
 and `OLDER_FORMATS` stands for a version that reads only up to format 2.
+
+From `Fleet`, the cluster inherits `upgrade`, which restarts a node with the given formats, and
+`led_by`, which transfers leadership. `store.state.format` is the newest format of any applied
+entry. In a node's `comparison`, `matches` says for each peer whether its hash was equal, and
+`differing` lists those whose hash was not.
 """
 
 import asyncio
@@ -249,6 +254,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(cluster, mo
     await until(lambda: have_same_state(cluster))
     assert await cluster.status_of("n3", "/readyz") == 200
     assert (await cluster.check()).status != 2
+    # Neither n3's restart nor its repair changed the ID again.
     assert state.cluster_id == second_id
 
 

@@ -67,6 +67,7 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
         assert [reply["executor"] for reply in responses if "address" in reply] == ["e1", "e2"]
         # The routing table's update announces the move.
         (delta,) = [reply for reply in responses if reply.get("kind") == "delta"]
+        # The tour's shard has the key "orders".
         assert delta["moving"] == {"orders": "e2"}
         # e1 is told to run the shard and then to release it. The drain tells e2 to release it.
         states = [
@@ -80,6 +81,7 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
 @pytest.mark.long
 @pytest.mark.timeout(120)
 def test_the_readme_example_counts_in_one_worker_and_saves():
+    """`check_example` asserts that two requests reach one worker, and that Ctrl-C saves a 2."""
     check_example(Path(sys.executable).parent)
 
 
@@ -116,6 +118,7 @@ async def test_the_quickstart_executors_run_and_a_drain_moves_a_shard(cluster, t
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
     assert shell.returncode == 0, output
+    # The example's executors are a and b, and its shards acme and globex. The drain moves acme.
     assert "acme runs on a at 127.0.0.1:9001" in output
     assert "globex runs on b at 127.0.0.1:9002" in output
     assert 0 <= output.find("a stops acme") < output.find("b starts acme"), output

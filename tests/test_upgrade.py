@@ -115,6 +115,7 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
         await fleet.upgrade(name)
         declared = {"keys": [f"while {name} was upgraded"]}
         assert (await fleet.request(name, "POST", f"{ns}/shards", declared)).status == 201
+        # No entry has used the new format yet, so the cluster still runs on the old one.
         assert fleet.nodes[name].consensus.status().format_in_force == FORMAT
 
     # The format stays unusable while a node is down: it could return with any version.
@@ -136,6 +137,7 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     # All nodes hold the same bytes, including those that caught up from a snapshot.
     await until(lambda: have_same_state(fleet))
     written = encoded_state(fleet.nodes[leader])
+    # This compares the start of the snapshots again. The wait above has compared them in full.
     assert written[:40] == encoded_state(fleet.nodes[follower])[:40]
 
     # From now on an old version is refused and logs why.
@@ -164,6 +166,7 @@ async def have_same_state(fleet):
 
 def test_an_old_version_does_not_apply_newer_entries():
     machine = StateMachine(OLD)
+    # An image is a copy of the whole replicated state.
     before = machine.state.image()
     with pytest.raises(UnknownEntry, match=r"format 2, this version reads 1 to 1.*newer version"):
         machine.apply(1, NEW_FORMAT_ENTRY)
@@ -174,4 +177,5 @@ def test_an_old_version_does_not_install_a_newer_snapshot():
     state = ClusterState()
     state.format = FORMAT + 1
     with pytest.raises(UnknownEntry, match="snapshot format 2, this version reads 1 to 1"):
+        # `prepare` is a generator that decodes a snapshot in slices. Its first slice must fail.
         next(StateMachine(OLD).prepare(encode_snapshot(state.image())))

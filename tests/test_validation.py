@@ -203,6 +203,7 @@ async def test_a_node_does_not_start_with_an_unusable_file(corrupt, message):
     corrupt()
     with pytest.raises(InvalidFilesError, match=message):
         Node(settings())
+    # The node failed before it created its journal.
     assert not (NODE.parent / "journal").exists()
 
 
@@ -257,6 +258,7 @@ async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_ne
     issue("api", "proxy.example", authority.SERVER, days=1)()
     async with running(settings()) as (node,):
         issue("api", "proxy.example", authority.SERVER, days=30)()
+        # More than a day of validity shows that the 30-day certificate is in use.
         await until(lambda: node.store.stats.api_certificate_left_s() > DAY_S)
         issue("api", "proxy.example", authority.SERVER, days=-1)()
         await until(
@@ -301,6 +303,7 @@ async def test_refused_files_are_read_again_although_they_look_unchanged(monkeyp
 
 @pytest.mark.long
 async def test_settings_that_would_not_start_are_refused_by_a_reload(monkeypatch):
+    # An accepted reload applies the log level, so this list shows which reloads were accepted.
     applied_levels = []
     monkeypatch.setattr(
         "coordinator.process.set_up_logs", lambda level, *_: applied_levels.append(level)
@@ -399,4 +402,5 @@ async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatc
         # wrong role.
         for number, text in enumerate(("", "<no value>", "shc_cut", read("clients/router.token"))):
             write("token", text)()
+            # The request succeeds only if the client still has the operator's token.
             assert (await operator.create_namespace(f"n{number}")).namespace == f"n{number}"

@@ -1,7 +1,10 @@
-"""Adapts our planner to the `Rule` interface.
+"""Adapts our planner to `Rule`, the interface through which the benchmark runs each method.
 
-`start_gap` and `stop_gap` are the imbalances at which a pass starts and stops. Executors at or
-below the utilization `quiet_mark` keep their load. docs/configuration.md describes these settings.
+A cycle is one run of a method. It moves shards within a `Fleet`, and returns their keys.
+
+A gap is a difference in load between executors, as a fraction of the mean load. Balancing starts
+when it could close a gap of `start_gap`, and continues down to gaps of `stop_gap`. It takes no load
+off an executor at or below the utilization `quiet_mark`.
 """
 
 from collections.abc import Collection
@@ -23,12 +26,12 @@ from coordinator.core.planner import (
 
 DEFAULTS: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006
-"""The `start_gap` and `stop_gap` of the plan preview `tight`, which ignores the cost of moves."""
+"""The `start_gap` and `stop_gap` of the variant "Ours, tight", which ignores the cost of moves."""
 
 
 @dataclass(slots=True)
 class Ours:
-    """Runs one planner pass per cycle, which moves up to 1 % of the shards, like Uber's rule."""
+    """Runs one planner pass per cycle, with the same budget as Uber's rule: 1 % of the shards."""
 
     start_gap: float = DEFAULTS.start_gap
     stop_gap: float = DEFAULTS.stop_gap
@@ -43,6 +46,7 @@ class Ours:
             )
             for number, owned in enumerate(fleet.shards)
         }
+        # The planner's input: each executor's shards, and those that it may not move.
         holdings = Holdings(shards, holds=dict.fromkeys(in_cooldown, ShardHold.COOLDOWN))
         options = PlanOptions(
             start_gap=self.stop_gap if self.is_unfinished else self.start_gap,

@@ -1,8 +1,12 @@
 """Compares the methods on changing loads: eight weeks of hourly flights on ten executors.
 
-Every method starts from hashing and runs one cycle per hour, from the second day on. All see the
-same loads, smoothed by our tracker, and never the hour that they plan for. From the third day on,
-each hour is scored by the executors' loads over the past day.
+A shard is one carrier's route, and its load is its departures per hour. The methods are static
+hashing, the balancing rules that Uber and Mergify published, and our planner. A cycle is one run of
+a method, which may move a few shards. A `Fleet` holds a placement and counts its moves.
+
+Every method starts from a hashed placement, and runs one cycle per hour from the second day on. All
+plan with past loads only, averaged by the leader's `LoadTracker`. From the third day on, each hour
+gets a score: how far the hottest executor's load over the last 24 hours is above the best possible.
 """
 
 from collections.abc import Mapping, Sequence
@@ -46,6 +50,7 @@ def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> t
     Loads are smoothed over `horizon_h`, and a moved shard stays in place for `cooldown_h`.
     """
     fleet = Fleet.hashed(series[0], EXECUTORS)
+    # The second argument is the interval between load reports.
     tracker = LoadTracker(horizon_h * HOUR_S, HOUR_S)
     past_day = dict.fromkeys(series[0], 0.0)
     moved_at: dict[str, int] = {}
@@ -54,6 +59,7 @@ def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> t
         # Each executor reports this hour's loads to the tracker.
         for number, shards in enumerate(fleet.shards):
             report = {key: loads[key] for _, key in shards}
+            # `report` is passed twice: as the loads, and as the keys that the executor owns.
             tracker.record_loads(executor_name(number), report, report, (hour + 1) * HOUR_S)
         # Keep each shard's sum over the last 24 hours.
         for key, load in loads.items():
@@ -62,6 +68,7 @@ def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> t
             continue
         # Score the placement that the earlier cycles left.
         if hour >= 2 * DAY_H:
+            # Every capacity is 1.0, so `max` is a lower bound on the hottest executor's load.
             best = best_possible(past_day, [1.0] * EXECUTORS).max
             excess.append(Fleet(past_day, fleet.owners, EXECUTORS).hottest / best - 1.0)
         # Run one cycle on the smoothed loads.
@@ -73,12 +80,13 @@ def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> t
 
 
 def compare(series: Series) -> Table:
-    """Return a line for each smoothing horizon."""
+    """Return a row per smoothing horizon, with each method's mean excess and number of moves."""
     lines = []
     for horizon_h in HORIZONS_H:
         # The rules' published cooldowns end before the next cycle.
         other_rules = (Hashing(), Uber(), Mergify())
         results = [replay(series, rule, horizon_h, cooldown_h=0) for rule in other_rules]
+        # A quarter of the horizon is the balancer's default cooldown.
         results.append(replay(series, Ours(), horizon_h, cooldown_h=horizon_h / 4))
         cells = [f"{100 * excess:.1f} % ({moves})" for excess, moves in results]
         lines.append([f"Smoothed over {horizon_h} h", *cells])

@@ -2,6 +2,10 @@
 
 Each method starts from hashing and runs until it moves nothing. It is scored by the load of its
 hottest executor, against a solver's placement or a lower bound.
+
+The methods are static hashing, the rules that Uber and Mergify published, and our planner. "No
+guard" lets Uber's rule overload a move's target. "Tight" makes our planner correct even very small
+imbalances. A `Fleet` is a placement, with the number of moves that led to it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -44,9 +48,10 @@ def run_case(snapshot: Snapshot, size: int, solver_s: float) -> Case:
     progress(label)
     fleets = [run(rule(), Fleet.hashed(snapshot.loads, size)) for rule in METHODS.values()]
     if not solver_s:
+        # Every capacity is 1.0, so `max` is a lower bound on the hottest executor's load.
         return Case(label, fleets, best_possible(snapshot.loads, [1.0] * size).max)
-    coolest = min(fleets, key=lambda fleet: fleet.hottest)
-    return Case(label, fleets, solver.improve(coolest, solver_s).hottest)
+    best_fleet = min(fleets, key=lambda fleet: fleet.hottest)
+    return Case(label, fleets, solver.improve(best_fleet, solver_s).hottest)
 
 
 def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:

@@ -24,10 +24,12 @@ def improve(start: Fleet, seconds: float) -> Fleet:
     cp_model: Any = import_module("ortools.sat.python.cp_model")
     model, executors, unit = cp_model.CpModel(), range(len(start)), start.mean / UNITS_PER_MEAN
     units = {key: floor(load / unit) for key, load in start.loads.items()}
+    # The hottest load is at least the mean and the heaviest shard, and at most that of `start`.
     lowest = max(sum(units.values()) // len(start), *units.values())
     highest = max(sum(units[key] for _, key in shards) for shards in start.shards)
     hottest = model.new_int_var(lowest, highest, "hottest")
     model.add_hint(hottest, highest)
+    # One variable per shard and executor says whether it runs there. The hints describe `start`.
     is_on = {(key, number): model.new_bool_var("") for key in units for number in executors}
     for (key, number), variable in is_on.items():
         model.add_hint(variable, start.owners[key] == number)

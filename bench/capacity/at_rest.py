@@ -3,6 +3,9 @@
 There are four fleets. Two consist of real executors, built on the client kit ("kits" in the table),
 with and without the nodes' HTTP fast path. Two are larger and consist of simulated executors, which
 only send the kit's requests; their heartbeats go to the leader, or through the followers.
+
+Executors run in driver processes. Their `counts` say how many have joined, how many have lost a
+lease, and how many shards they own.
 """
 
 import asyncio
@@ -66,7 +69,7 @@ async def _start_kit_executors(cluster: Cluster, sizes: Sizes) -> None:
         )
         await cluster.start_driver("bench.capacity.kit", group)
     await cluster.until(lambda counts: counts.joined == sizes.kit_executors)
-    # Wait before raising the lease, because a longer lease would prolong the recovery.
+    # Wait before raising the lease, because the claim window lasts for one lease.
     await cluster.until_recovered()
     await cluster.set_policy({"lease_ttl_s": STARTING_LEASE_S})
     await cluster.assign_shards()

@@ -1,6 +1,8 @@
 """Three nodes with one namespace, and the driver processes that run its executors.
 
-A driver is a child process that runs many executors and reports their `Counts` on request.
+A driver is a child process that runs many executors and reports their `Counts` on request: how
+many have `joined`, were `refused` by a full cluster or have `lost` a lease, and how many `shards`
+they own. Simulated executors send the kit's requests but run no shards.
 """
 
 import asyncio
@@ -60,6 +62,7 @@ class Cluster:
             nodes.urls,
             NAMESPACE,
             executors,
+            # Each executor connects from its own loopback address, counted up from this one.
             source=f"127.{number + 1}.0.1",
             join_s=join_s,
             prefix=f"executor-{number}",
@@ -89,7 +92,7 @@ class Cluster:
             await asyncio.sleep(POLL_S)
 
     async def until_recovered(self) -> None:
-        """Wait out recovery, in which a new namespace lets executors claim the shards they run."""
+        """Wait until the new namespace's claim window closes. The API calls it `recovering`."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 if not msgspec.json.decode(await self.nodes.request_ok("GET", PATH))["recovering"]:

@@ -3,6 +3,9 @@
 The same number of simulated executors tries to join with the default settings, and with those of
 configs/large-fleet.toml. The table shows how many hold a lease, the leader's CPU use, and the time
 to recover from a killed leader. With the large settings it also times the failover of an executor.
+
+Most executors run in driver processes, one group each. In their `counts`, `lost` is the number
+whose lease ran out, and `renewed_at` the oldest renewal of a lease that is still valid.
 """
 
 import asyncio
@@ -64,6 +67,7 @@ async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
         ) as victims,
     ):
         await _grow(cluster, sizes, executors - len(victims), patience_s=TIMEOUT_S / 3)
+        # `victim.epochs` has one entry for each shard that the victim owns.
         await cluster.assign_shards(lambda: sum(len(victim.epochs) for victim in victims))
         for _ in range(sizes.rounds):
             await _record_size_and_cpu(

@@ -2,6 +2,9 @@
 
 It measures once with uvicorn starting a replacement worker, and once with uvicorn's supervisor
 paused, so that the other worker must take over.
+
+The application "sharded" is the README's counter behind the middleware, and "redis" keeps the same
+counts in Redis. `check_counts` raises unless each key's responses count 1, 2, 3 and so on.
 """
 
 import asyncio

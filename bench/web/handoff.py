@@ -1,4 +1,8 @@
-"""Moves a busy key back and forth between two workers, and times how long requests wait."""
+"""Moves a busy key back and forth between two workers, and times how long requests wait.
+
+The workers run the README's counter, which saves a key's count when its shard stops and loads it on
+the next start. `check_counts` raises if a move lost or repeated a count.
+"""
 
 import asyncio
 import contextlib

@@ -2,6 +2,9 @@
 
 Each measurement runs on the three counters of `bench.web.apps` in turn: "sharded" (the middleware),
 "redis" and "bare".
+
+In "bare", each worker counts by itself, so its counts are wrong and are not checked. For the
+others, `check_counts` raises unless each key's responses count 1, 2, 3 and so on.
 """
 
 import asyncio

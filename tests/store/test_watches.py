@@ -50,12 +50,14 @@ async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_
     executors = [
         begin_watches(watches, (NS, name), state, count=1)[0] for name in ("e1", "e2", "e3")
     ]
+    # Each executor's shards fill a batch. The three handoffs change the assignments of all three.
     routers = begin_watches(watches, ROUTERS, state, count=2)
     for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
         start(state, key, target)
     watches.wake(state)
     watches.wake(state)  # a second call does not bring the next batch forward
     assert (count_woken(executors), count_woken(routers)) == (1, 2)
+    # A timer wakes the second executor. Closing then ends the third one's watch as a shutdown.
     assert await executors[1].result
     watches.close()
     assert await executors[2].result is False
@@ -81,6 +83,7 @@ async def test_a_change_between_batches_loses_no_waiter() -> None:
 
 async def test_a_watch_wakes_only_for_its_topic() -> None:
     state, watches = fleet(executors=3, shards=3), Watches()
+    # The handoff below is from e1 to e2, so it does not concern e3.
     (executor,) = begin_watches(watches, (NS, "e3"), state, count=1)
     # This topic's namespace does not exist, as after a deletion.
     (gone,) = begin_watches(watches, ("elsewhere", None), state, count=1)
@@ -97,6 +100,7 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
 
 async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -> None:
     state, watches = fleet(executors=2, shards=2), Watches()
+    # These watches time out at once, while three of their four batches still await their turn.
     short_watches = [
         watches.begin(ROUTERS, namespace_of(state).revision, timeout_s=0.0)
         for _ in range(4 * WOKEN_MAX)
@@ -108,6 +112,7 @@ async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -
 
 async def test_a_watch_that_waits_for_its_batch_is_still_woken_by_its_own_timeout() -> None:
     state, watches = fleet(executors=2, shards=2 * SHARDS_MAX), Watches()
+    # e1's shards fill a batch, so these watches are woken one at a time, ahead of the short one.
     others = begin_watches(watches, (NS, "e1"), state, count=200)
     short_watch = watches.begin((NS, "e1"), namespace_of(state).revision, timeout_s=0.01)
     start(state, "0", "e2")
@@ -141,4 +146,5 @@ async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_pass
         assert executor.result.done()
     # If the failover stays unfinished, a timer wakes the executor long before its timeout.
     assert await asyncio.wait_for(executor.result, LONG_S / 4)
+    # No queued watch or timer is left behind.
     assert (watches._due, watches._delayed) == ({}, {})

@@ -80,5 +80,6 @@ async def check_ownership(fleet, crashes=(), outages=()):
     assert epoch_faults(tenures) == []
     verdict = classify(fleet.lookups(), by_key(tenures), crashes, outages)
     assert verdict.lookups > 500  # the routers were active
+    # No lookup failed or named a wrong executor, except as excused by the injected faults.
     assert (verdict.lost, verdict.misdirected) == (0, 0), verdict.examples
     return tenures

@@ -3,6 +3,9 @@
 Each test causes a failure in an in-process coordinator on virtual time.
 `recording.advance(minutes)` scrapes its metrics once a minute, for long enough to pass the rules'
 `for` delays. `assert_firing` then has promtool check that exactly the named alerts fire.
+
+The rules are in configs/prometheus/alerts.yml, and are named here without their common prefix. The
+policy's `high_mark` is the highest acceptable utilisation.
 """
 
 import asyncio
@@ -64,6 +67,7 @@ async def test_shards_without_executors_fire_unassigned(tmp_path: Path) -> None:
 async def test_half_of_a_fleet_gone_silent_fires_mass_failure_and_heartbeats_late(
     tmp_path: Path,
 ) -> None:
+    # When many executors fall silent together, failover pauses. Keep it paused for the whole test.
     policy = LONG_LEASE | {"mass_failure_hold_s": 600}
     async with (
         LocalCluster(namespace="orders", shard_count=8, policy=policy) as cluster,
@@ -82,6 +86,7 @@ async def test_half_of_a_fleet_gone_silent_fires_mass_failure_and_heartbeats_lat
 async def test_gradual_executor_loss_fires_only_executors_lost(
     tmp_path: Path,
 ) -> None:
+    # Without a poison threshold, the leader parks no shard for the loss of its executors.
     async with (
         LocalCluster(
             namespace="orders", shard_count=12, policy={"poison_threshold": None}
@@ -91,6 +96,7 @@ async def test_gradual_executor_loss_fires_only_executors_lost(
         recording = Recording(cluster)
         await recording.advance(minutes=2)
         for name in ("e1", "e2", "e3", "e4"):
+            # One lease expires per minute. The rule fires on more than two in 15 minutes.
             await cluster.expire(name)
             await recording.advance(minutes=1)
         await recording.advance(minutes=3)
@@ -128,6 +134,7 @@ async def test_shard_that_never_starts_fires_poison(tmp_path: Path) -> None:
     ):
         recording = Recording(cluster)
         await recording.advance(minutes=15)
+        # The leader has parked the shard.
         assert "3" not in cluster.owners()
         recording.assert_firing(tmp_path, "Poison")
 

@@ -97,6 +97,7 @@ async def wait_for_recovery(fleet, old_cluster_id, keys, lease_s):
 async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
     lease_s = 2.0
     async with fleet_with_running_shards(tmp_path, lease_s) as fleet:
+        # `before` maps keys to executor names. `old_routes` also has their epochs.
         before, old_routes = running_owners(fleet), fleet.router.owners()
         since = lease_now_s()
         old_cluster_id = await restart_nodes_empty(fleet, for_s=3 * lease_s)

@@ -4,6 +4,9 @@
 run of one shard, from start to stop, as that executor recorded it. `check_ownership` asserts that
 tenures never overlap, that epochs grow and that routers' lookups were right, and returns the
 tenures. `moves` counts the owner changes in a period.
+
+`fleet.owner_of(key)` and `fleet.owned_by(name)`, a count, read the routing table. A `Crash` tells
+`check_ownership` to excuse lookups that name the dead executor until its shards have failed over.
 """
 
 import asyncio
@@ -28,6 +31,7 @@ async def test_a_crashed_executors_shards_run_again_within_lease_and_a_second(tm
         assert await fleet.until(lambda: fleet.owned_by(victim) == 0, LEASE_S + LEASE_SLACK_S)
         await asyncio.sleep(0.5)
         tenures = await check_ownership(fleet, crashes=[crash])
+        # For each of the victim's shards, the seconds from the crash until it ran again.
         unowned_s = orphaned_s(tenures, victim, crash.at)
         assert sorted(unowned_s) == lost
         assert max(unowned_s.values()) < LEASE_S + LEASE_SLACK_S
@@ -52,6 +56,7 @@ async def test_planned_move_keeps_one_owner_with_a_gap_under_a_second(tmp_path):
         assert moves(tenures, since, lease_now_s()) == len(moved)
         tenures_by_key = by_key(tenures)
         for key in moved:
+            # A moved shard has exactly two tenures: on its old owner and on its new one.
             source, target = tenures_by_key[key]
             assert target.executor == targets[key]
             assert 0.0 <= target.began_at - source.ended_at < 1.0
@@ -123,9 +128,11 @@ async def test_a_leaving_executor_hands_every_shard_over_without_a_gap_in_look_u
     async with running(tmp_path) as fleet:
         name = "executor-1"
         owned = [key for key in fleet.keys if fleet.owner_of(key) == name]
+        # SIGTERM makes the executor hand off its shards and exit with status 0.
         assert await fleet.processes.terminate(name) == 0
         assert fleet.owned_by(name) == 0
         tenures = await check_ownership(fleet)
+        # `check_ownership` was told of no fault, so it has excused no failed lookup.
         last = {tenure.key: tenure for tenure in tenures}
         assert all(last[key].executor != name for key in owned)
         assert all(tenure.ended_at is not None for tenure in tenures if tenure.executor == name)

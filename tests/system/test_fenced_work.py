@@ -114,6 +114,7 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
             for event in events_since(workers, events_before)
             if not event.startswith("fenced")
         ]
+        # On resuming, the worker learns that its lease is gone before any shard callback runs.
         assert callbacks[0] == "lease lost" or callbacks[:2] == ["lease suspended", "lease lost"]
         await asyncio.sleep(0.5)
         # Writes in progress at the pause arrive late and are rejected.
@@ -134,6 +135,7 @@ def events_since(workers, events_before):
 @pytest.mark.skipif(unavailable_reason() is not None, reason=unavailable_reason() or "")
 async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
     async with Processes(tmp_path) as processes:
+        # Each process gets a Linux network namespace, so that `cut` can drop its packets.
         network = Network(processes, ("n1", "n2", "n3", "one", "two"))
         await network.open()
         try:

@@ -27,6 +27,7 @@ POLICY = {
     "heartbeat_interval_s": 0.3,
     "initial_hold_s": 0.2,
     "balancer": {"mode": "off"},
+    # `warmup` enables the prepare phase. The owner has `release_timeout_s` to stop the shard.
     "handoff": {"warmup": True, "release_timeout_s": 1.0},
 }
 SETTLED_S = 15.0

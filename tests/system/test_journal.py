@@ -198,6 +198,7 @@ async def test_node_with_another_clusters_journal_exits_without_disrupting_other
             await nodes.kill("n2")
         shutil.rmtree(second.journal("n2"))
         shutil.copytree(first.journal("n2"), second.journal("n2"))
+        # The second cluster's n2 now has the journal of the first cluster's n2.
         await second.start("n2")
         async with asyncio.timeout(15):
             assert await processes.running["n2"].wait() == 1

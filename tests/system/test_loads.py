@@ -59,6 +59,7 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
 
         async def is_balancing():
             view = await operator.balance(NAMESPACE)
+            # `skipped` would hold the reason why the balancer is not running passes.
             return view.last_pass is not None and view.skipped is None
 
         await until(is_balancing, SAMPLING_S + 30.0)
@@ -69,8 +70,10 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
         # A leader without the checkpoint would now see two equal loads.
         reported.update(heavy=CHANGED, light=CHANGED)
         await nodes.kill(await nodes.leader())
+        # Wait for a new leader. It must balance sooner than one without load history could.
         await nodes.first_write("after")
         async with asyncio.timeout(SAMPLING_S / 2):
             await until(is_balancing)
+        # Each estimate is still nearer to the load before the kill than to `CHANGED`.
         assert await load_of("heavy") > (HEAVY + CHANGED) / 2
         assert await load_of("light") < (LIGHT + CHANGED) / 2

@@ -4,6 +4,11 @@ After a forced recovery from a node that lags, executors run shards of which the
 record, and their claims must be accepted. After a restart from complete journals, an outdated claim
 must not be. A tenure is one executor's run of one shard, from start to stop, as that executor
 recorded it.
+
+`running` starts three nodes with journals, and the executor processes. `--force-new-cluster` makes
+a node continue from its own journal under a new cluster ID. `agree` tells whether the replicas are
+equal, and `can_be_looked_up` whether the recovery is over. `overlaps` and `epoch_faults` list
+double owners and epochs that did not grow.
 """
 
 import shutil

@@ -134,6 +134,7 @@ async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses
             await nodes.kill(name)
         processes.send(survivor, signal.SIGCONT)
         for name in lost:
+            # The flag lets a majority of empty nodes start a new cluster.
             await nodes.start(name, "--bootstrap")
         await nodes.ready(nodes.names)
         # The shard is recovered from its executor's claim, with an epoch above all earlier ones.

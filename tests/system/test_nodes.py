@@ -5,6 +5,9 @@ namespace of that name, retries until it commits, and returns the seconds that t
 `check_ownership` asserts that no shard had two owners and that routers' lookups were right,
 allowing for each `Outage` without a leader. It returns the tenures: one per run of a shard on an
 executor.
+
+`running` also starts four executors with 60 shards, and routers. `fleet.moves` counts the owner
+changes in the routing table.
 """
 
 import asyncio

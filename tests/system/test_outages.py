@@ -65,6 +65,7 @@ async def failure_events(fleet):
 
 
 async def owners(fleet):
+    """Map each shard to its executor and epoch, as the coordinator records them."""
     return {
         view.key: (view.executor, view.epoch) async for view in fleet.operator.shards("flights")
     }
@@ -91,6 +92,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         assert warned.status == 1  # a warning
         assert "in flights: many executors are unresponsive and failover is paused" in warned.out
         result = await shardctl(fleet, "mass-failure", "status", "-o", "json")
+        # The status counts the silent executors and all executors, and names the silent ones.
         assert result.json["silent"] == len(FAILING)
         assert result.json["total"] == len(NAMES)
         assert result.json["executors"] == sorted(FAILING)

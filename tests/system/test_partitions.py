@@ -3,6 +3,10 @@
 A register is a replicated value that a client keeps overwriting; `registers.faults()` reads each
 back and lists lost writes, and rejected writes that took effect. `registers.attempts` records every
 write, and `DEFINITE` holds the error reasons that guarantee that a write was not applied.
+
+`registers.first_after(time, timeout)` waits for an acknowledged write that began after that time.
+`HeartbeatSender` is an executor whose heartbeats the test sends to a node of its choice. Every test
+ends by checking the logs for a term with two leaders.
 """
 
 import asyncio
@@ -84,6 +88,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         # Isolate the leader, and send it heartbeats and writes for three seconds.
         network.cut(leader, *others)
         cut_at = time.monotonic()
+        # For each heartbeat: its HTTP status, and its start and end in seconds since the cut.
         statuses, timings = [], []
         while time.monotonic() - cut_at < 3.0:
             sent_at = time.monotonic() - cut_at
@@ -209,7 +214,7 @@ async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
             for attempt in registers.attempts
             if attempt.is_acknowledged and attempt.began_at > started_at
         ]
-        assert len(done) > 10
+        assert len(done) > 10  # writes kept succeeding while the network was slow
         await wait_until_stable(nodes, registers)
 
 

@@ -4,6 +4,9 @@ A register is a replicated value that a client keeps overwriting; `registers.fau
 back and lists lost writes, and rejected writes that took effect. `registers.first_after(time)`
 waits for an acknowledged write that began after that time. `DEFINITE` holds the error reasons that
 guarantee that a write was not applied.
+
+`HeartbeatSender` is an executor whose heartbeats the test sends to a node of its choice. `join`
+returns the leader's term, and `send` the HTTP status and the term of the acknowledging leader.
 """
 
 import asyncio
@@ -126,6 +129,7 @@ async def test_paused_follower_does_not_delay_writes(tmp_path):
             await asyncio.sleep(0.05)
         processes.send(paused, signal.SIGCONT)
         await nodes.ready(nodes.names)
+        # The follower's return caused no election.
         assert (await nodes.leader(), (await nodes.view(other)).term) == (leader, term)
 
 

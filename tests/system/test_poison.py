@@ -106,8 +106,10 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
                 return (await operator.shard(NAMESPACE, "7")).state == "parked"
 
             await until(is_parked, within_s=60.0)
+            # By default, the leader parks a shard after no fewer than three crashes.
             assert 3 <= supervisor.crashes <= CRASHES_MAX
             view = await operator.shard(NAMESPACE, "7")
+            # `parked` holds the reason, which says that the shard was present at the crashes.
             assert view.parked.startswith("poison: present at")
             # A strike is a failure that the leader counted against the shard.
             assert {strike.kind for strike in view.strikes} == {"crash"}

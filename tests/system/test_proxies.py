@@ -3,6 +3,9 @@
 Only addresses and paths are replaced. The `site` fixture puts three in-process nodes behind the
 proxy, under the path prefix /shards. Its namespace "jobs" has `on_lease_loss = "continue"`, so an
 executor that reaches no quorum keeps its shards after its lease ends.
+
+Clients are created without endpoints or a token, because the fixture sets those in the environment.
+`run` runs shardctl. A node throttles an address after `STRIKES_MAX` rejections in a minute.
 """
 
 import asyncio
@@ -143,6 +146,7 @@ async def test_one_client_without_a_token_does_not_throttle_the_others(site, cap
         assert response.status == 429
     async with site.browser("127.0.0.3") as other, other.get(f"{site.url}/v1/cluster") as response:
         assert response.status == 401  # rejected, but not throttled
+    # The log names the real client. `address_suspect` would mean that the proxy was throttled.
     assert "who=127.0.0.2" in caplog.text
     assert "address_suspect" not in caplog.text
 
@@ -160,6 +164,7 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monke
     async with Operator(timeout_s=1.5) as operator:
         with pytest.raises(errors.OutcomeUnknown):
             await operator.create_namespace("applied")
+    # The write did take effect, so reporting a definite failure would have been wrong.
     await until(lambda: "applied" in site.nodes[0].store.state.namespaces)
 
 
@@ -180,4 +185,5 @@ async def test_shards_continue_without_a_quorum(site, survivor):
         await until(lambda: states & {LeaseState.CONTINUED, LeaseState.LOST})
         assert executor.lease_state is LeaseState.CONTINUED
         assert "a" in executor.running()
+        # The router also notices that its table is no longer kept current.
         await until(lambda: router.is_stale)

@@ -3,6 +3,9 @@
 `traffic` sends calls to the owners of random shards, and retries a rejected call at the next owner.
 `traffic.sent_max` is the most attempts that any call needed: 1 means that none was rejected, and 2
 that none was retried twice. `fleet.moves` counts each shard's owner changes.
+
+`fleet.owners` lists each shard's successive owners. `processes.terminate` sends SIGTERM and returns
+the exit status. A rollout is a period in which executors report different versions.
 """
 
 import asyncio
@@ -127,6 +130,7 @@ async def test_executors_that_restart_with_a_reservation_keep_their_shards(tmp_p
     async with fleet_under_traffic(tmp_path, executors=4, back_within_s=20.0) as (fleet, _):
         for name in fleet.names:
             assert await fleet.processes.terminate(name) == 0
+            # The executor's shards have no owner now, and `reserved` names whom they are kept for.
             vacant = fleet.operator.shards(NAMESPACE, state="vacant")
             assert {shard.reserved async for shard in vacant} == {name}
             await fleet.start_executor(name)

@@ -2,6 +2,9 @@
 
 The test uses the cluster, sends it bad requests and reloads its tokens. It then searches the logs,
 journals, responses, command lines and shardctl's output for every secret.
+
+`SecuredNodes` keeps each token in `nodes.secrets` by label, and in the file `LABEL.token`. It
+starts with the operator token "admin", and `nodes.add` creates more.
 """
 
 import asyncio
@@ -55,6 +58,7 @@ def secrets_of(nodes):
         token for secret in nodes.secrets.values() for token in (secret, secret[len("shc_") :])
     }
     for key in nodes.certs.glob("*.key"):
+        # Long lines are key material. The BEGIN and END lines are shorter.
         secrets |= {line for line in key.read_text().splitlines() if len(line) > 40}
     assert len(secrets) > 10  # more than the tokens, so the keys were found
     return secrets
@@ -113,6 +117,7 @@ async def use_normally(nodes):
         ):  # fmt: skip
             await router.lookup("a/b", timeout_s=20.0)
             await until(executor.running)
+            # An operator action is recorded with the token's label, in place of the token.
             await operator.drain_shard(NAMESPACE, "a/b", reason="to see the label")
             events = await operator.events(NAMESPACE)
             assert "admin" in {event.by for event in events.events}

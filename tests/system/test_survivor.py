@@ -3,6 +3,9 @@
 `--force-new-cluster ID` makes the surviving node continue from its journal under a new cluster ID,
 and the two empty nodes then join it. A tenure is one executor's run of one shard, from start to
 stop, as that executor recorded it.
+
+`nodes.first_write(name)` creates a namespace of that name, and `agree` tells whether all replicas
+are equal.
 """
 
 import asyncio
@@ -67,6 +70,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         assert "needs a journal, but storage.dir is not set" in error
         nodes.has_journal = True
 
+        # The correct recovery: all three nodes share a new cluster ID, and the data is kept.
         await nodes.start("n1", "--force-new-cluster", old_cluster_id)
         await nodes.start("n2")
         await nodes.start("n3")

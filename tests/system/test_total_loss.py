@@ -3,6 +3,9 @@
 One in-process node without a journal is stopped and started empty. It learns the owners from the
 executors' claims, and gives their shards higher epochs. `executor.running()` maps keys to epochs,
 and `recorder.lines` lists the callbacks as (executor, callback, key).
+
+With the policy `on_lease_loss = "continue"`, an executor that reaches no node keeps running its
+shards after its lease ends. Its lease state is then `CONTINUED`.
 """
 
 import asyncio
@@ -135,6 +138,7 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
         await cluster.node.stop()
         await until(lambda: e1.lease_state is LeaseState.CONTINUED)
         await asyncio.sleep(2 * lease_s)
+        # These are the `Shard` objects that e1's start callback received.
         shards = [shard for (name, _), shard in recorder.shards.items() if name == "e1"]
         assert all(shard.may_act() for shard in shards)
         await cluster.start()
