@@ -2,6 +2,10 @@
 
 Each process has an executor, a router and a `Switchboard`, which runs a call locally (`here`) or
 forwards it to the shard's owner (`there`).
+
+`Process.call` is the entry point. `switchboard.serving(key)` is the receiving side of a forwarded
+call, and yields the local shard. `recorder.busy(shard)` charges a block's CPU time to the shard as
+load. `shard.require_owned()` raises if the process may no longer act on the shard.
 """
 
 import asyncio

@@ -3,6 +3,11 @@
 Its classes wrap the async ones and run them on an event loop in a background thread. The tests call
 them from a worker thread, because the node runs on the test's own loop. Tests of forks and signals
 use a subprocess.
+
+`cluster` is one real node that the tests share, `namespace` is an empty open namespace of the
+test's own, and `operator` is a client of that node. `executor.wait(seconds)` returns whether the
+executor has ended within that time. `router.owner(key)` reads the local routing table, `lookup`
+asks the node, and `refresh` updates the table now.
 """
 
 import asyncio

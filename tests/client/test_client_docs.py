@@ -3,6 +3,10 @@
 Each block has a name after its language, as in "python router". The tests supply the functions that
 a block leaves to the reader, and run it against a `LocalCluster` (an in-process coordinator on
 virtual time). Shell blocks run against a real node.
+
+`cluster.place({key: executor})` creates shards and moves them to those executors, and
+`cluster.owners()` maps each key to its executor. `cluster.down()` and `up()` stop and resume the
+coordinator. `executor.owned(key)` returns the shard's handle, or None if it does not run there.
 """
 
 import asyncio
@@ -109,6 +113,7 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
             calls.append(address)
             return processes[address].owned(tenant) is not None
 
+        # The block's `submit` calls the owner, and looks for another while `call` returns False.
         page = run_block("router", call=call)
         await page["submit"](router, "new", 1)
         assert cluster.owners()["new"] == calls[-1][0]  # the "a" of the address "a:80"
@@ -129,6 +134,7 @@ async def test_a_room_ends_with_its_last_message():
     async def deliver(room, message):
         delivered.append((room, message))
 
+    # The block's `handle` delivers a message, and retires the room's shard after "close".
     handle = run_block("ending", deliver=deliver)["handle"]
     async with LocalCluster() as cluster, new_executor(cluster, "a") as a:
         await cluster.place({"lobby": "a"})
@@ -250,13 +256,16 @@ async def shell(cluster):
 async def test_the_commands_do_what_the_guide_says(shell, operator, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "placement.csv").write_text("key,executor\nacme,worker-1\n")
+    # This block creates the open namespace "jobs" and the fixed one "sessions".
     await shell("create")
     assert (await operator.namespace("jobs")).kind == "open"
     assert (await operator.namespace("sessions")).shard_count == 256
+    # This one creates "tenants" with the balancer in dry-run mode, and imports placement.csv.
     await shell("first-day")
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "dry_run"
     assert [shard.executor for shard in await operator.export_shards("tenants")] == ["worker-1"]
+    # These two show the balancer's status and plan, and then switch it on.
     assert "spread" in (await shell("look")).lower()
     await shell("switch-on")
     policy = (await operator.namespace("tenants")).policy

@@ -3,6 +3,11 @@
 `serving(...)` starts a real server that gives the listed responses in order and repeats the last;
 `ok` is a success and `problem` an API error. `send` retries until its timeout, and `once` makes one
 attempt. Delays between retries are recorded and skipped.
+
+`calls` builds the kit's requests. `X_Leader=` sets the header in which a node names the leader, and
+`connection.leader` is the URL that the client believes in. `problem(status, reason)` has the detail
+"because REASON" and the request ID "r-1". `node.header(name)` lists that header of every request
+that the server received.
 """
 
 import asyncio

@@ -2,6 +2,10 @@
 
 They are a rate limiter, task lists stored in SQLite, a runner of per-tenant job files, and an
 executor written in shell. The Python examples run as two processes, named "a" and "b".
+
+`cluster` is one real node that the tests share. `make_namespace(name)` creates the namespace that
+an example expects, and returns an operator. `until(condition)` polls, and returns the first truthy
+result.
 """
 
 import asyncio
@@ -64,6 +68,7 @@ async def services(cluster, module, count, folder, *, exits_cleanly=False):
         urls = {}
         for process in started:
             async with asyncio.timeout(20):
+                # An example's first line of output ends with its name and URL.
                 _, name, url = (await process.stdout.readline()).decode().split()
             urls[name] = url
         yield urls
@@ -80,7 +85,7 @@ async def make_namespace(cluster):
                 name,
                 kind="open" if shard_count is None else "fixed",
                 shard_count=shard_count,
-                # An expired lease discards unreported load and the state of a shard.
+                # A long lease, because an expiry would discard a shard's state and unreported load.
                 policy={**POLICY, "lease_ttl_s": 20, **policy},
             )
             created.append(name)
@@ -163,14 +168,17 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
         for worker in workers:
             worker.cancel()
     with sqlite3.connect(tmp_path / "tasks.sqlite") as database:
+        # Taking a task deletes its row.
         assert database.execute("SELECT count(*) FROM tasks").fetchone() == (0,)
 
 
 @on_nodes_loop
-async def test_tenants_jobs_are_done_once_and_their_cost_is_reported(
+async def test_every_job_is_done_and_the_tenant_with_the_longest_jobs_has_the_highest_load(
     cluster, make_namespace, tmp_path
 ):
     operator = await make_namespace("tenants")
+    # Each tenant is a shard with a folder of three jobs. A job file holds the job's cost in
+    # milliseconds, and is renamed to `.done` once it has run.
     for tenant in ("acme", "beta", "corp", "dima"):
         (tmp_path / tenant).mkdir()
         for number in range(3):

@@ -3,6 +3,10 @@
 The test runs four rounds on a `LocalCluster`, each with 32 new shard keys or executor names that
 then disappear. After each round it counts the items in every container that the node or a client
 can reach. `LIMITS` shrinks the bounded logs, so that they are full after the first round.
+
+`process` is one process of the sample service in `rooms.py`, with an executor and a router.
+`process.call(key)` sends a request, which creates the shard. `cluster.cut(name)` drops an
+executor's requests until `heal`, and `cluster._node` is the in-process coordinator.
 """
 
 import asyncio
@@ -28,6 +32,7 @@ LIMITS = {
     "shard_coordinator.executor.local_shard.RELEASED_MAX": 4,
     "shard_coordinator.table.DEPARTED_MAX": 2,
 }
+# Idle shards and leases end quickly, and failover pauses only if every executor is silent.
 POLICY = {
     "idle_shard_ttl_s": 1,
     "lease_ttl_s": 2,

@@ -29,6 +29,8 @@ async def test_every_client_finds_the_shard(key):
         async with executor, Router(cluster.endpoints, namespace=namespace) as router:
             await cluster.place({key: "a", "other": "a"})
             await cluster.until(lambda: executor.owned(str(key)) and router.owner(str(key)))
+            # Each way to find a shard accepts the key as it is, and reports it as a string.
+            # `misdirected(key, epoch)` returns the owner to try after a rejected request.
             items = [
                 executor.owned(key),
                 router.owner(key),
@@ -38,7 +40,10 @@ async def test_every_client_finds_the_shard(key):
                 await operator.shard(namespace, key),
             ]
             assert {item.key for item in items} == {str(key)}
+            # None is not a key, so it finds nothing.
             assert (executor.owned(None), router.owner(None)) == (None, None)
+            # The operator's methods also take the key for the existing shard. `drain_shard` parks
+            # it.
             assert (await operator.declare_shards(namespace, [key])).existing == 1
             await operator.drain_shard(namespace, key, reason="test")
             await cluster.until(lambda: router.is_parked(key))

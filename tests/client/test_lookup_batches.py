@@ -3,6 +3,10 @@
 The first lookup uses the single-key route `owner`. Those that begin while it is in progress share
 requests to `owners`, with up to `KEYS_MAX` keys each. A key that a batch leaves without an owner
 falls back to `owner`, and a failed batch pauses batching for `PAUSE_S`.
+
+`LocalCluster` is an in-process coordinator on virtual time, with the namespace "test" and 10 s
+leases. A lookup creates its shard, up to the policy's `max_shards`. A string such as "abc" stands
+for the keys "a", "b" and "c".
 """
 
 import asyncio
@@ -64,6 +68,7 @@ async def test_concurrent_lookups_share_requests(lookup_setup):
     owners = await look_up(router, keys)
     assert [(owner.key, owner.executor) for owner in owners] == [(key, "a") for key in keys]
     assert cluster.owners().keys() == set(keys)
+    # The first key goes alone, and the others fill two batches.
     assert transport.lookups() == {"single": 1, "batch": 2}
 
 
@@ -85,6 +90,7 @@ async def test_a_failing_key_does_not_fail_the_other_keys_of_its_batch(lookup_se
 
 async def test_only_the_keys_beyond_max_shards_are_refused(lookup_setup):
     cluster, _, router = lookup_setup
+    # The fixture's namespace allows 400 shards.
     results = await look_up(router, map(str, range(410)))
     assert sum(isinstance(result, errors.RateLimited) for result in results) == 10
     assert len(cluster.owners()) == 400

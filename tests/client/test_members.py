@@ -176,6 +176,7 @@ async def test_a_reused_address_of_a_member_gets_no_token(stranger):
         async with hosts.clients(["service"]) as assert_clients_work:
             hosts.down, hosts.leader = {"old1"}, "new3"
             await assert_clients_work("elected")
+        # The token went only to the load balancer and the two real members.
         assert set(hosts.token_recipients) == {"service", "old1", "new3"}
 
 
@@ -216,6 +217,7 @@ async def test_a_client_switches_to_a_new_cluster_when_its_former_cluster_is_gon
         hosts = Hosts(cluster, OLD)
         operator = Operator("https://service", **hosts.options(seed=0))
         former_id = (await operator.cluster()).cluster_id
+        # The headers by which a probe recognizes a node of the former cluster.
         health = (await hosts.serve("GET", "/livez", headers={}, body=None, timeout_s=1)).headers
 
         async def leaderless(_method, target, **_):
@@ -233,4 +235,5 @@ async def test_a_client_switches_to_a_new_cluster_when_its_former_cluster_is_gon
             with contextlib.suppress(errors.ShardCoordinatorError):
                 await operator.namespaces()
             await asyncio.sleep(1)
+        # The client has adopted the ID that `other_cluster` sends.
         assert operator.connection.cluster_id == "other"

@@ -2,6 +2,11 @@
 
 A *frozen* node accepts requests but never responds, so only a timeout reveals it. The tests run on
 virtual time. Clients start at the first endpoint that they are given.
+
+`LocalCluster` is an in-process coordinator, which `Network` serves under the addresses `LEADER` and
+`FOLLOWER`. Its responses name `LEADER` in the header `x-leader`. A client normally probes such an
+advertised address before it sends requests there. `router.is_stale` means that the last poll failed
+or is overdue. `transfer_leadership` serves as an arbitrary write.
 """
 
 import asyncio
@@ -126,6 +131,7 @@ async def test_a_client_with_a_tls_context_follows_the_leader_without_probing_it
     script = ScriptedTransport(redirect, Response(200, {}, b"{}"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     await Operator(FOLLOWER, transport=script, tls=tls).transfer_leadership()
+    # The request after the redirect is the write itself, not a probe.
     assert script.urls[1:] == [f"{LEADER}/v1/cluster/transfer-leadership"]
 
 

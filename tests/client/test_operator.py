@@ -2,6 +2,12 @@
 
 Most tests share one real node, and each has an empty open `namespace` of its own. Tests of retries
 use `serving(...)`, a server that gives the listed responses in order.
+
+`cluster` is that node, named "n1", and `operator` is its client. `CallbackLog().executor(endpoints,
+namespace, "e1")` creates an executor with the address "e1:80" on the host "host-e1". Its
+`running()` maps the keys that it runs to their epochs. `drain_shard` parks a shard, and
+`undrain_shard` unparks it. Among the scripted responses, `ok` is a success and `problem` an API
+error.
 """
 
 import asyncio
@@ -42,6 +48,7 @@ async def test_errors_have_their_own_types(operator, namespace):
         await operator.change_policy(namespace, {"lease_ttl_s": -1})
     assert raised.value.errors
     with pytest.raises(PreconditionFailed):
+        # `if_match` names a version of the policy that is not the current one.
         await operator.change_policy(namespace, {"lease_ttl_s": 5}, if_match='"99"')
 
 
@@ -83,8 +90,10 @@ async def test_the_balancer_is_paused_and_resumed(operator, namespace):
 
 async def test_balancer_previews_and_explanations_work_without_executors(operator, namespace):
     await operator.declare_shards(namespace, ["a"])
+    # A plan's `stopped` is the reason why it has no further move.
     assert (await operator.balance_plan(namespace, level="tight")).stopped == "no_executors"
-    # A what-if uses the executor count and the policy that it is given.
+    # A what-if plans for another executor count and policy. `stop_gap`, the imbalance at which
+    # balancing ends, is an arbitrary field that the plan repeats.
     result = await operator.what_if(namespace, executors=3, policy={"balancer": {"stop_gap": 0.05}})
     assert (result.executors, result.plan.stop_gap) == (3, 0.05)
     # The capacity table has a row for each requested executor count.
@@ -143,6 +152,7 @@ async def test_watch_starts_with_retained_events_and_retries():
         first, second = await anext(pages), await anext(pages)
         await pages.aclose()
     assert first == second
+    # `missed`, the server's mark that it no longer has some events, reaches the caller.
     assert first.missed
     assert len(waits) == 2  # one backoff for each 503
     # The first request has no cursor. Once a page has arrived, requests poll after its cursor.
@@ -187,6 +197,8 @@ async def test_a_pin_is_undone_once_and_past_owners_and_expiries_are_shown(
 
 
 async def test_proceeding_without_a_mass_failure_changes_nothing(operator, namespace):
+    # Failover pauses when many executors are silent at once, and `proceed_mass_failure` resumes it.
+    # Here there is no such pause, and no alarm is raised.
     view = await operator.mass_failure(namespace)
     assert (view.state, view.silent, view.executors) == ("none", 0, [])
     assert await operator.proceed_mass_failure(namespace, reason="x") == view

@@ -7,6 +7,11 @@ capacity, and *quiet* up to 25 %; the balancer takes no load off a quiet one by 
 A what-if plans a rebalance for another number of executors or another policy, without moving
 anything. A pass's `stopped` is the reason why it made no further move. `cluster.elect()` replaces
 the leader.
+
+The policy's `start_gap` is the imbalance, as a fraction of the mean load, at which automatic
+balancing starts. `quiet_mark` is the utilisation up to which an executor is quiet.
+`join_ramp_ratio` 1 lets a new executor take its whole share at once. `operator.balance` returns the
+balancer's status, and `balance_plan` the moves that it would make.
 """
 
 import asyncio
@@ -66,6 +71,7 @@ async def test_waiting_for_a_rebalance_survives_an_election(load, by):
         assert plan.urgent is True
         assert plan.by == by
         await cluster.elect()
+        # The wait returns the status from the new leader, which has a higher Raft term.
         assert (await waiting).term > before.term
         assert shard_counts(cluster) == {"a": 6, "b": 6}
 
@@ -107,7 +113,8 @@ async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
     # Six shards fill an executor, so both are saturated once the shards are even.
     async with uneven_cluster(load=1.0, capacity=6.0) as (cluster, operator):
         await operator.balance_now(NS, wait=True)
-        await cluster.advance(610)  # fine tuning pauses after an overload
+        # Routine balancing pauses after an overload. Wait until it has made a pass again.
+        await cluster.advance(610)
         view = await operator.balance(NS)
         assert (view.saturated, view.last_pass.stopped) == (["a", "b"], "saturated")
         assert (await operator.capacity(NS)).saturated == ["a", "b"]
@@ -136,6 +143,7 @@ async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
         # A what-if also plans no move, unless a lower `quiet_mark` makes "a" count as busy.
         assert (await operator.what_if(NS, executors=3)).plan.moves == 0
         eager = await operator.what_if(NS, executors=3, policy={"balancer": {"quiet_mark": 0.001}})
+        # "a" keeps 4 of its 12 shards.
         assert eager.plan.moves == 8
         # An operator's request evens out even a quiet fleet.
         await operator.balance_now(NS, wait=True)

@@ -2,6 +2,12 @@
 
 The policy `on_lease_loss` says whether an executor that cannot renew its lease stops its shards or
 keeps running them. Routers keep their last table in either case.
+
+`LocalCluster` is an in-process coordinator on virtual time, with the namespace "test" and 10 s
+leases. `down()` and `up()` stop and resume it, `elect(seconds)` leaves it without a leader for that
+long, and `cluster.owners()` maps each key to its executor. `executor.owned(key)` is None unless the
+executor may act on the shard. A lease that could not be renewed is LOST under "stop" and CONTINUED
+under "continue".
 """
 
 import contextlib
@@ -89,6 +95,7 @@ async def test_an_election_causes_no_request_spike(executors, routers):
             if response is not None and response.status >= 500:
                 refused[json.loads(response.body)["reason"]] += 1
 
+        # The simulated network calls `observe` after every request.
         cluster.wire.observe = observe
         await cluster.advance(STEADY_S)
         steady_per_s = sum(by_second.values()) / STEADY_S
@@ -97,4 +104,5 @@ async def test_an_election_causes_no_request_spike(executors, routers):
         await cluster.advance(STEADY_S)
         cluster.wire.observe = lambda _request, _response: None
         assert set(refused) == {"no_leader"}
+        # The busiest second during and after the election.
         assert max(by_second.values()) <= SPIKE_RATIO_MAX * steady_per_s, (by_second, steady_per_s)

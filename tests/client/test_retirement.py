@@ -4,6 +4,13 @@ In an open namespace, a shard that a lookup created is retired after `idle_shard
 Its owner can also retire it with `shard.finish()`. The next call creates it again under a higher
 epoch. The tests use the two-process service of `rooms.py` on virtual time: `a.call(key)` sends a
 request through process "a" and returns the epoch that served it.
+
+`service.running` maps the key of each running shard to its handle, and `service.restarts` counts
+the starts of keys that ran before. `call(key, work_s=...)` keeps the request open for that long,
+and `finish=True` makes it call `shard.finish()`. `cluster` is an in-process coordinator with the
+namespace "test": `cluster.owners()` maps each key to its executor, `declare` creates shards as an
+operator does, and `drain_shard` parks one. `len(a.router)` is the size of a process's routing
+table.
 """
 
 import asyncio
@@ -109,6 +116,7 @@ async def test_an_endless_stream_does_not_keep_a_finished_shard():
         await a.call("job")
         with service.running["job"].in_use():
             service.running["job"].finish()
+            # The open `in_use` block delays the retirement by at most `FINISH_GRACE_S`.
             await cluster.until(lambda: not cluster.owners(), within_s=FINISH_GRACE_S + 1)
 
 
@@ -140,6 +148,8 @@ async def test_a_shard_that_cannot_finish_keeps_serving(reason, caplog):
         epoch = await a.call("0")
         if reason == "pinned":
             await cluster.place(cluster.owners(), is_pinned=True)
+        # A shard of a fixed namespace or a pinned one cannot be retired. It keeps its epoch, and
+        # the executor logs the refusal.
         await a.call("0", finish=True)
         assert await a.call("0") == epoch
         assert "shard_not_finished" in caplog.text

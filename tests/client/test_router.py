@@ -8,6 +8,12 @@ listed responses in order and repeats the last.
 In those tests `snapshot(...)` is a response with a routing table, and `hang` keeps the next long
 poll open. A *refresh* is an extra read of the table that `misdirected` makes, at most once per
 `REFRESH_EVERY_S`.
+
+`cluster` is one real node that the tests share, `namespace` is an empty open namespace of the
+test's own, and `operator` is a client of that node. `callback_log.executor(..., "e1")` creates an
+executor with the address "e1:80" on the host "host-e1". `len(router)` counts the shards that have
+an owner, and `is_stale` means that the last poll failed or is overdue. A cursor is
+"CLUSTER_ID:REVISION".
 """
 
 import asyncio
@@ -92,6 +98,7 @@ async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, 
 
 @pytest.mark.parametrize("fleet", [None, {"e1": "e1:80"}])
 async def test_a_lookup_without_executors_ends_with_its_deadline(cluster, namespace, fleet):
+    # `fallback_fleet` lets `owner` hash keys over fixed executors. `lookup` must not use it.
     async with new_router(cluster, namespace, fallback_fleet=fleet) as router:
         await router.ready(timeout_s=5)
         with pytest.raises(TimedOut, match="shard 'new' has no owner"):
@@ -209,6 +216,7 @@ async def test_the_table_of_a_new_cluster_replaces_the_old_one():
         await until(lambda: router.cursor and router.cursor.cluster_id == "c2")
         assert router.owner("a").epoch == 9
         await until(lambda: len(node.requests) == 3)
+    # The next poll continues from the new cluster's cursor.
     assert node.requests[2].query["after"] == "c2:1"
 
 
@@ -249,6 +257,7 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     ):
         await router.ready(timeout_s=5)
         await until(lambda: len(first.requests) == 2)  # the long poll is open
+        # A refresh moves on to the next endpoint, so it goes to `second`.
         set_endpoints(router, first.url, second.url)
         owners = await asyncio.gather(*(router.misdirected("a", epoch=5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
@@ -357,5 +366,6 @@ async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
         paths = (request.path for request in node.requests)
         return [path.split("/")[-2] for path in paths if path.endswith("/owner")]  # .../KEY/owner
 
+    # "a" is in the table, so any node can answer. "new" must be created, which needs the leader.
     assert keys_looked_up_at(follower) == ["a"]
     assert keys_looked_up_at(leader) == ["new"]

@@ -8,6 +8,10 @@ coordinator on virtual time.
 `Process.call` returns the serving process's name and the epoch. `cluster.cut` drops an executor's
 requests to the coordinator, and `cluster.expire` does so for its heartbeats until its lease ends.
 Neither stops the forwarding between processes.
+
+`cluster.place({key: executor})` creates shards and moves them to those executors, `cluster.move`
+hands one off and waits, and `cluster.declare` only creates them. `executor.owned(key)` returns the
+shard's handle, or None while the executor may not act on it.
 """
 
 import asyncio
@@ -139,11 +143,12 @@ async def test_no_call_is_lost_while_shards_move(peers):
         await asyncio.gather(*tasks)
         assert len(responses) == 300
         epochs = [epoch for _, epoch in responses]
+        # No former owner served a request after its successor had.
         assert epochs == sorted(epochs)
         assert len({name for name, _ in responses}) == 2  # "a" and "b"; "c" only forwards
 
 
-async def test_a_call_outlives_the_loss_of_its_owner(peers):
+async def test_a_call_is_served_by_the_new_owner_after_the_old_owners_lease_expires(peers):
     async with (
         LocalCluster() as cluster,
         Process(cluster, "a", peers) as a,

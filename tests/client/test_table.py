@@ -118,6 +118,7 @@ def test_pruning_keeps_every_executor_that_owns_or_gets_a_shard():
     routing_table.apply(
         routing_response("delta", revision=6, owners={"b": ("e1", 3)}, moving={"b": "e2"})
     )
+    # `prune` forgets unused executors. e2 is first a handoff target, and then nothing.
     routing_table.prune()
     assert set(routing_table._executors) == {"e1", "e2"}
     routing_table.apply(
@@ -176,6 +177,7 @@ def test_any_sequence_of_deltas_equals_the_snapshot(changes, data):
         reads.append(read(applied_revision, revision))
         assert routing_table.apply(reads[-1])
         applied_revision = revision
+        # A repeated older response must do no harm.
         routing_table.apply(data.draw(st.sampled_from(reads)))
     from_snapshot = RoutingTable()
     from_snapshot.apply(read(None, len(history) - 1))

@@ -3,6 +3,11 @@
 With `table_file`, a router saves its table and loads it at the next start. With `fallback_fleet`, a
 map of executor names to addresses, it hashes keys that have no usable entry over those executors.
 Such an owner has epoch 0.
+
+In `TABLE`, `owners` maps a key to its executor and epoch, and `moving` to the target of its
+handoff. `hashed(key, names)` is the executor that hashing picks. `cluster` is one real node that
+the tests share, `namespace` is an empty open namespace of the test's own, and `operator` is a
+client of that node. `router.is_stale` means that no node has recently confirmed the table.
 """
 
 import logging
@@ -104,6 +109,7 @@ def test_only_unknown_keys_fall_back_to_hashing():
 
 
 def test_a_key_whose_owner_is_not_in_the_fallback_fleet_is_hashed():
+    # The table gives "b" to e2, which this fleet lacks. "a" is on e1 and keeps its entry.
     routes = loaded_table(fallback_fleet={"e1": "10.0.0.1:1"})
     assert routes.owner("b").executor == "e1"
     assert routes.owner("b").epoch == 0

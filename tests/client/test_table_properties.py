@@ -4,6 +4,11 @@ The server applies random commands to the real state machine. The router polls i
 responses again, and reads from a lagging node, while the server restarts or is replaced by a new
 cluster. After a normal poll the table must equal the server's, and within one cluster it must never
 go back.
+
+`initial_state()` is a cluster with one namespace (`namespace_of`), three executors and three
+shards, and `walk` yields random commands for it. A node answers a poll with a *delta* if its change
+history (`ring`) reaches back to the router's cursor, and otherwise with a *snapshot*, the whole
+table. `RoutingCache` builds these responses for the HTTP API.
 """
 
 import random

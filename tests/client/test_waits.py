@@ -3,6 +3,10 @@
 The tests run three processes on a `LocalCluster`, where virtual time passes only while everything
 waits for a timer. Any backoff or polling delay in the kit would therefore add to the measured wait.
 `load_s` and `save_s` are how long a shard takes to start and to stop.
+
+A `Switchboard` runs a request locally (`here`) or forwards it to the shard's owner (`there`), where
+`serving` admits it. `finish_requests` waits for a stopping shard's open requests. In
+`fleet.requests`, "owner" counts lookups and "assignments" counts the executors' long polls.
 """
 
 import asyncio

@@ -89,6 +89,7 @@ def test_a_node_on_a_new_host_gets_all_its_files(capsys, node, options, verb):
     for _ in range(2):  # repeating it is safe
         assert main(["issue", node, "192.0.2.9:9000", *options]) == 0
     command = f"cluster {verb} {node} --raft 192.0.2.9:9001 --api https://192.0.2.9:9000"
+    # The output tells the operator which `shardctl` command to run next.
     assert command in capsys.readouterr().out
     settings = load_and_validate(node)
     assert (settings.api_url, settings.log.level) == ("https://192.0.2.9:9000", "debug")
@@ -143,6 +144,8 @@ def test_a_damaged_folder_changes_nothing(capsys, arguments, target, source, mes
     assert read_files() == before
 
 
+# `cert issue` edits the `peers` line of each node.toml as text. A quoted key is valid TOML, but the
+# command does not recognize it.
 def test_settings_in_another_layout_are_not_rewritten(capsys):
     path = Path("cluster/n3/node.toml")
     path.write_text(path.read_text().replace("peers =", '"peers" ='))
@@ -155,6 +158,7 @@ def test_settings_in_another_layout_are_not_rewritten(capsys):
 def test_a_kubernetes_folder_is_renewed(capsys):
     shutil.rmtree("cluster")
     assert init.main(["--kubernetes", "shards", "--image", "image:1"]) == 0
+    # A Kubernetes folder keeps all certificates in `tls/`. All but those of the CAs are renewed.
     before, names = read_files(), names_in(Path("cluster/tls/api.pem"))
     assert main(["renew"]) == 0
     assert files_changed_since(before) == {

@@ -34,6 +34,7 @@ def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
         f"shard-coordinator: cannot start: {package} is not installed. "
         f"It {install_advice('server')}\n"
     )
+    # The `pip install` command in the advice names the missing package.
     assert package in result.stderr.partition("pip install")[2].replace("-", "_")
 
 

@@ -2,6 +2,10 @@
 
 `is_alive(settings)` requests `/livez` from the local node that the settings describe. It blocks, so
 the tests call it in a thread while the node runs on their event loop.
+
+`settings_of()` returns a list with the settings of one node on free loopback ports, and `running`
+runs that node. `tls_nodes(folder)` does the same for a node that uses the certificates and the
+tokens file in that folder.
 """
 
 import asyncio

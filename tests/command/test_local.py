@@ -3,6 +3,10 @@
 The node keeps its Unix socket, journal, log and `pid` file in one folder per user and machine. The
 `shard_node` fixture gives each test its own folder and makes `local://` the endpoint, so
 `Operator()` needs no arguments. A namespace's `recovering` field is true during its claim window.
+
+The web servers run `tests/asgi/counters.py` behind the ASGI middleware. Its route `/k/KEY/count`
+increments and returns a counter, and `read_journal` lists its loads and saves. `on_stop=id` is a
+callback that does nothing.
 """
 
 import asyncio
@@ -96,6 +100,7 @@ def test_a_missing_extra_is_named_with_its_packages(monkeypatch):
         Operator()
     packages = shlex.split(str(raised.value).partition("pip install")[2])
     assert f"pysyncobj=={importlib.metadata.version('pysyncobj')}" in packages
+    # The advice lists the node's dependencies, not the package itself or those of `shardctl`.
     assert not any(name.startswith(("shard", "click")) for name in packages)
 
 
@@ -128,6 +133,7 @@ except PermissionError:
 """
     argv = [sys.executable, "-c", program, folder / "api.sock"]
     result = await asyncio.to_thread(subprocess.run, argv, capture_output=True)
+    # The program connected as root, and was refused as "nobody". There is no TCP port either.
     assert result.stdout == b"refused\n", result.stderr
     assert not has_tcp_socket(node_pid(folder))
 
@@ -259,6 +265,7 @@ async def test_web_workers_lose_no_state_when_their_node_is_killed_or_its_folder
         await servers.stop("web")
         saves = [(key, n) for action, key, n, _pid in read_journal(tmp_path) if action == "save"]
         assert dict(saves) == counts | {"new": 1}
+        # Both workers could also tell the node that they left.
         assert "deregister_failed" not in servers.log("web")
         await until(lambda: not is_running(second_node_pid))
         assert not (folder / "pid").exists()  # nothing started another

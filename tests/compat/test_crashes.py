@@ -4,6 +4,10 @@ A worker holds a file lock on its executor name, such as "old-0". A free lock pr
 has exited. Either a *replacement* takes over its name, or a *sibling* (another worker on the
 machine) reports the exit. Release 0.2.0 knows no such reports. `release` is the unpacked source of
 0.2.0, and `old` is the URL of key "x" at a worker of that release.
+
+`servers` starts real uvicorn processes, whose application answers `/k/KEY` with the PID of the
+key's owner. `fleet` runs a node and in-process workers of the current code. `owner_of(http, url)`
+returns the base name of the worker that served the URL.
 """
 
 import os
@@ -53,11 +57,14 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
 
 
 async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_sibling(fleet, old):
+    # Start a current worker under the same base name as the released one. The fleet lists it under
+    # that name, so also list it as "new".
     await fleet.start("new", name="old")
     worker = fleet.workers["new"] = fleet.workers["old"]
     # Both workers have the base name "old". The older one holds number 0, and is not taken for
     # dead.
     assert worker.name == "old-1"
     assert worker.executor._components.lock.exited_siblings() == {}
+    # The released worker still serves "x", whichever worker receives the request.
     assert await web.owner_of(fleet.http, fleet.url("new", "/k/x")) == "old"
     assert await web.owner_of(fleet.http, old) == "old"

@@ -32,6 +32,8 @@ def backup_contents(data):
 
 async def test_backup_is_restored_whole(tmp_path):
     (tmp_path / "released").write_bytes(TRANSFER["backup"])
+    # Restore the released backup into one real node and save it again; nothing may be lost. `start`
+    # always creates a namespace, which is deleted so that the node is empty.
     cluster = Cluster(1)
     await cluster.start("unrelated")
     try:
@@ -49,6 +51,7 @@ async def test_backup_is_restored_whole(tmp_path):
 def test_export_file_is_read_whole(name):
     recorded = TRANSFER["exports"][name]
     shards, notes = parse_shards(recorded["data"].decode("utf-8-sig"), name)
+    # No row or column was skipped.
     assert notes == []
     assert data_changes(recorded["shards"], msgspec.to_builtins(shards)) == []
 

@@ -3,6 +3,9 @@
 The fixtures hold descriptions of each release's interfaces, made with `describe.py`. Each test
 describes the current code in the same way. `interface_breaks` lists removals, renames and new
 required arguments, and allows additions.
+
+`recorded` holds one release's descriptions by kind of interface. `KITS[version][path]` describes
+the public names in one module of that release's Python package.
 """
 
 import importlib
@@ -34,7 +37,7 @@ def modules():
 
 
 @pytest.mark.parametrize(("version", "path"), cases(KITS))
-def test_kit_names_and_signatures(version, path):
+def test_kit_names_and_signatures_are_kept(version, path):
     module = importlib.import_module(path)
     current = {
         name: describe.python_interface(getattr(module, name))
@@ -44,31 +47,31 @@ def test_kit_names_and_signatures(version, path):
     assert interface_breaks(KITS[version][path], current) == []
 
 
-def test_shardctl_commands_and_options(recorded):
+def test_shardctl_commands_and_options_are_kept(recorded):
     assert interface_breaks(recorded["shardctl"], describe.click_interface(shardctl)) == []
 
 
-def test_server_options(recorded):
+def test_server_options_are_kept(recorded):
     options = recorded["server_options"]
     assert interface_breaks(options, describe.server_options(options)) == []
 
 
-def test_settings_keys(recorded):
+def test_settings_keys_are_kept(recorded):
     assert interface_breaks(recorded["settings"], describe.settings_keys(Settings)) == []
 
 
-def test_token_file_keys(recorded):
+def test_token_file_keys_are_kept(recorded):
     assert interface_breaks(recorded["tokens"], describe.settings_keys(TokenEntry)) == []
 
 
-def test_metric_names_types_and_labels(recorded):
+def test_metric_names_types_and_labels_are_kept(recorded):
     current = describe.metric_labels(
         PREFIX, counter=COUNTERS, gauge=GAUGES, histogram=HISTOGRAMS, info=OTHERS
     )
     assert interface_breaks(recorded["metrics"], current) == []
 
 
-def test_logger_names(recorded, modules):
+def test_logger_names_are_kept(recorded, modules):
     assert interface_breaks(recorded["loggers"], describe.logger_names(modules)) == []
 
 

@@ -3,6 +3,11 @@
 The copies predate a drain of executor "a", so they name the wrong owners. The cluster must notice
 that it has lost state, take a new cluster ID so that routers reload, and leave the shards running
 on "b". The nodes run the current code, and the executors that of each earlier release.
+
+A *journal* is a node's folder of Raft state, and `Nodes` runs three node processes. `release` is a
+release's unpacked source. `ReleasedClients` runs its executors "a" and "b" in the namespace "jobs",
+and a *traffic* process that declares shards until it is stopped. `clients.events(kind)` lists the
+key of every "start" or "stop" that the executors have logged.
 """
 
 import shutil

@@ -3,6 +3,12 @@
 `release` is the release's source, unpacked from git. The nodes are subprocesses that compact their
 logs often, so that the versions also exchange snapshots. A cluster's *format* is the version of its
 log entries and snapshots, which must not rise while an old node remains.
+
+`module_arguments(release, module)` gives the Python arguments that run a module of the release.
+`tests.system.worker` is an executor whose shards write every `pause_s` seconds to a `FencingStore`,
+a SQLite file that logs each write as accepted or, if its epoch is outdated, as refused.
+`released_traffic.py` keeps declaring shards, and prints each key once it is routed.
+`nodes.view(name)` returns a node's Raft status, or None if it does not respond.
 """
 
 import asyncio

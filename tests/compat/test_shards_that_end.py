@@ -3,6 +3,11 @@
 A shard is retired when its owner calls `shard.finish()`, or after `idle_shard_ttl_s` without use.
 Release 0.1.0 has neither feature, so with its nodes or its executors the shard must keep running
 under the same epoch.
+
+`release` is the unpacked source of 0.1.0, and `module_arguments` runs one of its modules:
+`tests.system.compacting` is its server, and `tests.system.worker` an executor whose shards keep
+writing to a `FencingStore`. `Nodes` runs node processes, and `Cluster(1)` is one node of the
+current code in this process.
 """
 
 import asyncio
@@ -58,6 +63,7 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
             epochs = {await call("job", finish, nothing, timeout_s=60) for _ in range(3)}
     finally:
         await nodes.close()
+    # A retired shard would have come back under a higher epoch. The executor logged the refusal.
     assert len(epochs) == 1
     assert "shard_not_finished" in caplog.text
 

@@ -4,6 +4,14 @@ The fixtures were recorded by running each release; see `recorder/`. `data_chang
 the values that were lost or changed, and allows new fields. A snapshot is a list of *parts*, each a
 tag and its rows, and `image()` is the copy of the state from which it is written. A *journal* is a
 node's SQLite file of Raft state.
+
+Each constant below maps a version to its fixture:
+
+- `COMMANDS`: encoded samples of each command type, by its tag in the log.
+- `SNAPSHOTS`: a snapshot's "parts", the "shards" and "tenures" in it with their field names, and
+  an encoded chunk of a load checkpoint with its entries ("loads").
+- `REPLAYS`: sequences of steps, each with an "entry", its "outcome" and sometimes the "state".
+- `JOURNALS`: a node's "files", with the state, Raft position and named values ("notes") in them.
 """
 
 import random
@@ -175,6 +183,7 @@ async def test_router_serves_the_table_file_during_an_outage(tmp_path, version):
         unreachable.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unreachable.getsockname()[1]}"
         async with Router([url], namespace="jobs", table_file=path) as router:
+            # These are the values that `recorder/records.py` wrote into the file.
             assert router.owner("zürich") == Owner(
                 key="zürich",
                 executor="a",

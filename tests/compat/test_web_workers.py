@@ -3,6 +3,10 @@
 A web worker is a server process with the ASGI middleware. Worker "old" is a subprocess that runs
 release 0.2.0, and at first owns the key "x". `fleet` provides a node and starts worker "new" from
 the current code.
+
+Both workers run `tests/asgi/service.py`, whose responses name the worker that served them.
+`fleet.url(worker, path)` is a URL at that worker, `fleet.json` requests it, and
+`fleet.move(worker)` hands "x" off to that worker.
 """
 
 import contextlib
@@ -58,6 +62,7 @@ async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(fleet, 
     """Sticky routing keeps each session on one worker. Release 0.2.0 does not support it."""
     # Only "new" has sticky routing, so it must serve every session, known or not.
     await sticky.start_worker(fleet, "new")
+    # `begin_session` returns the name of the session's worker first.
     assert {(await sticky.begin_session(fleet, "new"))[0] for _ in range(5)} == {"new"}
     for value in "abcdefgh":  # unknown ids, for some of which the old worker is tried first
         assert await fleet.json("new", "/plain", headers={"x-session": value}) == "new"

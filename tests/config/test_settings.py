@@ -3,6 +3,10 @@
 `parse_settings` takes TOML text and the environment variables that override it, and reports all
 errors at once. `PolicyFields` is a partial policy, which `merged` applies to a full `Policy`.
 `contradictions` lists the fields of a policy that conflict with another.
+
+`MINIMAL` is the smallest valid settings file. A variable `SHARD_COORDINATOR__A__B` sets the key
+`a.b`. `start_gap` and `stop_gap` are the imbalances at which balancing starts and ends; they and
+other fields, such as `quiet_mark`, serve here only as sample values.
 """
 
 import math
@@ -239,6 +243,7 @@ def test_a_bind_off_loopback_needs_insecure(bind: str):
     ],
 )
 def test_each_error_says_what_is_wrong(text: str, expected: str):
+    # Put the text before `[node]`, so that its keys are at the top level.
     top, _, rest = MINIMAL.partition("[node]")
     assert any(error.startswith(expected) for error in errors_of(f"{top}{text}\n[node]{rest}"))
 
@@ -386,6 +391,7 @@ def test_an_environment_error_names_the_variable():
         SHARD_COORDINATOR__API="5",
         SHARD_COORDINATOR__NODE__NAME__X="5",
     )
+    # The last variable treats the string `node.name` as a table.
     deep = "node.name (SHARD_COORDINATOR__NODE__NAME__X): is not a table"
     assert deep in errors
     assert (

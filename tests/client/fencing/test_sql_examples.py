@@ -3,6 +3,10 @@
 A fence stores the highest epoch of each shard, and `admit` raises `FencedOut` for a lower one.
 `example(name)` executes the page's block of that name and returns what it defines. `token(5)` is a
 shard at epoch 5, and `@on(...)` selects the server behind the `db` fixture.
+
+`db` is a database with an empty table `jobs(shard, state)` and its `fence`. `db.run(sql)` returns a
+query's rows, and `db.admit(token)` passes the fence on another connection. The page's `load` and
+`save` both call `admit`, so a read by a new owner already locks the former one out.
 """
 
 import asyncpg
@@ -19,7 +23,7 @@ from tests.client.fencing.examples import BLOCKS, PAGE, example, token
 def test_the_page_has_no_untested_block():
     python = {"sql", "async", "conditional", "redis", "objects", "s3", "service"}
     assert set(BLOCKS) == python | {"postgresql_timeout", "mariadb_timeout"}
-    # Each block has two fences, so no block lacks a name.
+    # Each block has two lines of backticks, so this shows that no block lacks a name.
     assert PAGE.count("```") == 2 * len(BLOCKS)
 
 

@@ -131,6 +131,7 @@ def test_the_test_store_detects_unfenced_writes(tmp_path):
         store._fence.admit = lambda *_: None  # disable the fence
         for epoch, writer in ((5, "x"), (7, "y"), (6, "x"), (6, "y")):
             store.write(token(epoch), writer)
+        # Epoch 6 is written after epoch 7, and then by a second writer.
         kinds = [fault.split(":")[0] for fault in store.faults()]
         assert kinds == ["epoch falls", "two writers"]
 
@@ -138,6 +139,7 @@ def test_the_test_store_detects_unfenced_writes(tmp_path):
 def test_a_row_can_store_its_own_epoch(database):
     database.execute("CREATE TABLE rooms (shard PRIMARY KEY, state, epoch)")
     database.execute("INSERT INTO rooms VALUES ('a', '', 0)")
+    # The "conditional" block of docs/fencing.md updates a row only if its epoch is not higher.
     save_row = example("conditional")["save_row"]
     save_row(database, token(5), "one")
     save_row(database, token(7), "two")
@@ -152,6 +154,8 @@ def test_a_connection_in_place_of_a_cursor_is_explained(database):
 
 
 def test_an_error_during_the_transaction_check_is_not_reported_as_autocommit(database):
+    # If the driver cannot tell whether a transaction is open, `admit` tries a SAVEPOINT. Only a
+    # failure of that statement itself means autocommit; a lost connection must be raised as it is.
     class Disconnecting(OtherDialect):
         def execute(self, statement, arguments=()):
             if "SAVEPOINT" in statement:

@@ -6,6 +6,10 @@ the state before and after a command.
 
 A key of `facts()` is, for example, `("jobs", "pin", "a")`. Members of the cluster have the
 namespace "". The executors e1 to e3 belong to the namespace `SERVED`.
+
+In the replicated state, `info.pause` is a pause of the balancer, `info.window` the open claim
+window, and `info.is_restoring` marks a restore that has not finished. An event's `by` names the
+operator who caused it.
 """
 
 import asyncio
@@ -210,6 +214,7 @@ class SessionCluster:
             await close_window(self.nodes, SERVED)
             return False
         applied_indexes = {node.consensus.status().applied_index for node in self.nodes}
+        # Do not count an evicted executor, or one that waits for its previous incarnation to end.
         current_incarnations = sum(
             not (record.evicted or record.predecessor) for record in served.executors.values()
         )

@@ -8,6 +8,11 @@ command sets, with None for those that it removes.
 The subjects are "shard", "park", "pin", "drain", "cordon", "pause", "policy", "pool", "restore" and
 "member"; `cluster.py` reads them from the real state. A plan describes success only. The cluster
 may refuse the command, and must then change nothing.
+
+A fact's value is True for a shard or park, the hours until the expiry (or "never") for a drain,
+cordon or pause, `(executor, hours)` for a pin, the zone for a pool, and the Raft address for a
+member. `draw.cluster` is the `SessionCluster` of `cluster.py`. Its `files` holds, for each saved
+file, the exported namespace (None for a backup) and the facts at that time.
 """
 
 import random
@@ -229,6 +234,7 @@ def create_namespace(draw):
     effect = {(name, "policy", key): default for key, default in draw.cluster.DEFAULTS.items()}
     effect[name, "policy", setting] = value
     # Creating a namespace that exists changes nothing.
+    # Every namespace has this policy fact, so it shows whether the namespace exists.
     exists = (name, "policy", "max_shards") in draw.facts
     return Plan(f"{name} {option}", {} if exists else effect)
 

@@ -2,6 +2,11 @@
 
 Some commands are interrupted or lose a response. Each is checked against its `Plan`, and against
 its own dry run. `commands.py` defines plans, *facts* (the modelled cluster state) and *effects*.
+
+`Session.run` is the entry point, and `cluster` is the `SessionCluster` of `cluster.py`. A fact's
+key is `(namespace, subject, name)`, such as `("jobs", "pin", "a")`, and an effect is the facts that
+a command sets, with None for those that it removes. `SERVED` is the namespace that has executors. A
+command's result has its exit `status` (`errors.DONE` is 0) and its output, `out` and `err`.
 """
 
 # ruff: noqa: T201 - pytest shows the transcript of a failed session
@@ -138,6 +143,7 @@ class Step:
             return
         assert self.dry_run.status == self.result.status, "the dry run had another exit code"
         predicted, actual = map(warnings_and_differences, (self.dry_run, self.result))
+        # With an injected fault, the real run may print other warnings.
         assert had_fault or predicted == actual
         if self.name == "backup restore":
             # A restore that stopped a shard or overwrote a fact must have been announced by a line
@@ -278,6 +284,7 @@ class Session:
 
         async def is_reported():
             result = await cluster.shardctl("cluster check")
+            # Status 1 means that the check found problems, which a refused reload is.
             assert result.status < 2, f"a reload locked the operator out: {result.out}"
             reported = set(re.findall(r"(n\d): reload[\w ]* refused", result.out))
             return len(reported) == (len(cluster.nodes) if is_refused else 0)

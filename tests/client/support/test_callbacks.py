@@ -30,6 +30,7 @@ async def test_every_kind_of_callable_is_supported():
     async def describe(word, number):
         return f"{word} {number}"
 
+    # "True" shows that the object ran on the event loop's thread.
     assert await run_callback(AsyncCallable(), "object") == "object True"
     assert await run_callback(functools.partial(describe, number=1), "partial") == "partial 1"
     assert await run_callback(lambda word: describe(word, 2), "lambda") == "lambda 2"

@@ -5,6 +5,10 @@ CPU time goes to `busy(key)` sections, or else to the measured shards in proport
 
 A *tenant* is a shard. `burn_cpu` and `compute` return the CPU seconds that they used, which the
 tests pass to `assert_shares` as the expected amounts.
+
+A *window* is the period since the last call of `recorder.window()`. Its `shares` are CPU seconds by
+`(namespace, key)`, and `cpu_s` is the process's total. `ThreadCpu` is the recorder's per-thread
+accounting; `take()` returns its CPU seconds by shard, for at most `names_max` shards.
 """
 
 import asyncio
@@ -160,6 +164,7 @@ async def test_the_previous_task_factory_still_runs_and_is_wrapped_once():
     wrapped = loop.get_task_factory()
     task = asyncio.create_task(LoadRecorder().measure("b", compute(0)))
     await task
+    # The test's factory still created the task, and the second `measure` did not wrap it again.
     assert created == [task]
     assert loop.get_task_factory() is wrapped
 

@@ -4,6 +4,10 @@
 request with that token got, and returns whether to retry with another token. If the nodes reject a
 new token, the last accepted one is used for 10 s. The `path` fixture is a file with the token
 "first".
+
+`serving(...)` starts a server that gives the listed responses in order and repeats the last: `ok`
+is a success and `problem` an API error. `node.header(name)` lists that header of every request.
+`run(...)` runs `shardctl`, and returns its exit `status` and its stderr, `err`.
 """
 
 import asyncio
@@ -56,6 +60,7 @@ def test_an_unusable_file_keeps_the_previous_token_and_warns_once(path, caplog):
     for _ in range(5):
         clock.now += CHECK_INTERVAL_S
         assert token_file.current() == "first"
+    # "token_kept" is the warning that the previous token stays in use.
     assert caplog.text.count("token_kept") == 1
     write(path, "third")
     clock.now += CHECK_INTERVAL_S
@@ -146,6 +151,7 @@ async def test_every_client_accepts_a_token_file(path):
         with pytest.raises(errors.Forbidden):
             await asyncio.to_thread(ask)
     assert {"Bearer first"} == set(node.header("Authorization"))
+    # The executor, the router and the operator each sent a request.
     assert len(node.requests) >= 3
 
 

@@ -2,6 +2,10 @@
 
 `freeze(placement)` returns a `FrozenRouter`, whose table changes only when the test changes it.
 `LoneShard` is a shard handle without an executor, which is owned until the test calls `lose()`.
+
+The router's `move`, `park` and `drop` (unassign) edit its table. `misdirected(key, epoch)` returns
+the owner to try after a rejected request. `shard.adopt(epoch)` raises the epoch without a restart,
+and `Token.of(shard)` is the fencing token that a store checks.
 """
 
 import pytest
@@ -58,6 +62,7 @@ def test_a_lone_shard_is_owned_until_it_is_lost():
     assert isinstance(shard, Shard)
     assert (shard.namespace, shard.key, shard.epoch) == ("jobs", "orders", 7)
     assert shard.may_act()
+    # The lease practically never ends, and the calls of a real service do not raise.
     assert shard.lease_left_s > 1e6
     shard.require_owned()
     shard.add_load(3)

@@ -9,6 +9,11 @@ The faults: `cut` and `drop_heartbeats` drop an executor's requests until `heal`
 its heartbeats until its lease has ended. `down` and `up` stop and resume the coordinator, `elect`
 replaces the leader, and `forget` loses all its data. `until` advances time until a condition holds,
 and fails after 60 virtual seconds.
+
+The default namespace is "test". `declare` creates shards, `place({key: executor})` also moves them
+there, and `settle` runs all work that needs no timer. `callback_log.shards[executor, key]` is the
+latest shard handle, and an executor's `running()` maps its keys to their epochs. A lease is
+CONNECTED, then SUSPENDED once a renewal is late, then LOST.
 """
 
 import asyncio
@@ -220,6 +225,7 @@ async def test_the_balancer_works_when_it_is_switched_on():
     ):
         await cluster.settle()
         async with new_executor(cluster, callback_log, "e2", loads=lambda: loads):
+            # e1 began with all eight equal shards, so the balancer gives e2 half of them.
             await cluster.until(lambda: list(cluster.owners().values()).count("e2") == 4)
 
 
@@ -321,6 +327,7 @@ async def test_faults_before_the_start_raise():
         cluster.down()
     with pytest.raises(RuntimeError, match="not started"):
         cluster.block(1)
+    # Clean up, as leaving `async with` would.
     cluster.abandon()
 
 

@@ -93,6 +93,7 @@ def test_time_advances_while_a_thread_is_blocked(run):
         hung = asyncio.create_task(run_callback(may_end.wait, 30))
         await asyncio.sleep(3600)
         may_end.set()
+        # True: the thread was released after the virtual hour, before its real 30 s timeout.
         assert await hung
 
     wall = time.monotonic()
@@ -178,6 +179,8 @@ def test_a_timer_runs_at_its_deadline_and_not_before_on_a_busy_loop(uptime_s, de
     async def main():
         loop = asyncio.get_running_loop()
         loop.time = lambda: uptime_s  # at 1e8, the tiny delays are lost in rounding
+        # `shared` switches the loop to virtual time unless it already is, here with a limit of 10
+        # s.
         clock = VirtualTime.shared(loop, 10)
         deadline, ran_at = clock.now() + delay_s, loop.create_future()
         loop.call_at(deadline, lambda: ran_at.set_result(clock.now()))

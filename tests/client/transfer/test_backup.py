@@ -8,6 +8,11 @@ one shard of an export or import; its `parked` is the reason for parking, so eve
 `cluster.forget()` loses all of the coordinator's data, and `cluster.elect()` replaces the leader.
 Backups and exports are read in pages from one copy of the state; a node keeps at most `READS_MAX`
 such reads open.
+
+`drain_shard` parks a shard and `undrain_shard` unparks it. `cluster.place({key: executor})` creates
+shards and moves them to those executors. `log.executor(...)` creates an executor. The log's `lines`
+list the callbacks as `(executor, "start" or "stop", key)`. `operations` holds the functions behind
+the operator's methods; tests call them directly to intercept requests.
 """
 
 import asyncio
@@ -60,6 +65,8 @@ def numbered_records(count):
 async def test_a_version_1_backup_restores():
     async with LocalCluster() as cluster:
         operator = cluster.operator()
+        # The file holds the namespaces "tenants" and "sessions". Every value below comes from it,
+        # including a cordon of the host h2.
         await operator.restore_backup(VERSION_1_BACKUP)
         assert await operator.export_shards("tenants") == [
             ShardRecord("acme", "e1", 0.5, pin="e1", pin_reason="cache"),
@@ -157,12 +164,14 @@ async def test_interrupted_restore_starts_nothing_and_can_be_repeated(file):
         async with log.executor(cluster.endpoints, NS, "e1"):
             await cluster.elect()
             await cluster.advance(60)
+            # The unfinished restore holds back all shards, even under a new leader.
             assert log.lines == []
             assert "restoring" in {hold.reason for hold in await operator.holds()}
             with pytest.raises(errors.Conflict, match="partly restored"):
                 await operator.save_backup(file, force=True)
             await operator.restore_backup(file)
             await cluster.advance(30)
+            # Shard "1" is parked again, and never started.
             assert sorted(log.lines) == [("e1", "start", "0"), ("e1", "start", "2")]
 
 
@@ -291,6 +300,7 @@ async def test_a_pin_that_contradicts_the_saved_policy_is_refused_or_replaced(fi
         await operator.set_pool(NS, GOLD)
         await operator.save_backup(file)
         await operator.delete_pool(NS, "gold")
+        # e1 lacks the pool's label, so this pin is possible only while the pool is deleted.
         await operator.pin_shard(NS, "gold-1", "e1", reason="")
         for dry_run in (True, False):
             with pytest.raises(errors.Conflict, match="'gold-1' would be in pool 'gold'"):
@@ -477,6 +487,7 @@ async def test_an_import_places_pinned_shards_before_others_can_fill_their_execu
         send = send_with_hook(cluster.operator(), lambda _: cluster.advance(1))
         for _ in range(2):
             await operations.import_shards(send, NS, rows, join_timeout_s=1, dry_run=False)
+        # The pinned shards come last in `rows`, yet they got all three places on e1.
         assert cluster.owners() == dict.fromkeys("abc", "e1")
 
 
@@ -506,6 +517,7 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
             NS, [ShardRecord("heavy", executor="e1", load=0.75), *light, waiting]
         )
         await cluster.advance(5)
+        # The three light shards together weigh less than "heavy", so they all avoid e1.
         assert cluster.owners() == {"heavy": "e1", "a": "e2", "b": "e2", "c": "e2"}
         await cluster.elect()
         assert waiting in await operator.export_shards(NS)

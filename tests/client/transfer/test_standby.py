@@ -3,6 +3,11 @@
 The standby cannot know which leases the first cluster granted, so it must wait one lease before it
 starts a shard, and must issue higher epochs. Usually it has restored a backup of the first. A test
 switches an executor over by setting `cluster` on its transport.
+
+Each `LocalCluster` is an in-process coordinator with 10 s leases; `down()` stops it, and `owners()`
+maps each key to its executor. `log.executor(...)` creates an executor. The log's `lines` list the
+callbacks as `(executor, "start" or "stop", key)`, and `log.shards[executor, key]` is the latest
+shard handle, with its epoch.
 """
 
 import contextlib
@@ -114,6 +119,7 @@ async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
         three_executors(first, log) as transports,
     ):
         await standby.declare("a", "b", "c")
+        # The standby is the older cluster here, so its own epochs are below this one.
         highest = log.shards["e3", "c"].epoch
         first.down()
         transports["e1"].cluster = transports["e2"].cluster = standby

@@ -6,6 +6,12 @@ Then n1 is forced to continue as a single node. n4 is added before the snapshot.
 removed, and n5 is added and removed.
 
 This runs inside an unpacked release. `aimed` adapts a random command to the current state.
+
+`record_journal` is the entry point. It uses these names of the release: `store.execute` commits a
+command, `machine.parts()` is a snapshot of the state and `digest()` its hash, and
+`recover_from_journal` is what `--force-new-cluster` runs. `create` builds a command that creates a
+namespace, `PLAIN` is a test policy, `NAMESPACE_KINDS` lists the types of namespace commands, and
+`Once` wraps a command with an idempotency key.
 """
 
 import contextlib

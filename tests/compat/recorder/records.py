@@ -2,6 +2,11 @@
 
 Every field gets a non-default value and every enum value occurs, so `test_stored_data.py` notices
 any field that the current code would lose. A *variant* is the number of one such sample of a type.
+
+This runs inside an unpacked release. `codec._PARTS` maps the tag of each snapshot part to its type,
+and `image()` is the copy of the state from which a snapshot is written. `pack_chunk` encodes part
+of a checkpoint of shard loads. In a routing table, `owners` maps a key to its executor and epoch,
+and `moving` to the target of its handoff.
 """
 
 import itertools

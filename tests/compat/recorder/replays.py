@@ -3,6 +3,12 @@
 This runs inside an unpacked release. `test_stored_data.py` replays the entries with the current
 code and must get the same results. `aimed` adapts a random command to the current state, and `Once`
 wraps a command with an idempotency key.
+
+`record_replays` is the entry point. `create` and `join` build the commands that create the
+namespace `NS` and add an executor, and `PLAIN` and `WARM` are policies without and with warm-up
+before a handoff. `any_command` draws a random command of the given types. `CloseWindow` ends a
+claim window, and `ContinueRemoval` handles the next batch of a departed executor's shards.
+`machine.parts()` is a snapshot of the state, and *format* is the version of the log encoding.
 """
 
 import random
