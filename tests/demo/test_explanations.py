@@ -47,6 +47,7 @@ def test_a_move_is_a_start_on_another_executor_within_the_period():
 
 def test_the_last_move_is_explained_by_the_current_placement_reason():
     assert explanation(MOVE_B_TO_C, view()) == "it was moved from b to balance the load"
+    # `why_here` covers only the last move, and this view has no events for the earlier one.
     assert unexplained([MOVE_A_TO_B, MOVE_B_TO_C], {"k": view()}) == [MOVE_A_TO_B]
 
 
@@ -58,6 +59,7 @@ def test_an_earlier_move_is_explained_by_its_event():
     assert (
         explanation(MOVE_A_TO_B, view(event("a", "b", reason="an operator's"))) == "an operator's"
     )
+    # An event explains nothing if it has no text, or if it is about another move.
     assert not explanation(MOVE_A_TO_B, view(event("a", "b")))
     assert not explanation(MOVE_A_TO_B, view(event("a", "c", detail="takes a from 3 to 2")))
 

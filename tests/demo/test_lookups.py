@@ -76,6 +76,7 @@ def test_the_previous_owner_is_correct_only_within_the_handoff_window():
 
 
 def test_a_leader_outage_extends_the_handoff_window():
+    # The lookup is 0.4 s too late. Only an outage during the handoff, here of 0.6 s, covers that.
     late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", epoch=1)
     assert classify_one(late, HANDOFF, outages=[Outage(since=9.9, until=10.5)]) == CORRECT
     assert classify_one(late, HANDOFF, outages=[Outage(since=40.0, until=40.6)]) == MISDIRECTED
@@ -88,6 +89,7 @@ def test_a_stale_table_counts_as_misdirected_for_each_lookup():
 
 
 def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
+    # The shards of a crashed executor must be reassigned within its lease plus LEASE_SLACK_S.
     over_at = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
     assert classify_one(lookup_at(21.0), CRASHED, [CRASH]) == EXCUSED
     assert classify_one(lookup_at(over_at - 0.1, "a", epoch=1), CRASHED, [CRASH]) == EXCUSED
@@ -119,5 +121,6 @@ def test_a_crash_does_not_excuse_lookups_of_other_shards():
 
 def test_a_wrong_lookup_is_reported_with_its_context():
     (example,) = classify([lookup_at(5.0, "b", epoch=2)], HANDOFF).examples
+    # The text names the kind of lookup, the key and the time, and then the wrong answer.
     assert "http k 5.000" in example
     assert "b epoch 2" in example

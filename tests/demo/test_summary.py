@@ -7,6 +7,13 @@ line.
 
 An `Activity` is a start, stop or lease renewal that an executor recorded. A *tenure* is one
 executor running one shard, from start to stop. A *fault* is a failure that the summary lists.
+
+A `Balance` has the hottest and the mean utilisation, the spread, and in `static_hash` the spread
+that hashing would give. It counts as balanced if the hottest is near the mean and each executor (a
+`Share`) runs shards. In `Measurements`, `before`, `after` and `scaled` are the balance before
+balancing, after it and after the scale-out. The `…_from` fields are the start times of the steps,
+`failover_s` is how long writes stopped after the leader was killed, and `inspected` has what
+`shardctl shard inspect` returned.
 """
 
 import io
@@ -83,6 +90,7 @@ def test_a_clean_run_passes_and_reports_its_measurements():
     assert result.moves_after_leader_loss == 0
     assert result.moves_explained == 1
     assert (result.example_shard, result.example_why) == ("k", EXPLANATION)
+    # The crash recovery took 3 s: from the kill at time 10 to the start of "k" at 13.
     assert (result.drains_completed, result.failover_s, result.crash_recovery_s) == (1, 0.2, 3.0)
 
 

@@ -2,6 +2,10 @@
 
 The example speaks the HTTP protocol without the Python client. It prints one JSON line per event,
 including a "work" event at intervals for each shard that it runs, and the tests check those lines.
+
+The `fleet` fixture starts the nodes and returns a `Fleet`, which runs the example in namespace
+"jobs". That has the four shards of `KEYS`, and its balancer is off, so the first executor keeps all
+of them until the test moves one.
 """
 
 import asyncio
@@ -145,6 +149,7 @@ async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_r
 
 
 async def test_executor_paused_past_its_lease_stops_and_rejoins(fleet):
+    # The lease is short, so that it expires during the pause.
     await fleet.create_namespace(lease_ttl_s=6)
     a = await fleet.start("a")
     await fleet.wait_for_work("a", KEYS)

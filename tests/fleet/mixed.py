@@ -1,4 +1,11 @@
-"""A seeded mix of scale-outs, losses, deploys, dependency outages and load shifts."""
+"""A seeded mix of scale-outs, losses, deploys, dependency outages and load shifts.
+
+This is a scenario for harness.py. `fleet.serving` lists the simulated executors that should carry
+load, and `workload.demand` has each shard's load as a fraction of one executor's capacity.
+Executors report it with the kit's `set_load` or `add_load`, or not at all. A fleet is *level* if
+every shard runs and the highest load is close to the best possible. An empty `version` means that
+the executors declare none.
+"""
 
 import asyncio
 import math
@@ -46,6 +53,7 @@ async def _loss(fleet: Fleet) -> None:
     fleet.event(f"killed: {' '.join(process.name for process in lost)}")
     for process in lost:
         process.kill()
+    # Replace a random number of them, but at least enough to carry the demand.
     needed = max(2, math.ceil(sum(fleet.workload.demand.values()) / USED_MAX))
     replaced = lost[: max(needed - len(fleet.serving), rng.randint(0, len(lost)))]
     if replaced:
@@ -87,6 +95,7 @@ async def _load_shift(fleet: Fleet) -> None:
         for key in rng.sample(list(demand), len(demand) // 4):
             demand[key] = min(0.7, demand[key] * factor)
         fleet.event(f"a quarter of the shards go to {factor:g} times their load")
+    # Scale all loads down if the total now exceeds USED_MAX of the capacity.
     scale = min(1.0, USED_MAX * len(fleet.serving) / sum(demand.values()))
     for key in demand:
         demand[key] *= scale

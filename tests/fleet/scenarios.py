@@ -7,6 +7,12 @@ its highest load divided by the best possible. See harness.py for both.
 
 Loads are fractions of one executor's capacity, and `fleet.case.size` overrides the number of
 executors. `fleet.at_most(limit, value, description)` and `fleet.require` state requirements.
+
+`warm_up` starts a fleet and lets it run, `declare(count, total)` adds shards with that total load,
+and `join(n)` starts n executors. `fleet.serving` lists those that should carry load. `fleet.ledger`
+has the starts, stops and failures that the executors saw since the first event. `running_within`
+requires that every healthy shard runs at the deadline, and `level_within` that the fleet is level
+then and for `stays_s` afterwards.
 """
 
 import asyncio

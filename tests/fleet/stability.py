@@ -4,6 +4,12 @@ They guard against recovering faster (scenarios.py) at the cost of stability, an
 poison shard is still parked. `Fleet`, in harness.py, provides the actions and requirements, such
 as `at_most(limit, value, description)`. Its `ledger` counts stops and moves since the first
 `fleet.event`. Loads are fractions of one executor's capacity.
+
+`fleet.serving` lists the executors that should carry load, and `workload.demand` has each shard's
+load. `workload.reporting` is how executors report it: "add_load" adds noise, and "none" reports
+nothing. `come_to_rest` waits until shards have stopped moving. `running_within(s)` requires that
+every healthy shard runs that long after the last event, and `level_within(s)` also that the highest
+load is close to the best possible.
 """
 
 import asyncio

@@ -3,6 +3,12 @@
 Each scenario here has a known outcome. `run` plays it in virtual time and returns the figures and
 the `unmet` requirements. A fleet is *level* if every shard runs and the highest executor load is
 within 1.25 times `best_possible`. `peak_share` is the highest such ratio that a move caused.
+
+A scenario gets a `Fleet` (harness.py). `warm_up(executors, …)` starts it, `serving` lists its
+executor processes, and `event` starts the clock for deadlines and figures. `running_within(s)`
+requires that every shard runs after that time, and `level_within(s, stays_s=…)` that the fleet is
+level then and stays so. In the result, `level_s` is the time until it was level, or None, and
+`unowned_s` is the summed downtime of all shards.
 """
 
 import asyncio
@@ -33,6 +39,7 @@ def test_no_placement_beats_the_best_possible(loads, executors):
 
 @pytest.mark.parametrize("file", FILES)
 def test_drawn_loads_sum_to_the_total_and_include_a_heavy_shard(file):
+    # Draw the loads of 200 shards from the data file, scaled to a total of 3.6.
     loads = draw(file, 200, 3.6, random.Random(0))
     assert (len(loads), sum(loads)) == (200, pytest.approx(3.6))
     # The heaviest shard has more than four times the mean load, but stays within the limit.
@@ -81,6 +88,7 @@ def test_a_parked_shard_is_counted_and_fails_both_deadlines():
 def test_a_second_holder_within_the_lease_fails_the_run():
     async def scenario(fleet):
         first, second = await start_two_executors(fleet)
+        # Record a start by the second executor of a shard that the first one still runs.
         fleet.ledger.acquire(second, next(iter(first.running.values())))
 
     assert run(scenario, Case()).unmet == ("double owners: 1, allowed 0",)

@@ -1,4 +1,8 @@
-"""Valid seed inputs for fuzzing, and mutations of them."""
+"""Valid seed inputs for fuzzing, and mutations of them.
+
+The inputs are what a node decodes from its peers and its disk: Raft messages, *hellos* (the first
+message of a connection), log entries and snapshots. targets.py has the decoder for each.
+"""
 
 import random
 from itertools import pairwise
@@ -35,6 +39,7 @@ HOSTILE_FRAGMENTS: Final = (
     b"\x91" * 600,
     b"\x81\xa1x" * 600,
 )
+# A valid value for a message field of each type.
 BY_TYPE: Final[dict[type, Any]] = {tuple: (), int: 7, bool: True, bytes: b"x", str: "x", dict: {}}
 
 
@@ -66,6 +71,7 @@ def entries() -> list[bytes]:
         DeclareShards(namespace="n", keys=("a", "b")),
         MoveMember(node="n1", raft="h:1", api="http://h"),
     )
+    # `Once` wraps a command with an idempotency key.
     once = Once(key="k", digest="d", command=commands[2])
     return [FORMATS.encode(command, FORMATS.newest) for command in (*commands, once)]
 

@@ -2,6 +2,10 @@
 
 One real node runs with such a clock. Epochs and event IDs must still increase, and heartbeats,
 operator actions and queries must still succeed.
+
+`api` is an HTTP client of that node. `api.namespace()` creates an open namespace and returns its
+path, `api.join` sends an executor's first heartbeat, and `api.owner` looks up a shard, which
+creates and assigns it. `api.release` acknowledges the stops that were asked of an executor.
 """
 
 from coordinator.node import Node
@@ -45,6 +49,7 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
                 assert (await api.get(ns + path)).status == 200, path
             ids = [event["id"] for event in (await api.get(f"{ns}/events")).body["events"]]
             assert ids == sorted(ids)
+            # The operator actions may have moved shards, but no epoch is below the first one.
             for key in "abcd":
                 assert (await api.owner(ns, key))["epoch"] >= epochs[0]
             assert (await api.get("/metrics")).status == 200

@@ -89,6 +89,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
         finally:
             await nodes.close()
         log = (tmp_path / "n1.log").read_text()
+        # The node logged that it lowered its connection limit, and never ran out of descriptors.
         assert "connections_bounded" in log
         assert "Traceback" not in log
         assert "Too many open files" not in log

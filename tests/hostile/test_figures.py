@@ -3,6 +3,12 @@
 Overflow or division by almost zero must cause neither a server error nor a NaN or Infinity in a
 response. The `api` fixture is a client of one real node, and `api.namespace()` creates a namespace
 and returns its path.
+
+`api.join` sends an executor's first heartbeat, with sequence number 1, and `api.owner` looks up a
+shard. Of the balancer's settings, `high_mark` is the highest acceptable utilisation, and
+`quiet_mark` the one below which no load is taken off an executor. `start_gap` and `stop_gap` are
+the load gaps at which balancing starts and stops, `load_cost` is how much a shard's load counts
+against moving it, and `smoothing_horizon_s` is the period over which loads are averaged.
 """
 
 import json

@@ -20,6 +20,7 @@ def test_random_request_sequences_match_the_model():
     with World() as world:
         Machine.world = world
         play(4, first_seed=20_261, steps=20)
+    # `play` raises on any mismatch with the model. This checks that all four sequences ran.
     assert Machine.counts["sequences"] >= 4
 
 
@@ -37,6 +38,7 @@ def model() -> Model:
 @pytest.mark.parametrize(
     ("routing_table", "expected"),
     [
+        # Each table breaks one rule, given `model()`. The text is a part of the error message.
         (table(a=("e1", 4)), "fell"),
         (table(a=("e2", 5)), "changed hands"),
         (table(a=("e3", 6)), "gone"),

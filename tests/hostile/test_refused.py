@@ -213,6 +213,7 @@ async def test_queued_connection_waits_at_most_the_header_timeout(rejections_max
     limits = {"suspects_per_s": 0.001, "header_timeout_s": 0.2}
     async with listening(rejecting_handler, **limits) as (listener, port), raw_clients() as callers:
         second = await create_waiting_client(listener, port, callers, rejections_max)
+        # The second argument of `get` is a time, not a default value.
         strikes = listener._throttle._strikes.get("127.0.0.2", 0.0)
         assert await second.read() == b""
         assert listener.held_back == 0

@@ -26,11 +26,14 @@ async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
         return cluster.executor(name, max_memory=100, on_start=start, on_stop=stop)
 
     async with LocalCluster(shard_count=1) as cluster:
+        # The only shard, "0", reports 150 against a ceiling of 100. Then its executor leaves.
         async with executor("old", memory=150):
             await cluster.advance(20)
         if has_election:
             await cluster.elect()
         async with executor("new", memory=5) as new:
             await cluster.advance(wait_s)
+            # The shard runs on "new", although its last reported memory did not fit there, and
+            # nothing is left for an operator to do.
             assert list(new.running()) == ["0"]
             assert not [hold for hold in await cluster.operator().holds() if hold.needs_attention]

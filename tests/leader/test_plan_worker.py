@@ -3,6 +3,11 @@
 For a large namespace, callers share one computation of the balance status, which is then cached.
 Each computation creates a new `status.bound` object, so its identity shows whether a result was
 reused.
+
+`LargeNamespace` builds three executors with many shards whose loads are reported. It has the
+replicated `state`, its `namespace` and the leader's `soft` state. `balance_status` computes the
+same status directly, for comparison. In a status, `bound` is the limit on how even the fleet can
+be, `in_flight` counts handoffs, and `skipped` is why balancing does not run.
 """
 
 import asyncio
@@ -66,12 +71,13 @@ async def test_status_is_cached_briefly_unless_something_changed() -> None:
     clock.now += CACHE_TTL_S
     third = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert third.bound is not first.bound
+    # Start a handoff of shard "1" to e2.
     start(large.state, "1", "e2")  # a new handoff must show although the cache is fresh
     fourth = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert fourth.in_flight == 1
 
 
-async def test_a_pause_during_the_computation_shows_in_the_returned_status() -> None:
+async def test_pausing_the_balancer_during_the_computation_shows_in_the_returned_status() -> None:
     large, clock = LargeNamespace(), Clock()
     worker = PlanWorker(clock)
     task = asyncio.create_task(worker.balance_status(large.namespace, large.soft, AT_MS))

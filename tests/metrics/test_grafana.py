@@ -51,7 +51,7 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
                 assert 'namespace=~"$namespace"' in matchers, query
 
 
-def test_main_metrics_have_a_panel() -> None:
+def test_every_metric_has_a_panel_unless_it_is_listed_as_an_exception() -> None:
     missing = {name for name in METRICS if PREFIX + name not in TEXT}
     # These serve only alerts and ad hoc queries.
     assert missing <= {

@@ -1,4 +1,10 @@
-"""Runs a block of docs/recipes.md in several uvicorn processes, behind a load balancer."""
+"""Runs a block of docs/recipes.md in several uvicorn processes, behind a load balancer.
+
+A *recipe* is the Python block under one heading of that page: an application plus the lines that
+add the sharding middleware. The `servers` fixture, from tests/asgi, starts a development node and
+uvicorn processes, and keeps their files and logs in a temporary folder. `Service.accept` and
+`_relay` are the load balancer, which sends each request to the next worker.
+"""
 
 import asyncio
 import contextlib
@@ -42,6 +48,7 @@ class Service:
         """Run a recipe in three workers, with or without its added lines, plus `ending`."""
         lines = read_recipe(title).splitlines()
         self.namespace = re.search(r'namespace="(\w+)"', "".join(lines))[1]
+        # A recipe must add at least one line, and may add at most three.
         assert 0 < sum(line.endswith(ADDED) for line in lines) <= 3
         selected = [line for line in lines if has_middleware or not line.endswith(ADDED)]
         (self.servers.folder / "service.py").write_text("\n".join([*selected, ending]))

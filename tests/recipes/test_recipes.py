@@ -5,6 +5,9 @@ A recipe adds the sharding middleware to an application built on a third-party l
 keep a counter per session in one worker's memory, so counting works only if all requests of a
 session reach that worker. Each `…_counter` helper provides a function that increments one session's
 counter and returns the new value.
+
+`service.start(title)` runs the recipe under that heading in workers "w0" to "w2". `add_worker` adds
+a fourth, and `move(key)` moves a shard to another worker. `open_page` opens a URL in Chromium.
 """
 
 import asyncio
@@ -27,6 +30,8 @@ pytestmark = [
     pytest.mark.filterwarnings("default"),  # the libraries' own
 ]
 
+# JavaScript for a NiceGUI page: "reloaded" after a reload, or else true once its socket is
+# connected.
 RELOADED_OR_CONNECTED = """performance.getEntriesByType("navigation")[0].type === "reload"
     ? "reloaded" : window.did_handshake"""
 JOB, YJS = "A job that is polled by id", "Yjs with pycrdt-websocket"
@@ -239,6 +244,7 @@ async def test_a_polled_job_is_found_unless_its_worker_is_killed(service):
     async with aiohttp.ClientSession(service.url) as http:
         jobs = {number: await start_job(http, number) for number in range(1, 10)}
         await service.add_worker()
+        # A job squares its number. Each is polled at least four times, through the load balancer.
         for number, job in [*jobs.items()] * 4:
             assert await until(lambda job=job: poll_job(http, job)) == number**2
 
@@ -267,8 +273,10 @@ def reporting_pids(service):
 async def test_apscheduler_runs_in_one_worker_at_a_time(service):
     await service.start("APScheduler")
     await until(lambda: len(reporting_pids(service)) >= 3, 60)
+    # All runs so far were in one worker.
     (first_pid,) = set(reporting_pids(service))
     await service.add_worker()
+    # The recipe runs its scheduler in the worker that owns the shard "cron".
     await service.move("cron")
     await until(lambda: len(set(reporting_pids(service))) == 2, 60)
     before = reporting_pids(service)
@@ -279,6 +287,7 @@ async def test_apscheduler_runs_in_one_worker_at_a_time(service):
 
 
 async def test_apscheduler_runs_in_every_worker_without_the_middleware(service):
+    # Without the middleware, start the scheduler the ordinary way, in the lifespan of each worker.
     ending = "import contextlib\napp = FastAPI(lifespan=contextlib.asynccontextmanager(schedule))"
     await service.start("APScheduler", has_middleware=False, ending=ending)
     await until(lambda: len(set(reporting_pids(service))) == 3)

@@ -2,6 +2,10 @@
 
 The shards are first placed within the ceiling as if their loads were unknown. Balancing passes then
 move them, with each plan applied at once.
+
+`place` and `plan_pass` are the product's placement and balancing. They learn of the ceiling through
+`Limits`, which has each executor's `Usage` (its shards, memory and ceiling) and each shard's
+memory.
 """
 
 from collections.abc import Mapping
@@ -62,6 +66,8 @@ def balance(case: Case) -> tuple[dict[str, str], int]:
     if first.unplaced:
         raise ValueError(f"{len(first.unplaced)} shards fit nowhere")
     owners = {choice.key: choice.target for choice in first.placed}
+    # The load gaps at which balancing starts and stops. "tight" balances as evenly as it can,
+    # however many moves that takes.
     start_gap, stop_gap = LEVELS["tight"] or (0.0, 0.0)
     options = PlanOptions(start_gap=start_gap, stop_gap=stop_gap, budget=32, per_executor=4)
     moves = 0

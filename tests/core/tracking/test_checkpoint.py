@@ -4,6 +4,11 @@ Every `PERIOD_S` the leader saves its smoothed loads in the log, one chunk per `
 command. Fine tuning (balancing that is not urgent) waits until the loads rest on enough reports, so
 a restored checkpoint lets a new leader begin it sooner. `World` simulates one leader and its
 executors in virtual time, and `world.soft` is the leader's in-memory state.
+
+The world's executors (`members`) are e1 to e4. `world.sent(kind)` lists the leader's commands of
+that kind, `world.elect()` starts a new leader with an empty soft state, and `world.counts` has the
+number of shards per executor. The last fully written checkpoint is `saved_loads.complete` in the
+replicated state.
 """
 
 from dataclasses import replace
@@ -107,6 +112,7 @@ def test_a_new_leader_restores_loads_and_tunes_early() -> None:
         assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
     soft = world.soft
     # Fine tuning may begin within one lease of the election, instead of after SAMPLE_S.
+    # `tuning_from` is when it may begin, and `began_at` is when this leader took over.
     assert soft.balancer.tuning_from <= soft.began_at + world.namespace.info.policy.lease_ttl_s
 
 
@@ -125,6 +131,7 @@ def test_a_new_executor_gets_a_shard_soon_after_an_election() -> None:
     world.elect()
     world.add("e5")
     took_s = world.run_until(lambda w: w.counts.get("e5", 0) > 0, SAMPLE_S)
+    # Without the checkpoint, the leader would measure loads for SAMPLE_S (120 s) before tuning.
     assert took_s < 60.0
 
 
@@ -148,4 +155,5 @@ def test_a_corrupt_chunk_is_skipped() -> None:
     world.namespace.saved_loads = SavedLoads(LoadCheckpoint(at_ms=1, chunks=(b"noise",)))
     world.elect()
     world.run(20.0)
+    # The new leader did not fail on the chunk: every shard runs, and no handoff is open.
     assert world.is_settled()

@@ -5,6 +5,11 @@ newest first, with the planner's inputs for replay. A decision is *pending* unti
 balance after its moves, has been measured and stored as `realised`. The log also keeps a `history`
 of all passes. `World` simulates one leader and its executors in virtual time, and `world.soft` is
 the leader's in-memory state.
+
+A plan's `before` and an effect's `figures` are fleet statistics, such as the spread and the total
+load. In the pass history, an `outcome` is a label for how a pass ended, such as "level". `settled`
+runs a world until every shard runs, and `world.sent(kind)` lists the leader's commands of that
+kind.
 """
 
 from dataclasses import replace
@@ -34,6 +39,7 @@ from tests.core.builders import set_policy
 from tests.core.controller_world import World, quick_policy, settled
 from tests.core.planner.fleets import fleet
 
+# Start balancing at a load gap of 20 % of the mean, stop at 10 %, and plan at most 9 moves.
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
 
 
@@ -101,6 +107,7 @@ def test_simulating_a_plan_skips_moves_to_a_removed_executor() -> None:
     weights = {move.key: 1.0 for move in plan.moves}
     # The arguments are the executors' loads and capacities, the plan, and the shards' loads.
     with_target = simulate_plan({"a": 7.0, "b": 0.0}, {}, plan, weights)
+    # Each move takes a load of 1 off "a", which stays the hottest executor.
     assert with_target.hottest_utilisation == 7.0 - len(plan.moves)
     without_target = simulate_plan({"a": 7.0}, {}, plan, weights)
     assert without_target.hottest_utilisation == 7.0
@@ -170,6 +177,7 @@ def test_the_effect_is_measured_after_the_moves_complete() -> None:
     log = world.soft.balancer.decisions
     first = log.all()[-1]
     assert first.effect is EffectStatus.PENDING
+    # The leader waits at least AFTER_MIN_S before it measures the effect.
     world.run(AFTER_MIN_S + 20)
     measured = world.soft.balancer.decisions.find(first.id)
     assert measured is not None
@@ -200,7 +208,7 @@ def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
     oldest = world.soft.balancer.decisions.all()[-1]
     assert oldest.is_dry
     assert oldest.realised is not None
-    # Nothing moved, so the effect is simulated.
+    # Nothing moved, so the effect is simulated, and is more even than the actual fleet.
     actual = fleet_stats(*loads_and_capacities(world))
     assert oldest.realised.figures.spread < actual.spread
     # At least one entry of the pass history refers to a decision.
@@ -238,6 +246,7 @@ def test_the_hash_baseline_is_measured_once_a_minute() -> None:
     world = skewed_world().run(20)
     soft = world.soft
     assert soft.samples.baseline is not None
+    # Both methods distribute the same total load.
     assert soft.samples.baseline.modulo.total == pytest.approx(soft.samples.baseline.ring.total)
     first_measured_at = soft.samples.baseline_at
     world.run(30)

@@ -7,6 +7,9 @@ turns its keys into a tuple, which the garbage collector does not track.
 
 The last tests cover `LoadTracker.record_same_shards`, a fast path that updates a whole block and
 returns False if the report needs the general path, `record_loads`.
+
+Both take an executor ("e" or "f") and its report. In `put_block`, `totals` are the weighted sums
+and `ended` is the time of the report.
 """
 
 import gc
@@ -57,6 +60,7 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     for oldest in (0.0, 50.0, 101.0):
         fresh = sum(reported_at >= oldest for _, _, reported_at in model.values())
         assert table.count_fresh(KEYS, oldest) == fresh
+        # `look_up` returns the means and the number of fresh shards in one call.
         assert table.look_up(known, oldest) == (table.means_of(known), fresh)
 
 
@@ -195,6 +199,7 @@ def test_the_fast_path_matches_the_general_path(reported) -> None:
         if not fast.record_same_shards("e", keys, loads, now):
             fast.record_loads("e", listed, keys, now)
         assert fast.entries(keys) == general.entries(keys)
+        # Both paths also report the same executors as having changed means.
         assert fast.take_changed() == general.take_changed()
 
 
@@ -230,4 +235,5 @@ def test_a_moved_shard_joins_the_block_of_its_new_owner() -> None:
     assert tracker.record_same_shards("f", ("b", "c"), [4.0, 3.0], now=5.0)
     assert tracker.smoothed("a") == 1.0
     assert tracker.smoothed("c") == pytest.approx(3.0)
+    # The mean of "b" combines the reports of both owners, 2 and 4.
     assert 2.0 < (tracker.smoothed("b") or 0.0) < 4.0

@@ -5,6 +5,11 @@ In `fleet(executors, shards)`, shard "0" belongs to e1, "1" to the next executor
 it. An executor in `reports.steady` owned every shard that it last reported, so its next report may
 take a fast path. A *stray* is a shard that an executor reports but does not own. *Signals*, such as
 a backlog, show that an executor is saturated.
+
+`new_soft_state` is the soft state of a leader elected at `NOW`, and `build_heartbeat` is from e1,
+incarnation "e1-1", unless stated. `soft.loads.smoothed(key)` is a shard's mean load, or None if it
+is unmeasured. `soft.reports.keys` has the keys that each executor last listed. `World` simulates a
+leader and its executors in virtual time.
 """
 
 import gc
@@ -56,6 +61,7 @@ def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
         namespace_of(state), build_heartbeat(sequence=2, shards=report(s0=2.0), received_at=NOW + 2)
     )
     assert soft.loads.smoothed("0") == pytest.approx(2.0)
+    # The mean of shard "1" now combines the reported 2 with an implied 0.
     assert (soft.loads.smoothed("1") or 0) < 2.0
 
 
@@ -99,11 +105,13 @@ def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored
             namespace_of(state),
             build_heartbeat("e1", number, shards=unchanged_report, received_at=NOW + number),
         )
+    # `steady` records the revision of the assignments that the report matched.
     assert soft.reports.steady == {"e1": namespace_of(state).assignments_revision("e1")}
     # The shard moves to e2, but e1 goes on reporting it.
     start(state, moved, "e2")
     release(state, moved)
     assert moved not in namespace_of(state).owned("e1")
+    # An entry is (key, mean, weight), so any accepted report would change it.
     before = soft.loads.entries([moved])
     soft.record_heartbeat(
         namespace_of(state),

@@ -78,5 +78,6 @@ def test_one_report_for_five_intervals_counts_like_five_reports():
         tracker.record_loads("e1", {"0": 1.0}, owned=["0"], now=0.0)
         for now in times:
             tracker.record_loads("e1", {"0": 3.0}, owned=["0"], now=now)
+    # `recent` is the executor's recent load, and `smoothed` is one shard's long-term mean.
     assert infrequent.recent("e1") == pytest.approx(frequent.recent("e1"))
     assert infrequent.smoothed("0") == pytest.approx(frequent.smoothed("0"))

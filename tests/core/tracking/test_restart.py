@@ -8,6 +8,12 @@ in which the leader rebuilds ownership from what executors report.
 
 `check_heartbeat` returns whether the lease may be renewed. A heartbeat's `last_held` has the epochs
 of shards that were stopped after a lost lease. A *run* is one ownership of a shard.
+
+`guard.evidence(state)` describes the evidence found, and is empty if there is none. `guard.ignored`
+has the assignments that their executors never started. `applied` and `refused` apply a command and
+assert that outcome, `epoch(state)` is the epoch of shard "0", and `release` acknowledges its stop.
+The last two tests use `World`, which simulates a leader and its executors (`members`) in virtual
+time.
 """
 
 from dataclasses import replace
@@ -116,6 +122,7 @@ def test_assignments_and_planning_wait_for_one_lease():
 )
 def test_a_heartbeat_is_renewed_unless_it_is_evidence_of_lost_entries(changes, evidence):
     state, guard = restart_cluster()
+    # `evidence` is the expected description, and "" means that the heartbeat is no evidence.
     for _ in range(2):  # a retry gets the same result
         is_renewed = guard.check_heartbeat(namespace_of(state), build_heartbeat(state, **changes))
         assert is_renewed == (not evidence)
@@ -289,9 +296,8 @@ def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
         assert bool(guard.evidence(state)) == is_evidence
     # Requests count as evidence only for a limited time.
     assert guard.is_checking(state, CHECK_S)
-    assert not guard.is_checking(
-        state, now=CHECK_S + 11.0
-    )  # CHECK_S counts from the end of the hold
+    # CHECK_S counts from the end of the hold, at 10.1 s.
+    assert not guard.is_checking(state, now=CHECK_S + 11.0)
     # Only the first recovery takes effect (`created`), and it ends the search for evidence.
     assert applied(state, RECOVER).created
     assert not applied(state, replace(RECOVER, cluster_id="3")).created
@@ -304,6 +310,7 @@ def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     state = fleet(executors=2, shards=2)
     for command in (RECOVER, CLOSE, replace(CLOSE, only_seals=True)):
         applied(state, command)
+        # The window is still open after each command, even after the plain CLOSE.
         assert namespace_of(state).info.window
     # Claims of epoch 9,999 are refused, from a known executor and from a joining one.
     refused(state, claim("e1", "1", 9_999))
@@ -341,6 +348,8 @@ def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
         ceiling = epoch_ceiling(WALL_MS + round(world.now * 1000))
         world.members["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
         world.run(1.0)
+    # The window has closed, and the leader raised the epoch counter only once. It did so for a
+    # plausible claim: the counter is nowhere near 2**53.
     assert world.namespace.info.window is None
     assert len(world.sent(c.RaiseEpochFloor)) == 1
     assert world.state.next_epoch < ceiling + EPOCH_MARGIN

@@ -3,6 +3,10 @@
 `build_fleet` refreshes the roster and returns the executors as the planner sees them. There,
 `is_open` means that an executor may receive shards, `is_source` that it may give some up, and
 `in_flight` counts its handoffs.
+
+`fleet(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0", "1",
+…, which they own in turn. The other builders create the commands that they are named after, and
+`applied` applies one. `start` and `abort` begin and cancel a handoff.
 """
 
 from dataclasses import replace

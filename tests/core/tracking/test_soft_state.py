@@ -39,7 +39,7 @@ def test_a_recreated_namespace_gets_a_new_soft_state() -> None:
     assert controller.soft_state(namespace_of(state), NOW + 1) is not before
 
 
-def test_a_deleted_namespace_is_forgotten() -> None:
+def test_the_controller_is_idle_after_its_only_namespace_is_deleted() -> None:
     state = fleet(executors=1, shards=1)
     controller = Controller(state, NOW)
     applied(state, c.DeleteNamespace(namespace=NS, force=True))

@@ -8,6 +8,12 @@ whose starts keep failing is *backed off*: it gets no shards except probes.
 the world, `run_until` returns the seconds that it took, and `counts` has the number of shards per
 executor. A member's `starts_slowly`, `fails_on` and `dies_of` are the shards whose start stays
 pending, fails or crashes it.
+
+`settled` runs a world until every shard runs. `world.owners` maps every shard to its owner, so
+`set(world.owners)` is all shards. `world.runs(key)` lists the executors that run a shard, and
+`world.sent(kind)` the leader's commands of that kind. In the leader's soft state (`world.soft`),
+`starts` has the moved shards that are still starting, and `parks` the retry times of the shards
+that the leader parked.
 """
 
 import pytest
@@ -55,6 +61,7 @@ def test_a_hung_start_frees_its_slot_after_the_start_timeout():
 def test_parking_a_starting_shard_frees_its_slot():
     world = start_stalled_drain()
     world.apply_command(park(min(world.soft.starts.keys())))
+    # One of the two waiting shards takes the freed slot and leaves e1.
     assert world.run(3).counts["e1"] == 1
 
 
@@ -100,6 +107,7 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
     for member in world.members.values():
         member.fails_on.clear()
     # The longest retry delay is 30 s. Afterwards, the 24 shards spread evenly over 3 executors.
+    # No shard was parked as poison.
     assert settled(world, within_s=31).sent(c.ParkPoison) == []
     assert set(world.run(60).counts.values()) == {8}
 
@@ -122,6 +130,7 @@ def is_parked(world):
 def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
     world, delay_s = world_with_broken_shard(), parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
     world.run_until(is_parked, within_s=90)
+    # One healthy shard was moved first, to show that other starts work.
     assert len(probes(world)) == 1
     parked_for_s = world.run_until(lambda w: not is_parked(w), within_s=99)
     assert parked_for_s == pytest.approx(delay_s, abs=1.5)  # an idle leader steps once a second

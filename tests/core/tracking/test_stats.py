@@ -4,6 +4,12 @@ They cover handoffs, balancing passes and the time that shards are *vacant*, or 
 `update_handoffs` takes the (key, epoch) of the handoffs in progress, and ends the timing of all
 others. A handoff ends as `ARRIVED` if its target got the shard, and as `OTHERWISE` if not.
 `World` simulates one leader and its executors in virtual time.
+
+`fleet(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0", "1",
+…, which they own in turn. `stats.handoffs` and `stats.passes` are histograms of durations:
+`total_s` is their sum, and `cumulative()` returns (upper bound, count up to it) per bucket. A
+pass's *outcome* is a label, such as "level". A plan is *blocked* if the fleet is uneven but the
+planner may not improve it. `stats.plan` is the latest plan.
 """
 
 from math import inf
@@ -64,7 +70,7 @@ def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
     assert stats.oldest_handoff_s(13.0) == 0.0
 
 
-def test_refused_handoffs_and_lost_targets_are_not_timed() -> None:
+def test_a_refused_handoff_is_not_counted_and_one_with_a_lost_target_is_not_timed() -> None:
     state = fleet(executors=2, shards=2)
     stats = LeaderStats()
     # Neither of these handoffs is in the state, as if their commands had been refused.
@@ -126,6 +132,7 @@ def test_passes_are_counted_by_outcome_and_blocked_plans_by_reason() -> None:
         stats.record_pass_end(outcome, plan=plan, now=50.0 + seconds)
     assert stats.outcomes == {"level": 1, "no": 1, "off": 1}
     assert stats.blocked == {"pinned": 1}
+    # All three passes were timed, including the one without a plan.
     assert stats.passes.cumulative()[-1] == (inf, 3)
     assert stats.passes.total_s == pytest.approx(0.2)
 

@@ -7,6 +7,10 @@ handoff does not count. The leader then commits `NoteStrays`, which records an e
 
 In a `fleet` of two executors, e1 owns the even shards, e2 the odd ones, and "x" does not exist.
 `World` simulates one leader and its executors in virtual time.
+
+`reported(*keys)` builds the strays of one heartbeat, under epoch 7. `soft.reports.keys` has all
+keys that each executor last listed. In a world, `members` are the executors, `owners` maps shards
+to them, and `sent(kind)` lists the leader's commands of that kind.
 """
 
 import random
@@ -103,14 +107,14 @@ def test_a_shard_owned_by_now_is_not_a_stray() -> None:
     state, tracker = fleet(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         tracker.record_report("e1", reported("0", "1"), at)
-    assert (
-        len(confirmed_strays(state, tracker, now=14.0)) == 1
-    )  # e1 owns "0", so only "1" is a stray
+    # e1 owns "0", so only "1" is a stray.
+    assert len(confirmed_strays(state, tracker, now=14.0)) == 1
 
 
 def test_a_leader_stall_does_not_confirm_a_stray() -> None:
     state, tracker = fleet(executors=2, shards=2), StrayTracker()
     tracker.record_report("e1", reported("x"), at=10.0)
+    # The leader itself did not run for 20 s, so only 1 s counts between the two reports.
     tracker.add_pause(20.0)
     tracker.record_report("e1", reported("x"), at=31.0)
     assert confirmed_strays(state, tracker, now=31.0) == []
@@ -183,6 +187,7 @@ def test_each_stray_is_reported_once_in_bounded_commands() -> None:
         for command in plan_strays(namespace_of(state), soft, 14.0, AT_MS):
             assert isinstance(command, c.NoteStrays)
             counts.append(applied(state, command).count)
+    # One command holds at most NOTED_MAX strays. The third round had nothing left to report.
     assert counts == [NOTED_MAX, 1]
     events = [
         event for event in namespace_of(state).events if event.kind is EventKind.SHARD_HELD_ASTRAY
@@ -198,7 +203,7 @@ def hand_off(world: World, key: str, target: str) -> None:
     settled(world)
 
 
-def test_running_after_a_release_is_reported_within_three_heartbeats() -> None:
+def test_a_shard_that_runs_after_its_release_is_reported_once_by_each_leader() -> None:
     world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
     owner = world.owners["0"] or ""
     world.members[owner].keeps = {"0"}  # acknowledges the stop, but keeps running it
