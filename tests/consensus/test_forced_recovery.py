@@ -4,6 +4,9 @@ A node that starts empty is quarantined: it may not vote, and sends `rejoin` wit
 identifies its new state. The survivor *adopts* such nodes, which lets them vote for it alone. The
 journal note `sole` is set until a second member has the state. Crashes during the procedure are
 tested in `tests/sim`.
+
+`Cluster` runs real nodes on loopback. Their state machine is a list of values, and a write returns
+its position in that list, from 1. The forced recovery itself commits the value "force".
 """
 
 import fcntl
@@ -107,6 +110,7 @@ async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
 
 
 def receive_adoption(harness, nonce, **changes):
+    """Deliver the reply of the survivor n2, in term 7, to the `rejoin` that carried `nonce`."""
     harness.receive(
         "n2",
         "rejoin_ack",
@@ -121,6 +125,7 @@ def receive_adoption(harness, nonce, **changes):
 
 
 def empty_node():
+    """Return a quarantined n1 and its nonce."""
     harness = Harness(admitted=False)
     harness.advance(0.2)
     (nonce,) = {m["nonce"] for m in harness.sent(kind="rejoin")}
@@ -154,10 +159,11 @@ def test_an_adoption_for_another_nonce_is_ignored():
 def test_an_admitted_member_is_not_adopted():
     harness = Harness()
     receive_adoption(harness, "any")
-    assert harness.engine.term == 0
+    assert harness.engine.term == 0  # the reply with the survivor's term 7 was ignored
 
 
 def sole_survivor():
+    """Return n1 as it is after a forced recovery, before another member has the state."""
     harness = Harness(admitted=False)
     quarantine = next(patch for patch in harness.raft.patches if patch.name == "quarantine")
     harness.raft.is_quarantined = False

@@ -4,6 +4,10 @@ Each target in `tests/fuzz/targets.py` feeds bytes to one decoder and raises if 
 calling it is the check. A link is a connection between two nodes. It starts with a hello, and
 `Owner` records its messages and errors. `python -m tests.fuzz` runs the same targets longer, guided
 by coverage.
+
+`CORPUS` holds valid inputs for each target, and `mutated` corrupts one at random. `linked(owner)`
+returns a link that is fed by hand, and `framed` adds a message's length prefix. A link's
+`transport` is None once it is closed. Atheris is the fuzzing library that the command needs.
 """
 
 import random

@@ -4,6 +4,10 @@ The state machine is a list of values, and `propose` returns the value's positio
 have no journal, so a killed node restarts empty, and is quarantined (may not vote) until it has
 caught up. Leadership is confirmed by a probe round that a majority acknowledges. A turn is one
 iteration of the event loop.
+
+`cluster()` starts n1 to n3, and `nodes.machines` holds their state machines by name.
+`when_confirmed(callback)` passes the confirmed term or an error to the callback; `patience_s` lets
+the request wait for others to share its round. Those callbacks may use `NOTIFY_BUDGET_S` per turn.
 """
 
 import asyncio

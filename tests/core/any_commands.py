@@ -138,6 +138,7 @@ _EPOCHS = (PRESENT,) * 6 + (BEFORE, 7, 2**53)
 
 
 def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
+    """Draw a value for the field `name` of the command class `kind`."""
     match name:
         case "incarnation" if kind is c.JoinExecutor:
             return pick((pick(NEW_INCARNATIONS), pick(NEW_INCARNATIONS), pick(INCARNATIONS)))
@@ -217,6 +218,7 @@ def any_entry(pick: Pick) -> c.Entry:
         pick, pick((_WEIGHTED_KINDS, _WEIGHTED_KINDS, _WEIGHTED_KINDS, CLUSTER_KINDS))
     )
     if pick((False, False, False, True)):
+        # `Once` wraps a command with an idempotency key and a digest of its request.
         return c.Once(key=pick(("k1", "k2")), digest=pick(("d1", "d1", "d2")), command=command)
     return command
 
@@ -280,6 +282,7 @@ def _resolve_incarnations(command: c.Command, state: ClusterState) -> c.Command:
     record = None
     if namespace is not None:
         record = namespace.executors.get(getattr(command, "executor", ""))
+    # Arbitrary incarnations stand in if the executor is not registered.
     names = {NOW: "1", OLD: "2"}
     if namespace is not None and isinstance(command, c.EndReservation):
         reservation = namespace.reservations.get(command.executor)
@@ -301,6 +304,7 @@ def _resolve_incarnation(state: ClusterState, incarnation: Incarnation) -> Incar
 
 
 def _newest_action(state: ClusterState) -> int:
+    """The id of the latest event that can be undone: one that records the former state."""
     namespace = state.namespaces.get(NS)
     events = () if namespace is None else namespace.events
     return max((event.id for event in events if event.former is not None), default=NEWEST_ACTION)

@@ -7,6 +7,12 @@ append.
 
 `follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
 n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
+
+A patch is one of our corrections to PySyncObj, the Raft library. `SimDisk` is an in-memory disk
+whose attributes show what was synced. `disk.arm(fault)` makes its next write fail: `CUT_BEFORE` and
+`CUT_AFTER` cut the power before or after the write is stored. `step` runs one round of the member's
+work, including the sync. `harness.machine.values` lists the applied payloads, `harness.results` the
+finished proposals, and `raft.fatal` is the reason why the node must exit.
 """
 
 import pytest
@@ -278,6 +284,7 @@ def test_a_long_truncation_is_written_in_batches():
     for index in range(1, count + 1):
         journal.add(b"\0", index, 1)
     journal.sync()
+    # The log must keep at least two entries. This deletes all but the last ten.
     journal.keep_tail = 2
     journal.deleteEntriesTo(count - 10)
     stored_counts = []
@@ -308,6 +315,7 @@ def test_only_an_empty_journal_needs_quarantine():
 
 
 def receive_proceed(harness, nonce):
+    """Admit n1 as a founder with `nonce`. The nonces of n2 and n3 are all a's and all b's."""
     nonces = {"n1": nonce, "n2": "a" * 16, "n3": "b" * 16}
     harness.receive("n2", "proceed", nonces=nonces, stamp=0)
 
@@ -343,6 +351,7 @@ def test_a_restarted_founder_resends_the_founder_list():
 def test_a_quarantined_journal_stays_quarantined_after_a_restart():
     disk = SimDisk("n1")
     harness = Harness(disk=disk, admitted=False)
+    # Both peers reply as members of an existing cluster in term 7, so n1 must catch up first.
     for peer in ("n2", "n3"):
         harness.receive(
             peer,
@@ -440,6 +449,7 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     with pytest.raises(NotLeader):
         harness.propose(b"refused")
     confirmed = []
+    # Ask n1 to confirm that it still leads.
     harness.raft.confirm(confirmed.append)
     harness.advance(0.7)
     assert harness.sent() == []

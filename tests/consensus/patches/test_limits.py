@@ -37,6 +37,7 @@ from tests.consensus.snapshots import encode_snapshot
 def test_truncating_past_the_end_is_harmless_only_with_the_patch(without, is_fatal, cut):
     harness = Harness(*without)
     harness.follow(entries=[entry(2, 1), entry(3, 1)])
+    # Either call asks the log to delete all of its entries.
     getattr(harness.engine.log, cut)(0 if cut == "deleteEntriesFrom" else 99)
     if is_fatal:
         assert len(harness.engine.log) == 0
@@ -162,6 +163,7 @@ def test_the_largest_entries_are_never_split():
 def test_a_peer_that_does_not_read_is_sent_nothing_more_only_with_the_patch(without, sent):
     harness = Harness(*without)
     harness.lead()
+    # A peer is congested when the write buffer of its connection is too full.
     harness.raft.is_congested = lambda peer: peer == "n3"
     harness.propose()
     harness.step()
@@ -188,6 +190,7 @@ def leader_with_lagging_follower(*without, entries):
     harness.sent()
     harness.now += GROUP_WAIT_S
     harness.raft.link_opened("n3")
+    # n3 rejects an append, and asks for everything after `first`.
     harness.acknowledge("n3", first, reset=True, success=False)
     harness.propose()
     return harness

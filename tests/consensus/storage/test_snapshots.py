@@ -4,6 +4,12 @@
 consists of parts and carries the last two log entries that it covers. It is sent in chunks of
 (data, is_first, is_last). `next_node_idx` is the response to an append; with neither `success` nor
 `reset`, it is only a keepalive.
+
+`lead` makes n1 the leader, and `follow` delivers an append from another leader, with entries built
+by `entry(index, term)`. `sent` returns the matching messages and empties the outbox.
+`harness.log()` shows the log as (index, term). `harness.raft.snapshots` is the snapshot store,
+whose `index` is the last entry that its snapshot covers. Its `getTransmissionData(peer)` returns
+the next chunk for that peer. A log is compacted once it exceeds `compaction_min_entries`.
 """
 
 import pytest
@@ -42,6 +48,7 @@ class SlicedMachine:
             yield value.encode()
 
     def prepare(self, parts):
+        """Read one part per slice, and return the function that installs the new state."""
         values = []
         for part in parts:
             if part == b"poison":
@@ -304,6 +311,7 @@ def test_a_part_beyond_the_limit_is_neither_written_nor_read():
     with pytest.raises(ValueError, match="at most"):
         SnapshotWriter(LAST_TWO_ENTRIES).add(b"x" * (PART_BYTES_MAX + 1))
     with pytest.raises(Malformed):
+        # Each part starts with its length in four bytes.
         SnapshotReader().feed((PART_BYTES_MAX + 1).to_bytes(4, "little"))
 
 

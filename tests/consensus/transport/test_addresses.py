@@ -4,6 +4,12 @@ A move gives a Raft member a new address, as {name: (revision, address)}. It ove
 table in the settings, and the highest revision wins; the 7 in most tests is arbitrary. Moves spread
 in the hello, the first message on a link between two nodes. `Addresses.learn` returns the members
 whose address changed.
+
+`Addresses(own name, peer table, stored moves)` is one node's view. Its `moved` holds the moves that
+it knows, and `check` returns None or the reason why a peer's address is refused. With real nodes,
+`set_address` tells a node of a move, `propose` commits a write, and `_links.up` holds the connected
+peers. A node reports the role "follower" only once it has caught up and may vote. `lone_member`
+runs only n1, and the test connects to it as n2.
 """
 
 import asyncio

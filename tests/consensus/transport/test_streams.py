@@ -3,6 +3,9 @@
 A `Multiplexer` carries many byte streams over the one connection (link) between two nodes, next to
 the Raft messages. Each stream, and the link as a whole, has a window: a limit on unacknowledged
 bytes. A frame is (stream number, kind, value).
+
+`pair.open` returns the client's end of a new stream, and `pair.accepted` lists the server's ends.
+Nothing arrives before `pair.deliver`; until then, the client's messages wait in `pair.out`.
 """
 
 import asyncio
@@ -107,6 +110,7 @@ async def test_bulk_data_delays_raft_and_urgent_streams_by_one_window_at_most(pa
     for _ in range(100):
         pair.open(LARGE)
     await asyncio.sleep(0.01)
+    # Of 200 MiB, only one window is on the link, so a Raft message would wait behind no more.
     assert sum(map(len, pair.out)) == pytest.approx(LINK_WINDOW_BYTES, rel=0.01)
     urgent = pair.open().stream
     urgent.is_urgent = True
@@ -133,6 +137,7 @@ async def test_a_slow_reader_pauses_only_its_own_writer(pair):
 async def test_refused_streams_do_not_use_up_the_window(pair, monkeypatch):
     monkeypatch.setattr(streams, "STREAMS_MAX", 1)
     unknown = [pair.open(LARGE, "unknown") for _ in range(8)]
+    # The server refuses the unknown service, and then the second of these for its stream limit.
     _, excess = pair.open(LARGE), pair.open(LARGE)
     await pair.deliver()
     assert {type(end.lost) for end in (*unknown, excess)} == {ConnectionRefusedError}

@@ -4,6 +4,12 @@ Nodes authenticate each other with certificates that name the member. The hello,
 on a connection (link), must come from that member. In most tests only n1 runs, and the test
 connects to it. `certs` is a private copy of the cluster's certificates, and `foreign` holds those
 of another CA.
+
+`client_context(folder, name)` is a TLS client with that node's certificate, or with none if the
+name is left out. `files_of` returns a node's certificate settings, and `make_certs` issues new
+certificates. `framed` adds the length prefix of a message. The last tests run handshakes in memory:
+a session's `receive` returns (plaintext, bytes to send back) or raises `Untrusted`, whose
+`response` is the TLS alert to send. Its `names` are those in the peer's verified certificate.
 """
 
 import asyncio
@@ -449,7 +455,7 @@ async def test_unusable_certificates_prevent_startup(certs, foreign, problem, ex
 
 
 def test_a_member_may_have_another_name_in_its_certificate(certs):
-    # n1 uses n9's certificate; case is ignored.
+    # n1 uses n9's certificate, and the settings give its certificate name as "N9". Case is ignored.
     certificates = Certificates(files_of(certs, "n9", n1="N9"), "n1")
     assert certificates.name_of("n1") == "n9"
     assert certificates.name_of("n2") == "n2"

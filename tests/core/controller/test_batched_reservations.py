@@ -3,6 +3,10 @@
 A reservation keeps an executor's shards for its announced restart. With the limits patched below,
 one of more than 4 shards is made and returned 2 shards per command. `b.fleet(2, 24)` gives e1 the
 even keys and e2 the odd ones. `b.applied` and `b.refused` apply a command and assert that outcome.
+
+`SettleReserved` is the command for one batch, and an outcome's `count` is the number of shards that
+it changed. The *successor* e1-2 is the incarnation after the restart. `b.held` returns an
+incarnation's assignments by key, and `placeable` holds the shards that wait for an owner.
 """
 
 import pytest
@@ -44,6 +48,7 @@ def run_steps(state, steps=20):
     for _ in range(steps):
         state = ClusterState.from_image(state.image())
         for command in Controller(state, 0.0).step(state, 0.0, b.AT_MS).commands:
+            # Only an ordinary placement may exceed the batch size.
             assert b.applied(state, command).count <= 2 or isinstance(command, c.AssignShards)
     return state
 
@@ -90,12 +95,14 @@ def test_parked_shards_and_shards_pinned_elsewhere_are_not_returned():
     state = run_steps(leave_for_restart(state))
     b.applied(state, b.join("e1", "e1-2"))
     b.applied(state, b.park("4"))
+    # "4" is parked, "8" is pinned to e2, and "none" does not exist. "6" is pinned to e1 itself.
     late = c.SettleReserved(namespace=b.NS, executor="e1", keys=("4", "8", "none"), at_ms=0)
     assert b.applied(state, late).count == 0
     assert b.held(run_steps(state), "e1", "e1-2").keys() == E1_KEYS - {"4", "8"}
 
 
 def test_nothing_is_returned_during_a_claim_window():
+    """`ForceNewCluster` is a forced recovery, which opens the claim window."""
     state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)))
     b.applied(state, b.join("e1", "e1-2"))
     b.applied(

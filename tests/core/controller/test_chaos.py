@@ -3,6 +3,11 @@
 `World` runs the real controller against simulated executors (`members`) in virtual time, and checks
 at every tick that no shard runs twice. A failure names its seed, and `run_chaos(seed)` reproduces
 it.
+
+The world is *settled* when every shard runs and no handoff is open, and `run_until` fails if that
+takes longer than its bound. `world.controller` is None while there is no leader. `is_cut_off`
+partitions an executor from the leader. After `restart(is_proven_dead=True)`, the new incarnation
+need not wait for the lease of the old one, its `predecessor`.
 """
 
 import random
@@ -197,6 +202,7 @@ def test_the_fleet_converges_after_any_faults_and_then_stays_idle(first_seed: in
             world.run(20)
         except AssertionError as error:
             raise AssertionError(f"run_chaos({seed})") from error
+        # In the last 20 s, no shard changed its owner and the leader wrote no command.
         assert world.moved(since) == [], f"run_chaos({seed})"
         assert len(world.commands) == command_count, f"run_chaos({seed})"
         # About one step per 0.1 s tick at most: no busy loop.

@@ -11,6 +11,11 @@ at every tick that no shard runs twice. `applied` applies a command and asserts 
 `lose_cluster` replaces the cluster with an empty one. `run_until` returns the elapsed time, and
 fails after `within_s`. `runs(key)` lists the executors that run a shard. The *soft state* is what
 the leader keeps in memory only.
+
+The tests of single heartbeats use `recovering_state`: an open window, executors e1 and e2, and
+unassigned shards "0" to "2". `soft.claims.waiting` returns, by executor, the `last_held` claims
+that will be granted. `rejected_claims` lists the reported shards that a lease renewal leaves out.
+An epoch of 2**52 is higher than any cluster can have issued.
 """
 
 import random
@@ -170,6 +175,7 @@ def test_a_leader_stall_extends_the_window() -> None:
     world.run(WINDOW_S - 1)
     assert world.controller is not None
     world.controller.record_stall(3)
+    # Step the controller in the next tick. The window had 1 s left, and now has 4 s.
     world.wake_at = world.now
     world.run(3)
     assert world.namespace.info.window is not None
@@ -187,6 +193,7 @@ def test_shards_return_to_their_owners_although_commands_and_outcomes_get_lost()
 
 
 def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
+    """Balancing is on, but the new leader has seen the loads for too short a time to act."""
     loads = {str(number): 1.0 + 9.0 * (number < 4) for number in range(16)}
     world = World(
         executors=4,
@@ -486,6 +493,7 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     (last,) = controller.step(state, end, AT_MS).commands
     assert isinstance(last, c.CloseWindow)
     controller.record_outcome(last, state.apply(last), state, end)
+    # Both executors claimed the same epoch, and only one of them gets the shard.
     assert owners(state)["0"] == "e1"
     assert window_ends_at(namespace_of(state), soft, end) is None
     assert soft.claims.last_held == {}
@@ -533,7 +541,7 @@ def test_a_large_report_takes_commands_of_bounded_size() -> None:
     assert list(chunk_claims([])) == []
 
 
-def test_an_invalid_key_has_a_specific_error() -> None:
+def test_a_key_that_is_not_utf_8_has_an_error_and_a_non_ascii_key_has_none() -> None:
     assert key_error("\ud800") == "is not UTF-8"
     assert key_error("é") == ""
 
@@ -557,6 +565,8 @@ def test_a_shard_released_in_lost_log_entries_runs_again(
     world.run_until(lambda w: w.runs(key) == ["e2"], within_s=5)
     world.members["e2"].die(world.now)
     # The only surviving node knew nothing of the move.
+    # In its state, e1 still owns the shard at an epoch that e1 has released and will never start
+    # again, so the shard needs a new epoch. `_owners` is the world's record of the last owners.
     world.state, world._owners = stale_state, {}
     base = EPOCH_BASE + EPOCHS_PER_CLUSTER
     world.apply_command(

@@ -7,6 +7,12 @@ budget window (5 s here). A canary is a single executor of a newer version.
 
 `run_until` returns the elapsed time. It and `settled` (until every shard runs) fail after
 `within_s`. `counts` is the number of shards per executor.
+
+A *fair share* is the total load divided by the number of executors. While versions are mixed,
+balancing pauses and shards that must move prefer executors of the newer version. For a shutdown,
+`announce_leaving` tells the leader, `world.leave` ends the process, and `come_back(version)` starts
+the next one. Setting `is_alive` to False is a crash. `world.sent(kind, since)` lists the leader's
+commands of one kind, and `world.log` each change of owner as (time, shard, new owner or None).
 """
 
 import random
@@ -208,6 +214,7 @@ def test_a_rollback_moves_shards_to_the_previous_version() -> None:
     restart_gracefully(world, "e1", "v1", back_within_s=0, down_s=2)
     since = world.now
     restart_gracefully(world, "e2", "v1", back_within_s=0, down_s=2)
+    # e2 was the last executor on v2. Its shards went to the others, which run v1.
     assert "e2" not in {target for *_, target in owner_changes(world, since)}
     assert owner_changes(world, since) != []
     world.run(60)
@@ -218,6 +225,7 @@ def test_one_upgraded_executor_does_not_get_all_lost_shards() -> None:
     world = settled_fleet(executors=10, shards=100, policy=NO_BALANCING)
     restart_gracefully(world, "e1", "v2", back_within_s=20, down_s=2)
     world.run(2)
+    # Six executors will be left for the 100 shards.
     fair = 100 / 6
     for name in ("e7", "e8", "e9", "e10"):
         world.members[name].is_alive = False
@@ -250,6 +258,7 @@ def test_mixed_versions_pause_balancing_up_to_the_hold_limit() -> None:
 
 
 def test_changing_versions_do_not_pause_balancing_forever() -> None:
+    """Executors of alternating versions join for twice the hold limit, yet shards move."""
     world = settled_fleet(
         executors=4, shards=40, policy=replace(quick_policy(), mixed_version_hold_s=60)
     )
@@ -385,6 +394,7 @@ def test_a_drain_moves_shards_kept_for_a_restart() -> None:
     world = settled_fleet(executors=3, shards=12)
     world.members["e1"].announce_leaving(back_within_s=20)
     world.run(5)
+    # While it waits for its restart, e1 gets no new shards and keeps its own.
     assert world.status("e1") == "cordoned"
     assert len(world.namespace.owned("e1")) == 4
     world.apply_command(drain("e1"))
@@ -532,12 +542,14 @@ def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> N
     world.run_until(lambda w: len(w.namespace.executors) == 7, within_s=10)
     settled(world, within_s=5)
     counts = world.counts
+    # Seven executors share 60 shards. e1 and e4 are the two that are not newcomers.
     assert counts["e1"] <= 2 * 60 / 7 + 1
     assert counts["e4"] <= 2 * 60 / 7 + 1
 
 
-def test_heavy_shards_are_placed_first_despite_ramps() -> None:
+def test_executors_that_get_a_lost_heavy_shard_get_no_light_ones_during_a_ramp_up() -> None:
     world = settled_fleet(executors=5, shards=30, policy=NO_BALANCING, k0=80.0, k5=80.0)
+    # Both heavy shards are on the executor that is about to crash.
     assert (world.owners["0"], world.owners["5"]) == ("e1", "e1")
     world.add("e6").version = "v1"
     world.run(1)

@@ -155,4 +155,5 @@ def test_a_poison_shard_is_parked_and_stops_at_most_two_executors_at_a_time(exec
         fewest_alive = min(fewest_alive, sum(member.is_alive for member in world.members.values()))
         world.tick()
     assert fewest_alive >= executors - 2
+    # No other shard was parked.
     assert world.namespace.strikes.parked == 1

@@ -10,6 +10,11 @@ A *successor* is the new incarnation of a restarted executor. It *waits* for its
 to expire, and then *inherits* that incarnation's shards. `validate_heartbeat` returns None if the
 lease can be renewed, and `rejected_claims` lists the shards that the renewal leaves out.
 `shard_reports(s0=7)` reports shard "0" at epoch 7. In `fleet`, e1 owns the even keys.
+
+`running_world` is a fleet whose shards all run, and `settled` runs until that is so again.
+`runs(key)` lists the executors that run a shard. `build_heartbeat` defaults to e1 and its first
+incarnation, e1-1. A *survivor* is an executor that kept running through the recovery. `plan_window`
+returns the commands that close the claim window, or none if it must stay open.
 """
 
 from dataclasses import replace
@@ -115,6 +120,7 @@ def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
     survivor = build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999))
     applied(state, join_command(namespace_of(state), soft, survivor, AT_MS))
     assert namespace_of(state).executors["e1"].ending  # more batches are pending
+    # INHERIT: the leader must commit the rest of the transfer before it renews the lease.
     assert soft.validate_heartbeat(namespace_of(state), survivor) is RequiredAction.INHERIT
 
 
@@ -182,6 +188,7 @@ def test_an_executor_whose_restart_was_lost_keeps_running(
     name = prepare_stored_state(world)
     stale_state = copy_state(world)
     restart(world, name)
+    # The new incarnation also comes to run shards, of which the stale state knows nothing.
     if has_started:
         move_one_shard(settled(world), "e2", name)
     incarnation = world.members[name].incarnation
@@ -271,6 +278,7 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_st
         release(state)
     assert soft.validate_heartbeat(namespace_of(state), late_heartbeat) is None
     soft.record_heartbeat(namespace_of(state), late_heartbeat)
+    # Only a shard that is reported as running can be left out of the renewal.
     assert rejected_claims(namespace_of(state), late_heartbeat) == (["0"] if is_stopping else [])
     assert soft.claims.waiting(namespace_of(state)) == {}  # no claim is left to grant
 

@@ -8,6 +8,11 @@ shard runs twice.
 
 Silent executors stay registered and keep their shards during the hold. Unless a test says
 otherwise, the fleet is e1 to e12, so six silent executors raise the alarm.
+
+`run` advances the given seconds. `settled` runs until every shard runs, and fails if that does not
+happen. `owners` maps each shard to its executor, `moved(since)` lists the shards that changed
+owner, and `sent(kind)` the leader's commands of one kind. `elect` replaces the leader. The `count`
+of a proceed outcome is the number of executors given up.
 """
 
 from dataclasses import replace
@@ -31,7 +36,11 @@ LONG_OUTAGE_S = 5 * LEASE_S  # within the default hold limit of 60 s
 
 
 def settled_fleet(executors: int = 12, shards: int = 36, policy: Policy = NO_BALANCING) -> World:
-    """A settled fleet. The hash baseline is off, as its slices would add to the step counts."""
+    """A fleet whose shards all run.
+
+    The periodic comparison with hash placement is turned off, because it would add controller
+    steps, which some tests count.
+    """
     world = World(executors, shards, policy=policy)
     world.soft.samples.baseline_at = float("inf")
     return settled(world).run(3)
@@ -202,6 +211,7 @@ def test_silent_executors_get_no_shards_and_balancing_pauses() -> None:
     cut_off(world, *executor_range(1, 3))
     world.run(2 * LEASE_S)
     started_at = world.now
+    # Make the load so uneven that the balancer would normally move shards.
     world.load = lambda key: 50.0 if key in {"3", "9"} else 0.1
     world.run(60)
     assert world.moved(started_at) == []
@@ -387,6 +397,7 @@ def test_proceeding_fails_over_the_silent_executors_and_ends_the_alarm() -> None
 
 def test_proceeding_twice_or_without_an_alarm_changes_nothing() -> None:
     world = settled_fleet()
+    # `image()` is the whole replicated state as plain data.
     before = world.state.image()
     assert proceed(world) == c.Applied(resource=NS)
     assert world.state.image() == before
@@ -433,6 +444,7 @@ def test_one_more_silent_executor_after_proceeding_does_not_renew_the_alarm() ->
     world.elect()
     world.run(3.5)
     cut_off(world, "e7")
+    # The given-up e1 to e6 are failed over. e7 went silent later, and still has its lease.
     world.run_until(lambda w: len(w.namespace.executors) <= 7, within_s=LEASE_EXPIRY_S)
     world.run(0.5)
     assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))

@@ -4,6 +4,12 @@ The leader reports each outcome with `record_outcome`, where None means unknown.
 builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards "0" to "3" in
 turn. `applied` applies a command and asserts that it succeeds. A lease expires at the leader after
 10.1 s.
+
+`soft` is what the leader keeps only in memory, including its counters (`stats`).
+`validate_heartbeat` returns None if the lease can be renewed. An *inheritance* (`InheritShards`)
+passes the shards of a restarted executor's old incarnation to its new one. A shard in *cooldown* is
+not moved for balance, and `budget.spent` counts the moves charged to the balancer's budget. `start`
+begins a handoff.
 """
 
 from coordinator.core import commands as c
@@ -66,6 +72,7 @@ def test_an_applied_expiry_is_counted_and_its_lease_forgotten() -> None:
     controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
     assert soft.stats.expirations_total == 1
     assert soft.leases.deadline("e1", "e1-1") is None
+    # With no balancing pass due, the expired lease must not cause an immediate wake-up.
     soft.balancer.next_pass_at = NOW + 100
     assert controller.step(state, NOW + 10.3, AT_MS).wake_at > NOW + 10.3
 

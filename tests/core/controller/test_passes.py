@@ -8,6 +8,10 @@ executors that a shard must avoid.
 `LargeNamespace` has executors e1 to e3. Shard n belongs to e2 if n % 4 is 2, to e3 if it is 3, and
 otherwise to e1. `start` begins a handoff, and `build_fleet` returns the totals per executor. An
 incremental computation is a generator that yields the work done in each slice.
+
+`soft` is what the leader keeps only in memory. Its `balancer.running_pass` is the unfinished pass,
+and `last_pass` the latest finished one, whose `skipped` says why it planned nothing. `placeable`
+holds the shards that wait for an owner.
 """
 
 from dataclasses import dataclass, field, replace
@@ -89,6 +93,7 @@ class LargeNamespace:
             )
         self.controller = Controller(self.state, NOW)
         self.controller.step(self.state, NOW, AT_MS)
+        # `tuning_from` is when the leader has seen enough load reports to balance on them.
         self.soft.balancer.next_pass_at = self.soft.balancer.tuning_from = PASS_AT
         self.record_heartbeats(NOW + 18, sequence=1)
 
@@ -171,6 +176,8 @@ def test_a_sliced_plan_equals_the_unsliced_plan() -> None:
     first, other = LargeNamespace(), LargeNamespace()
     _, step = first.step_until_commands()
     planner_input = run_to_completion(build_planner_input(other.namespace, other.soft, PASS_AT))
+    # The options that follow from the policy. Planning starts at a load gap of 20 % of the mean and
+    # stops at 10 %, or after 8 moves.
     options = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=8, per_executor=8)
     plan = plan_pass(planner_input.executors, planner_input.holdings, options)
     assert moves_of(step) == [(move.key, move.target) for move in plan.moves]
@@ -183,6 +190,7 @@ def test_slice_size_is_bounded() -> None:
     ]
     planner_input = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     for budget in (0, 8, 200):
+        # Tiny load gaps count, so that the planner has much to do. `budget` limits its moves.
         options = PlanOptions(start_gap=0.01, stop_gap=0.005, budget=budget)
         computations.append(
             plan_incrementally(planner_input.executors, planner_input.holdings, options)
@@ -247,6 +255,7 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
     applied(large.state, join("e4"))
     expire_and_remove(large.state, "e2")
     planner_input = run_to_completion(collecting)
+    # The input lists the shards as they are after those changes, with the moving "1" at its target.
     keys = [key for stack in planner_input.holdings.by_executor.values() for key in stack.keys]
     owned = [
         key
@@ -274,6 +283,7 @@ def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     assert (key, target) not in moves_of(other)
     planner_input = run_to_completion(build_planner_input(second.namespace, second.soft, PASS_AT))
     assert planner_input.holdings.bans == {key: frozenset({target})}
+    # The planner's record of the shard is (key, load, hold, banned executors).
     assert planner_input.holdings.shard(key, 1.0) == PlanShard(key, 1.0, None, frozenset({target}))
 
 
@@ -289,6 +299,7 @@ def test_changed_executors_are_recounted() -> None:
     during = build_fleet(large.namespace, large.soft, PASS_AT)
     assert during.counts["e1"] == before.counts["e1"] - 1
     assert during.loads["e2"] == pytest.approx(before.loads["e2"] + load)
+    # The handoff counts for both e1 and e2.
     assert [s.in_flight for s in during.executors] == [1, 1, 0]
     # Repeated loads, and the load of an unknown shard, change no total.
     large.record_heartbeats(NOW + 21, sequence=2)
@@ -365,6 +376,7 @@ def test_incremental_totals_match_a_recount() -> None:
     expire_and_remove(large.state, "e3")
     assign(large.state, ("6", "e1"), ("7", "e2"))
     incremental = build_fleet(large.namespace, large.soft, PASS_AT)
+    # Discard the running totals, so that the next call counts from scratch.
     large.soft.totals = ExecutorTotals(large.soft.loads, large.soft.reports.steady)
     recounted = build_fleet(large.namespace, large.soft, PASS_AT)
     assert incremental.counts == recounted.counts
@@ -378,6 +390,7 @@ def test_the_planner_input_reuses_an_executors_report_until_its_shards_change() 
     assert report is not None
     assert planner_input.holdings.by_executor["e1"].keys is report.keys
     assert sorted(report.keys) == sorted(large.namespace.owned("e1"))
+    # `means` are the smoothed loads of the report's shards.
     assert list(report.means) == large.soft.loads.loads_of(report.keys)
     start(large.state, "1", "e2")
     planner_input = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))

@@ -75,6 +75,7 @@ def test_many_expiries_are_spread_over_steps() -> None:
     revision = namespace_of(state).revision
     while commands := run_step(state, controller, 10.2):
         closed_count += sum(isinstance(command, c.CloseIncarnation) for command in commands)
+        # The routing table's delta: the shards that got or lost an owner in this step.
         changed = changes_after(namespace_of(state), revision)
         changes_per_step.append(len(changed.owners) + len(changed.removed))
         revision = namespace_of(state).revision
@@ -151,7 +152,7 @@ def assign_and_fail(state: ClusterState, keys: list[str]) -> None:
 def test_a_blocked_batch_does_not_delay_the_next() -> None:
     state = large_state(executors=1, placed=False)
     controller = Controller(state, 0.0)
-    # The shards that the controller reads first.
+    # `placeable` is stored in parts. These are the shards that the controller reads first.
     failed_keys = [key for part in namespace_of(state).placeable.parts[:8] for key in part]
     assert PLANNED_MAX < len(failed_keys) < 2 * PLANNED_MAX
     assign_and_fail(state, failed_keys)

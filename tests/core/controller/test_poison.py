@@ -8,6 +8,11 @@ process holds the old one's lock file, and need not wait for its lease.
 
 `run_until` and `settled` (until every shard runs) fail after `within_s`, so calling them is a
 check. Strikes expire once a shard has run for `STRIKE_TTL_S` without a new one.
+
+`namespace.strikes` holds the keys of the shards that have strikes, and a shard's own `strikes`
+lists them. `fails_on` names the shards that an executor cannot start. The policy's
+`poison_threshold` (3 by default) is the fewest strikes for which a shard is parked, and None turns
+the detection off. `CrashTracker` is the leader's in-memory record of recent crashes.
 """
 
 from dataclasses import replace
@@ -86,6 +91,7 @@ def crashes_max(executors: int, shards: int, threshold: int = 3) -> int:
     return max(threshold, ceil(log(10 * shards, executors)) + 1)
 
 
+# Each fleet gives the number of executors, the number of shards, and `proves_death`.
 FLEETS = [(2, 64, True), (2, 64, False), (3, 90, True), (5, 150, False), (12, 144, True)]
 LARGE_FLEETS = [(2, 1000), (3, 1000), (5, 1000), (10, 1000), (20, 1000), (50, 1000)]
 
@@ -195,6 +201,7 @@ def test_a_second_crash_of_the_same_executor_spreads_the_suspects() -> None:
         settled(world)
     owners = [world.owners[key] for key in owned]
     assert "e1" not in owners  # placement avoids an executor that crashed twice
+    # Its ten shards are spread evenly over the three others.
     assert sorted(map(owners.count, ("e2", "e3", "e4"))) == [3, 3, 4]
     assert all(len(world.namespace.shards[key].strikes) == 2 for key in owned)
 
@@ -204,6 +211,7 @@ def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
     crash(world, "e1")
     settled(world)
     world.run(STRIKE_TTL_S - 30)
+    # The three shards of e1.
     assert len(keys_with_strikes(world)) == 3
     world.run(60)
     assert keys_with_strikes(world) == []

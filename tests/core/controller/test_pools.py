@@ -10,6 +10,12 @@ shrunk.
 `run` returns the world, and `counts` is the number of shards per executor. Shards are named "0",
 "1" and so on, and those in no named pool belong to the pool "default". `headroom_without` predicts
 the effect of losing some executors: its `overload` is a reason, or empty if the rest can cope.
+
+`world.memory` is the memory that each shard reports, by key, and `world.add` starts an executor and
+returns it. `settled` and `run_until` fail if their condition is not reached. `statuses` returns one
+record per pool, sorted by name, in which `waiting` counts the shards that fit nowhere. `high_mark`
+is the highest acceptable utilisation, and every shard has a load of 1 unless a test sets
+`world.load`. The hold "misplaced" means that running shards break a pool or a ceiling.
 """
 
 from dataclasses import replace
@@ -122,6 +128,7 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owners
     assert hold_messages(world).keys() & {"pool", "misplaced"} == (
         {"pool"} if pool is EU_POOL else set()
     )
+    # Without a ceiling or a `high_mark`, no number of executors is required.
     assert total_needed(statuses(world)) is None
     # A new executor in the zone gets all four shards.
     world.add("eu2").zone = "eu"
@@ -225,15 +232,16 @@ def test_crash_suspects_are_spread_within_the_limits():
 
 def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override():
     world = pooled_world("eu1 us1 us2", shards=0, pools=(EU_POOL,), max_shards_per_executor=2)
-    expected = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
-    shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in expected.items())
+    # The owner that the import names for each shard. The executor "late" never joins.
+    imported_owners = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
+    shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in imported_owners.items())
     until_ms = WALL_MS + round(world.now + 5) * 1000
     world.apply_command(
         c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
     )
     # "0" must run in its pool, "c" exceeds the ceiling of us2, and "d" waits for its executor.
     assert world.run(1).owners == {"0": "eu1", "a": "us2", "b": "us2", "c": "us1", "d": None}
-    # "d" is placed once the wait for "late" is over.
+    # Once the wait for "late" is over, no shard waits although an executor has room for it.
     assert needless_wait(world.run(6).namespace) is None
 
 
@@ -286,6 +294,7 @@ def test_a_drain_is_judged_by_its_own_pool():
     headrooms = [
         headroom_without(world.namespace, world.soft, {n}, world.now) for n in ("us1", "eu1")
     ]
+    # Losing us1 is harmless, although the pool "eu" is far above the mark.
     assert [headroom.overload for headroom in headrooms] == [
         "",
         "in pool 'eu', no other executor can take its 4 shards",
@@ -349,6 +358,7 @@ def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interva
     change_policy(world, max_memory_per_executor=100)
     world.add("small")
     assert world.run(RESET_INTERVAL_S - 10).counts == {"small": 0}
+    # The shards have shrunk, which the leader learns only by starting them.
     world.memory = {"0": 5, "1": 5}
     assert world.run(60).counts == {"small": 1}
     assert world.run(RESET_INTERVAL_S).counts == {"small": 2}
@@ -382,6 +392,7 @@ def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
 def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
     world = pooled_world("e1", shards=1, max_memory_per_executor=100)
     world.memory = {"0": 50}
+    # A reset forgets the recorded memory of its shards. "0" is running, and "deleted" is unknown.
     world.run(5).apply_command(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
     assert world.namespace.memory.by_key == {"0": 50}
 

@@ -7,6 +7,11 @@ checks at every tick that no shard runs twice.
 
 Most tests add an empty e2 to an e1 with 24 shards and a capacity of 100. A load of 1.0 per shard is
 thus just quiet, and 12 moved shards are an even split.
+
+`run` advances the given seconds and returns the world, and `counts` is the number of shards per
+executor. `HOT_S` is how long an executor must stay hot before shards move off it. `connected` names
+the shards that have open connections. The policy's `high_mark` is the highest acceptable
+utilisation, and `by` chooses whether loads or shard counts are evened out.
 """
 
 import pytest
@@ -61,9 +66,8 @@ def test_light_load_stays_uneven_and_needs_no_attention():
     assert rule_against_moving(world, "0") == "quiet"
     world.elect()
     assert world.run(80).counts["e2"] == 0
-    assert attention_by_hold(world) == {
-        "listening": False
-    }  # a new leader first collects load samples
+    # "listening" is the hold in which a new leader first collects load samples.
+    assert attention_by_hold(world) == {"listening": False}
 
 
 @pytest.mark.parametrize(
@@ -77,7 +81,7 @@ def test_light_load_stays_uneven_and_needs_no_attention():
         (1.0, {"by": BalanceBy.COUNT}, 12),
     ],
 )
-def test_real_load_and_explicit_settings_decide_a_scale_out(load, policy, moved):
+def test_the_load_and_the_policy_decide_how_many_shards_move_to_a_new_executor(load, policy, moved):
     world = add_executor(world_with_one_executor(uniform_loads(load), **policy)).run(20)
     assert world.counts["e2"] == moved
 
@@ -169,4 +173,5 @@ def test_shards_that_were_used_earlier_count_as_idle_on_a_quiet_executor(by, mov
     world = world_with_one_executor(loads, by=by)
     loads.update(dict.fromkeys(KEYS[12:], 0.0))
     add_executor(world.run(5)).run(20)
+    # The 12 shards that became idle move, unless the policy balances by load only.
     assert set(world.namespace.owned("e2")) == set(KEYS[12 : 12 + moved])

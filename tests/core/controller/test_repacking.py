@@ -85,6 +85,7 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
     world.run_until(repacked_keys, within_s=10)
     assert slow.intersection(repacked_keys(world))
     since = world.run(0.1).now
+    # While that stop hangs, the balancer starts no handoff that could fill the room again.
     assert not world.run(8).sent(c.StartHandoffs, since)
     for name in ("e1", "e2"):
         world.members[name].hangs_on = set()
@@ -93,7 +94,9 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
 
 @pytest.mark.parametrize("seed", [0, 5])  # seed 5 needs repacking
 def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
+    # Random loads and memory sizes, with one shard that is hard to fit under the ceiling.
     case = skewed_case(shards=53, executors=4, seed=seed)
+    # The tiny gaps make the balancer act on load differences of 0.6 % of the mean.
     policy = quick_policy(
         Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006
     )

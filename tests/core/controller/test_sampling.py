@@ -83,6 +83,7 @@ def test_recent_points_are_bounded_and_merge_with_history() -> None:
 def checkpoint_chunk(
     number: int, at: BalancePoint | None, *, is_last: bool = True
 ) -> c.RecordLoads:
+    """Chunk `number` of a load checkpoint. `at` is the point that it adds to the past."""
     return c.RecordLoads(
         namespace=NS, sweep_ms=7, number=number, chunk=b"x", is_last=is_last, point=at
     )
@@ -94,6 +95,7 @@ def test_history_survives_checkpoints_without_a_point() -> None:
     applied(state, checkpoint_chunk(0, None, is_last=False))
     assert namespace_of(state).saved_loads.past == (point(1),)
     applied(state, checkpoint_chunk(1, point(2)))
+    # The second checkpoint, with the time 7 and two chunks, is complete. Both points remain.
     assert namespace_of(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"x", b"x")), past=(point(1), point(2))
     )
@@ -115,7 +117,7 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
     assert newest.coldest == pytest.approx(status.figures.coldest_utilisation)
     assert newest.best_possible == pytest.approx(status.bound.max)
     assert newest.executors == 4
-    # What placement by key hash would give.
+    # The hottest utilisation that placement by key hash modulo the executor count would give.
     assert newest.static_hash == status.hashed.modulo.hottest_utilisation
 
 
@@ -161,6 +163,7 @@ def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch)
 def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """The 40 shards exceed `BOUND_MAX`, and with balancing off no pass supplies a bound."""
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
     world = build_world(mode=BalancerMode.OFF).run(30.0)
     newest = world.soft.samples.recent.newest

@@ -6,6 +6,16 @@ fails at its time limit. `run_until` does the same for any condition, and return
 The lease is 10 s, and heartbeats are 2 s apart. `lease_bound_s` is the longest lease that any
 executor may still hold. In a *warm* handoff, the target prepares the shard (its *warm-up*) before
 the owner stops it. A shard is *overdue* once its stop has exceeded `release_timeout_s`.
+
+Executors are named e1, e2 and so on, and shards "0", "1" and so on.
+
+- Faults of a member: `is_alive = False` crashes it, and `is_cut_off` partitions it from the leader.
+  `hangs_on` names shards whose stop or warm-up never ends, and `fails_on` those that it cannot
+  start.
+- `owners` is each shard's assigned executor, `counts` the number of shards per executor, and
+  `runs(key)` the executors that actually run a shard.
+- `moved(since)` lists the shards that changed owner, and `new_owners(since)` their new owners,
+  where None means that a shard was unassigned. `sent(kind)` lists the leader's commands.
 """
 
 from dataclasses import replace
@@ -306,6 +316,7 @@ def test_a_drain_completes_after_a_leader_change_at_any_moment(
         world.run(1)
         world.elect()
         world.run_until(lambda w: w.status("e1") == "drained" and w.is_settled(), within_s=5)
+        # Each of the four shards of e1 was counted once.
         assert world.namespace.drains[TargetKind.EXECUTOR, "e1"].moved == 4
 
 
@@ -551,7 +562,7 @@ def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
 # Hung and failing executors.
 
 
-def test_a_hung_stop_ends_by_the_shards_own_lease_while_its_owner_stays_alive() -> None:
+def test_a_shard_whose_stop_hangs_moves_one_lease_after_the_timeout_and_its_owner_stays() -> None:
     policy = Policy(handoff=HandoffPolicy(release_timeout_s=4), balancer=NO_BALANCING.balancer)
     world = settled(World(executors=2, shards=4, policy=policy))
     key = next(key for key, owner in world.owners.items() if owner == "e1")
@@ -710,6 +721,7 @@ def test_a_recreated_namespace_waits_for_the_previous_leases() -> None:
     world.apply_command(c.DeleteNamespace(namespace=NS, force=True))
     world.apply_command(create(NamespaceKind.FIXED, 4, policy=NO_BALANCING))
     world.run(9)
+    # The partitioned e1 may still run its old shard, so no other executor may start it yet.
     assert world.runs("0") in ([], ["e1"])
     settled(world, within_s=20)
     assert set(world.owners.values()) == {"e2"}
