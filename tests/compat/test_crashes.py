@@ -42,9 +42,9 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
     servers.endpoints = nodes.urls[0]
     async with Operator(nodes.urls, timeout_s=60) as operator:
         # The namespace "crashes" has a 300 s lease, so no failover here is due to an expiry.
-        await crashes.prepare(servers, operator)
+        await crashes.create_app_and_namespace(servers, operator)
         await servers.start_uvicorn("a", free_port(), "app:app")
-        owner_pid, _ = await crashes.get(http, f"{servers.urls['a']}/k/x")
+        owner_pid, _ = await crashes.get_pid_and_session(http, f"{servers.urls['a']}/k/x")
         await servers.start_uvicorn("b", free_port(), "app:app")
         os.kill(owner_pid, signal.SIGKILL)
         # The node refuses the report of sibling "b", so the dead executor stays registered.
@@ -52,7 +52,7 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
         assert len(await operator.executors("crashes")) == 2
         # "c" takes over the name of the dead worker, and with it the key.
         await servers.start_uvicorn("c", free_port(), "app:app")
-        owner_pid, _ = await crashes.get(http, f"{servers.urls['b']}/k/x")
+        owner_pid, _ = await crashes.get_pid_and_session(http, f"{servers.urls['b']}/k/x")
         assert owner_pid == servers.processes.running["c"].pid
 
 
