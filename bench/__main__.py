@@ -8,16 +8,16 @@ from typing import Final
 
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks below, and update docs/benchmarks.md"),
-    "balance": ("bench.balance.command", "balance on real loads, beside other rules and a solver"),
+    "balance": ("bench.balance.command", "balance on real loads, compared with other methods"),
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
-    "handoff": ("bench.handoff", "a planned move, beside etcd"),
-    "heartbeats": ("bench.heartbeats", "heartbeats per CPU second, beside etcd and Redis"),
-    "writes": ("bench.writes", "replicated writes, beside etcd"),
-    "routers": ("bench.routers", "the time until all routers know of a change, beside etcd"),
+    "handoff": ("bench.handoff", "a planned move, compared with etcd"),
+    "heartbeats": ("bench.heartbeats", "heartbeats per CPU second, compared with etcd and Redis"),
+    "writes": ("bench.writes", "replicated writes, compared with etcd"),
+    "routers": ("bench.routers", "how fast a change reaches all routers, compared with etcd"),
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
-    "web": ("bench.web.command", "the README's counter beside the same application on Redis"),
+    "web": ("bench.web.command", "the ASGI middleware, compared with Redis and nginx"),
 }
 """The module and summary of each command. Modules are imported on use: some need extras."""
 

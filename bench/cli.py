@@ -21,7 +21,7 @@ class Result:
     """The output of one benchmark."""
 
     tables: Mapping[str, Table]
-    """By the name of their section in docs/benchmarks.md."""
+    """Keyed by the name of their section in docs/benchmarks.md."""
     failures: Sequence[str] = ()
     """Wrong behaviour, such as a lost write. A slow result is not a failure."""
     notes: Sequence[str] = ()
@@ -45,7 +45,7 @@ def add_rounds(parser: argparse.ArgumentParser, default: int = 3) -> None:
 
 
 def positive(text: str) -> int:
-    """Parse an option's value."""
+    """Parse an option's value as an integer above 0."""
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"expected a whole number above 0, got {text!r}")
     return int(text)

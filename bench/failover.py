@@ -2,7 +2,7 @@
 
 Three nodes with journals serve simulated executors under the default lease, while clients write
 through every node. Each round kills the leader, freezes the next one, and then crashes an executor.
-Peers notice a kill from the closed connections; a freeze looks like a lost machine.
+The other nodes notice a kill from its closed connections; a freeze looks like a lost machine.
 
 The run fails if an acknowledged write is lost, a term has two leaders, or the loss of a leader ends
 a lease or moves a shard.
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cli import Result, add_rounds, make_parser, run_benchmark
-from bench.namespaces import NAMESPACE, create_namespace, until_they_own
+from bench.namespaces import NAMESPACE, create_namespace, wait_until_assigned
 from bench.samples import Samples
 from tests.rig.elections import election_conflicts
 from tests.rig.nodes import Nodes, running_nodes
@@ -27,7 +27,7 @@ from tests.rig.simulated_executors import Group, simulate
 
 SHARDS: Final = 600
 SURVIVORS: Final = 8
-"""Executors that remain after the last round."""
+"""The number of executors that remain after the last round."""
 LEADER_FAILURES: Final = {
     "Leader killed: until a write succeeds": signal.SIGKILL,
     "Leader frozen: until a write succeeds": signal.SIGSTOP,
@@ -60,22 +60,24 @@ async def measure(folder: Path, rounds: int) -> Result:
         await create_namespace(nodes, SHARDS)
         group = Group(nodes.urls, NAMESPACE, executors=SURVIVORS + rounds, join_s=0.5)
         async with simulate(group) as executors, Registers(nodes) as registers:
-            await until_they_own(executors, SHARDS)
+            await wait_until_assigned(executors, SHARDS)
             running = list(executors)
             for _ in range(rounds):
                 # `epochs` maps each shard that an executor owns to its epoch.
-                epochs_before = [dict(one.epochs) for one in running]
+                epochs_before = [dict(executor.epochs) for executor in running]
                 for label, failure in LEADER_FAILURES.items():
                     await asyncio.sleep(rng.uniform(*PAUSE_S))
                     samples.add(label, "Time", await lose_leader(nodes, registers, failure), "s")
                     failures += await registers.faults()  # such as a lost write
-                if epochs_before != [one.epochs for one in running]:
+                if epochs_before != [executor.epochs for executor in running]:
                     failures.append("the loss of a leader moved a shard")
                 await asyncio.sleep(rng.uniform(*PAUSE_S))
-                crashed = max(running, key=lambda one: len(one.epochs))
+                crashed = max(running, key=lambda executor: len(executor.epochs))
                 running.remove(crashed)
                 crashed.crash()
-                samples.add(EXECUTOR_FAILURE, "Time", await until_they_own(running, SHARDS), "s")
+                samples.add(
+                    EXECUTOR_FAILURE, "Time", await wait_until_assigned(running, SHARDS), "s"
+                )
         failures += election_conflicts(folder, nodes.names)
     return Result({"failover": samples.table("From the failure")}, failures)
 

@@ -33,7 +33,7 @@ SCENARIOS: Final = {scenario.__name__: scenario for scenario in (*RECOVERY, *STA
 
 
 def measure(args: argparse.Namespace) -> Result:
-    """Play each selected scenario with each seed."""
+    """Run each selected scenario with each seed."""
     samples, failures = Samples(), []
     for name, seed in itertools.product(args.names or SCENARIOS, args.seeds):
         load_file = args.loads or list(LOAD_FILES)[seed % len(LOAD_FILES)]

@@ -1,9 +1,9 @@
-"""Measures a planned move of a shard between two executors, beside the same move built on etcd.
+"""Measures a planned move of a shard between two executors, and the same move built on etcd.
 
-Ours is an operator move between executors built on the kit, with nodes that keep a journal. On
-etcd, one transaction requests the move. The owner sees it in a watch and hands the shard over in a
-second transaction, which the new owner sees in its watch. That version does not handle slow or dead
-executors. Shards stop and start instantly; a real service adds its own time.
+On the coordinator, an operator requests the move, the executors use the kit, and the nodes keep a
+journal. On etcd, one transaction requests the move. The owner sees it in a watch and hands the
+shard over in a second transaction, which the new owner sees in its watch. That version does not
+handle slow or dead executors. Shards stop and start instantly; a real service adds its own time.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from shard_coordinator import Executor, Operator, Shard
 from tests.rig.nodes import running_nodes
 from tests.rig.results import percentile
 
-EXECUTORS: Final = ("first", "second")
+EXECUTOR_NAMES: Final = ("first", "second")
 SHARDS: Final = 20
 PAUSE_S: Final = 0.05
 """The delay between moves. The kit polls at most 50 times per second and a move takes two updates,
@@ -42,6 +42,7 @@ class Ownership:
         self.last_start_at = 0.0
         self.last_stop_at = 0.0
         self.overlaps: list[str] = []
+        """A message for each time that two executors ran the same shard."""
         self._started = asyncio.Event()
 
     def record_start(self, executor: str, key: str) -> None:
@@ -54,7 +55,7 @@ class Ownership:
         self.owners.pop(key, None)
         self.last_stop_at = time.monotonic()
 
-    async def until_running(self, key: str, executors: Sequence[str]) -> None:
+    async def wait_until_running(self, key: str, executors: Sequence[str]) -> None:
         """Wait until one of these executors runs the shard."""
         async with asyncio.timeout(TIMEOUT_S):
             while self.owners.get(key) not in executors:
@@ -75,7 +76,7 @@ async def on_coordinator(folder: Path, ownership: Ownership) -> AsyncIterator[Mo
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running_nodes(folder, has_journal=True))
         await create_namespace(nodes, SHARDS)
-        for name in EXECUTORS:
+        for name in EXECUTOR_NAMES:
             on_start = partial(start, name)
             await stack.enter_async_context(
                 Executor(
@@ -110,40 +111,40 @@ async def on_etcd(folder: Path, ownership: Ownership) -> AsyncIterator[Move]:
 
     async with etcd.running_cluster(folder) as cluster, asyncio.TaskGroup() as group:
         tasks = []
-        for name in EXECUTORS:
+        for name in EXECUTOR_NAMES:
             changes = etcd.watch(cluster.leader_url, "/shards/")
             await anext(changes)  # the watch exists
             tasks.append(group.create_task(run_executor(name, changes)))
         for key in range(SHARDS):
-            await cluster.put(f"/shards/{key}", {"owner": EXECUTORS[0]})
+            await cluster.put(f"/shards/{key}", {"owner": EXECUTOR_NAMES[0]})
         yield move
         for task in tasks:
             task.cancel()
 
 
-async def time_moves(ownership: Ownership, move: Move, moves: int) -> dict[str, float]:
+async def time_moves(ownership: Ownership, move: Move, move_count: int) -> dict[str, float]:
     """Move each shard in turn to the other executor. Return the seconds by row label."""
     keys = [str(number) for number in range(SHARDS)]
     for key in keys:
-        await ownership.until_running(key, EXECUTORS)
+        await ownership.wait_until_running(key, EXECUTOR_NAMES)
     totals_s, gaps_s = [], []
-    for number in range(moves):
+    for number in range(move_count):
         await asyncio.sleep(PAUSE_S)
         key = keys[number % SHARDS]
-        target = next(name for name in EXECUTORS if name != ownership.owners[key])
+        target = next(name for name in EXECUTOR_NAMES if name != ownership.owners[key])
         requested_at = time.monotonic()
         await move(key, target)
-        await ownership.until_running(key, [target])
+        await ownership.wait_until_running(key, [target])
         totals_s.append(ownership.last_start_at - requested_at)
         gaps_s.append(ownership.last_start_at - ownership.last_stop_at)
     return {
         "From the request to the start, p50": percentile(sorted(totals_s), 0.5),
-        "Shard runs nowhere, p50": percentile(sorted(gaps_s), 0.5),
-        "Shard runs nowhere, longest": max(gaps_s),
+        "From the stop to the start, p50": percentile(sorted(gaps_s), 0.5),
+        "From the stop to the start, longest": max(gaps_s),
     }
 
 
-async def measure(root: Path, rounds: int, moves: int) -> Result:
+async def measure(root: Path, rounds: int, move_count: int) -> Result:
     """Measure the systems in turn, each on new servers in every round."""
     systems, note = {"Coordinator": on_coordinator}, ETCD.describe()
     if ETCD.is_installed:
@@ -153,7 +154,7 @@ async def measure(root: Path, rounds: int, moves: int) -> Result:
         for name, start in systems.items():
             ownership = Ownership()
             async with start(new_folder(root), ownership) as move:
-                for label, seconds in (await time_moves(ownership, move, moves)).items():
+                for label, seconds in (await time_moves(ownership, move, move_count)).items():
                     samples.add(label, name, seconds, "s")
             failures += ownership.overlaps
     return Result({"handoff": samples.table("Planned move")}, failures, [note])

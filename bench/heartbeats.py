@@ -1,8 +1,11 @@
-"""Measures heartbeats per CPU second of all server processes, beside etcd and Redis.
+"""Compares the heartbeats that the coordinator, etcd and Redis serve per second of server CPU.
 
-64 executors with 100 shards each send heartbeats in a closed loop. The guarantees differ. The
-coordinator confirms its leadership with a majority, and keeps the loads in the leader's memory.
-etcd syncs the loads to disk on a majority. Redis keeps them in the memory of one process.
+64 executors with 100 shards each send heartbeats as fast as they get responses. A heartbeat renews
+a lease, and may include a report of the shards' loads.
+
+The guarantees differ. The coordinator confirms its leadership with a majority, and keeps the loads
+in the leader's memory. etcd syncs the loads to disk on a majority. Redis keeps them in the memory
+of one process.
 """
 
 import asyncio
@@ -16,16 +19,16 @@ from typing import Final, Protocol
 
 from bench.cli import Result, add_rounds, make_parser, new_folder, positive, run_benchmark
 from bench.closed_loop import run_clients
-from bench.namespaces import create_silent_fleet
+from bench.namespaces import create_idle_executors
 from bench.peers import etcd, etcd_grpc, redis
 from bench.peers.installed import ETCD, REDIS
 from bench.samples import Samples
 from tests.rig.cpu import cpu_s
 from tests.rig.nodes import running_nodes
 
-EXECUTORS: Final = 64
+EXECUTOR_COUNT: Final = 64
 LOADS: Final = {str(key): 0.0051 for key in range(100)}
-REPORT_EVERY: Final = {"Loads in every heartbeat": 1, "Loads in one of five": 5}
+REPORT_EVERY: Final = {"Loads in every heartbeat": 1, "Loads in every fifth heartbeat": 5}
 """By table row: the number of heartbeats per load report."""
 
 
@@ -45,7 +48,7 @@ class System:
 @contextlib.asynccontextmanager
 async def on_coordinator(folder: Path) -> AsyncIterator[System]:
     async with running_nodes(folder) as nodes:
-        executors = await create_silent_fleet(nodes, EXECUTORS, len(LOADS))
+        executors = await create_idle_executors(nodes, EXECUTOR_COUNT, len(LOADS))
         yield System([nodes.pid(name) for name in nodes.names], executors)
 
 
@@ -57,7 +60,9 @@ async def on_etcd(folder: Path) -> AsyncIterator[System]:
         etcd.running_cluster(folder) as cluster,
         insecure_channel(cluster.leader_url.removeprefix("http://")) as channel,
     ):
-        executors = [etcd_grpc.Executor(channel, 1 + number, LOADS) for number in range(EXECUTORS)]
+        executors = [
+            etcd_grpc.Executor(channel, 1 + number, LOADS) for number in range(EXECUTOR_COUNT)
+        ]
         for executor in executors:
             await executor.join()
         yield System(cluster.pids, executors)
@@ -67,7 +72,7 @@ async def on_etcd(folder: Path) -> AsyncIterator[System]:
 async def on_redis(folder: Path) -> AsyncIterator[System]:
     async with redis.running_server(folder) as (port, pids), contextlib.AsyncExitStack() as stack:
         executors = []
-        for number in range(EXECUTORS):
+        for number in range(EXECUTOR_COUNT):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             stack.callback(writer.close)
             executors.append(redis.Executor(reader, writer, str(number), LOADS))
@@ -79,9 +84,9 @@ async def send_heartbeat(executor: Executor, report_every: int, number: int) -> 
         raise RuntimeError("a heartbeat did not renew its lease")
 
 
-async def per_cpu_second(system: System, report_every: int, seconds: float) -> float:
+async def heartbeats_per_cpu_second(system: System, report_every: int, seconds: float) -> float:
     """Return the completed heartbeats divided by the servers' CPU time."""
-    clients = [partial(send_heartbeat, one, report_every) for one in system.executors]
+    clients = [partial(send_heartbeat, executor, report_every) for executor in system.executors]
     before_s = cpu_s(system.pids)
     latencies = await run_clients(clients, seconds)
     return len(latencies) / (cpu_s(system.pids) - before_s)
@@ -101,7 +106,9 @@ async def measure(root: Path, rounds: int, seconds: float) -> Result:
         for name, start in systems.items():
             async with start(new_folder(root)) as system:
                 for label, report_every in REPORT_EVERY.items():
-                    samples.add(label, name, await per_cpu_second(system, report_every, seconds))
+                    samples.add(
+                        label, name, await heartbeats_per_cpu_second(system, report_every, seconds)
+                    )
     return Result({"heartbeats": samples.table("Heartbeats per CPU second")}, notes=notes)
 
 

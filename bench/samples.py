@@ -19,7 +19,7 @@ class Samples:
         self._units[row, column] = unit
 
     def table(self, corner: str = "") -> Table:
-        """Return the table, with `corner` above the row labels."""
+        """Return the table, with `corner` as the heading of the row labels."""
         rows = dict.fromkeys(row for row, _ in self._values)
         columns = dict.fromkeys(column for _, column in self._values)
         lines = [[row, *(self._cell((row, column)) for column in columns)] for row in rows]

@@ -22,7 +22,7 @@ from bench.namespaces import (
     TIMEOUT_S,
     LeaseLostError,
     create_namespace,
-    until_they_own,
+    wait_until_assigned,
 )
 from bench.samples import Samples
 from tests.rig.elections import leaders_by_term
@@ -30,7 +30,7 @@ from tests.rig.nodes import Nodes, running_nodes
 from tests.rig.results import progress
 from tests.rig.simulated_executors import Group, simulate
 
-DESIGN_TARGET: Final = 100_000
+DESIGN_TARGET_SHARDS: Final = 100_000
 KEYS_PER_REQUEST: Final = 2_000
 UTILIZATION: Final = 0.5
 JOIN_S: Final = 2.0
@@ -38,7 +38,7 @@ HEARTBEAT_S: Final = 5.0
 POLICY: Final = {
     "lease_ttl_s": 15.0,
     "heartbeat_interval_s": HEARTBEAT_S,
-    "initial_hold_s": JOIN_S + 1.0,  # or the first executors would get more than their share
+    "initial_hold_s": JOIN_S + 1.0,  # so that all join before the first assignment
 }
 
 
@@ -49,9 +49,9 @@ async def timed(work: Awaitable[object]) -> float:
     return time.monotonic() - began
 
 
-async def declare(nodes: Nodes, shards: int) -> None:
-    for first in range(0, shards, KEYS_PER_REQUEST):
-        numbers = range(first, min(shards, first + KEYS_PER_REQUEST))
+async def declare_shards(nodes: Nodes, shard_count: int) -> None:
+    for first in range(0, shard_count, KEYS_PER_REQUEST):
+        numbers = range(first, min(shard_count, first + KEYS_PER_REQUEST))
         keys = [f"tenant-{number:07}" for number in numbers]
         await nodes.request_ok("POST", f"{PATH}/shards", {"keys": keys})
 
@@ -77,46 +77,56 @@ def peak_memory_mb(nodes: Nodes) -> float:
     return max(map(int, re.findall(r"VmHWM:\s+(\d+) kB", statuses))) * 1024 / 1e6
 
 
-async def run_round(folder: Path, shards: int, size: int) -> AsyncIterator[tuple[str, float, str]]:
-    """Yield the label, value and unit of each measurement with `size` executors."""
+async def run_round(
+    folder: Path, shard_count: int, executor_count: int
+) -> AsyncIterator[tuple[str, float, str]]:
+    """Yield the label, value and unit of each measurement of one round."""
     async with running_nodes(folder, has_journal=True) as nodes:
-        await create_namespace(nodes, shards=None, timing=POLICY)
+        await create_namespace(nodes, shard_count=None, timing=POLICY)
         terms_at_start = len(leaders_by_term(folder, nodes.names))
-        yield "Declare all shards", await timed(declare(nodes, shards)), "s"
-        load = UTILIZATION * size / shards
-        group = Group(nodes.urls, NAMESPACE, size, shard_load=load, join_s=JOIN_S)
+        yield "Declare all shards", await timed(declare_shards(nodes, shard_count)), "s"
+        load = UTILIZATION * executor_count / shard_count
+        group = Group(nodes.urls, NAMESPACE, executor_count, shard_load=load, join_s=JOIN_S)
         async with simulate(group) as executors:
             gc.freeze()  # the executors' objects live until the round ends
-            yield "Place them, from the first join", await until_they_own(executors, shards), "s"
+            yield (
+                "Assign all shards, from the first join",
+                await wait_until_assigned(executors, shard_count),
+                "s",
+            )
             await asyncio.sleep(HEARTBEAT_S)  # every executor reports its loads
             fetched_s = await timed(nodes.request_ok("GET", f"{PATH}/routing"))
             yield "Fetch the full routing table", fetched_s, "s"
-            crashed, running = executors[: size // 10], executors[size // 10 :]
+            crashed, running = executors[: executor_count // 10], executors[executor_count // 10 :]
             for executor in crashed:
                 executor.crash()
-            replaced_s = await until_they_own(running, shards)
+            replaced_s = await wait_until_assigned(running, shard_count)
             yield "A tenth of the executors crash: until others have their shards", replaced_s, "s"
             yield "Restart a follower from its journal", await timed(restart_follower(nodes)), "s"
-            await until_they_own(running, shards)  # raises if the restart cost a lease
+            await wait_until_assigned(running, shard_count)  # raises if the restart cost a lease
             yield "Peak memory of a node", peak_memory_mb(nodes), "MB"
             yield "Leader changes", len(leaders_by_term(folder, nodes.names)) - terms_at_start, ""
 
 
-async def measure(root: Path, rounds: int, shard_counts: Sequence[int], size: int) -> Result:
+async def measure(
+    root: Path, rounds: int, shard_counts: Sequence[int], executor_count: int
+) -> Result:
     """Run all rounds at each number of shards."""
     samples, notes = Samples(), []
-    for shards in shard_counts:
-        column = f"{shards:,} shards"
+    for shard_count in shard_counts:
+        column = f"{shard_count:,} shards"
         for _ in range(rounds):
             try:
-                async for label, value, unit in run_round(new_folder(root), shards, size):
+                async for label, value, unit in run_round(
+                    new_folder(root), shard_count, executor_count
+                ):
                     progress(f"{column}: {label}: {value:.1f} {unit}")
                     samples.add(label, column, value, unit)
             except LeaseLostError as error:
-                if shards <= DESIGN_TARGET:
+                if shard_count <= DESIGN_TARGET_SHARDS:
                     raise
                 notes.append(f"A round with {column} ended early: {error}.")
-    return Result({"scale": samples.table(f"{size:,} executors")}, notes=notes)
+    return Result({"scale": samples.table(f"{executor_count:,} executors")}, notes=notes)
 
 
 def main(argv: Sequence[str]) -> int:

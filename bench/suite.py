@@ -55,7 +55,7 @@ def run(name: str, *, is_quick: bool) -> bool:
     print_result(result, as_json=False)
     if process.returncode != 0:
         return False
-    # A quick run does not write the page, but it too raises if a table has no section there.
+    # A quick run does not write the page, but still checks that each table has a section there.
     page = with_result(PAGE.read_text(encoding="utf-8"), result, command)
     if not is_quick:
         PAGE.write_text(page, encoding="utf-8")

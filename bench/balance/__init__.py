@@ -1,1 +1,1 @@
-"""Compares hashing, two published balancing rules and our planner on real loads."""
+"""Compares balancing methods on real loads: hashing, two published rules and our planner."""

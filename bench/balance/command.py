@@ -1,4 +1,8 @@
-"""Compares hashing, the Uber and Mergify rules, our planner and a solver on real loads.
+"""Compares how evenly several balancing methods spread real loads over executors.
+
+The methods are static hashing, the rules that Uber and Mergify published, and our planner. One
+table uses constant loads, with a solver's placement as the reference. The other replays loads that
+change every hour.
 
 The results do not depend on the machine. By default it uses the data that ships with the project.
 """
@@ -23,7 +27,7 @@ REAL_LOADS: Final = (
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("balance", __doc__)
     add = parser.add_argument
-    add("--data", type=Path, metavar="DIR", help="use these key,load CSV files, and no series")
+    add("--data", type=Path, metavar="DIR", help="use these key,load CSV files; skips the replay")
     add("--solver-seconds", type=int, default=2, help="per case; 0 compares with a lower bound")
     args = parser.parse_args(argv)
     if args.solver_seconds < 0:
@@ -32,7 +36,8 @@ def main(argv: Sequence[str]) -> int:
         parser.error("OR-tools is missing: pip install '.[bench]', or pass --solver-seconds 0")
     shipped = (read_snapshot(DATA / name) for name in REAL_LOADS)
     try:
-        loads = [one for one in (read_folder(args.data) if args.data else shipped) if one.total]
+        candidates = read_folder(args.data) if args.data else shipped
+        loads = [snapshot for snapshot in candidates if snapshot.total]
     except (OSError, BadFile) as error:
         parser.error(str(error))
     if not loads:

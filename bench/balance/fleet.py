@@ -1,6 +1,6 @@
-"""The fleet model that the compared rules work on: a placement and the cost of its moves.
+"""The model that the compared balancing methods work on: which executor has which shard.
 
-Executors are numbered. Their shards are sorted by load, so rules can find a shard by bisection.
+Executors are numbered. Their shards are sorted by load, so a method can find one by bisection.
 """
 
 from bisect import bisect_left, insort
@@ -11,12 +11,14 @@ from coordinator.core.planner import hash_place
 
 
 class Fleet:
-    """Executors 0 to n - 1 of equal capacity."""
+    """Shards placed on executors 0 to n - 1, of equal capacity, and a count of the moves made."""
 
-    def __init__(self, loads: Mapping[str, float], owners: Mapping[str, int], size: int) -> None:
+    def __init__(
+        self, loads: Mapping[str, float], owners: Mapping[str, int], executor_count: int
+    ) -> None:
         self.loads = loads
         self.owners = dict(owners)
-        self.shards: list[list[tuple[float, str]]] = [[] for _ in range(size)]
+        self.shards: list[list[tuple[float, str]]] = [[] for _ in range(executor_count)]
         """The load and key of each executor's shards, lightest first."""
         for key in sorted(owners, key=lambda key: (loads[key], key)):
             self.shards[owners[key]].append((loads[key], key))
@@ -25,10 +27,10 @@ class Fleet:
         self.moves = 0
 
     @classmethod
-    def hashed(cls, loads: Mapping[str, float], size: int) -> "Fleet":
+    def hashed(cls, loads: Mapping[str, float], executor_count: int) -> "Fleet":
         """Place by blake2s(key) modulo the number of executors, as without a coordinator."""
-        placed = hash_place(loads, [executor_name(number) for number in range(size)])
-        return cls(loads, {key: int(name) for key, name in placed.items()}, size)
+        placed = hash_place(loads, [executor_name(number) for number in range(executor_count)])
+        return cls(loads, {key: int(name) for key, name in placed.items()}, executor_count)
 
     def __len__(self) -> int:
         return len(self.totals)
@@ -53,7 +55,7 @@ class Fleet:
         self.owners[key] = target
         self.moves += 1
 
-    def nearest(
+    def shards_nearest_load(
         self, source: int, ideal: float, in_cooldown: Collection[str]
     ) -> Iterator[tuple[float, str]]:
         """Yield the heaviest movable shard up to the load `ideal` and the lightest above it."""

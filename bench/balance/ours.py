@@ -1,6 +1,7 @@
-"""Adapts our planner to `Rule`, the interface through which the benchmark runs each method.
+"""Adapts our planner to `Method`, the interface of the balancing methods that are compared.
 
-A cycle is one run of a method. It moves shards within a `Fleet`, and returns their keys.
+`run_pass` runs the planner once, applies its moves to a `Fleet` (a model of which executor has
+which shard), and returns the moved keys.
 
 A gap is a difference in load between executors, as a fraction of the mean load. Balancing starts
 when it could close a gap of `start_gap`, and continues down to gaps of `stop_gap`. It takes no load
@@ -31,7 +32,7 @@ TIGHT_GAP: Final = 0.006
 
 @dataclass(slots=True)
 class Ours:
-    """Runs one planner pass per cycle, with the same budget as Uber's rule: 1 % of the shards."""
+    """Our planner, with the same budget as Uber's rule: a pass moves up to 1 % of the shards."""
 
     start_gap: float = DEFAULTS.start_gap
     stop_gap: float = DEFAULTS.stop_gap
@@ -39,7 +40,7 @@ class Ours:
     is_unfinished: bool = False
     """Whether the last pass ran out of moves. The next then continues down to `stop_gap`."""
 
-    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         shards = {
             executor_name(number): ShardLoads.of(
                 [key for _, key in owned], [load for load, _ in owned]

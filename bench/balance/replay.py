@@ -1,10 +1,10 @@
-"""Compares the methods on changing loads: eight weeks of hourly flights on ten executors.
+"""Compares balancing methods on changing loads: eight weeks of hourly flights on ten executors.
 
 A shard is one carrier's route, and its load is its departures per hour. The methods are static
-hashing, the balancing rules that Uber and Mergify published, and our planner. A cycle is one run of
+hashing, the balancing rules that Uber and Mergify published, and our planner. A pass is one run of
 a method, which may move a few shards. A `Fleet` holds a placement and counts its moves.
 
-Every method starts from a hashed placement, and runs one cycle per hour from the second day on. All
+Every method starts from a hashed placement, and runs one pass per hour from the second day on. All
 plan with past loads only, averaged by the leader's `LoadTracker`. From the third day on, each hour
 gets a score: how far the hottest executor's load over the last 24 hours is above the best possible.
 """
@@ -14,8 +14,8 @@ from statistics import fmean
 from typing import Final
 
 from bench.balance.fleet import Fleet, executor_name
+from bench.balance.methods import Hashing, Mergify, Method, Uber
 from bench.balance.ours import Ours
-from bench.balance.rules import Hashing, Mergify, Rule, Uber
 from coordinator.core.planner import best_possible
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.demo.workload import SERIES
@@ -43,8 +43,10 @@ def read_flights() -> Series:
     return [{key: counts[key].get(hour, 0.0) for key in counts} for hour in hours]
 
 
-def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> tuple[float, int]:
-    """Run a rule over the series, and return its mean excess and its number of moves.
+def replay(
+    series: Series, method: Method, horizon_h: float, cooldown_h: float
+) -> tuple[float, int]:
+    """Run a method over the series, and return its mean excess and its number of moves.
 
     The excess is the fraction by which the hottest executor is above the best possible placement.
     Loads are smoothed over `horizon_h`, and a moved shard stays in place for `cooldown_h`.
@@ -66,15 +68,15 @@ def replay(series: Series, rule: Rule, horizon_h: float, cooldown_h: float) -> t
             past_day[key] += load - (series[hour - DAY_H][key] if hour >= DAY_H else 0.0)
         if hour < DAY_H:
             continue
-        # Score the placement that the earlier cycles left.
+        # Score the placement that the earlier passes left.
         if hour >= 2 * DAY_H:
             # Every capacity is 1.0, so `max` is a lower bound on the hottest executor's load.
             best = best_possible(past_day, [1.0] * EXECUTORS).max
             excess.append(Fleet(past_day, fleet.owners, EXECUTORS).hottest / best - 1.0)
-        # Run one cycle on the smoothed loads.
+        # Run one pass on the smoothed loads.
         fleet = Fleet(tracker.means(), fleet.owners, EXECUTORS)
-        in_cooldown = {key for key, moved in moved_at.items() if hour - moved < cooldown_h}
-        moved_at.update(dict.fromkeys(rule.cycle(fleet, in_cooldown), hour))
+        in_cooldown = {key for key in moved_at if hour - moved_at[key] < cooldown_h}
+        moved_at.update(dict.fromkeys(method.run_pass(fleet, in_cooldown), hour))
         moves += fleet.moves
     return fmean(excess), moves
 
@@ -83,11 +85,20 @@ def compare(series: Series) -> Table:
     """Return a row per smoothing horizon, with each method's mean excess and number of moves."""
     lines = []
     for horizon_h in HORIZONS_H:
-        # The rules' published cooldowns end before the next cycle.
-        other_rules = (Hashing(), Uber(), Mergify())
-        results = [replay(series, rule, horizon_h, cooldown_h=0) for rule in other_rules]
+        # Uber's and Mergify's published cooldowns end before the next pass.
+        other_methods = (Hashing(), Uber(), Mergify())
+        results = [replay(series, method, horizon_h, cooldown_h=0) for method in other_methods]
         # A quarter of the horizon is the balancer's default cooldown.
         results.append(replay(series, Ours(), horizon_h, cooldown_h=horizon_h / 4))
         cells = [f"{100 * excess:.1f} % ({moves})" for excess, moves in results]
         lines.append([f"Smoothed over {horizon_h} h", *cells])
-    return Table(["Above the bound (moves)", "Hashing", "Uber rule", "Mergify rule", "Ours"], lines)
+    return Table(
+        [
+            "Excess over the lower bound (number of moves)",
+            "Hashing",
+            "Uber rule",
+            "Mergify rule",
+            "Ours",
+        ],
+        lines,
+    )

@@ -15,13 +15,13 @@ from typing import Final
 
 from bench.balance import solver
 from bench.balance.fleet import Fleet
+from bench.balance.methods import Hashing, Mergify, Method, Uber, run_until_stable
 from bench.balance.ours import TIGHT_GAP, Ours
-from bench.balance.rules import Hashing, Mergify, Rule, Uber, run
 from coordinator.core.planner import best_possible
 from tests.rig.load_snapshots import Snapshot, executor_counts
 from tests.rig.results import Table, progress
 
-METHODS: Final[Mapping[str, Callable[[], Rule]]] = {
+METHODS: Final[Mapping[str, Callable[[], Method]]] = {
     "Hashing": Hashing,
     "Uber rule": Uber,
     "Uber, no guard": lambda: Uber(is_guarded=False),
@@ -42,34 +42,51 @@ class Case:
     """The load of the hottest executor in the solver's placement, or its lower bound."""
 
 
-def run_case(snapshot: Snapshot, size: int, solver_s: float) -> Case:
+def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> Case:
     """Run every method, and the solver from their best result. If `solver_s` is 0, use a bound."""
-    label = f"`{snapshot.name}` on {size}"
+    label = f"`{snapshot.name}` on {executor_count}"
     progress(label)
-    fleets = [run(rule(), Fleet.hashed(snapshot.loads, size)) for rule in METHODS.values()]
+    fleets = [
+        run_until_stable(method(), Fleet.hashed(snapshot.loads, executor_count))
+        for method in METHODS.values()
+    ]
     if not solver_s:
         # Every capacity is 1.0, so `max` is a lower bound on the hottest executor's load.
-        return Case(label, fleets, best_possible(snapshot.loads, [1.0] * size).max)
+        return Case(label, fleets, best_possible(snapshot.loads, [1.0] * executor_count).max)
     best_fleet = min(fleets, key=lambda fleet: fleet.hottest)
     return Case(label, fleets, solver.improve(best_fleet, solver_s).hottest)
 
 
 def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
-    """Return a line for each case, and three that summarize each method."""
-    cases = [run_case(one, size, solver_s) for one in snapshots for size in executor_counts(one)]
+    """Return a row for each case, and three that summarize each method."""
+    cases = [
+        run_case(snapshot, executor_count, solver_s)
+        for snapshot in snapshots
+        for executor_count in executor_counts(snapshot)
+    ]
     reference = "solver" if solver_s else "bound"
     lines = []
     for case in cases:
         hottest = [*(fleet.hottest for fleet in case.fleets), case.best]
         mean = case.fleets[0].mean  # the same for every placement
         lines.append([case.label, *(f"{load / mean:.3f}" for load in hottest)])
-    methods = range(len(METHODS))
+    method_indexes = range(len(METHODS))
     # For each method and case, the fraction by which the hottest executor is above the best.
-    excess = [[case.fleets[one].hottest / case.best - 1.0 for case in cases] for one in methods]
-    moves = [sum(case.fleets[one].moves for case in cases) for one in methods]
+    excess_by_method = [
+        [case.fleets[index].hottest / case.best - 1.0 for case in cases] for index in method_indexes
+    ]
+    moves = [sum(case.fleets[index].moves for case in cases) for index in method_indexes]
     lines += [
-        [f"Above the {reference}, mean", *(f"{100 * fmean(one):.1f} %" for one in excess), ""],
-        [f"Above the {reference}, worst", *(f"{100 * max(one):.1f} %" for one in excess), ""],
-        ["Moves in all", *(f"{total:,}" for total in moves), ""],
+        [
+            f"Above the {reference}, mean",
+            *(f"{100 * fmean(by_case):.1f} %" for by_case in excess_by_method),
+            "",
+        ],
+        [
+            f"Above the {reference}, worst",
+            *(f"{100 * max(by_case):.1f} %" for by_case in excess_by_method),
+            "",
+        ],
+        ["Total moves", *(f"{total:,}" for total in moves), ""],
     ]
     return Table(["Hottest ÷ mean", *METHODS, reference.capitalize()], lines)

@@ -1,4 +1,8 @@
-"""Searches for the placement that minimizes the highest executor load, with OR-tools' CP-SAT."""
+"""Searches for the placement that minimizes the highest executor load, with OR-tools' CP-SAT.
+
+The balance benchmark scores the other methods against this result. A `Fleet` is a placement: which
+executor has which shard.
+"""
 
 from importlib import import_module
 from importlib.util import find_spec

@@ -1,1 +1,1 @@
-"""Benchmark of what a fleet costs the nodes, and of how large it can be."""
+"""Measures the nodes' CPU use for a fleet of executors, and how large that fleet can be."""

@@ -1,8 +1,8 @@
-"""Three nodes with one namespace, and the driver processes that run its executors.
+"""The capacity benchmark's setup: three nodes, one namespace, and that namespace's executors.
 
-A driver is a child process that runs many executors and reports their `Counts` on request: how
-many have `joined`, were `refused` by a full cluster or have `lost` a lease, and how many `shards`
-they own. Simulated executors send the kit's requests but run no shards.
+Executors run in child processes, called drivers. Each driver runs many, and reports their `Counts`
+on request: how many have `joined`, were `refused` by a full cluster or have `lost` a lease, and how
+many `shards` they own. Simulated executors send the kit's requests but run no shards.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ class Cluster:
     folder: Path
     processes: Processes
     nodes: Nodes
-    shards: int
+    shard_count: int
     drivers: list[Driver] = field(default_factory=list)
 
     async def set_policy(self, policy: Mapping[str, object]) -> None:
@@ -48,29 +48,29 @@ class Cluster:
         await self.nodes.request_ok("PATCH", PATH, {"policy": policy})
 
     async def start_driver(self, module: str, settings: msgspec.Struct) -> None:
-        """Start a process with more executors."""
+        """Start a driver: run `module` in a child process, and pass it `settings`."""
         name = f"driver-{len(self.drivers)}"
         self.drivers.append(await Driver.start(self.folder, self.processes, name, module, settings))
 
-    async def start_simulated(
-        self, executors: int, join_s: float, *, via_followers: bool = False
+    async def start_simulated_group(
+        self, executor_count: int, join_s: float, *, via_followers: bool = False
     ) -> None:
-        """Start simulated executors, which join within `join_s`."""
-        nodes, number = self.nodes, len(self.drivers)
+        """Start a driver of simulated executors, which join within `join_s`."""
+        nodes, driver_number = self.nodes, len(self.drivers)
         leader_url = nodes.api[await nodes.leader()]
         group = Group(
             nodes.urls,
             NAMESPACE,
-            executors,
+            executor_count,
             # Each executor connects from its own loopback address, counted up from this one.
-            source=f"127.{number + 1}.0.1",
+            source=f"127.{driver_number + 1}.0.1",
             join_s=join_s,
-            prefix=f"executor-{number}",
+            prefix=f"executor-{driver_number}",
             heartbeat_urls=[url for url in nodes.urls if via_followers and url != leader_url],
         )
         await self.start_driver("tests.rig.simulated_executors", group)
 
-    async def count(self) -> Counts:
+    async def read_counts(self) -> Counts:
         """Add up the counts of all drivers. `renewed_at` is the oldest renewal of a valid lease."""
         groups = await asyncio.gather(*(driver.query(Counts) for driver in self.drivers))
         return Counts(
@@ -81,17 +81,17 @@ class Cluster:
             renewed_at=min(group.renewed_at for group in groups),
         )
 
-    async def until(
+    async def wait_until(
         self, condition: Callable[[Counts], bool], timeout_s: float = TIMEOUT_S
     ) -> None:
         """Wait until the counts meet the condition. Raises TimeoutError."""
         deadline = time.monotonic() + timeout_s
-        while not condition(counts := await self.count()):
+        while not condition(counts := await self.read_counts()):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"gave up after {timeout_s:g} s at {counts}")
             await asyncio.sleep(POLL_S)
 
-    async def until_recovered(self) -> None:
+    async def wait_for_claim_window_to_close(self) -> None:
         """Wait until the new namespace's claim window closes. The API calls it `recovering`."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
@@ -102,38 +102,40 @@ class Cluster:
     async def assign_shards(self, shards_outside_drivers: Callable[[], int] = lambda: 0) -> None:
         """End the delay of the first assignment, and wait until executors have every shard."""
         await self.set_policy({"initial_hold_s": 0.0})
-        await self.until(lambda counts: counts.shards + shards_outside_drivers() >= self.shards)
+        await self.wait_until(
+            lambda counts: counts.shards + shards_outside_drivers() >= self.shard_count
+        )
 
     async def cpu_percent(self, seconds: float) -> tuple[float, float]:
-        """Measure the present leader and the busier follower, in percent of a core."""
+        """Return the CPU use of the leader and of the busier follower, in percent of a core."""
         nodes, leader = self.nodes, await self.nodes.leader()
         before_s = {name: cpu_s([nodes.pid(name)]) for name in nodes.running}
         began_at = time.monotonic()
         await asyncio.sleep(seconds)
         scale = 100.0 / (time.monotonic() - began_at)
-        percent = {name: scale * (cpu_s([nodes.pid(name)]) - s) for name, s in before_s.items()}
+        percent = {name: scale * (cpu_s([nodes.pid(name)]) - before_s[name]) for name in before_s}
         return percent.pop(leader), max(percent.values())
 
 
 @contextlib.asynccontextmanager
 async def running_cluster(
     parent: Path,
-    shards: int,
+    shard_count: int,
     policy: Mapping[str, object],
     *,
     limits: Mapping[str, int] | None = None,
-    module: str = "coordinator",
+    node_module: str = "coordinator",
 ) -> AsyncIterator[Cluster]:
-    """Run three nodes of `module`, with a namespace whose shards wait for `assign_shards`."""
+    """Run three nodes as `python -m NODE_MODULE`. Shards stay unassigned until `assign_shards`."""
     folder = Path(tempfile.mkdtemp(dir=parent))
     settings = "".join(f"{name} = {value}\n" for name, value in (limits or {}).items())
     async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes, extra=f"[limits]\n{settings}", program=("-m", module))
+        nodes = Nodes(folder, processes, extra=f"[limits]\n{settings}", program=("-m", node_module))
         try:
             await nodes.start_all()
             policy = {**policy, "initial_hold_s": INITIAL_HOLD_S}
-            namespace = {"kind": "fixed", "shard_count": shards, "policy": policy}
+            namespace = {"kind": "fixed", "shard_count": shard_count, "policy": policy}
             await nodes.request_ok("PUT", PATH, namespace)
-            yield Cluster(folder, processes, nodes, shards)
+            yield Cluster(folder, processes, nodes, shard_count)
         finally:
             await nodes.close()

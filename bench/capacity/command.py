@@ -1,8 +1,9 @@
-"""Measures what a fleet costs the nodes, and how many executors one cluster holds.
+"""Measures the nodes' CPU use for a fleet of executors, and how large that fleet can be.
 
-`rest` reports CPU use with the default policy. `largest` offers 10,000 simulated executors to a
-cluster with default settings, and to one with configs/large-fleet.toml, and then kills
-leaders and executors. Together they take up to 15 minutes, and need 20,000 open files.
+The part `rest` reports CPU use with the default policy while no shard moves. In `largest`, 10,000
+simulated executors try to join a cluster with default settings, and one with
+configs/large-fleet.toml; it then kills leaders and executors. Together the parts take up to 15
+minutes, and need 20,000 open files.
 """
 
 from collections.abc import Sequence

@@ -4,8 +4,9 @@ The same number of simulated executors tries to join with the default settings, 
 configs/large-fleet.toml. The table shows how many hold a lease, the leader's CPU use, and the time
 to recover from a killed leader. With the large settings it also times the failover of an executor.
 
-Most executors run in driver processes, one group each. In their `counts`, `lost` is the number
-whose lease ran out, and `renewed_at` the oldest renewal of a lease that is still valid.
+Executors start in groups, each in a child process called a driver. In the `counts` that drivers
+report, `lost` is the number whose lease ran out, and `renewed_at` the time of the oldest renewal of
+a lease that is still valid.
 """
 
 import asyncio
@@ -22,11 +23,15 @@ from shard_coordinator.protocol import OwnerAnswer, decoded
 from tests.rig.results import Table, progress
 from tests.rig.simulated_executors import Group, SimulatedExecutor, simulate
 
-SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.toml"
+LARGE_SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.toml"
 DEFAULT_COLUMN: Final = "Default settings"
 LARGE_COLUMN: Final = "`large-fleet.toml`"
 SHARDS_EACH: Final = 10
 """Shards per executor, if all are admitted."""
+LARGE_JOIN_GRACE_S: Final = 60.0
+"""With the large settings, how long a group's refused executors get to retry their joins."""
+LARGE_CPU_WINDOW_INTERVALS: Final = 2 / 3
+"""With the large settings, the length of a CPU measurement in heartbeat intervals: 10 s of 15 s."""
 
 
 async def measure(folder: Path, sizes: Sizes) -> Table:
@@ -40,11 +45,9 @@ async def measure(folder: Path, sizes: Sizes) -> Table:
 
 async def _default_round(folder: Path, sizes: Sizes, samples: Samples) -> None:
     """Run one round on a new cluster with default settings, which may refuse some executors."""
-    shards = sizes.group_count * sizes.group_size * SHARDS_EACH
-    async with running_cluster(folder, shards, sizes.policy) as cluster:
-        await _grow(
-            cluster, sizes, sizes.group_count * sizes.group_size, patience_s=sizes.cpu_window_s
-        )
+    executor_count = sizes.group_count * sizes.executors_per_group
+    async with running_cluster(folder, executor_count * SHARDS_EACH, sizes.policy) as cluster:
+        await _grow_fleet(cluster, sizes, executor_count, grace_s=sizes.cpu_window_s)
         await cluster.assign_shards()
         await _record_size_and_cpu(cluster, samples, DEFAULT_COLUMN, sizes.cpu_window_s)
         await _kill_leader(cluster, samples, DEFAULT_COLUMN)
@@ -55,18 +58,19 @@ async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
 
     Those executors, the victims, run in this process. The drivers' counts do not include them.
     """
-    settings = tomllib.loads(SETTINGS.read_text(encoding="utf-8"))
+    settings = tomllib.loads(LARGE_SETTINGS.read_text(encoding="utf-8"))
     policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy}
-    interval_s, executors = policy["heartbeat_interval_s"], sizes.group_count * sizes.group_size
+    interval_s = policy["heartbeat_interval_s"]
+    executor_count = sizes.group_count * sizes.executors_per_group
     async with (
         running_cluster(
-            folder, executors * SHARDS_EACH, policy, limits=settings["limits"]
+            folder, executor_count * SHARDS_EACH, policy, limits=settings["limits"]
         ) as cluster,
         simulate(
             Group(cluster.nodes.urls, NAMESPACE, executors=sizes.rounds, join_s=0.0)
         ) as victims,
     ):
-        await _grow(cluster, sizes, executors - len(victims), patience_s=TIMEOUT_S / 3)
+        await _grow_fleet(cluster, sizes, executor_count - len(victims), grace_s=LARGE_JOIN_GRACE_S)
         # `victim.epochs` has one entry for each shard that the victim owns.
         await cluster.assign_shards(lambda: sum(len(victim.epochs) for victim in victims))
         for _ in range(sizes.rounds):
@@ -74,7 +78,7 @@ async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
                 cluster,
                 samples,
                 LARGE_COLUMN,
-                window_s=interval_s * 2 / 3,
+                window_s=interval_s * LARGE_CPU_WINDOW_INTERVALS,
                 executors_outside_drivers=len(victims),
             )
             await _kill_leader(cluster, samples, LARGE_COLUMN)
@@ -86,25 +90,30 @@ async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
         ]
         for seconds in await asyncio.gather(*crashes):
             samples.add(
-                "Executor's crash until its shards have new owners", LARGE_COLUMN, seconds, "s"
+                "Executor crashed: until its shards have new owners", LARGE_COLUMN, seconds, "s"
             )
 
 
-async def _grow(cluster: Cluster, sizes: Sizes, executors: int, patience_s: float) -> None:
-    """Start `executors` simulated executors in groups, or as many as the cluster admits.
+async def _grow_fleet(cluster: Cluster, sizes: Sizes, executor_count: int, grace_s: float) -> None:
+    """Start this many simulated executors in groups, or as many as the cluster admits.
 
-    Stops early if a group has not fully joined `patience_s` after its last executor started.
+    Stops early if a group has not fully joined `grace_s` after its last executor started.
     """
+    full_groups, remainder = divmod(executor_count, sizes.executors_per_group)
+    group_sizes = [sizes.executors_per_group] * full_groups
+    if remainder:
+        group_sizes.insert(0, remainder)
+    started = 0
     with contextlib.suppress(TimeoutError):
-        # `total` is the fleet size after each group. Only the first group can be a partial one.
-        for total in reversed(range(executors, 0, -sizes.group_size)):
-            await cluster.start_simulated(min(total, sizes.group_size), sizes.join_s)
-            await _until_joined(cluster, total, sizes.join_s + patience_s)
+        for group_size in group_sizes:
+            await cluster.start_simulated_group(group_size, sizes.join_s)
+            started += group_size
+            await _wait_until_joined(cluster, started, sizes.join_s + grace_s)
 
 
-async def _until_joined(cluster: Cluster, total: int, timeout_s: float) -> None:
-    await cluster.until(lambda counts: counts.joined == total, timeout_s)
-    progress(f"{total:,} executors have joined")
+async def _wait_until_joined(cluster: Cluster, executor_count: int, timeout_s: float) -> None:
+    await cluster.wait_until(lambda counts: counts.joined == executor_count, timeout_s)
+    progress(f"{executor_count:,} executors have joined")
 
 
 async def _record_size_and_cpu(
@@ -114,26 +123,26 @@ async def _record_size_and_cpu(
     window_s: float,
     executors_outside_drivers: int = 0,
 ) -> None:
-    leader, _ = await cluster.cpu_percent(window_s)
-    counts = await cluster.count()
-    progress(f"{column}: {counts}, leader {leader:.1f} %")
+    leader_percent, _ = await cluster.cpu_percent(window_s)
+    counts = await cluster.read_counts()
+    progress(f"{column}: {counts}, leader {leader_percent:.1f} %")
     samples.add(
         "Executors with a lease", column, counts.joined - counts.lost + executors_outside_drivers
     )
-    samples.add("Leader's CPU", column, leader, "%")
+    samples.add("Leader's CPU", column, leader_percent, "%")
 
 
 async def _kill_leader(cluster: Cluster, samples: Samples, column: str) -> None:
     """Kill the leader, wait until every lease is renewed or lost, and restart the node."""
-    nodes, lost_before = cluster.nodes, (await cluster.count()).lost
+    nodes, lost_before = cluster.nodes, (await cluster.read_counts()).lost
     leader = await nodes.leader()
     await nodes.kill(leader)
     killed_at = time.monotonic()
-    await cluster.until(lambda counts: counts.renewed_at > killed_at)
-    seconds, lost = time.monotonic() - killed_at, (await cluster.count()).lost - lost_before
+    await cluster.wait_until(lambda counts: counts.renewed_at > killed_at)
+    seconds, lost = time.monotonic() - killed_at, (await cluster.read_counts()).lost - lost_before
     progress(f"{column}: {lost} leases lost, and the others renewed after {seconds:.1f} s")
-    samples.add("Leader's kill until every lease is renewed", column, seconds, "s")
-    samples.add("Leases lost by that kill", column, lost)
+    samples.add("Leader killed: until every lease is renewed", column, seconds, "s")
+    samples.add("Leader killed: leases lost", column, lost)
     await nodes.start(leader)
     await nodes.ready([leader])
 

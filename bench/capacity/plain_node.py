@@ -1,4 +1,8 @@
-"""A node without the API's fast path, as it runs with an untested release of aiohttp."""
+"""Runs a coordinator node with the HTTP fast path disabled, to measure what that path saves.
+
+A node falls back to the ordinary path when its check of aiohttp's internals fails, as it does with
+an untested release of aiohttp. This module makes that check fail.
+"""
 
 import runpy
 from unittest import mock

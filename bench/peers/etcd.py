@@ -1,6 +1,8 @@
-"""Runs three etcd nodes, and reads, writes and watches keys through their JSON gateway.
+"""Runs a three-node etcd cluster, as a system to compare the coordinator with.
 
-Like a coordinator with a journal, etcd syncs each batch of writes to disk before it responds.
+Keys are read, written and watched through etcd's JSON gateway, which encodes keys and values in
+base64. Like a coordinator with a journal, etcd syncs each batch of writes to disk before it
+responds.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ import aiohttp
 from bench.peers.installed import ETCD
 from tests.rig.processes import Processes, free_ports
 
-READY_S: Final = 60.0
+START_TIMEOUT_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,9 +32,9 @@ class Entry:
     revision: int
 
     @classmethod
-    def parse(cls, pair: dict[str, str]) -> "Entry":
-        key, value = (base64.b64decode(pair[name]).decode() for name in ("key", "value"))
-        return cls(key, json.loads(value), int(pair["mod_revision"]))
+    def parse(cls, key_value: dict[str, str]) -> "Entry":
+        key, value = (base64.b64decode(key_value[name]).decode() for name in ("key", "value"))
+        return cls(key, json.loads(value), int(key_value["mod_revision"]))
 
 
 class Cluster:
@@ -46,7 +48,7 @@ class Cluster:
 
     async def find_leader(self) -> None:
         """Wait for the first election, and set `leader_url`."""
-        async with asyncio.timeout(READY_S):
+        async with asyncio.timeout(START_TIMEOUT_S):
             while not self.leader_url:
                 await asyncio.sleep(0.1)
                 for url in self.urls:
@@ -81,13 +83,13 @@ class Cluster:
 async def running_cluster(folder: Path) -> AsyncIterator[Cluster]:
     """Run three nodes on loopback until the context exits."""
     addresses = [f"http://127.0.0.1:{port}" for port in free_ports(6)]
-    urls, peer_urls = addresses[:3], dict(zip(("e1", "e2", "e3"), addresses[3:], strict=True))
-    members = ",".join(f"{name}={url}" for name, url in peer_urls.items())
+    urls, raft_urls = addresses[:3], dict(zip(("e1", "e2", "e3"), addresses[3:], strict=True))
+    members = ",".join(f"{name}={url}" for name, url in raft_urls.items())
     async with Processes(folder) as processes, aiohttp.ClientSession() as session:
-        for url, (name, peer_url) in zip(urls, peer_urls.items(), strict=True):
+        for url, (name, raft_url) in zip(urls, raft_urls.items(), strict=True):
             argv = [ETCD.path, "--name", name, "--data-dir", str(folder / name)]
             argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
-            argv += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
+            argv += ["--listen-peer-urls", raft_url, "--initial-advertise-peer-urls", raft_url]
             argv += ["--initial-cluster", members, "--logger", "zap", "--log-level", "error"]
             await processes.start(name, argv)
         cluster = Cluster(urls, processes.pids, session)
@@ -100,6 +102,7 @@ async def watch(url: str, prefix: str) -> AsyncIterator[list[Entry]]:
 
     Uses a plain socket, so that thousands of watches cost the benchmark little CPU.
     """
+    # The range's exclusive end is the first key that does not start with the prefix.
     after_prefix = prefix[:-1] + chr(ord(prefix[-1]) + 1)
     keys = {"key": _encode(prefix), "range_end": _encode(after_prefix)}
     body, address = json.dumps({"create_request": keys}), urlsplit(url)

@@ -1,14 +1,14 @@
-"""Executor heartbeats on etcd, over gRPC, which is its fastest interface.
+"""Sends etcd the equivalent of executor heartbeats, to compare its cost with the coordinator's.
 
-The three messages are encoded here, so that no generated protobuf code is needed. Their field
-numbers are those of etcd's `rpc.proto`.
+It uses gRPC, etcd's fastest interface. The three messages are encoded here, so that no generated
+protobuf code is needed. Their field numbers are those of etcd's `rpc.proto`.
 """
 
 import json
 from typing import Any, Final
 
 LEASE_S: Final = 600
-"""Outlasts the benchmark."""
+"""Long enough that no lease expires during the benchmark."""
 
 
 class Executor:
@@ -28,7 +28,7 @@ class Executor:
         await self._grant(field(1, LEASE_S) + field(2, self._lease_id))
 
     async def heartbeat(self, *, has_report: bool) -> bool:
-        """Return whether the lease was renewed."""
+        """Renew the lease, and store the loads if `has_report`. Return whether it was renewed."""
         await self._renewals.write(field(1, self._lease_id))
         # Field 3 of the response is the remaining TTL, which a renewal resets.
         is_renewed = field(3, LEASE_S) in await self._renewals.read()

@@ -1,4 +1,4 @@
-"""Finds out whether a compared system is installed, and in which version."""
+"""Finds out whether etcd and Redis, the compared systems, are installed."""
 
 import re
 import shutil

@@ -1,4 +1,7 @@
-"""Runs one Redis without persistence, and sends it executor heartbeats."""
+"""Sends Redis the equivalent of executor heartbeats, to compare its cost with the coordinator's.
+
+Redis runs as one process without persistence.
+"""
 
 import asyncio
 import contextlib
@@ -9,7 +12,7 @@ from typing import Final
 from bench.peers.installed import REDIS
 from tests.rig.processes import Processes, free_ports
 
-READY_S: Final = 20.0
+START_TIMEOUT_S: Final = 20.0
 
 
 @contextlib.asynccontextmanager
@@ -19,7 +22,7 @@ async def running_server(folder: Path) -> AsyncIterator[tuple[int, list[int]]]:
     argv = [REDIS.path, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
     async with Processes(folder) as processes:
         await processes.start("redis", [*argv, "--save", "", "--appendonly", "no"])
-        async with asyncio.timeout(READY_S):
+        async with asyncio.timeout(START_TIMEOUT_S):
             while not await _is_listening(port):  # noqa: ASYNC110 - another process
                 await asyncio.sleep(0.05)
         yield port, processes.pids
@@ -35,7 +38,7 @@ async def _is_listening(port: int) -> bool:
 
 
 class Executor:
-    """Keeps an expiring key as its lease, and a hash of its loads."""
+    """An executor whose lease is an expiring Redis key, and whose loads are a Redis hash."""
 
     def __init__(
         self,

@@ -1,1 +1,1 @@
-"""Measures the README's counter under uvicorn, beside the same application on Redis."""
+"""Measures the ASGI middleware under uvicorn, and compares it with Redis and nginx."""

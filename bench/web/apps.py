@@ -1,6 +1,11 @@
-"""The applications under test, as factories for uvicorn.
+"""The applications that the web benchmark measures, as factories for uvicorn.
 
-`response_model=None` keeps FastAPI from validating responses, as in the untyped README.
+`sharded`, `redis` and `bare` are three versions of a counter of requests per key. `tenants` and
+`sharded_tenants` only use CPU time, and show how evenly load is spread. Responses include the
+worker's PID, so that the benchmark can tell which process served a request.
+
+`response_model=None` keeps FastAPI from validating responses. The README's example has no type
+annotations, so its responses are not validated either.
 """
 
 import os
@@ -18,7 +23,7 @@ from shard_coordinator.asgi import ShardMiddleware
 
 
 def sql(query: str, *values: object) -> Any:
-    """The README's stand-in for a database."""
+    """Run one query on a SQLite file, as the README's example does, and return the first row."""
     with closing(sqlite3.connect("counts.db", timeout=30)) as database, database:
         database.execute("CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count)")
         return database.execute(query, values).fetchone()
@@ -36,7 +41,7 @@ def save(key: str, count: int) -> None:
 
 
 def sharded() -> FastAPI:
-    """The README's counter."""
+    """The README's counter: a key's owner keeps its count in memory, and saves it on a stop."""
 
     def counting(shard: Shard) -> Iterator[dict[str, int]]:
         counter = {"count": load(shard.key)}
@@ -69,7 +74,7 @@ def redis() -> FastAPI:
 
 
 def bare() -> FastAPI:
-    """The upper bound on speed: each worker counts by itself, so the counts are wrong."""
+    """The upper bound on speed: each worker counts separately, so the counts are wrong."""
     app, counts = FastAPI(), Counter[str]()
 
     @app.post("/count/{name}", response_model=None)

@@ -20,11 +20,12 @@ _CONTENT_LENGTH: Final = re.compile(rb"content-length: (\d+)")
 
 
 class Response(msgspec.Struct):
-    """What a counter returns."""
+    """The JSON body of a counter application's response."""
 
     worker: int
     """The PID of the process that ran the handler."""
     name: str = ""
+    """The key that was counted."""
     count: int = 0
 
 
@@ -70,8 +71,8 @@ class Caller:
 
 
 @contextlib.asynccontextmanager
-async def connect_evenly(port: int, *, workers: int, callers: int) -> AsyncIterator[list[Caller]]:
-    """Open `callers` connections, the same number to each worker process.
+async def connect_evenly(port: int, *, workers: int, count: int) -> AsyncIterator[list[Caller]]:
+    """Open `count` connections, the same number to each worker process.
 
     One worker tends to accept every connection, so a worker is paused once it has its share.
     """
@@ -79,11 +80,12 @@ async def connect_evenly(port: int, *, workers: int, callers: int) -> AsyncItera
     with contextlib.ExitStack() as connections:
         with contextlib.ExitStack() as pauses:
             async with asyncio.timeout(WAIT_S):
-                while len(connected) < callers:
+                while len(connected) < count:
                     caller = await Caller.connect(port)
                     connections.callback(caller.close)
                     connected.append(caller)
-                    if sum(one.worker == caller.worker for one in connected) == callers // workers:
+                    accepted = sum(other.worker == caller.worker for other in connected)
+                    if accepted == count // workers:
                         os.kill(caller.worker, signal.SIGSTOP)
                         pauses.callback(os.kill, caller.worker, signal.SIGCONT)
         yield connected

@@ -1,7 +1,15 @@
-"""Measures the README's counter under uvicorn, with `local://` and default options.
+"""Measures the ASGI middleware under uvicorn, with `local://` and default options.
 
-Its rounds alternate with those of the same application on Redis, and of the bare application. A
-wrong count ends the run with an error.
+The application is the README's counter of requests per key. Its rounds alternate with those of a
+version that counts in Redis, and of a bare one without middleware or store. A wrong count ends the
+run with an error. Each part is one experiment:
+
+- crash: how long keys are unavailable after their worker is killed
+- first: the latency of the first request for a key
+- new: throughput when every request is for a new key
+- warm, warm8: throughput for keys that are already running, with 2 and with 8 workers
+- handoff: how long requests wait while their key moves to another worker
+- skew: the balance of unequal, CPU-bound tenants, compared with nginx's consistent hash
 """
 
 import dataclasses
@@ -14,21 +22,21 @@ from typing import Final
 from bench.cli import Result, make_parser, run_benchmark
 from bench.samples import Samples
 from bench.web import crash, handoff, keys, skew
-from bench.web.plan import QUICK, Measurements, Sizes
+from bench.web.parts import QUICK, Measurements, Sizes
 from bench.web.servers import REDIS
 from tests.rig.results import progress
 from tests.rig.web_servers import Servers, run_servers
 
 PARTS: Final[dict[str, Callable[[Servers, Sizes], Measurements]]] = {
-    "crash": crash.crash,
+    "crash": crash.measure,
     "first": keys.first_request,
     "new": keys.new_keys,
     "warm": functools.partial(keys.warm_keys, workers=2),
     "warm8": functools.partial(keys.warm_keys, workers=8),
-    "handoff": handoff.handoff,
-    "skew": skew.skew,
+    "handoff": handoff.measure,
+    "skew": skew.measure,
 }
-COLUMNS: Final = {
+COLUMN_BY_APP: Final = {
     "sharded": "Middleware",
     "redis": "Counts in Redis",
     "bare": "Bare application",
@@ -38,15 +46,18 @@ COLUMNS: Final = {
 
 async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:
     """Run the parts in turn."""
-    counter, skewed = Samples(), Samples()
-    async with run_servers(folder) as servers:
-        servers.endpoints = "local://"
+    counter_samples, skew_samples = Samples(), Samples()
+    async with run_servers(folder) as launcher:
+        launcher.endpoints = "local://"
         for part in parts:
             progress(part)
-            samples = skewed if part == "skew" else counter
-            async for figure, app, value, unit in PARTS[part](servers, sizes):
-                samples.add(figure, COLUMNS[app], value, unit)
-    tables = {"web": counter.table("The README's counter"), "skew": skewed.table("Skewed tenants")}
+            samples = skew_samples if part == "skew" else counter_samples
+            async for row, app, value, unit in PARTS[part](launcher, sizes):
+                samples.add(row, COLUMN_BY_APP[app], value, unit)
+    tables = {
+        "web": counter_samples.table("The README's counter"),
+        "skew": skew_samples.table("Skewed tenants"),
+    }
     return Result(tables={name: table for name, table in tables.items() if table.lines})
 
 

@@ -15,56 +15,61 @@ import time
 from typing import Final
 
 from bench.web.callers import Caller, Response, StatusError, check_counts
-from bench.web.plan import Measurement, Measurements, Sizes
-from bench.web.servers import Server, serve
+from bench.web.parts import Measurement, Measurements, Sizes
+from bench.web.servers import AppServer, running_app
 from tests.rig.web_servers import WAIT_S, Servers
 
 KEYS: Final = [f"crash-{index}" for index in range(20)]
-_STARTED: Final = "Started server process"  # logged after the imports, before the lifespan
+_WORKER_STARTED: Final = "Started server process"  # logged after the imports, before the lifespan
 _RETRY_S: Final = 0.01
 
 
-async def crash(servers: Servers, sizes: Sizes) -> Measurements:
+async def measure(launcher: Servers, sizes: Sizes) -> Measurements:
     """Yield the outage after a kill, first with a replacement worker and then without one.
 
     Each kill gets a new server, because repeated crashes make the coordinator back off.
     """
     for _ in range(sizes.rounds):
-        async with serve(servers, "sharded") as server:
+        async with running_app(launcher, "sharded") as server:
             killed_at, victim_pid, responses_before = await _kill_a_worker(server)
             served_at, started_at = await asyncio.gather(
-                _serve_keys(server, victim_pid, responses_before),
-                _replacement_started(servers, server),
+                _wait_until_keys_served(server, victim_pid, responses_before),
+                _wait_for_replacement(launcher, server),
             )
         yield Measurement(
-            "`kill -9` of a worker, until its keys are served",
+            "Worker killed: until its keys are served",
             server.app,
             served_at - killed_at,
             "s",
         )
-        yield Measurement("Until the replacement starts", server.app, started_at - killed_at, "s")
         yield Measurement(
-            "From that start until served (0 if earlier)",
+            "Worker killed: until its replacement starts", server.app, started_at - killed_at, "s"
+        )
+        yield Measurement(
+            "Replacement started: until the keys are served (0 if earlier)",
             server.app,
             max(0.0, served_at - started_at),
             "s",
         )
         for app in ("sharded", "redis"):
-            async with serve(servers, app) as server:
-                servers.processes.send(server.name, signal.SIGSTOP)  # so it replaces no worker
+            async with running_app(launcher, app) as server:
+                launcher.processes.send(server.name, signal.SIGSTOP)  # so it replaces no worker
                 killed_at, victim_pid, responses_before = await _kill_a_worker(server)
-                served_at = await _serve_keys(server, victim_pid, responses_before)
+                served_at = await _wait_until_keys_served(server, victim_pid, responses_before)
             yield Measurement(
-                "`kill -9` without a replacement, until served", app, served_at - killed_at, "s"
+                "Worker killed and not replaced: until its keys are served",
+                app,
+                served_at - killed_at,
+                "s",
             )
 
 
-async def _kill_a_worker(server: Server) -> tuple[float, int, list[Response]]:
-    """Count each key once, and kill the worker that served the first.
+async def _kill_a_worker(server: AppServer) -> tuple[float, int, list[Response]]:
+    """Request each key once, and kill the worker that served the first.
 
     Return the time of the kill, that worker's PID and the responses so far.
     """
-    async with server.callers(2) as callers:
+    async with server.connect_callers(2) as callers:
         responses_before = [
             await callers[index % 2].count(f"{server.name}-{key}") for index, key in enumerate(KEYS)
         ]
@@ -74,26 +79,28 @@ async def _kill_a_worker(server: Server) -> tuple[float, int, list[Response]]:
     return killed_at, victim_pid, responses_before
 
 
-async def _replacement_started(servers: Servers, server: Server) -> float:
+async def _wait_for_replacement(launcher: Servers, server: AppServer) -> float:
     """Wait until one more worker than the original ones has logged its start. Return the time."""
-    await servers.wait_for_log(server.name, _STARTED, server.workers + 1)
+    await launcher.wait_for_log(server.name, _WORKER_STARTED, server.workers + 1)
     return time.monotonic()
 
 
-async def _serve_keys(server: Server, victim_pid: int, responses_before: list[Response]) -> float:
+async def _wait_until_keys_served(
+    server: AppServer, victim_pid: int, responses_before: list[Response]
+) -> float:
     """Request every key until it is served again, check the counts, and return the time."""
     async with asyncio.timeout(WAIT_S):
-        after = await asyncio.gather(
+        responses_after = await asyncio.gather(
             *(_count_with_retries(server, old.name) for old in responses_before)
         )
     served_at = time.monotonic()
     # The README's counter saves only when a key stops, so the victim's counts start again.
     kept = [old for old in responses_before if server.app == "redis" or old.worker != victim_pid]
-    check_counts(kept + after)
+    check_counts(kept + responses_after)
     return served_at
 
 
-async def _count_with_retries(server: Server, key: str) -> Response:
+async def _count_with_retries(server: AppServer, key: str) -> Response:
     while True:
         with (
             contextlib.suppress(ConnectionError, asyncio.IncompleteReadError, StatusError),

@@ -14,8 +14,8 @@ from unittest import mock
 
 from bench.web import apps
 from bench.web.callers import Caller, Response, check_counts
-from bench.web.plan import Measurement, Measurements, Sizes
-from bench.web.servers import serve
+from bench.web.parts import Measurement, Measurements, Sizes
+from bench.web.servers import running_app
 from shard_coordinator import Operator
 from tests.rig.results import percentile
 from tests.rig.web_servers import WAIT_S, Servers
@@ -25,16 +25,17 @@ KEY: Final = "busy"
 _BETWEEN_REQUESTS_S: Final = 0.001
 
 
-async def handoff(servers: Servers, sizes: Sizes) -> Measurements:
+async def measure(launcher: Servers, sizes: Sizes) -> Measurements:
     """Yield the pauses of the moves, and for comparison the time of one save and load.
 
     One caller on each worker requests the key continuously. A move's pause is the slowest of their
     requests.
     """
-    async with serve(servers, "sharded") as server:
+    async with running_app(launcher, "sharded") as server:
+        # The variable makes `local://` refer to this server's node.
         with mock.patch.dict(os.environ, SHARDCTL_LOCAL_DIR=str(server.node_folder)):
             operator = Operator("local://")
-        async with operator, server.callers(2) as callers:
+        async with operator, server.connect_callers(2) as callers:
             responses = [await callers[0].count(KEY)]
             for _ in range(sizes.rounds):
                 pauses_s = [await _move(operator, callers, responses) for _ in range(sizes.moves)]
@@ -52,10 +53,10 @@ async def handoff(servers: Servers, sizes: Sizes) -> Measurements:
                     percentile(pauses_s, 0.99),
                     "s",
                 )
-                with contextlib.chdir(servers.folder):
+                with contextlib.chdir(launcher.folder):  # where the workers' SQLite file is
                     storage_s = statistics.median(map(_time_save_and_load, range(20)))
                 yield Measurement(
-                    "One save and one load, by themselves", server.app, storage_s, "s"
+                    "SQLite save and load, without a handoff", server.app, storage_s, "s"
                 )
 
 

@@ -3,7 +3,7 @@
 Each measurement runs on the three counters of `bench.web.apps` in turn: "sharded" (the middleware),
 "redis" and "bare".
 
-In "bare", each worker counts by itself, so its counts are wrong and are not checked. For the
+In "bare", each worker counts separately, so its counts are wrong and are not checked. For the
 others, `check_counts` raises unless each key's responses count 1, 2, 3 and so on.
 """
 
@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from bench.web.callers import Caller, Response, check_counts
-from bench.web.plan import Measurement, Measurements, Sizes
-from bench.web.servers import Server, serve_all
+from bench.web.parts import Measurement, Measurements, Sizes
+from bench.web.servers import AppServer, running_counters
 from tests.rig.cpu import cpu_s
 from tests.rig.web_servers import Servers
 
@@ -30,24 +30,25 @@ class Batch:
     """The responses to a batch of requests, with their rate and cost."""
 
     responses: list[Response]
-    per_s: float
-    """Requests per second."""
+    requests_per_s: float
     forwarded_share: float
     """The fraction served by a worker other than the one that received the request."""
     worker_cpu_s: float
     """The CPU time per request, in all workers together."""
 
 
-async def first_request(servers: Servers, sizes: Sizes) -> Measurements:
-    """One request at a time, each for a new key, to the two workers in turn."""
-    async with serve_all(servers) as running:
-        for number in range(sizes.rounds):
-            for server in running:
+async def first_request(launcher: Servers, sizes: Sizes) -> Measurements:
+    """Yield the latency of requests for new keys, sent one at a time to the two workers in turn."""
+    async with running_counters(launcher) as servers:
+        for round_number in range(sizes.rounds):
+            for server in servers:
                 responses, times_s = [], []
-                async with server.callers(2) as callers:
+                async with server.connect_callers(2) as callers:
                     for index in range(sizes.first_requests):
                         began_at = time.monotonic()
-                        responses.append(await callers[index % 2].count(f"first-{number}-{index}"))
+                        responses.append(
+                            await callers[index % 2].count(f"first-{round_number}-{index}")
+                        )
                         times_s.append(time.monotonic() - began_at)
                 _check_counts_unless_bare(server, responses)
                 yield Measurement(
@@ -55,45 +56,49 @@ async def first_request(servers: Servers, sizes: Sizes) -> Measurements:
                 )
 
 
-async def new_keys(servers: Servers, sizes: Sizes) -> Measurements:
-    """Many callers, each request for a new key."""
-    async with serve_all(servers) as running:
-        for number in range(sizes.rounds):
-            keys = [f"new-{number}-{index}" for index in range(sizes.new_keys)]
+async def new_keys(launcher: Servers, sizes: Sizes) -> Measurements:
+    """Yield the throughput of concurrent callers that use a new key for every request."""
+    async with running_counters(launcher) as servers:
+        for round_number in range(sizes.rounds):
+            keys = [f"new-{round_number}-{index}" for index in range(sizes.new_keys)]
             batches = {}
-            for server in running:
-                async with server.callers(CALLERS) as callers:
-                    batches[server.app] = await _send(callers, keys)
+            for server in servers:
+                async with server.connect_callers(CALLERS) as callers:
+                    batches[server.app] = await _send_batch(callers, keys)
                     # Untimed: the second counts show that each key kept its state.
-                    again = await _send(callers, keys)
-                _check_counts_unless_bare(server, batches[server.app].responses + again.responses)
+                    repeated = await _send_batch(callers, keys)
+                _check_counts_unless_bare(
+                    server, batches[server.app].responses + repeated.responses
+                )
             for measurement in _rates("New keys", batches):
                 yield measurement
 
 
-async def warm_keys(servers: Servers, sizes: Sizes, *, workers: int) -> Measurements:
-    """Many callers, each request for a random one of the running keys."""
-    figure = f"Warm keys, {workers} workers"
+async def warm_keys(launcher: Servers, sizes: Sizes, *, workers: int) -> Measurements:
+    """Yield the throughput and cost of concurrent callers that pick running keys at random."""
+    row = f"Warm keys, {workers} workers"
     keys = [f"warm-{workers}-{index}" for index in range(WARM_KEYS)]
-    async with serve_all(servers, workers) as running:
+    async with running_counters(launcher, workers) as servers:
         responses = {}
-        for server in running:
-            async with server.callers(CALLERS) as callers:
-                responses[server] = (await _send(callers, keys * 5)).responses  # warm up
+        for server in servers:
+            async with server.connect_callers(CALLERS) as callers:
+                responses[server] = (await _send_batch(callers, keys * 5)).responses  # warm up
         # Throughput varies more than the other figures, so it gets more rounds: 5 instead of 3.
         for _ in range(2 * sizes.rounds - 1):
             batches = {}
-            for server in running:
-                async with server.callers(CALLERS) as callers:
-                    batches[server.app] = await _send(callers, _random_keys(keys, sizes.warm_s))
+            for server in servers:
+                async with server.connect_callers(CALLERS) as callers:
+                    batches[server.app] = await _send_batch(
+                        callers, _random_keys(keys, sizes.warm_s)
+                    )
                 responses[server] += batches[server.app].responses
                 _check_counts_unless_bare(server, responses[server])
-            for measurement in _rates(figure, batches):
+            for measurement in _rates(row, batches):
                 yield measurement
             for app, batch in batches.items():
-                yield Measurement(f"{figure}: their CPU per request", app, batch.worker_cpu_s, "s")
+                yield Measurement(f"{row}: worker CPU per request", app, batch.worker_cpu_s, "s")
             share = batches["sharded"].forwarded_share
-            yield Measurement(f"{figure}: forwarded", "sharded", 100 * share, "%")
+            yield Measurement(f"{row}: requests forwarded", "sharded", 100 * share, "%")
 
 
 def _random_keys(keys: list[str], seconds: float) -> Iterator[str]:
@@ -102,7 +107,7 @@ def _random_keys(keys: list[str], seconds: float) -> Iterator[str]:
         yield rng.choice(keys)
 
 
-async def _send(callers: list[Caller], keys: Iterable[str]) -> Batch:
+async def _send_batch(callers: list[Caller], keys: Iterable[str]) -> Batch:
     """Send one request per key, each from the next caller that is free."""
     unsent, responses, forwarded = iter(keys), [], 0
 
@@ -120,15 +125,15 @@ async def _send(callers: list[Caller], keys: Iterable[str]) -> Batch:
     return Batch(responses, count / took_s, forwarded / count, used_s / count)
 
 
-def _rates(figure: str, batches: dict[str, Batch]) -> Iterator[Measurement]:
+def _rates(row: str, batches: dict[str, Batch]) -> Iterator[Measurement]:
     """Yield each application's requests per second, and its ratio to that of Redis."""
     for app, batch in batches.items():
-        yield Measurement(figure, app, batch.per_s, "/s")
+        yield Measurement(row, app, batch.requests_per_s, "/s")
         if app != "redis":
-            ratio = batch.per_s / batches["redis"].per_s
-            yield Measurement(f"{figure}, relative to Redis", app, ratio, "")
+            ratio = batch.requests_per_s / batches["redis"].requests_per_s
+            yield Measurement(f"{row}, relative to Redis", app, ratio, "")
 
 
-def _check_counts_unless_bare(server: Server, responses: list[Response]) -> None:
+def _check_counts_unless_bare(server: AppServer, responses: list[Response]) -> None:
     if server.app != "bare":
         check_counts(responses)

@@ -1,4 +1,15 @@
-"""Starts the applications under uvicorn, with Redis or a `local://` node of their own."""
+"""Runs the web benchmark's applications under uvicorn, each with the store that it needs.
+
+The applications are three versions of a counter of requests per key:
+
+- "sharded" uses the middleware. With the endpoint `local://`, its workers start a coordinator node
+  on this machine by themselves.
+- "redis" keeps the counts in a Redis server, which is started here.
+- "bare" counts separately in each worker, and shows the speed of the web framework alone.
+
+`launcher` is the test rig's `Servers`, which starts named processes in a scratch folder and keeps
+their logs. An `AppServer` describes one of those processes.
+"""
 
 import asyncio
 import contextlib
@@ -15,33 +26,33 @@ from tests.rig.processes import free_ports
 from tests.rig.web_servers import Servers, wait_for_port
 
 REDIS: Final = shutil.which("redis-server") or "redis-server"
-APPS: Final = ("sharded", "redis", "bare")
+COUNTER_APPS: Final = ("sharded", "redis", "bare")
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
-    """One `uvicorn --workers N`."""
+class AppServer:
+    """A running `uvicorn --workers N`: a supervisor process and its workers."""
 
     app: str
     """The name of its factory in `bench.web.apps`."""
     name: str
-    """Its name in `Servers`."""
+    """The name by which the launcher knows its process and log."""
     port: int
     workers: int
     node_folder: Path
     """The folder of its `local://` node, which exits when the folder is removed."""
 
-    def callers(self, count: int) -> contextlib.AbstractAsyncContextManager[list[Caller]]:
-        """Connect `count` callers, evenly spread over the workers."""
-        return connect_evenly(self.port, workers=self.workers, callers=count)
+    def connect_callers(self, count: int) -> contextlib.AbstractAsyncContextManager[list[Caller]]:
+        """Open `count` client connections, evenly spread over the workers."""
+        return connect_evenly(self.port, workers=self.workers, count=count)
 
 
 @contextlib.asynccontextmanager
-async def serve(servers: Servers, app: str, workers: int = 2) -> AsyncIterator[Server]:
-    """Run a factory of `bench.web.apps` with default options."""
+async def running_app(launcher: Servers, app: str, workers: int = 2) -> AsyncIterator[AppServer]:
+    """Serve the application `app` until the context exits."""
     port, redis_port = free_ports(2)
     name = f"{app}-{port}"
-    server = Server(app, name, port, workers, servers.folder / name)
+    server = AppServer(app, name, port, workers, launcher.folder / name)
     async with contextlib.AsyncExitStack() as stack:
         if app == "redis":
             options = [
@@ -50,13 +61,14 @@ async def serve(servers: Servers, app: str, workers: int = 2) -> AsyncIterator[S
                 "--port",
                 str(redis_port),
                 "--dir",
-                str(servers.folder),
+                str(launcher.folder),
             ]
-            await servers.processes.start(f"store-{port}", [REDIS, *options, "--save", ""])
-            stack.push_async_callback(servers.processes.kill, f"store-{port}")
+            await launcher.processes.start(f"store-{port}", [REDIS, *options, "--save", ""])
+            stack.push_async_callback(launcher.processes.kill, f"store-{port}")
             await wait_for_port(redis_port)
-        stack.callback(shutil.rmtree, server.node_folder, ignore_errors=True)  # ends the node
-        await servers.start_uvicorn(
+        # Removing the folder makes the `local://` node exit.
+        stack.callback(shutil.rmtree, server.node_folder, ignore_errors=True)
+        await launcher.start_uvicorn(
             name,
             port,
             f"bench.web.apps:{app}",
@@ -66,15 +78,24 @@ async def serve(servers: Servers, app: str, workers: int = 2) -> AsyncIterator[S
             REDIS_PORT=str(redis_port),
         )
         yield server
-        os.killpg(servers.processes.running[name].pid, signal.SIGKILL)
-        await servers.processes.running[name].wait()
-        await servers.processes.kill(name)
+        await _kill_with_workers(launcher, name)
+
+
+async def _kill_with_workers(launcher: Servers, name: str) -> None:
+    """Kill uvicorn's whole process group, because workers outlive a killed supervisor."""
+    supervisor = launcher.processes.running[name]
+    os.killpg(supervisor.pid, signal.SIGKILL)
+    await supervisor.wait()
+    await launcher.processes.kill(name)  # it has exited; this removes it from `running`
 
 
 @contextlib.asynccontextmanager
-async def serve_all(servers: Servers, workers: int = 2) -> AsyncIterator[list[Server]]:
+async def running_counters(launcher: Servers, workers: int = 2) -> AsyncIterator[list[AppServer]]:
     """Run all three counters, so that their rounds can alternate."""
     async with contextlib.AsyncExitStack() as stack:
         yield await asyncio.gather(
-            *(stack.enter_async_context(serve(servers, app, workers)) for app in APPS)
+            *(
+                stack.enter_async_context(running_app(launcher, app, workers))
+                for app in COUNTER_APPS
+            )
         )

@@ -1,7 +1,9 @@
-"""Compares placement by measured load with nginx's consistent hash, for CPU-bound tenants.
+"""Compares the middleware's placement by load with nginx's consistent hash, for unequal tenants.
 
-Both fleets sit behind nginx and get the same requests at the same times. For ours, nginx uses
-round robin, so the middleware also has to forward most requests to their owner.
+A few tenants send most of the requests, and each request uses the same CPU time. Two fleets of
+workers, each behind nginx, get the same requests on the same schedule. In one, nginx picks the
+worker by hashing the tenant. In the other, nginx uses round robin and the middleware forwards each
+request to the tenant's owner, which for most requests is an extra hop.
 """
 
 import asyncio
@@ -16,7 +18,7 @@ from typing import Final, NamedTuple
 
 import aiohttp
 
-from bench.web.plan import Measurement, Measurements, Sizes
+from bench.web.parts import Measurement, Measurements, Sizes
 from tests.rig.cpu import cpu_s
 from tests.rig.processes import free_ports
 from tests.rig.results import percentile
@@ -37,7 +39,7 @@ http {{
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .;
     uwsgi_temp_path .; scgi_temp_path .;
     map $uri $key {{ ~^/tenants/([^/]+) $1; }}
-    upstream workers {{ {rule} {upstreams} keepalive 64; keepalive_timeout 2s; }}
+    upstream workers {{ {directive} {upstreams} keepalive 64; keepalive_timeout 2s; }}
     server {{
         listen 127.0.0.1:{port};
         location / {{
@@ -48,25 +50,27 @@ http {{
 """
 
 
-async def skew(servers: Servers, sizes: Sizes) -> Measurements:
-    """Measure the hottest worker's CPU over the mean, and latencies."""
+async def measure(launcher: Servers, sizes: Sizes) -> Measurements:
+    """Yield each fleet's latencies, and its hottest worker's CPU time divided by the mean."""
     async with (
-        _fleet(servers, app="tenants", rule="hash $key consistent;") as hashed,
-        _fleet(servers, app="sharded_tenants", rule="") as sharded,
+        _running_fleet(launcher, app="tenants", directive="hash $key consistent;") as hashed,
+        _running_fleet(launcher, app="sharded_tenants", directive="") as sharded,
         aiohttp.ClientSession(
             raise_for_status=True, connector=aiohttp.TCPConnector(limit=0)
         ) as http,
     ):
-        tenants = await _median_naming(http, hashed.url, sizes.skew_namings)
+        tenants = await _pick_tenant_names(http, hashed.url, sizes.skew_name_sets)
         # Let the balancer learn the loads, from unmeasured traffic with a seed that no round uses.
-        await _send(http, sharded.url, tenants, sizes.skew_settle_s, seed=sizes.rounds)
-        for number in range(sizes.rounds):
+        await _send_requests(http, sharded.url, tenants, sizes.skew_warm_up_s, seed=sizes.rounds)
+        for round_number in range(sizes.rounds):
             for app, fleet in {"sharded": sharded, "nginx": hashed}.items():
                 before_s = {pid: cpu_s([pid]) for pid in fleet.pids}
-                latencies_s = await _send(http, fleet.url, tenants, sizes.skew_s, seed=number)
+                latencies_s = await _send_requests(
+                    http, fleet.url, tenants, sizes.skew_round_s, seed=round_number
+                )
                 used_s = [cpu_s([pid]) - before_s[pid] for pid in fleet.pids]
                 yield Measurement(
-                    "CPU of the hottest worker over the mean",
+                    "Hottest worker's CPU ÷ mean",
                     app,
                     max(used_s) * WORKERS / sum(used_s),
                     "",
@@ -83,49 +87,50 @@ class Fleet(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def _fleet(servers: Servers, app: str, rule: str) -> AsyncIterator[Fleet]:
-    """Run single-worker servers behind an nginx with the balancing directive `rule`."""
-    port, *ports = free_ports(1 + WORKERS)
-    workers = {f"{app}-{one}": one for one in ports}
+async def _running_fleet(launcher: Servers, app: str, directive: str) -> AsyncIterator[Fleet]:
+    """Run single-worker servers behind nginx, which balances by `directive` or round robin."""
+    port, *worker_ports = free_ports(1 + WORKERS)
+    workers = {f"{app}-{worker_port}": worker_port for worker_port in worker_ports}
     await asyncio.gather(
         *(
-            servers.start_uvicorn(name, one, f"bench.web.apps:{app}", "--factory")
-            for name, one in workers.items()
+            launcher.start_uvicorn(name, worker_port, f"bench.web.apps:{app}", "--factory")
+            for name, worker_port in workers.items()
         )
     )
-    upstreams = " ".join(f"server 127.0.0.1:{one};" for one in ports)
-    config = servers.folder / f"{app}.conf"
-    config.write_text(_NGINX_CONFIG.format(rule=rule, upstreams=upstreams, port=port))
+    upstreams = " ".join(f"server 127.0.0.1:{worker_port};" for worker_port in worker_ports)
+    config = launcher.folder / f"{app}.conf"
+    config.write_text(_NGINX_CONFIG.format(directive=directive, upstreams=upstreams, port=port))
     proxy = f"nginx-{port}"
-    await servers.processes.start(proxy, [NGINX, "-p", str(servers.folder), "-c", str(config)])
+    await launcher.processes.start(proxy, [NGINX, "-p", str(launcher.folder), "-c", str(config)])
     await wait_for_port(port)
-    yield Fleet(f"http://127.0.0.1:{port}", [servers.processes.running[one].pid for one in workers])
-    await asyncio.gather(*map(servers.processes.kill, [proxy, *workers]))
+    pids = [launcher.processes.running[name].pid for name in workers]
+    yield Fleet(f"http://127.0.0.1:{port}", pids)
+    await asyncio.gather(*map(launcher.processes.kill, [proxy, *workers]))
 
 
-async def _median_naming(http: aiohttp.ClientSession, url: str, namings: int) -> list[str]:
+async def _pick_tenant_names(http: aiohttp.ClientSession, url: str, name_sets: int) -> list[str]:
     """Return the tenant names, busiest first, that give nginx's hash a typical imbalance.
 
-    The hash's balance depends on the names. This tries `namings` sets of names, and picks the one
+    The hash's balance depends on the names. This tries `name_sets` sets of names, and picks the one
     whose hottest worker has the median load.
     """
     ranked = []
-    for naming in range(namings):
-        tenants = [f"tenant-{naming}-{rank}" for rank in range(TENANTS)]
+    for name_set in range(name_sets):
+        tenants = [f"tenant-{name_set}-{rank}" for rank in range(TENANTS)]
         loads: dict[int, float] = collections.defaultdict(float)
         for tenant, weight in zip(tenants, WEIGHTS, strict=True):
             async with http.get(f"{url}/tenants/{tenant}") as response:
                 worker_pid = await response.json()
                 loads[worker_pid] += weight
         ranked.append((max(loads.values()), tenants))
-    _, median_tenants = sorted(ranked)[namings // 2]
+    _, median_tenants = sorted(ranked)[name_sets // 2]
     return median_tenants
 
 
-async def _send(
+async def _send_requests(
     http: aiohttp.ClientSession, url: str, tenants: Sequence[str], seconds: float, *, seed: int
 ) -> list[float]:
-    """Send Poisson arrivals, and return the sorted latencies from when each request was due."""
+    """Send requests at random (Poisson) times. Return their latencies from those times, sorted."""
     rng, latencies = random.Random(seed), []
 
     async def request(tenant: str, due_at: float) -> None:

@@ -1,13 +1,14 @@
 """The balance benchmark, which compares our planner with hashing and two published rules.
 
-Each method moves shards in cycles; `cycle(fleet, in_cooldown)` returns the keys that it moved.
+Each method moves shards in passes; `run_pass(fleet, in_cooldown)` returns the keys that it moved.
 `Uber` moves shards from executors above 1.15 times the mean load to the coldest, if that is below
 0.9 times the mean or the hottest has reached 1.3 times. `Mergify` unloads an executor above 1.25
 times the mean until it is at 1.10 times. A *snapshot* here is a CSV file of shard loads.
 
 `fleet_of([6, 3], [5])` has two executors: the first runs `a0` with load 6 and `a1` with load 3, and
-the second runs `b0`. `run(rule, fleet)` repeats cycles until nothing moves, and `hottest` is the
-highest executor load. A *guarded* Uber rule skips a move that would overload its target.
+the second runs `b0`. `run_until_stable(method, fleet)` repeats passes until nothing moves, and
+`hottest` is the highest executor load. A *guarded* Uber rule skips a move that would overload its
+target.
 
 `Uber` and `Mergify` are named after the companies that published the rules. `Ours` is the product's
 planner, and `Hashing` keeps the hashed placement from which all methods start. Our planner starts
@@ -26,8 +27,8 @@ import pytest
 
 from bench.balance import command, replay, solver
 from bench.balance.fleet import Fleet
+from bench.balance.methods import Hashing, Mergify, Uber, run_until_stable
 from bench.balance.ours import TIGHT_GAP, Ours
-from bench.balance.rules import Hashing, Mergify, Uber, run
 from coordinator.core.planner import best_possible
 from tests.rig.load_snapshots import Snapshot, executor_counts, read_folder, read_snapshot
 
@@ -48,59 +49,61 @@ def fleet_of(*shard_loads: list[float]) -> Fleet:
 
 def test_uber_moves_the_shard_that_brings_hot_and_coldest_closest_together() -> None:
     fleet = fleet_of([6, 3, 1], [5], [1])
-    assert Uber().cycle(fleet, in_cooldown=()) == ["a1"]
+    assert Uber().run_pass(fleet, in_cooldown=()) == ["a1"]
     assert fleet.owners["a1"] == 2  # loads 10 and 1 become 7 and 4
 
 
 def test_uber_moves_nothing_while_all_loads_are_near_the_mean() -> None:
     # Moving the shard of load 1 would help, but 11 is below 1.15 times the mean of 10.
-    assert Uber().cycle(fleet_of([10, 1], [9.1], [9.9]), in_cooldown=()) == []
+    assert Uber().run_pass(fleet_of([10, 1], [9.1], [9.9]), in_cooldown=()) == []
 
 
 def test_uber_does_not_make_the_cold_host_hot_unless_it_is_unguarded() -> None:
-    assert Uber().cycle(fleet_of([10, 2], [4], [5]), in_cooldown=()) == ["a1"]
+    assert Uber().run_pass(fleet_of([10, 2], [4], [5]), in_cooldown=()) == ["a1"]
     # This move raises the target to 9, above 1.15 times the mean of 6.33.
-    assert Uber(is_guarded=False).cycle(fleet_of([6, 5], [4], [4]), in_cooldown=()) == ["a1"]
-    assert Uber().cycle(fleet_of([6, 5], [4], [4]), in_cooldown=()) == []
+    assert Uber(is_guarded=False).run_pass(fleet_of([6, 5], [4], [4]), in_cooldown=()) == ["a1"]
+    assert Uber().run_pass(fleet_of([6, 5], [4], [4]), in_cooldown=()) == []
 
 
 def test_uber_skips_shards_in_cooldown_and_moves_one_shard_in_a_hundred() -> None:
     fleet = fleet_of([1.0] * 200, [1.0] * 20)
-    assert len(Uber().cycle(fleet, in_cooldown=())) == 3  # 1 % of 220, rounded up
-    assert Uber().cycle(fleet_of([6, 3], [1]), in_cooldown={"a0", "a1"}) == []
+    assert len(Uber().run_pass(fleet, in_cooldown=())) == 3  # 1 % of 220, rounded up
+    assert Uber().run_pass(fleet_of([6, 3], [1]), in_cooldown={"a0", "a1"}) == []
 
 
 def test_uber_uses_any_target_once_the_hottest_is_far_above_the_mean() -> None:
     # No executor is below 0.9 times the mean. The hottest is at 1.29 times, and then at 1.45.
     fleet = fleet_of([9, 5], [9.8], [9.8], [9.8])
-    assert Uber(is_guarded=False).cycle(fleet, in_cooldown=()) == []
+    assert Uber(is_guarded=False).run_pass(fleet, in_cooldown=()) == []
     hot = fleet_of([10, 4, 1, 0.6], [9.8], [9.8], [9.8], [9.8], [9.8])
-    assert Uber().cycle(hot, in_cooldown=()) == ["a2"]
+    assert Uber().run_pass(hot, in_cooldown=()) == ["a2"]
 
 
-def test_mergify_unloads_from_its_high_to_its_low_mark_with_two_moves_per_cycle() -> None:
+def test_mergify_unloads_from_its_high_to_its_low_mark_with_two_moves_per_pass() -> None:
     fleet = fleet_of([1.0] * 20, [1.0] * 8, [1.0] * 8)
-    rule = Mergify()
-    assert len(rule.cycle(fleet, in_cooldown=())) == 2
-    run(rule, fleet)
+    method = Mergify()
+    assert len(method.run_pass(fleet, in_cooldown=())) == 2
+    run_until_stable(method, fleet)
     assert fleet.totals[0] <= 1.10 * fleet.mean
     assert fleet.totals[0] > 1.10 * fleet.mean - 1.0  # no move more than needed
-    assert Mergify().cycle(fleet_of([14], [10], [10]), in_cooldown=()) == []  # 1.24 times the mean
+    assert (
+        Mergify().run_pass(fleet_of([14], [10], [10]), in_cooldown=()) == []
+    )  # 1.24 times the mean
 
 
 def test_mergify_makes_no_move_that_only_overloads_another_executor() -> None:
-    assert Mergify().cycle(fleet_of([9, 0.1], [5, 4], [4]), in_cooldown=()) == []
+    assert Mergify().run_pass(fleet_of([9, 0.1], [5, 4], [4]), in_cooldown=()) == []
 
 
-def test_a_rule_that_never_converges_is_an_error() -> None:
+def test_a_method_that_never_converges_is_an_error() -> None:
     class MovesForever:
-        def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+        def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
             assert not in_cooldown
             fleet.move("a0", 1 - fleet.owners["a0"])
             return ["a0"]
 
     with pytest.raises(RuntimeError, match="does not converge"):
-        run(MovesForever(), fleet_of([1.0], []))
+        run_until_stable(MovesForever(), fleet_of([1.0], []))
 
 
 def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) -> None:
@@ -109,7 +112,7 @@ def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) 
         out.write("key,load\nz,0\n")
     (tmp_path / "c.csv").write_text("key,cells\nz,0\n")
     (tmp_path / "README.md").write_text("key,load\n")
-    assert [(one.name, one.loads) for one in read_folder(tmp_path)] == [
+    assert [(snapshot.name, snapshot.loads) for snapshot in read_folder(tmp_path)] == [
         ("a", {"z": 0.0}),
         ("b", {"x": 1.0, "y": 2.5}),
     ]
@@ -121,7 +124,7 @@ def test_snapshots_are_any_files_of_key_and_load_gzipped_or_not(tmp_path: Path) 
 )
 def test_snapshots_may_come_from_a_spreadsheet(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.csv").write_text(text)
-    assert [one.loads for one in read_folder(tmp_path)] == [{"x": 1.5}]
+    assert [snapshot.loads for snapshot in read_folder(tmp_path)] == [{"x": 1.5}]
 
 
 @pytest.mark.parametrize("load", ["-1", "nan", "inf"])
@@ -146,18 +149,20 @@ def test_a_snapshot_is_run_with_two_different_executor_counts() -> None:
     assert executor_counts(Snapshot("idle", {"x": 0.0})) == (6, 3)
 
 
-def hashed_fleet(name, size):
-    return Fleet.hashed(read_snapshot(DATA / name).loads, size)
+def hashed_fleet(name, executor_count):
+    return Fleet.hashed(read_snapshot(DATA / name).loads, executor_count)
 
 
 @pytest.mark.parametrize(
-    ("name", "size"), [("flights_routes_week.csv.gz", 10), ("mergify_like.csv", 9)]
+    ("name", "executor_count"), [("flights_routes_week.csv.gz", 10), ("mergify_like.csv", 9)]
 )
-def test_the_planner_beats_the_uber_rule_and_can_get_near_the_bound(name, size):
+def test_the_planner_beats_the_uber_rule_and_can_get_near_the_bound(name, executor_count):
     # With `TIGHT_GAP`, our planner balances as far as it can, whatever the moves cost.
-    rules = [Hashing(), Uber(), Ours(), Ours(start_gap=TIGHT_GAP, stop_gap=TIGHT_GAP)]
-    start, uber, ours, tight = (run(rule, hashed_fleet(name, size)) for rule in rules)
-    bound = best_possible(start.loads, [1.0] * size).max
+    methods = [Hashing(), Uber(), Ours(), Ours(start_gap=TIGHT_GAP, stop_gap=TIGHT_GAP)]
+    start, uber, ours, tight = (
+        run_until_stable(method, hashed_fleet(name, executor_count)) for method in methods
+    )
+    bound = best_possible(start.loads, [1.0] * executor_count).max
     assert start.hottest > uber.hottest > ours.hottest >= tight.hottest >= bound
     assert tight.hottest <= 1.015 * bound
 
@@ -168,12 +173,14 @@ def test_the_policy_for_small_tenants_is_no_worse_than_mergifys_rule(processes):
     settings = tomllib.loads((ROOT / "configs" / "policies" / "small-tenants.toml").read_text())
     shipped = settings["namespaces"]["tenants"]["policy"]["balancer"]
     assert (shipped["quiet_mark"], shipped["high_mark"]) == (0.65, 0.75)
-    rules = [
+    methods = [
         Ours(shipped["start_gap"], shipped["stop_gap"], quiet_mark=65.0),
         # `mean=1.0` makes the thresholds absolute loads. A move must gain at least 2.
         Mergify(high=75, low=65, improvement=2, mean=1.0),
     ]
-    ours, theirs = (run(rule, hashed_fleet("mergify_like.csv", processes)) for rule in rules)
+    ours, theirs = (
+        run_until_stable(method, hashed_fleet("mergify_like.csv", processes)) for method in methods
+    )
     assert ours.hottest <= theirs.hottest + 1e-9
     # Ours ends below the quiet mark, where it stops balancing, or within 4 % of the best possible.
     assert ours.hottest <= max(65.0, 1.04 * best_possible(ours.loads, [1.0] * processes).max)
@@ -198,10 +205,10 @@ def test_the_solver_finds_the_best_placement_of_a_small_fleet():
 
 
 def test_a_planner_pass_that_runs_out_of_moves_is_marked_unfinished():
-    rule = Ours()
-    moved = rule.cycle(fleet_of([1.0] * 300, [1.0] * 20, [1.0] * 40), in_cooldown=())
+    method = Ours()
+    moved = method.run_pass(fleet_of([1.0] * 300, [1.0] * 20, [1.0] * 40), in_cooldown=())
     assert len(moved) == 4  # 1 % of 360
-    assert rule.is_unfinished
+    assert method.is_unfinished
 
 
 def test_the_command_compares_the_methods_on_other_data(tmp_path, capsys):

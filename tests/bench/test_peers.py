@@ -1,4 +1,4 @@
-"""The parts that benchmarks use to compare the coordinator with its *peers*, etcd and Redis.
+"""The code that compares the coordinator with etcd and Redis, which `bench.peers` runs.
 
 These are the encoders of their wire formats, the load generator, and the trackers with which the
 routing and handoff benchmarks decide that a change has completed.
@@ -45,7 +45,7 @@ async def test_a_change_is_complete_only_when_every_router_has_it():
     report_first, report_second = routers.add(), routers.add()
     report_first(7)
     report_second(6)
-    waiting = asyncio.create_task(routers.all_reached(7))
+    waiting = asyncio.create_task(routers.wait_for_revision(7))
     await asyncio.sleep(0)
     assert not waiting.done()
     report_second(8)

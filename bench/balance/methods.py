@@ -1,11 +1,12 @@
-"""Two published balancing rules, reimplemented from their descriptions.
+"""The balancing methods that the benchmark compares with our planner, and their common interface.
 
-`Uber` is the rule of Cadence's shard manager, and `Mergify` that of Mergify's worker balancer. The
-benchmark compares them with our planner, whose code they do not use. A cycle is one run of a rule,
-with a limited number of moves. "Hot" and "cold" mean high and low load.
+`Hashing` never moves a shard. `Uber` is the rule of Cadence's shard manager, and `Mergify` that of
+Mergify's worker balancer. Both are reimplemented from their published descriptions, and share no
+code with our planner. Where a description leaves a detail open, the class docstring states our
+choice, which favours that method.
 
-Where a description leaves a detail open, the class docstring states our choice, which favours that
-rule.
+A pass is one run of a method, with a limited number of moves. "Hot" and "cold" mean high and low
+load.
 """
 
 from collections.abc import Collection
@@ -16,36 +17,36 @@ from typing import Final, Protocol
 from bench.balance.fleet import Fleet
 
 
-class Rule(Protocol):
-    """A balancing method that moves shards in cycles."""
+class Method(Protocol):
+    """A way of balancing load, which moves a few shards in each pass."""
 
-    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         """Move shards that are not in cooldown, and return the moved keys."""
         ...
 
 
-CYCLES_MAX: Final = 20_000
-"""A method that has not converged after this many cycles is treated as an error."""
+PASSES_MAX: Final = 20_000
+"""A method that has not converged after this many passes is treated as an error."""
 
 
-def run(rule: Rule, fleet: Fleet) -> Fleet:
-    """Run cycles until one moves nothing, and return the changed fleet."""
-    for _ in range(CYCLES_MAX):
-        if not rule.cycle(fleet, ()):
+def run_until_stable(method: Method, fleet: Fleet) -> Fleet:
+    """Run passes until one moves nothing, and return the changed fleet."""
+    for _ in range(PASSES_MAX):
+        if not method.run_pass(fleet, ()):
             return fleet
-    raise RuntimeError(f"{rule} does not converge")
+    raise RuntimeError(f"{method} does not converge")
 
 
 class Hashing:
-    """The baseline. Every fleet starts with a hashed placement, so this rule moves nothing."""
+    """The baseline. Every fleet starts with a hashed placement, so this method moves nothing."""
 
-    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:  # noqa: ARG002 - a Rule
+    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:  # noqa: ARG002 - required by `Method`
         return []
 
 
 @dataclass(slots=True)
 class Uber:
-    """Moves shards from hot executors to the coldest, up to 1 % of all shards per cycle.
+    """Moves shards from hot executors to the coldest, up to 1 % of all shards per pass.
 
     It acts while an executor is cold. The description does not cover a hot executor when none is
     cold. As in Cadence's published code, the rule then acts once the hottest has reached `severe`.
@@ -60,7 +61,7 @@ class Uber:
     is_guarded: bool = True
     """Forbids a move that makes its target hot. Cadence describes this, but its code lacks it."""
 
-    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         budget = max(1, ceil(len(fleet.owners) / 100))
         moved: list[str] = []
         excluded = set(in_cooldown)
@@ -98,7 +99,7 @@ class Uber:
         gains_and_keys = [
             # The gain is proportional to the drop in the sum of squared executor loads.
             (load * (gap - load), key)
-            for load, key in fleet.nearest(source, ideal_load, excluded)
+            for load, key in fleet.shards_nearest_load(source, ideal_load, excluded)
             if 0.0 < load < gap and load <= room
         ]
         if not gains_and_keys:
@@ -109,7 +110,7 @@ class Uber:
 
 @dataclass(slots=True)
 class Mergify:
-    """Unloads an executor that has exceeded `high`, over several cycles, until it reaches `low`.
+    """Unloads an executor that has exceeded `high`, over several passes, until it reaches `low`.
 
     Shards go to the coldest executor. The description does not say which shard moves. We pick the
     one that minimizes the higher of the two resulting loads, and skip an executor that has none.
@@ -122,18 +123,20 @@ class Mergify:
     mean: float | None = None
     """The unit of the three thresholds above. If None, it is the fleet's mean load."""
     moves_max: int = 2
-    """The most moves in one cycle."""
+    """The most moves in one pass."""
     overloaded: set[int] = field(default_factory=set)
     """The executors that have exceeded `high` and are not yet down to `low`."""
 
-    def cycle(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
         mean = fleet.mean if self.mean is None else self.mean
         totals = fleet.totals
         self.overloaded |= {number for number, load in enumerate(totals) if load > self.high * mean}
         moved: list[str] = []
         excluded = set(in_cooldown)
         while len(moved) < self.moves_max:
-            self.overloaded -= {one for one in self.overloaded if totals[one] <= self.low * mean}
+            self.overloaded -= {
+                number for number in self.overloaded if totals[number] <= self.low * mean
+            }
             key = self._move_one(fleet, mean, excluded)
             if key is None:
                 break
@@ -150,7 +153,7 @@ class Mergify:
             # For each candidate shard, the higher of the two executors' loads after its move.
             peaks_and_keys = [
                 (max(totals[source] - load, totals[coldest] + load), key)
-                for load, key in fleet.nearest(source, ideal_load, excluded)
+                for load, key in fleet.shards_nearest_load(source, ideal_load, excluded)
             ]
             if peaks_and_keys:
                 peak, key = min(peaks_and_keys)

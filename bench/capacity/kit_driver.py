@@ -1,6 +1,8 @@
-"""Runs executors built on the client kit in one process: `python -m bench.capacity.kit FILE`.
+"""A child process of the capacity benchmark that runs many real executors, built on the kit.
 
-Answers each line on stdin with its `Counts` as a JSON line.
+It is started as `python -m bench.capacity.kit_driver FILE`, where FILE holds a `KitGroup` in JSON.
+For each line on stdin, it prints `Counts` as a line of JSON: how many executors have joined, how
+many shards they run, and how many shards were stopped (`lost`).
 """
 
 import asyncio
@@ -36,9 +38,9 @@ class KitGroup(msgspec.Struct, frozen=True):
     """Joins are spread over this time, and with them the heartbeats."""
 
 
-def _executor(group: KitGroup, name: str, counts: Counts) -> Executor:
+def _make_executor(group: KitGroup, name: str, counts: Counts) -> Executor:
     rng, keys = random.Random(name), set[str]()
-    mean = UTILIZATION / group.shards_each
+    mean_load = UTILIZATION / group.shards_each
 
     async def start(shard: Shard) -> None:
         keys.add(shard.key)
@@ -50,7 +52,7 @@ def _executor(group: KitGroup, name: str, counts: Counts) -> Executor:
         counts.lost += 1  # at rest, a shard stops only if its executor loses the lease
 
     async def loads() -> dict[str, float]:
-        return {key: mean * (1.0 + NOISE * (2.0 * rng.random() - 1.0)) for key in keys}
+        return {key: mean_load * (1.0 + NOISE * (2.0 * rng.random() - 1.0)) for key in keys}
 
     return Executor(
         group.urls,
@@ -74,7 +76,7 @@ async def run(group: KitGroup) -> None:
 
         async def join(number: int, name: str) -> None:
             await asyncio.sleep(group.join_s * number / len(group.names))
-            await stack.enter_async_context(_executor(group, name, counts))
+            await stack.enter_async_context(_make_executor(group, name, counts))
             counts.joined += 1
 
         await asyncio.gather(*map(join, range(len(group.names)), group.names))
