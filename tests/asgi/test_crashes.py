@@ -12,6 +12,7 @@ client of it. `http` opens a new connection for each request.
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import sys
 
@@ -122,6 +123,22 @@ async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_o
         assert (await waiting)[0] == sibling_pid
         await until((servers.folder / f"job-in-{sibling_pid}").exists)
         assert len(await operator.executors("crashes")) == 1
+
+
+async def test_a_new_worker_does_not_take_a_live_workers_name_after_the_lock_folder_was_deleted(
+    servers, operator
+):
+    await create_app_and_namespace(servers, operator)
+    await servers.start_uvicorn("a", free_port(), "app:app")
+    (folder,) = servers.folder.glob("shard-coordinator-*")
+    files = set(folder.iterdir())
+    folder.rename(folder.with_name("deleted"))  # all at once, as the worker restores its files
+    shutil.rmtree(folder.with_name("deleted"))
+    await until(lambda: folder.exists() and set(folder.iterdir()) == files)
+    await servers.start_uvicorn("b", free_port(), "app:app")
+    numbers = [row.executor[-2:] for row in await operator.executors("crashes")]
+    assert sorted(numbers) == ["-0", "-1"]
+    assert "worker_name_taken" not in servers.log("a")
 
 
 async def test_a_replacement_takes_the_name_and_shards_while_a_child_of_the_killed_worker_lives(

@@ -47,15 +47,27 @@ class WorkerNumber:
         """Change to the next free number."""
         self.close()
         for number in range(self.value + 1, _WORKERS_MAX):
-            file = os.open(f"{self._prefix}+{number}", os.O_RDWR | os.O_CREAT, 0o600)
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                os.close(file)
-            else:
-                self._file, self.value = file, number
+            if self._lock(number):
                 return
         raise OSError(f"all {_WORKERS_MAX} worker numbers in {self._prefix.parent} are in use")
+
+    def restore(self) -> None:
+        """Lock the number again if its file was deleted, or a new worker would take it too."""
+        with contextlib.suppress(OSError):
+            if self._file is not None and os.fstat(self._file).st_nlink == 0:
+                private_folder()
+                self._lock(self.value)
+
+    def _lock(self, number: int) -> bool:
+        file = os.open(f"{self._prefix}+{number}", os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(file)
+            return False
+        self.close()
+        self._file, self.value = file, number
+        return True
 
     def close(self) -> None:
         """Release the number."""

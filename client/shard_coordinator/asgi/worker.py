@@ -239,6 +239,7 @@ class Worker:
             self._ticks_without_lease = 0 if self._is_connected else self._ticks_without_lease + 1
             self.shards.observe_threads()
             self.sessions.sample()
+            self._number.restore()
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
             if self._should_leave.is_set():  # the server is waiting for its responses to end
