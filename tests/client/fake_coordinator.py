@@ -6,6 +6,7 @@ nothing: assignments change only when the test calls `assign`.
 
 import asyncio
 import json
+import random
 import time
 from collections.abc import Callable
 from typing import Any
@@ -138,8 +139,9 @@ class FakeCoordinator:
         return Response(200, {}, json.dumps(body).encode())
 
     def executor(self, callback_log: CallbackLog | None = None, **options: Any) -> Executor:
-        """Create an executor that uses this transport and clock."""
+        """Create an executor that uses this transport and clock, and the same jitter every time."""
         name = options.pop("name", "e1")
+        options.setdefault("rng", random.Random(name))
         callback_log = callback_log or CallbackLog()
         return callback_log.executor(
             ["http://fake"], "jobs", name, transport=self, clock=self.clock, **options

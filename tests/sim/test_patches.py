@@ -42,11 +42,11 @@ DEDICATED_TESTS = {
     "journal-floor": "consensus/patches/test_limits.py::"
     "test_truncating_past_the_end_is_harmless_only_with_the_patch",
     "membership-gate": "consensus/patches/test_limits.py::"
-    "test_no_entry_changes_the_members_only_with_the_patch",
+    "test_only_the_patch_keeps_a_library_entry_from_changing_the_members",
     "own-links": "consensus/transport/test_links.py::"
-    "test_a_silent_link_is_dead_after_a_second_only_with_own_links",
+    "test_a_silent_link_is_dead_after_a_second_only_with_the_keepalive_patch",
     "closed-port": "consensus/transport/test_links.py::"
-    "test_another_cluster_is_refused_with_advice_only_with_closed_port",
+    "test_another_cluster_is_refused_with_advice_only_with_the_authentication_patch",
 }
 """Patch -> the test that disables it and observes the failure."""
 

@@ -54,7 +54,8 @@ async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
         shard = callback_log.shards["e1", "a"]
         assert shard.may_act()
         assert shard.lease_left_s == 0.0  # the shard may have another owner by now
-        assert states[-2:] == [LeaseState.SUSPENDED, LeaseState.CONTINUED]
+        assert states[-1] is LeaseState.CONTINUED
+        assert LeaseState.LOST not in states
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         fake.assign(a=(5, "run"), b=(6, "run"))
