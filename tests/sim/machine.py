@@ -35,7 +35,8 @@ class SimStateMachine:
         """Return the index for a numbered command, or the outcome for a real entry."""
         result: int | Outcome = index
         hashed = payload
-        if payload[0]:
+        is_real_entry = payload[0] != 0
+        if is_real_entry:
             result = self.registry.apply(index, payload)
             hashed += repr(result).encode()
         else:
@@ -51,7 +52,7 @@ class SimStateMachine:
     def prepare(self, parts: Iterator[bytes]) -> Generator[None, None, Callable[[], None]]:
         """Decode a snapshot and return a function that installs it."""
         commands, digest = msgpack.unpackb(next(parts))
-        yield
+        yield  # ends a slice, like the product's decoder, so that other events run in between
         replace = yield from self.registry.prepare(parts)
 
         def install() -> None:

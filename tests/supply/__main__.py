@@ -10,7 +10,7 @@ import sys
 
 from coordinator import __version__
 from tests.supply.bill import bill_of
-from tests.supply.lock import LOCK, faults, project_requirements, read
+from tests.supply.lock import LOCK, lock_problems, project_requirements, read
 
 
 def main() -> int:
@@ -18,7 +18,7 @@ def main() -> int:
     parser.add_argument("what", choices=("check", "bill"))
     action = parser.parse_args().what
     pins = read(LOCK.read_text())
-    problems = faults(pins, project_requirements())
+    problems = lock_problems(pins, project_requirements())
     for line in problems:
         sys.stderr.write(f"{LOCK.name}: {line}\n")
     if problems:

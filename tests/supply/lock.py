@@ -83,13 +83,13 @@ def project_requirements(pyproject: Path = ROOT / "pyproject.toml") -> list[Requ
     return [Requirement(line) for line in lines]
 
 
-def faults(pins: Sequence[Pin], requirements: Sequence[Requirement]) -> list[str]:
+def lock_problems(pins: Sequence[Pin], requirements: Sequence[Requirement]) -> list[str]:
     """List the ways in which the pins fail to match the project's requirements."""
     by_name = {pin.name: pin for pin in pins}
     problems = [f"{pin.name} has no hash" for pin in pins if not pin.hashes]
-    problems += [f"nobody asks for {pin.name}" for pin in pins if not pin.via]
+    problems += [f"no package requires {pin.name}" for pin in pins if not pin.via]
     problems += [
-        f"{pin.name} comes with {source}, which is not pinned"
+        f"{pin.name} is required by {source}, which is not pinned"
         for pin in pins
         for source in pin.via
         if source != PROJECT and source not in by_name
@@ -101,11 +101,11 @@ def faults(pins: Sequence[Pin], requirements: Sequence[Requirement]) -> list[str
         if PROJECT in pin.via and pin.name not in names
     ]
     if len(by_name) != len(pins):
-        problems.append("a package stands twice")
+        problems.append("a package is pinned twice")
     for requirement in requirements:
         pin = by_name.get(canonicalize_name(requirement.name))
         if pin is None:
             problems.append(f"{requirement.name} is not pinned")
         elif not requirement.specifier.contains(pin.version, prereleases=True):
-            problems.append(f"{pin.name} is {pin.version} where {requirement} is asked for")
+            problems.append(f"{pin.name} is {pin.version}, but {requirement} is required")
     return problems

@@ -1,8 +1,8 @@
 """Tests the supply-chain checks: the lock file, the bill of materials and reproducible builds.
 
 configs/requirements.lock pins each dependency to a version and file hashes. A pin's `via` names the
-packages that require it, and `faults` lists where the pins disagree with pyproject.toml. The bill
-of materials is a CycloneDX document generated from the pins.
+packages that require it, and `lock_problems` lists where the pins disagree with pyproject.toml.
+The bill of materials is a CycloneDX document generated from the pins.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ from packaging.requirements import Requirement
 
 from coordinator import __version__
 from tests.supply.bill import bill_of
-from tests.supply.lock import LOCK, PROJECT, ROOT, Pin, faults, project_requirements, read
+from tests.supply.lock import LOCK, PROJECT, ROOT, Pin, lock_problems, project_requirements, read
 
 A_HASH = "a" * 64
 
@@ -31,7 +31,7 @@ def pin(name: str = "aiohttp", version: str = "3.14.5", **changed: object) -> Pi
 
 def test_lock_matches_the_project_requirements():
     pins = read(LOCK.read_text())
-    assert faults(pins, project_requirements()) == []
+    assert lock_problems(pins, project_requirements()) == []
     assert {"aiohttp", "pysyncobj", "uvloop", "click", "multidict"} <= {pin.name for pin in pins}
 
 
@@ -39,16 +39,16 @@ def test_lock_matches_the_project_requirements():
     ("pins", "expected"),
     [
         ([], "aiohttp is not pinned"),
-        ([pin(version="3.13.0")], "aiohttp is 3.13.0 where aiohttp"),
+        ([pin(version="3.13.0")], "aiohttp is 3.13.0, but aiohttp"),
         ([pin(hashes=())], "aiohttp has no hash"),
-        ([pin(), pin("left-pad", via=())], "nobody asks for left-pad"),
+        ([pin(), pin("left-pad", via=())], "no package requires left-pad"),
         ([pin(), pin("left-pad", via=("right-pad",))], "right-pad, which is not pinned"),
         ([pin(), pin("left-pad")], "left-pad is no longer in pyproject.toml"),
-        ([pin(), pin()], "a package stands twice"),
+        ([pin(), pin()], "a package is pinned twice"),
     ],
 )
 def test_invalid_lock_is_reported_with_a_reason(pins: list[Pin], expected: str):
-    (problem,) = faults(pins, [Requirement("aiohttp>=3.14,<4")])
+    (problem,) = lock_problems(pins, [Requirement("aiohttp>=3.14,<4")])
     assert expected in problem
 
 
