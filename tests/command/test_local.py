@@ -31,7 +31,7 @@ from shard_coordinator._support.environment import read_endpoints
 from shard_coordinator.local_node import LocalTransport
 from tests.asgi.counters import read_journal
 from tests.ports import free_port
-from tests.rig.web_servers import run_servers
+from tests.rig.web_servers import run_servers, wait_for_port
 from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]
@@ -239,6 +239,7 @@ async def test_web_workers_lose_no_state_when_their_node_is_killed_or_its_folder
 
         await until((folder / "api.sock").exists, WAIT_S)  # a worker starts the node
         await until(have_joined, WAIT_S)
+        await wait_for_port(port)  # a worker joins before it listens
         await count_all()
         first_node_pid = node_pid(folder)
         # The node is detached from the web server: it has its own session and none of its sockets.

@@ -16,6 +16,7 @@ from tests.api.raw_http import count_fast_path
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
+@pytest.mark.fast_path
 async def test_routing_and_assignment_polls_take_the_fast_path(api, node, monkeypatch):
     path = await api.namespace()
     await api.join(path, "e1")
