@@ -21,7 +21,7 @@ from coordinator.config.settings import Settings, parse_settings
 from tests.api.auth.test_tls import tls_nodes
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
-from tests.consensus.certs import make_certs
+from tests.rig.nodes import make_certificates
 
 
 async def test_a_running_node_passes_and_a_stopped_one_fails() -> None:
@@ -33,7 +33,7 @@ async def test_a_running_node_passes_and_a_stopped_one_fails() -> None:
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_the_check_works_with_tokens_and_tls(tmp_path: Path) -> None:
-    make_certs(tmp_path, "localhost")
+    make_certificates(tmp_path, "localhost")
     Keys(tmp_path)  # writes the tokens file
     (settings,) = tls_nodes(tmp_path)
     async with running(settings):

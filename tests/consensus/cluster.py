@@ -12,7 +12,7 @@ from tests.ports import free_ports
 from tests.waiting import PATIENCE_S, until
 
 
-class Register:
+class ListMachine:
     """A state machine that stores payloads in order. Applying one returns its position, from 1."""
 
     def __init__(self):
@@ -30,7 +30,7 @@ class Register:
 
 
 class Cluster:
-    """Real nodes on loopback. `kill` discards a node's memory, and `boot` starts it again."""
+    """Real nodes on loopback, named n1, n2, ... A node that is started again has a new machine."""
 
     def __init__(self, size=3, node_class=ConsensusNode, **settings):
         names = [f"n{number + 1}" for number in range(size)]
@@ -40,8 +40,8 @@ class Cluster:
         self.node_class = node_class
         self.settings = settings
         self.nodes: dict[str, ConsensusNode] = {}
-        self.machines: dict[str, Register] = {}
-        self.starts = 0
+        self.machines: dict[str, ListMachine] = {}
+        self.start_count = 0
         self.clock = StallFreeClock()
 
     def config(self, name, **changes):
@@ -52,20 +52,20 @@ class Cluster:
             **{**self.settings, **changes},
         )
 
-    async def boot(self, name, **changes):
-        self.starts += 1
-        machine = Register()
+    async def start_node(self, name, **changes):
+        self.start_count += 1
+        machine = ListMachine()
         node = self.node_class(
             self.config(name, **changes),
             machine,
-            rng=random.Random(f"{name} {self.starts}"),
+            rng=random.Random(f"{name} {self.start_count}"),
             monotonic=self.clock.monotonic,
         )
         await node.start()
         self.nodes[name], self.machines[name] = node, machine
         return node
 
-    async def kill(self, name):
+    async def stop_node(self, name):
         await self.nodes.pop(name).stop()
 
     def leader(self):
@@ -74,8 +74,7 @@ class Cluster:
         ready = [node for node in leaders if node._raft.is_ready_leader]
         return ready[0] if len(leaders) == 1 and ready else None
 
-    async def elected(self, timeout_s=PATIENCE_S):
-        """Wait for a leader and return it."""
+    async def wait_for_leader(self, timeout_s=PATIENCE_S):
         return await until(self.leader, timeout_s)
 
     def followers(self):
@@ -84,12 +83,12 @@ class Cluster:
 
 
 @contextlib.asynccontextmanager
-async def cluster(size=3, **settings) -> AsyncIterator[Cluster]:
+async def running_cluster(size=3, **settings) -> AsyncIterator[Cluster]:
     """A running cluster of this many nodes; everything is stopped at the end."""
     created = Cluster(size, **settings)
     try:
         for name in created.addresses:
-            await created.boot(name)
+            await created.start_node(name)
         yield created
     finally:
         stops: list[Awaitable[None]] = [node.stop() for node in created.nodes.values()]

@@ -15,7 +15,7 @@ from coordinator.consensus.patches.base import RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.patches.quarantine import Quarantine
 from coordinator.consensus.raft.member import RaftMember
-from tests.consensus.cluster import Register
+from tests.consensus.cluster import ListMachine
 
 
 class Harness:
@@ -33,7 +33,7 @@ class Harness:
         assert set(without) <= names, without
         left_out = set(without) | ({Quarantine.name} if admitted else set())
         self.now = 100.0
-        self.machine = machine or Register()
+        self.machine = machine or ListMachine()
         composed = [patch for patch in PATCHES if patch.name not in left_out]
         patches = [patch(disk) if disk and patch is DurableLog else patch() for patch in composed]
         self.raft = RaftMember(

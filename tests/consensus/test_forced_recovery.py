@@ -16,7 +16,7 @@ import shutil
 import pytest
 
 from coordinator.consensus import ConsensusError, force_new_cluster
-from tests.consensus.cluster import Cluster, Register
+from tests.consensus.cluster import Cluster, ListMachine
 from tests.consensus.harness import Harness
 from tests.waiting import until
 
@@ -25,29 +25,29 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
     members = Cluster(size=3)
     folders = {name: tmp_path / name for name in members.addresses}
 
-    async def boot(name):
-        return await members.boot(name, storage_dir=str(folders[name]))
+    async def start_node(name):
+        return await members.start_node(name, storage_dir=str(folders[name]))
 
     try:
         # Three members commit 20 values and stop.
         for name in members.addresses:
-            await boot(name)
-        leader = await members.elected()
+            await start_node(name)
+        leader = await members.wait_for_leader()
         for node in members.nodes.values():
             node.set_cluster_id("old")
         for number in range(20):
             await leader.propose(b"%d" % number)
         await until(lambda: all(len(m.values) == 20 for m in members.machines.values()))
         for name in list(members.nodes):
-            await members.kill(name)
+            await members.stop_node(name)
         shutil.move(folders["n3"], tmp_path / "away")  # n3 returns later with this old journal
         shutil.rmtree(folders["n2"])
 
         # n1 founds a new cluster from its journal, and the empty n2 gets the state from it.
         assert force_new_cluster_on_n1(members, folders["n1"]) == "new"
-        await boot("n1")
-        await boot("n2")
-        leader = await members.elected()
+        await start_node("n1")
+        await start_node("n2")
+        leader = await members.wait_for_leader()
         assert await leader.propose(b"after") == 22  # after 20 values and "force"
         await until(lambda: members.machines["n2"].values[-1:] == ["after"])
         assert members.machines["n1"].values == [*map(str, range(20)), "force", "after"]
@@ -57,25 +57,25 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
         # n3 is refused with its old journal, and joins once it starts empty.
         shutil.move(tmp_path / "away", folders["n3"])
         fatal_errors = []
-        node = await boot("n3")
+        node = await start_node("n3")
         node.on_fatal = fatal_errors.append
         (event,) = await until(lambda: fatal_errors)
         assert "belongs to cluster old, but a majority of the members is in another" in event
         assert "move the directory aside, list all members in node.peers and restart" in event
-        await members.kill("n3")
+        await members.stop_node("n3")
         shutil.rmtree(folders["n3"])
-        await boot("n3")
+        await start_node("n3")
         await until(lambda: members.machines["n3"].values == members.machines["n1"].values)
     finally:
         for name in list(members.nodes):
-            await members.kill(name)
+            await members.stop_node(name)
 
 
 def force_new_cluster_on_n1(nodes, folder):
     """Return the new cluster id. It is "new" only if the command follows the 20 old values."""
     return force_new_cluster(
         nodes.config("n1", storage_dir=str(folder)),
-        Register(),
+        ListMachine(),
         former_id="old",
         payload=lambda: b"force",
         cluster_id_of=lambda outcome: "new" if outcome == 21 else "",
@@ -93,7 +93,7 @@ def test_a_journal_in_use_is_left_alone(tmp_path):
 
 async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
     members = Cluster(size=3, storage_dir=str(tmp_path / "n1"))
-    node = await members.boot("n1")
+    node = await members.start_node("n1")
     try:
         node.set_cluster_id("new")
         node._raft.engine.log.note("sole", "1")
@@ -103,7 +103,7 @@ async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
         node._on_foreign_majority()
         assert "belongs to cluster new" in node._raft.fatal
     finally:
-        await members.kill("n1")
+        await members.stop_node("n1")
 
 
 # Adoption. `Harness` runs n1 on a manual clock, and the test plays n2 and n3.

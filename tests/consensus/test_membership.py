@@ -11,9 +11,10 @@ from dataclasses import replace
 import pytest
 
 from coordinator.consensus import ConsensusError, check_peers
-from tests.consensus.certs import files_of, make_certs
+from tests.consensus.certs import peer_certificates
 from tests.consensus.cluster import Cluster
 from tests.ports import free_port
+from tests.rig.nodes import make_certificates
 from tests.waiting import until
 
 pytestmark = [
@@ -36,38 +37,38 @@ class GrowingCluster(Cluster):
         return replace(
             super().config(name),
             peers=dict(self.peers_settings.get(name, self.addresses)),
-            certificates=files_of(self.folder / "certs", name),
+            certificates=peer_certificates(self.folder / "certs", name),
             storage_dir=str(self.folder / name),
         )
 
-    async def boot(self, name, cluster_id="first"):
-        node = await super().boot(name)
+    async def start_node(self, name, cluster_id="first"):
+        node = await super().start_node(name)
         node.set_cluster_id(cluster_id)
         node.on_fatal = lambda reason: self.fatal.update({name: reason})
         return node
 
     async def stop_all(self):
         for name in list(self.nodes):
-            await self.kill(name)
+            await self.stop_node(name)
 
     async def start_all(self, *names):
         for name in names:
-            await self.boot(name)
+            await self.start_node(name)
         await until(
             lambda: all(
                 sum(peer.connected for peer in node.status().peers) == len(names) - 1
                 for node in self.nodes.values()
             )
         )
-        await (await self.elected()).propose(b"started")
+        await (await self.wait_for_leader()).propose(b"started")
 
     async def move(self, name, revision):
         """Restart a member at a new address. `revision` orders the moves."""
-        await self.kill(name)
+        await self.stop_node(name)
         self.addresses[name] = f"127.0.0.1:{free_port()}"
         for node in self.nodes.values():
             node.set_address(name, self.addresses[name], revision)
-        node = await self.boot(name)
+        node = await self.start_node(name)
         await until(lambda: name in node._links.addresses.moved and node.status().leader)
 
     def peers_warnings(self, name, peers):
@@ -77,20 +78,20 @@ class GrowingCluster(Cluster):
     async def add(self, name):
         """Add and start a member, then commit its name as a value."""
         self.addresses[name] = f"127.0.0.1:{free_port()}"
-        leader = await self.elected()
+        leader = await self.wait_for_leader()
         await leader.change_members(leader.plan_add(name, self.addresses[name]))
         await leader.confirm_leadership()
-        node = await self.boot(name)
+        node = await self.start_node(name)
         await until(lambda: node.status().role == "follower")
-        await (await self.elected()).propose(name.encode())
+        await (await self.wait_for_leader()).propose(name.encode())
 
 
 @pytest.fixture
 async def three_members(tmp_path):
-    make_certs(tmp_path / "certs", "n1", "n2", "n3", "n4")
+    make_certificates(tmp_path / "certs", "n1", "n2", "n3", "n4")
     created = GrowingCluster(tmp_path)
     try:
-        await created.boot("n1")
+        await created.start_node("n1")
         await created.add("n2")
         await created.add("n3")
         yield created
@@ -100,36 +101,36 @@ async def three_members(tmp_path):
 
 async def test_a_grown_cluster_restarts_at_edited_addresses_without_its_founder(three_members):
     for name in list(three_members.nodes):
-        await three_members.kill(name)
+        await three_members.stop_node(name)
         three_members.addresses[name] = f"127.0.0.1:{free_port()}"
-    await three_members.boot("n2")
-    await three_members.boot("n3")
+    await three_members.start_node("n2")
+    await three_members.start_node("n3")
     # Each of the two `add` calls wrote a value.
-    assert await (await three_members.elected()).propose(b"third") == 3
+    assert await (await three_members.wait_for_leader()).propose(b"third") == 3
 
 
 async def test_removed_nodes_exit_even_if_they_were_down(three_members):
-    leader = await three_members.elected()
+    leader = await three_members.wait_for_leader()
     absent, running = (node.config.name for node in three_members.followers())
-    await three_members.kill(absent)
+    await three_members.stop_node(absent)
     await leader.change_members(leader.plan_remove(absent))
     await leader.change_members(leader.plan_remove(running))
     term = await leader.confirm_leadership()
-    await three_members.boot(absent)
+    await three_members.start_node(absent)
     for name in (running, absent):
         assert "was removed from the cluster" in await until(
             lambda name=name: three_members.fatal.get(name)
         )
-        await three_members.kill(name)
+        await three_members.stop_node(name)
         with pytest.raises(ConsensusError, match="was removed from the cluster"):
-            await three_members.boot(name)
+            await three_members.start_node(name)
         with pytest.raises(ConsensusError, match="was removed from the cluster"):
             three_members.peers_warnings(name, three_members.addresses)
     assert await leader.confirm_leadership() == term
 
 
 async def test_settings_that_list_a_removed_member_give_a_warning(three_members, caplog):
-    leader = await three_members.elected()
+    leader = await three_members.wait_for_leader()
     three_members.addresses["n4"] = f"127.0.0.1:{free_port()}"
     await leader.change_members(leader.plan_add("n4", three_members.addresses["n4"]))
     await leader.change_members(leader.plan_remove("n4"))
@@ -192,10 +193,10 @@ async def test_all_nodes_get_new_addresses_after_moves(three_members, moved):
 
 
 async def test_a_founder_that_lost_its_journal_and_lists_only_itself_exits(three_members):
-    await three_members.kill("n1")
+    await three_members.stop_node("n1")
     shutil.rmtree(three_members.folder / "n1")
     three_members.peers_settings["n1"] = {"n1": three_members.addresses["n1"]}
-    await three_members.boot("n1", cluster_id="second")
+    await three_members.start_node("n1", cluster_id="second")
     await until(lambda: three_members.fatal)
     assert three_members.fatal.keys() == {"n1"}
     assert "list all members in node.peers" in three_members.fatal["n1"]

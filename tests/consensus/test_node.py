@@ -5,7 +5,7 @@ have no journal, so a killed node restarts empty, and is quarantined (may not vo
 caught up. Leadership is confirmed by a probe round that a majority acknowledges. A turn is one
 iteration of the event loop.
 
-`cluster()` starts n1 to n3, and `nodes.machines` holds their state machines by name.
+`running_cluster()` starts n1 to n3, and `nodes.machines` holds their state machines by name.
 `when_confirmed(callback)` passes the confirmed term or an error to the callback; `patience_s` lets
 the request wait for others to share its round. Those callbacks may use `NOTIFY_BUDGET_S` per turn.
 """
@@ -33,13 +33,13 @@ from coordinator.consensus import (
 from coordinator.consensus.base import adapter
 from coordinator.consensus.base.interface import check_config
 from coordinator.consensus.raft.confirmations import NOTIFY_BUDGET_S
-from tests.consensus.cluster import Cluster, Register, cluster
+from tests.consensus.cluster import Cluster, ListMachine, running_cluster
 from tests.waiting import until
 
 
 async def test_one_member_alone_leads_and_applies():
-    async with cluster(size=1) as nodes:
-        leader = await nodes.elected()
+    async with running_cluster(size=1) as nodes:
+        leader = await nodes.wait_for_leader()
         assert await leader.propose(b"a") == 1
         assert await leader.propose(b"b") == 2
         assert nodes.machines["n1"].values == ["a", "b"]
@@ -47,8 +47,8 @@ async def test_one_member_alone_leads_and_applies():
 
 
 async def test_three_fresh_members_elect_one_leader_and_agree_on_the_order():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         outcomes = await asyncio.gather(*[leader.propose(f"{n}".encode()) for n in range(500)])
         assert sorted(outcomes) == list(range(1, 501))
         await until(lambda: all(len(m.values) == 500 for m in nodes.machines.values()))
@@ -57,8 +57,8 @@ async def test_three_fresh_members_elect_one_leader_and_agree_on_the_order():
 
 
 async def test_a_follower_refuses_a_proposal_and_names_the_leader():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         follower = nodes.followers()[0]
         await until(lambda: follower.status().leader == leader.config.name)
         with pytest.raises(NotLeader) as raised:
@@ -68,68 +68,68 @@ async def test_a_follower_refuses_a_proposal_and_names_the_leader():
 
 
 async def test_a_killed_leader_is_replaced_and_comes_back_empty_as_a_voter():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         assert await leader.propose(b"before") == 1
         name = leader.config.name
-        await nodes.kill(name)
-        successor = await nodes.elected()
+        await nodes.stop_node(name)
+        successor = await nodes.wait_for_leader()
         assert await successor.propose(b"after") == 2
-        returned = await nodes.boot(name)
+        returned = await nodes.start_node(name)
         await until(lambda: returned.status().role == "follower")
         await until(lambda: nodes.machines[name].values == ["before", "after"])
         # Its vote is needed now: another member goes, the two others must elect.
-        await nodes.kill(successor.config.name)
-        third = await nodes.elected()
+        await nodes.stop_node(successor.config.name)
+        third = await nodes.wait_for_leader()
         assert await third.propose(b"last") == 3
 
 
 async def test_a_payload_above_the_limit_is_refused_and_one_at_the_limit_is_applied():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         with pytest.raises(TooLarge):
             await leader.propose(b"x" * (ENTRY_BYTES_MAX + 1))
         assert await leader.propose(b"x" * ENTRY_BYTES_MAX) == 1
 
 
 async def test_a_leadership_is_transferred_to_a_caught_up_follower():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         await leader.propose(b"a")
         target = await leader.transfer_leadership()
         assert target != leader.config.name
-        successor = await nodes.elected()
+        successor = await nodes.wait_for_leader()
         assert successor.config.name == target
         assert await successor.propose(b"b") == 2
 
 
 async def test_a_port_that_is_taken_is_an_error_at_once():
     created = Cluster(size=1)
-    await created.boot("n1")
+    await created.start_node("n1")
     try:
         with pytest.raises(ConsensusError, match=created.addresses["n1"]):
-            await created.boot("n1")
+            await created.start_node("n1")
     finally:
-        await created.kill("n1")
+        await created.stop_node("n1")
 
 
 async def kill_followers(nodes, leader):
     """Kill both followers, and return before the leader has noticed."""
-    await asyncio.gather(*[nodes.kill(n.config.name) for n in nodes.followers()])
+    await asyncio.gather(*[nodes.stop_node(n.config.name) for n in nodes.followers()])
     assert leader.status().role == "leader"
 
 
 async def test_a_proposal_without_a_majority_ends_as_unknown_at_its_deadline():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         await kill_followers(nodes, leader)
         with pytest.raises(OutcomeUnknown):
             await leader.propose(b"x", timeout_s=0.1)
 
 
 async def test_a_leadership_is_not_confirmed_without_a_majority():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         await kill_followers(nodes, leader)
         with pytest.raises(ProbeTimeout):
             await leader.confirm_leadership(timeout_s=0.1)
@@ -140,16 +140,16 @@ async def test_a_leadership_is_not_confirmed_without_a_majority():
 
 
 async def test_many_callers_share_few_probes_and_all_get_the_term():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         terms = await asyncio.gather(*[leader.confirm_leadership() for _ in range(500)])
         assert set(terms) == {leader.status().term}
         assert leader._raft.probe._id <= 3  # the id counts probe rounds
 
 
 async def test_slow_confirmation_callbacks_do_not_block_the_loop():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         callback_turns: list[int] = []
         turns = 0
 
@@ -171,7 +171,7 @@ async def test_slow_confirmation_callbacks_do_not_block_the_loop():
 async def test_callbacks_are_deferred_after_a_slow_step(monkeypatch):
     """A confirmation callback never runs in the turn in which the leader applied a slow entry."""
     turns, apply_turns, confirmation_turns = 0, [], []
-    original_apply = Register.apply
+    original_apply = ListMachine.apply
 
     def apply(register, index, payload):
         time.sleep(2 * NOTIFY_BUDGET_S)  # the cost of releasing hundreds of shards
@@ -181,9 +181,9 @@ async def test_callbacks_are_deferred_after_a_slow_step(monkeypatch):
     def on_confirmed(_found):
         confirmation_turns.append(turns)
 
-    monkeypatch.setattr(Register, "apply", apply)
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    monkeypatch.setattr(ListMachine, "apply", apply)
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         for _ in range(5):
             writing = asyncio.create_task(leader.propose(b"x"))
             tasks = [leader.when_confirmed(on_confirmed) for _ in range(3)]
@@ -200,8 +200,8 @@ async def test_callbacks_are_deferred_after_a_slow_step(monkeypatch):
 
 async def test_a_completed_confirmation_does_not_time_out_in_the_queue():
     """The 100 callbacks take 0.4 s in total, twice the timeout."""
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         results: list[int | ConsensusError] = []
 
         def on_confirmed(result: int | ConsensusError) -> None:
@@ -215,8 +215,8 @@ async def test_a_completed_confirmation_does_not_time_out_in_the_queue():
 
 
 async def test_stopping_fails_undelivered_confirmations():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         results: list[int | ConsensusError] = []
 
         def on_confirmed(result: int | ConsensusError) -> None:
@@ -228,19 +228,19 @@ async def test_stopping_fails_undelivered_confirmations():
         while not results:  # noqa: ASYNC110 - one turn after the other
             await asyncio.sleep(0)
         assert len(results) < 40
-        await nodes.kill(leader.config.name)
+        await nodes.stop_node(leader.config.name)
         assert len(results) == 40
         assert isinstance(results[-1], OutcomeUnknown)
 
 
 async def test_stopping_fails_pending_callers_as_unknown():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         await kill_followers(nodes, leader)
         waiting = asyncio.create_task(leader.propose(b"x"))
         probing = asyncio.create_task(leader.confirm_leadership())
         await asyncio.sleep(0.05)
-        await nodes.kill(leader.config.name)
+        await nodes.stop_node(leader.config.name)
         with pytest.raises(OutcomeUnknown):
             await waiting
         with pytest.raises(OutcomeUnknown):
@@ -250,8 +250,8 @@ async def test_stopping_fails_pending_callers_as_unknown():
 
 
 async def test_two_thousand_proposals_at_once_are_applied_and_too_many_are_refused():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         await asyncio.gather(*[leader.propose(b"x") for _ in range(2000)])
         leader._raft.in_flight_max = 1
         pending = asyncio.create_task(leader.propose(b"x"))
@@ -263,8 +263,8 @@ async def test_two_thousand_proposals_at_once_are_applied_and_too_many_are_refus
 
 
 async def test_a_cancelled_proposal_frees_its_slot():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         cancelled = asyncio.create_task(leader.propose(b"a"))
         await asyncio.sleep(0)
         cancelled.cancel()
@@ -274,8 +274,8 @@ async def test_a_cancelled_proposal_frees_its_slot():
 
 
 async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         transfer = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0)
         late = [asyncio.create_task(leader.propose(b"x")) for _ in range(20)]
@@ -286,8 +286,8 @@ async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
 
 
 async def test_a_transfer_goes_only_to_the_requested_target():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         for invalid in ("n9", leader.config.name):
             with pytest.raises(TransferFailed):
                 await leader.transfer_leadership(invalid)
@@ -298,9 +298,9 @@ async def test_a_transfer_goes_only_to_the_requested_target():
 
 
 async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
-        await asyncio.gather(*[nodes.kill(n.config.name) for n in nodes.followers()[:1]])
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
+        await asyncio.gather(*[nodes.stop_node(n.config.name) for n in nodes.followers()[:1]])
         leader._raft.offer_leadership = lambda _peer: False  # it never is caught up
         first = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0.02)
@@ -308,7 +308,7 @@ async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
             await leader.transfer_leadership()
         waiting = asyncio.create_task(leader.propose(b"x"))
         await asyncio.sleep(0.02)
-        await nodes.kill(leader.config.name)
+        await nodes.stop_node(leader.config.name)
         with pytest.raises(NotLeader):
             await waiting
         with pytest.raises(TransferFailed):
@@ -316,8 +316,8 @@ async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
 
 
 async def test_proposals_resume_after_a_failed_transfer():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         leader._raft.offer_leadership = lambda _peer: False
         transfer = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0.02)
@@ -338,15 +338,15 @@ async def test_proposals_resume_after_a_failed_transfer():
     ],
 )
 async def test_library_result_codes_map_to_errors(reason, outcome):
-    node = ConsensusNode(Cluster(size=1).config("n1"), Register(), rng=random.Random(1))
+    node = ConsensusNode(Cluster(size=1).config("n1"), ListMachine(), rng=random.Random(1))
     future = asyncio.get_running_loop().create_future()
     node._resolve(future, None, reason)
     assert isinstance(future.exception(), outcome)
 
 
 async def test_a_transfer_without_a_peer_fails_at_once():
-    async with cluster(size=1) as nodes:
-        leader = await nodes.elected()
+    async with running_cluster(size=1) as nodes:
+        leader = await nodes.wait_for_leader()
         with pytest.raises(TransferFailed):
             await leader.transfer_leadership()
 
@@ -354,7 +354,7 @@ async def test_a_transfer_without_a_peer_fails_at_once():
 async def test_listeners_are_notified_of_leadership_and_applied_steps():
     created = Cluster(size=1)
     leadership_changes, applied = [], []
-    node = ConsensusNode(created.config("n1"), Register(), rng=random.Random(3))
+    node = ConsensusNode(created.config("n1"), ListMachine(), rng=random.Random(3))
     node.on_leadership = lambda is_leader, term: leadership_changes.append((is_leader, term))
     node.on_applied = applied.append
     await node.start()
@@ -370,8 +370,8 @@ async def test_listeners_are_notified_of_leadership_and_applied_steps():
 
 
 async def test_a_listener_that_raises_stops_nothing(caplog):
-    async with cluster(size=1) as nodes:
-        leader = await nodes.elected()
+    async with running_cluster(size=1) as nodes:
+        leader = await nodes.wait_for_leader()
 
         def raising(_index):
             raise ValueError("listener")
@@ -383,8 +383,8 @@ async def test_a_listener_that_raises_stops_nothing(caplog):
 
 
 async def test_a_fatal_error_is_reported_once():
-    async with cluster(size=1) as nodes:
-        leader = await nodes.elected()
+    async with running_cluster(size=1) as nodes:
+        leader = await nodes.wait_for_leader()
         fatal_errors = []
         leader.on_fatal = fatal_errors.append
         leader._raft.fail("first")
@@ -397,24 +397,24 @@ async def test_a_fatal_error_is_reported_once():
 
 async def test_a_member_waiting_for_peers_reports_quarantine():
     created = Cluster(size=3)
-    await created.boot("n1")
+    await created.start_node("n1")
     try:
         await asyncio.sleep(0.3)
         status = created.nodes["n1"].status()
         assert (status.role, status.leader, status.term) == ("quarantined", None, 0)
         assert status.leader_contact_age_s is None
     finally:
-        await created.kill("n1")
+        await created.stop_node("n1")
 
 
 async def test_the_bootstrap_setting_starts_a_cluster_without_the_third_member():
     created = Cluster(size=3)
     try:
-        await created.boot("n1", bootstrap=True)
-        await created.boot("n2")
-        leader = await created.elected()
+        await created.start_node("n1", bootstrap=True)
+        await created.start_node("n2")
+        leader = await created.wait_for_leader()
         assert await leader.propose(b"a") == 1
-        late = await created.boot("n3")
+        late = await created.start_node("n3")
         await until(lambda: late.status().role == "follower")
         assert created.machines["n3"].values == ["a"]
     finally:
@@ -422,15 +422,15 @@ async def test_the_bootstrap_setting_starts_a_cluster_without_the_third_member()
 
 
 async def test_a_large_state_reaches_an_empty_member_in_chunks():
-    async with cluster(compaction_min_entries=20) as nodes:
-        leader = await nodes.elected()
+    async with running_cluster(compaction_min_entries=20) as nodes:
+        leader = await nodes.wait_for_leader()
         for _ in range(30):
             await leader.propose(os.urandom(100_000).hex().encode())
         # Hex compresses to half of its size.
         await until(lambda: leader.status().snapshot_bytes > 1_500_000)
         follower = nodes.followers()[0].config.name
-        await nodes.kill(follower)
-        returned = await nodes.boot(follower)
+        await nodes.stop_node(follower)
+        returned = await nodes.start_node(follower)
         await until(lambda: returned.status().role == "follower")
         await until(lambda: len(nodes.machines[follower].values) == 30)
         assert nodes.machines[follower].values == nodes.machines[leader.config.name].values
@@ -439,8 +439,8 @@ async def test_a_large_state_reaches_an_empty_member_in_chunks():
 
 
 async def test_leader_status_includes_its_peers():
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         await leader.propose(b"a")
         # A placeholder, the leader's no-op and the proposal.
         await until(lambda: {p.match_index for p in leader.status().peers} == {3})
@@ -477,7 +477,7 @@ async def test_leader_status_includes_its_peers():
 def test_invalid_settings_are_rejected_with_a_reason(changes, problem):
     fields = {"name": "n1", "peers": {"n1": "127.0.0.1:1"}, "api_url": "", **changes}
     with pytest.raises(ConsensusError, match=problem):
-        ConsensusNode(ConsensusConfig(**fields), Register(), rng=random.Random(1))
+        ConsensusNode(ConsensusConfig(**fields), ListMachine(), rng=random.Random(1))
 
 
 def test_all_wrong_settings_are_reported_at_once():

@@ -10,7 +10,7 @@ import asyncio
 import pytest
 
 from coordinator.consensus.raft import read_index
-from tests.consensus.cluster import cluster
+from tests.consensus.cluster import running_cluster
 from tests.waiting import until
 
 
@@ -18,8 +18,8 @@ from tests.waiting import until
 async def nodes(monkeypatch):
     """Yield the leader and a follower."""
     monkeypatch.setattr(read_index, "TIMEOUT_S", 30.0)
-    async with cluster() as nodes:
-        leader = await nodes.elected()
+    async with running_cluster() as nodes:
+        leader = await nodes.wait_for_leader()
         for follower in nodes.followers():
             await until(follower.confirm_current)
         yield leader, nodes.followers()[0]

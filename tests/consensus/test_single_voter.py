@@ -6,12 +6,12 @@ not depend on its periodic tick instead.
 
 import asyncio
 
-from tests.consensus.cluster import cluster
+from tests.consensus.cluster import running_cluster
 
 
 async def test_a_single_voter_commits_without_waiting_for_a_tick():
-    async with cluster(size=1) as nodes:
-        leader = await nodes.elected()
+    async with running_cluster(size=1) as nodes:
+        leader = await nodes.wait_for_leader()
         leader._timer.cancel()  # no more ticks
         async with asyncio.timeout(30):
             # The positions of the values.

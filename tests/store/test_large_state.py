@@ -66,7 +66,7 @@ class RecordingMachine(StateMachine):
 class LargeCluster(Cluster):
     """A cluster whose nodes use `RecordingMachine`."""
 
-    async def boot(self, name, **changes):
+    async def start_node(self, name, **changes):
         self.starts += 1
         machine = RecordingMachine()
         node = ConsensusNode(
@@ -110,8 +110,8 @@ async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
     cluster = LargeCluster(compaction_min_entries=60)
     try:
         for name in cluster.addresses:
-            await cluster.boot(name)
-        leader = await cluster.elected()
+            await cluster.start_node(name)
+        leader = await cluster.wait_for_leader()
         await fill(leader)
         writes = []
         writing = asyncio.create_task(write_forever(leader, writes))
@@ -119,8 +119,8 @@ async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
         await until(lambda: leader.status().snapshot_bytes, within_s=30.0)
         # A follower restarts empty and catches up from that snapshot.
         name = cluster.followers()[0].config.name
-        await cluster.kill(name)
-        fresh = await cluster.boot(name)
+        await cluster.stop_node(name)
+        fresh = await cluster.start_node(name)
         await until(lambda: fresh.status().role == "follower", within_s=30.0)
         # Writes still commit afterwards.
         before = len(writes)

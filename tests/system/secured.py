@@ -7,8 +7,7 @@ import sys
 
 import aiohttp
 
-from tests.consensus.certs import make_certs
-from tests.rig.nodes import Nodes
+from tests.rig.nodes import Nodes, make_certificates
 
 API_NAME = "localhost"
 PROGRAM_TIMEOUT_S = 50
@@ -36,7 +35,7 @@ class SecuredNodes(Nodes):
         self.tokens = folder / "tokens.toml"
         self.secrets = {}  # the token by label
         self.lines = {}  # the entry of the tokens file by label
-        self.certs = make_certs(folder / "certs", *self.names, API_NAME)
+        self.certs = make_certificates(folder / "certs", *self.names, API_NAME)
         self.api = {
             name: url.replace("http://127.0.0.1", f"https://{API_NAME}")
             for name, url in self.api.items()

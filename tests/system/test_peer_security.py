@@ -10,8 +10,7 @@ import signal
 
 import pytest
 
-from tests.consensus.certs import make_certs
-from tests.rig.nodes import Nodes
+from tests.rig.nodes import Nodes, make_certificates
 from tests.rig.processes import Processes
 from tests.waiting import until
 
@@ -49,7 +48,7 @@ async def response_to(address, data):
 async def test_tls_cluster_serves_ignores_plaintext_peers_and_renews_certificates(
     tmp_path,
 ):
-    make_certs(tmp_path / "certs", "n1", "n2", "n3")
+    make_certificates(tmp_path / "certs", "n1", "n2", "n3")
     async with Processes(tmp_path) as processes:
         nodes = SecuredNodes(tmp_path, processes)
         try:
@@ -58,7 +57,7 @@ async def test_tls_cluster_serves_ignores_plaintext_peers_and_renews_certificate
             # A peer without TLS, here sending the start of a pickle, is disconnected unanswered.
             for address in nodes.raft.values():
                 assert await response_to(address, b"\x80\x04\x95" + b"x" * 200) == b""
-            make_certs(tmp_path / "certs", "n1", "n2", "n3")  # renews them
+            make_certificates(tmp_path / "certs", "n1", "n2", "n3")  # renews them
             for name in nodes.names:
                 processes.send(name, signal.SIGHUP)
                 log = tmp_path / f"{name}.log"
@@ -74,7 +73,7 @@ async def test_tls_cluster_serves_ignores_plaintext_peers_and_renews_certificate
 
 
 async def test_node_refuses_to_start_if_others_can_read_its_key(tmp_path):
-    make_certs(tmp_path / "certs", "n1")
+    make_certificates(tmp_path / "certs", "n1")
     (tmp_path / "certs" / "n1.key").chmod(0o644)
     async with Processes(tmp_path) as processes:
         nodes = SecuredNodes(tmp_path, processes, size=1)

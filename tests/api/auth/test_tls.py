@@ -31,8 +31,9 @@ from coordinator.node import Node, StartError
 from shard_coordinator import Operator, errors
 from tests.api.keys import Keys
 from tests.api.nodes import running
-from tests.consensus.certs import copy_of, make_certs
+from tests.consensus.certs import copy_certificates
 from tests.ports import free_ports
+from tests.rig.nodes import make_certificates
 from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
@@ -73,14 +74,14 @@ def tls_nodes(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
 def certificate_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a CA, its server and client certificates, and one certificate from an unknown CA."""
     folder = tmp_path_factory.mktemp("certs")
-    make_certs(folder, "localhost", "router.example", "nobody.example", "boss.example")
-    make_certs(folder / "foreign", "router.example")
+    make_certificates(folder, "localhost", "router.example", "nobody.example", "boss.example")
+    make_certificates(folder / "foreign", "router.example")
     return folder
 
 
 @pytest.fixture
 def folder(certificate_dir: Path, tmp_path: Path) -> Path:
-    return copy_of(certificate_dir, tmp_path)
+    return copy_certificates(certificate_dir, tmp_path)
 
 
 @contextlib.asynccontextmanager
@@ -130,7 +131,7 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             await open_reader.readuntil(b"ok\n")
             before = await asyncio.to_thread(get_certificate_serial, port)
             # Renew the certificate while that connection is open.
-            make_certs(folder, "localhost")
+            make_certificates(folder, "localhost")
             node.reload()
             await until(lambda: asyncio.to_thread(lambda: get_certificate_serial(port) != before))
             assert await get_status(node, session) == 200
@@ -343,7 +344,7 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
 async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
     folder: Path, caplog: pytest.LogCaptureFixture, days: int, left_days: float
 ):
-    make_certs(folder, "localhost", days=days)
+    make_certificates(folder, "localhost", days=days)
     keys = Keys(folder, eye={"role": "metrics"})
     async with running(*tls_nodes(folder)) as (node,), tls_client(folder) as session:
         url = f"{node.settings.api_url}/metrics"
@@ -361,7 +362,7 @@ async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
 
 
 def test_expired_certificate_is_reported(folder: Path):
-    make_certs(folder, "localhost", days=0)
+    make_certificates(folder, "localhost", days=0)
     (settings,) = tls_nodes(folder)
     ends_at_s = read_tls(settings).ends_at_s
     assert ends_at_s is not None
@@ -387,7 +388,7 @@ async def test_errors_name_the_invalid_file(
 
 
 async def test_kit_reports_an_untrusted_certificate(folder: Path):
-    make_certs(folder, "localhost")
+    make_certificates(folder, "localhost")
     Keys(folder, eye={"role": "viewer"})
     async with running(*tls_nodes(folder)) as (node,):
         async with Operator([node.settings.api_url], timeout_s=1.0) as operator:

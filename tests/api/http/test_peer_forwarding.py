@@ -21,7 +21,7 @@ from coordinator.api.http.forward import HOP_HEADER, Forwarder
 from tests.api.auth.test_tls import tls_client, tls_nodes, wait_for_namespace
 from tests.api.keys import Keys
 from tests.api.nodes import api_client, ready, running, settings_of
-from tests.consensus.certs import make_certs
+from tests.rig.nodes import make_certificates
 from tests.waiting import until
 
 
@@ -203,7 +203,7 @@ async def test_a_tls_request_is_not_sent_over_a_plaintext_link(api_partition):
 
 @pytest.mark.long
 async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
-    make_certs(tmp_path, "localhost", "n1", "n2", "n3")
+    make_certificates(tmp_path, "localhost", "n1", "n2", "n3")
     keys = Keys(tmp_path, boss={"role": "operator"})
 
     def with_peer_tls(settings):

@@ -21,7 +21,7 @@ from coordinator.consensus import ConsensusError, Membership, NotLeader, Outcome
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.storage.disk import JournalRefused
 from coordinator.consensus.storage.journal import CHUNK_BYTES, DELETES_PER_STEP_MAX, Journal
-from tests.consensus.cluster import Cluster, cluster
+from tests.consensus.cluster import Cluster, running_cluster
 from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, PowerCut, SimDisk
 
@@ -572,22 +572,22 @@ def test_nothing_is_persisted_without_a_storage_directory():
 
 
 async def test_a_single_node_recovers_its_state(tmp_path):
-    async with cluster(size=1, storage_dir=str(tmp_path)) as nodes:
-        node = await nodes.elected()
+    async with running_cluster(size=1, storage_dir=str(tmp_path)) as nodes:
+        node = await nodes.wait_for_leader()
         node.set_cluster_id("c1")  # synced in the next step
         for number in range(3):
             await node.propose(f"v{number}".encode())
-        await nodes.kill("n1")
-        await nodes.boot("n1")
-        restarted = await nodes.elected()
+        await nodes.stop_node("n1")
+        await nodes.start_node("n1")
+        restarted = await nodes.wait_for_leader()
         assert await restarted.propose(b"v3") == 4  # the fourth value
         assert nodes.machines["n1"].values == ["v0", "v1", "v2", "v3"]
         assert (restarted.status().storage, restarted.status().cluster_id) == ("journal", "c1")
 
 
 async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_path):
-    async with cluster(size=1, storage_dir=str(tmp_path)) as nodes:
-        node = await nodes.elected()
+    async with running_cluster(size=1, storage_dir=str(tmp_path)) as nodes:
+        node = await nodes.wait_for_leader()
         database = node._raft.engine.log._disk._db
         database.execute("pragma query_only = on")  # writes now fail, as on a full disk
         with pytest.raises(OutcomeUnknown):
@@ -598,7 +598,7 @@ async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_pat
         with pytest.raises(NotLeader):
             await node.confirm_leadership()
         database.execute("pragma query_only = off")
-        await nodes.elected()
+        await nodes.wait_for_leader()
         assert node.status().disk_fault is None
         assert nodes.machines["n1"].values == ["x"]  # the unknown outcome was a late commit
 
@@ -606,4 +606,4 @@ async def test_a_node_whose_disk_fills_up_says_that_outcomes_are_unknown(tmp_pat
 async def test_an_unusable_directory_fails_at_construction(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConsensusError, match="cannot be used"):
-        await Cluster(size=1, storage_dir=str(tmp_path / "file")).boot("n1")
+        await Cluster(size=1, storage_dir=str(tmp_path / "file")).start_node("n1")

@@ -22,7 +22,7 @@ from coordinator.consensus.base.adapter import (
 )
 from coordinator.consensus.patches.engine import GROUP_WAIT_S
 from coordinator.consensus.patches.limits import APPEND_ENTRIES_MAX, APPENDS_PER_STEP_MAX
-from tests.consensus.cluster import Register
+from tests.consensus.cluster import ListMachine
 from tests.consensus.harness import Harness, entry
 from tests.consensus.patches.test_replication import send_snapshot, snapshot
 from tests.consensus.snapshots import encode_snapshot
@@ -66,7 +66,7 @@ def test_the_log_size_is_correct_after_any_truncation():
 # total-apply: an exception in `apply` becomes the result of its entry.
 
 
-class FailingMachine(Register):
+class FailingMachine(ListMachine):
     def apply(self, index, payload):
         if payload == b"poison":
             raise ZeroDivisionError("poison")

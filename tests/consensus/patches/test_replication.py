@@ -19,7 +19,7 @@ from coordinator.consensus import ConsensusConfig
 from coordinator.consensus.base.adapter import SUCCESS, Member
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.raft.member import RaftMember
-from tests.consensus.cluster import Register
+from tests.consensus.cluster import ListMachine
 from tests.consensus.harness import Harness, entry
 from tests.consensus.snapshots import encode_snapshot
 
@@ -114,7 +114,7 @@ def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, is_lea
     names = [f"n{number}" for number in range(1, 6)]
     raft = RaftMember(
         ConsensusConfig(name="n1", peers={name: f"{name}:1" for name in names}, api_url=""),
-        Register(),
+        ListMachine(),
         [patch() for patch in PATCHES if patch.name not in {"quarantine", "pre-vote", *without}],
         rng=random.Random(1),
         clock=itertools.count(100.0, 1e-4).__next__,

@@ -218,15 +218,15 @@ async def movable_cluster(size=3, **settings):
     created = MovableCluster(size, **settings)
     try:
         for name in created.addresses:
-            await created.boot(name)
-        await created.elected()
+            await created.start_node(name)
+        await created.wait_for_leader()
         yield created
     finally:
         await asyncio.gather(*(node.stop() for node in created.nodes.values()))
 
 
 async def make_leader(nodes, name):
-    leader = await nodes.elected()
+    leader = await nodes.wait_for_leader()
     if leader.config.name != name:
         await leader.transfer_leadership(name)
         await until(lambda: nodes.leader() is nodes.nodes[name])
@@ -260,11 +260,11 @@ async def test_a_member_is_replaced_at_a_new_address_under_load_without_a_failed
         await make_leader(nodes, "n2")
         async with continuous_writes(nodes.nodes["n2"]) as write_count:
             await until(lambda: write_count[0] > 50)
-            await nodes.kill(replaced)
+            await nodes.stop_node(replaced)
             address = nodes.move(replaced)
             for node in nodes.nodes.values():  # as the replicated state machine would
                 node.set_address(replaced, address, revision=7)
-            await nodes.boot(replaced)
+            await nodes.start_node(replaced)
             await until(lambda: nodes.nodes[replaced].status().role == "follower")
             at = write_count[0]
             await until(lambda: write_count[0] > at + 50)
@@ -279,23 +279,23 @@ async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_addr
     created = MovableCluster(size=3)
     try:
         for name in created.addresses:
-            await created.boot(name, storage_dir=str(tmp_path / name))
+            await created.start_node(name, storage_dir=str(tmp_path / name))
         await make_leader(created, "n2")
         await created.nodes["n2"].propose(b"before")
-        await created.kill("n1")
+        await created.stop_node("n1")
         address = created.move("n1")
         for node in created.nodes.values():
             node.set_address("n1", address, revision=7)
-        await created.boot("n1", storage_dir=str(tmp_path / "n1-anew"))
+        await created.start_node("n1", storage_dir=str(tmp_path / "n1-anew"))
         await until(lambda: created.nodes["n1"].status().role == "follower")
         await created.nodes["n2"].propose(b"after")
         await until(lambda: created.machines["n1"].values == ["before", "after"])
         # The others restart from their journals, whose address overrides their peer tables.
         for name in ("n2", "n3"):
-            await created.kill(name)
-            await created.boot(name, storage_dir=str(tmp_path / name))
+            await created.stop_node(name)
+            await created.start_node(name, storage_dir=str(tmp_path / name))
             await until(lambda name=name: "n1" in created.nodes[name]._links.up)
-        leader = await created.elected()
+        leader = await created.wait_for_leader()
         await leader.propose(b"at last")
     finally:
         await asyncio.gather(*(node.stop() for node in created.nodes.values()))
@@ -305,26 +305,26 @@ async def test_a_node_with_an_old_table_learns_from_a_peer_where_a_member_is():
     """n1 has moved. n3, which dials it, restarts empty with an outdated peer table."""
     async with movable_cluster() as nodes:
         await make_leader(nodes, "n2")
-        await nodes.kill("n1")
+        await nodes.stop_node("n1")
         address = nodes.move("n1")
         for node in nodes.nodes.values():
             node.set_address("n1", address, revision=7)
-        await nodes.boot("n1")
+        await nodes.start_node("n1")
         await until(lambda: nodes.nodes["n1"].status().role == "follower")
-        await nodes.kill("n3")
+        await nodes.stop_node("n3")
         assert nodes.tables["n3"]["n1"] != address
-        returned = await nodes.boot("n3")
+        returned = await nodes.start_node("n3")
         await until(lambda: returned.status().role == "follower")
         assert {peer.name for peer in returned.status().peers if peer.connected} == {"n1", "n2"}
 
 
 async def test_an_already_linked_node_is_notified_of_a_move():
     async with movable_cluster() as nodes:
-        await nodes.kill("n1")
+        await nodes.stop_node("n1")
         address = nodes.move("n1")
         nodes.nodes["n2"].set_address("n1", address, revision=7)
         await until(lambda: nodes.nodes["n3"]._links.addresses.lookup("n1") == address)
-        await nodes.boot("n1")
+        await nodes.start_node("n1")
         await until(lambda: "n1" in nodes.nodes["n3"]._links.up)
 
 
@@ -343,7 +343,7 @@ async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
         await nodes.nodes["n2"].propose(b"x")
         del nodes.nodes["n3"]
         try:
-            await nodes.boot("n3")  # while the old process still runs
+            await nodes.start_node("n3")  # while the old process still runs
             await until(lambda: nodes.nodes["n3"].status().role == "follower")
             assert not old_node.status().has_quorum
         finally:
@@ -391,15 +391,15 @@ async def test_a_hello_can_announce_its_own_move():
 
 async def test_the_journal_stores_member_moves(tmp_path):
     created = Cluster(size=3, storage_dir=str(tmp_path / "n1"))
-    await created.boot("n1")
+    await created.start_node("n1")
     created.nodes["n1"].set_address("n3", "127.0.0.1:9", revision=7)
     await until(lambda: created.nodes["n1"]._raft.engine.log.notes.get("moved"))
     await asyncio.sleep(0.1)
-    await created.kill("n1")
-    restarted = await created.boot("n1")
+    await created.stop_node("n1")
+    restarted = await created.start_node("n1")
     assert json.loads(restarted._raft.engine.log.notes["moved"]) == {"n3": [7, "127.0.0.1:9"]}
     assert restarted._links.addresses.lookup("n3") == "127.0.0.1:9"
-    await created.kill("n1")
+    await created.stop_node("n1")
 
 
 async def test_the_listen_address_may_differ_from_the_advertised_one():
@@ -407,9 +407,9 @@ async def test_the_listen_address_may_differ_from_the_advertised_one():
     port = created.addresses["n1"].rpartition(":")[2]
     created.addresses["n1"] = f"localhost:{port}"
     try:
-        await created.boot("n1", raft_bind=f"127.0.0.1:{port}")
-        await created.boot("n2")
-        await created.elected()
+        await created.start_node("n1", raft_bind=f"127.0.0.1:{port}")
+        await created.start_node("n2")
+        await created.wait_for_leader()
     finally:
         await asyncio.gather(*(node.stop() for node in created.nodes.values()))
     # The rule that plaintext needs loopback applies to the listen address.

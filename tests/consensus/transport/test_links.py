@@ -30,7 +30,7 @@ from coordinator.consensus.transport.handshake import (
     encode_hello,
 )
 from coordinator.runtime.addresses import is_loopback, split_address_lenient
-from tests.consensus.cluster import Cluster, Register, cluster
+from tests.consensus.cluster import Cluster, ListMachine, running_cluster
 from tests.ports import free_ports
 from tests.waiting import until
 
@@ -42,10 +42,10 @@ async def lone_member(node_class=ConsensusNode, **settings):
     """n1 of three, the others played by the test."""
     created = Cluster(size=3, node_class=node_class, **settings)
     try:
-        await created.boot("n1")
+        await created.start_node("n1")
         yield created
     finally:
-        await created.kill("n1")
+        await created.stop_node("n1")
 
 
 async def connect(nodes, name="n1"):
@@ -331,7 +331,7 @@ def test_a_hello_of_another_format_is_rejected_with_both_versions():
 @pytest.mark.parametrize("address", ["10.0.0.1:7071", "0.0.0.0:7071", "example.org:7071"])
 async def test_a_plaintext_port_off_loopback_is_refused_at_the_start(address):
     config = ConsensusConfig(name="n1", peers={"n1": address}, api_url="")
-    node = ConsensusNode(config, Register(), rng=random.Random(1))
+    node = ConsensusNode(config, ListMachine(), rng=random.Random(1))
     with pytest.raises(ConsensusError, match="not on loopback"):
         await node.start()
 
@@ -341,10 +341,10 @@ async def test_insecure_allows_a_port_off_loopback():
     (_, port) = split_address_lenient(created.addresses["n1"])
     created.addresses["n1"] = f"0.0.0.0:{port}"
     try:
-        await created.boot("n1")
-        await created.elected()
+        await created.start_node("n1")
+        await created.wait_for_leader()
     finally:
-        await created.kill("n1")
+        await created.stop_node("n1")
 
 
 @pytest.mark.parametrize(
@@ -373,11 +373,11 @@ def test_addresses_have_a_host_and_a_port():
 
 
 async def test_links_reconnect_after_the_listener_restarts():
-    async with cluster() as c:
-        await c.elected()
-        await c.kill("n1")
+    async with running_cluster() as c:
+        await c.wait_for_leader()
+        await c.stop_node("n1")
         await asyncio.sleep(0.3)
-        returned = await c.boot("n1")
+        returned = await c.start_node("n1")
         await until(lambda: sum(p.connected for p in returned.status().peers) == 2, 3.0)
 
 

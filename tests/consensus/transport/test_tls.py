@@ -6,7 +6,8 @@ connects to it. `certs` is a private copy of the cluster's certificates, and `fo
 of another CA.
 
 `client_context(folder, name)` is a TLS client with that node's certificate, or with none if the
-name is left out. `files_of` returns a node's certificate settings, and `make_certs` issues new
+name is left out. `peer_certificates` returns a node's certificate settings, and
+`make_certificates` issues new
 certificates. `framed` adds the length prefix of a message. The last tests run handshakes in memory:
 a session's `receive` returns (plaintext, bytes to send back) or raises `Untrusted`, whose
 `response` is the TLS alert to send. Its `names` are those in the peer's verified certificate.
@@ -41,10 +42,11 @@ from coordinator.consensus.transport.tls import (
     TlsSession,
     Untrusted,
 )
-from tests.consensus.certs import client_context, copy_of, files_of, make_certs
-from tests.consensus.cluster import Cluster, Register
+from tests.consensus.certs import client_context, copy_certificates, peer_certificates
+from tests.consensus.cluster import Cluster, ListMachine
 from tests.consensus.transport.test_links import connect, framed, read_frame, read_until_closed
 from tests.fuzz.corpus import mutated
+from tests.rig.nodes import make_certificates
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
@@ -54,14 +56,14 @@ pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs t
 def shared_certs(tmp_path_factory):
     """Certificates for members n1 to n3, non-member n9, and a second CA."""
     root = tmp_path_factory.mktemp("certs")
-    make_certs(root / "own", "n1", "n2", "n3", "n9")
-    make_certs(root / "foreign", "n1", "n2")
+    make_certificates(root / "own", "n1", "n2", "n3", "n9")
+    make_certificates(root / "foreign", "n1", "n2")
     return root
 
 
 @pytest.fixture
 def certs(shared_certs, tmp_path):
-    return copy_of(shared_certs / "own", tmp_path / "own")
+    return copy_certificates(shared_certs / "own", tmp_path / "own")
 
 
 @pytest.fixture
@@ -77,7 +79,9 @@ class TlsCluster(Cluster):
         self.folder = folder
 
     def config(self, name, **changes):
-        return super().config(name, **{"certificates": files_of(self.folder, name), **changes})
+        return super().config(
+            name, **{"certificates": peer_certificates(self.folder, name), **changes}
+        )
 
 
 @contextlib.asynccontextmanager
@@ -85,10 +89,10 @@ async def lone_member(folder, **settings):
     """n1 of three with its certificate, the others played by the test."""
     nodes = TlsCluster(folder, **settings)
     try:
-        await nodes.boot("n1")
+        await nodes.start_node("n1")
         yield nodes
     finally:
-        await nodes.kill("n1")
+        await nodes.stop_node("n1")
 
 
 async def connect_with(nodes, context):
@@ -120,8 +124,8 @@ def test_a_cluster_under_tls_commits_large_and_small_entries(run, certs):
         nodes = TlsCluster(certs)
         try:
             for name in nodes.addresses:
-                await nodes.boot(name)
-            leader = await nodes.elected()
+                await nodes.start_node(name)
+            leader = await nodes.wait_for_leader()
             # Around the TLS record size of 16 KiB, and the largest entry.
             sizes = (1, 16_383, 16_384, 16_385, 1 << 20)
             for position, size in enumerate(sizes, 1):
@@ -131,8 +135,8 @@ def test_a_cluster_under_tls_commits_large_and_small_entries(run, certs):
             links = [link for node in nodes.nodes.values() for link in node._links.up.values()]
             assert len(links) == 6  # both ends of three links
             assert {link._session._tls.version() for link in links} == {"TLSv1.3"}
-            await nodes.kill("n1")
-            await nodes.boot("n1")
+            await nodes.stop_node("n1")
+            await nodes.start_node("n1")
             await until(lambda: len(nodes.machines["n1"].values) == 205)
         finally:
             await asyncio.gather(*(node.stop() for node in nodes.nodes.values()))
@@ -234,28 +238,28 @@ async def test_a_dialler_sends_no_hello_to_the_wrong_member(certs, caplog):
     host, port = nodes.addresses["n1"].split(":")
     server = await asyncio.start_server(answer, host, int(port), ssl=impostor)
     try:
-        await nodes.boot("n2")
+        await nodes.start_node("n2")
         await until(lambda: len(received) > 1)
         assert set(received) == {b""}
         assert "its certificate is for n3, not for n1" in caplog.text
         assert nodes.nodes["n2"]._links.up == {}
     finally:
-        await nodes.kill("n2")
+        await nodes.stop_node("n2")
         server.close()
         await server.wait_closed()
 
 
 async def test_a_dialler_is_told_why_its_certificate_was_refused(certs, foreign, caplog):
     """n2 has a certificate of another CA, but trusts both."""
-    mixed = copy_of(certs, certs.parent / "mixed")
+    mixed = copy_certificates(certs, certs.parent / "mixed")
     for end in ("pem", "key"):
         shutil.copy(foreign / f"n2.{end}", mixed / f"n2.{end}")
     both = (certs / "ca.pem").read_bytes() + (foreign / "ca.pem").read_bytes()
     (mixed / "ca.pem").write_bytes(both)
     nodes = TlsCluster(certs)
     try:
-        await nodes.boot("n1")
-        await nodes.boot("n2", certificates=files_of(mixed, "n2"))
+        await nodes.start_node("n1")
+        await nodes.start_node("n2", certificates=peer_certificates(mixed, "n2"))
         await until(lambda: "TLS failed: tlsv1 alert unknown ca" in caplog.text)
         assert "certificate refused: " in caplog.text
         assert nodes.nodes["n1"]._links.up == {}
@@ -266,9 +270,9 @@ async def test_a_dialler_is_told_why_its_certificate_was_refused(certs, foreign,
 async def test_members_with_and_without_tls_do_not_link(certs):
     nodes = TlsCluster(certs)
     try:
-        await nodes.boot("n1")
-        await nodes.boot("n2", certificates=None)
-        await nodes.boot("n3", certificates=None)
+        await nodes.start_node("n1")
+        await nodes.start_node("n2", certificates=None)
+        await nodes.start_node("n3", certificates=None)
         await until(lambda: "n2" in nodes.nodes["n3"]._links.up)
         await asyncio.sleep(0.5)
         assert nodes.nodes["n1"]._links.up == {}
@@ -301,9 +305,9 @@ async def test_the_oldest_unfinished_handshake_is_evicted_so_members_can_connect
 async def test_a_port_off_loopback_needs_no_insecure_setting_under_tls(certs):
     nodes = TlsCluster(certs, size=1)
     nodes.addresses["n1"] = nodes.addresses["n1"].replace("127.0.0.1", "0.0.0.0")
-    await nodes.boot("n1")
-    await nodes.elected()
-    await nodes.kill("n1")
+    await nodes.start_node("n1")
+    await nodes.wait_for_leader()
+    await nodes.stop_node("n1")
 
 
 # Certificates that change.
@@ -345,7 +349,7 @@ async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(ce
         pings = asyncio.create_task(keep_link_alive())
         old_serial = await presented_serial(nodes)
         assert old_serial == await asyncio.to_thread(serial_of, certs, "n1")
-        await asyncio.to_thread(make_certs, certs, "n1")
+        await asyncio.to_thread(make_certificates, certs, "n1")
         renewed = await asyncio.to_thread(serial_of, certs, "n1")
         assert renewed != old_serial
 
@@ -359,7 +363,7 @@ async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(ce
 
 
 async def test_a_half_renewed_certificate_is_not_used_until_complete(certs, caplog):
-    new = make_certs(copy_of(certs, certs.parent / "new"), "n1")
+    new = make_certificates(copy_certificates(certs, certs.parent / "new"), "n1")
     async with lone_member(certs) as nodes:
         old_serial = serial_of(certs, "n1")
         shutil.copy(new / "n1.key", certs / "n1.key")
@@ -379,12 +383,12 @@ async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
     async def try_to_commit():
         # The leader steps down if the link takes longer to return than its fallback timeout.
         with contextlib.suppress(NotLeader, OutcomeUnknown):
-            return await (await nodes.elected()).propose(b"x")
+            return await (await nodes.wait_for_leader()).propose(b"x")
 
     try:
-        await nodes.boot("n1")
-        await nodes.boot("n2")
-        await nodes.elected()
+        await nodes.start_node("n1")
+        await nodes.start_node("n2")
+        await nodes.wait_for_leader()
         (certs / "ca.pem").write_bytes(own + (foreign / "ca.pem").read_bytes())
         for node in nodes.nodes.values():
             node.refresh_certificates()
@@ -402,7 +406,7 @@ async def test_a_ca_is_replaced_while_both_are_trusted(certs, foreign):
 
 
 def unusable_certificates(certs, problem):
-    own = files_of(certs, "n1")
+    own = peer_certificates(certs, "n1")
     match problem:
         case "readable key":
             Path(own.private_key).chmod(0o640)
@@ -415,9 +419,9 @@ def unusable_certificates(certs, problem):
         case "another ca":
             shutil.copy(certs.parent / "foreign.pem", own.ca)
         case "another name":
-            return files_of(certs, "n2")
+            return peer_certificates(certs, "n2")
         case "expired":
-            make_certs(certs, "n1", days=-1)
+            make_certificates(certs, "n1", days=-1)
         case "password":
             subprocess.run(
                 ["openssl", "ec", "-in", own.private_key, "-aes256", "-passout", "pass:x",  # noqa: S607
@@ -449,23 +453,23 @@ async def test_unusable_certificates_prevent_startup(certs, foreign, problem, ex
         api_url="",
         certificates=unusable_certificates(certs, problem),
     )
-    node = ConsensusNode(config, Register(), rng=random.Random(1))
+    node = ConsensusNode(config, ListMachine(), rng=random.Random(1))
     with pytest.raises(ConsensusError, match=expected):
         await node.start()
 
 
 def test_a_member_may_have_another_name_in_its_certificate(certs):
     # n1 uses n9's certificate, and the settings give its certificate name as "N9". Case is ignored.
-    certificates = Certificates(files_of(certs, "n9", n1="N9"), "n1")
+    certificates = Certificates(peer_certificates(certs, "n9", n1="N9"), "n1")
     assert certificates.name_of("n1") == "n9"
     assert certificates.name_of("n2") == "n2"
     with pytest.raises(CertificatesRefused, match="needs DNS:other"):
-        Certificates(files_of(certs, "n9", n1="other"), "n1")
+        Certificates(peer_certificates(certs, "n9", n1="other"), "n1")
 
 
 def test_an_expiring_certificate_is_logged_daily(certs, caplog):
     now = [0.0]
-    certificates = Certificates(files_of(certs, "n1"), "n1", wall=lambda: now[0])
+    certificates = Certificates(peer_certificates(certs, "n1"), "n1", wall=lambda: now[0])
     certificates.refresh()
     assert "certificate_ends" not in caplog.text
     now[0] = certificates.expires_at_s - 3 * 86_400
@@ -479,7 +483,7 @@ def test_an_expiring_certificate_is_logged_daily(certs, caplog):
 
 
 def test_garbage_gets_no_response_and_a_client_without_a_certificate_gets_an_alert(certs):
-    certificates = Certificates(files_of(certs, "n1"), "n1")
+    certificates = Certificates(peer_certificates(certs, "n1"), "n1")
     with pytest.raises(Untrusted) as raised:
         certificates.session(is_server=True).receive(b"x" * 100)
     assert raised.value.response == b""
@@ -498,7 +502,7 @@ def test_garbage_gets_no_response_and_a_client_without_a_certificate_gets_an_ale
 
 @pytest.fixture(scope="session")
 def n1_certificates(shared_certs):
-    return Certificates(files_of(shared_certs / "own", "n1"), "n1")
+    return Certificates(peer_certificates(shared_certs / "own", "n1"), "n1")
 
 
 @settings(max_examples=200, deadline=None, derandomize=True, database=None)
