@@ -29,7 +29,7 @@ from coordinator.core.rules import expiry
 from coordinator.leader import divergence
 from coordinator.store.codec import FORMATS, Formats
 from tests.api.nodes import api_client
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.store.encoding import encode_entry
 from tests.test_upgrade import ALL_COMMANDS, Fleet, have_same_state
 from tests.waiting import until
@@ -130,7 +130,7 @@ class Cluster(Fleet):
     async def check(self):
         """Run `shardctl cluster check`."""
         url = self.settings["n1"].api_url
-        return await asyncio.to_thread(run, "--endpoints", url, "cluster", "check")
+        return await asyncio.to_thread(run_shardctl, "--endpoints", url, "cluster", "check")
 
     async def status_of(self, name, path):
         return (await self.request(name, "GET", path)).status

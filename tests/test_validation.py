@@ -33,7 +33,7 @@ from coordinator.validation import validate
 from shard_coordinator import Operator, errors
 from shard_coordinator._support import token_file
 from tests.api.nodes import running
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, serving
 from tests.ports import free_ports
 from tests.system.secured import run_program
@@ -122,7 +122,7 @@ def check(monkeypatch, capsys):
 async def cluster_check(node):
     access = ("--ca-file", "clients/api-ca.pem", "--token-file", "clients/operator.token")
     arguments = ("--endpoints", node.settings.api_url, *access, "cluster", "check")
-    return await asyncio.to_thread(run, *arguments)
+    return await asyncio.to_thread(run_shardctl, *arguments)
 
 
 @contextlib.asynccontextmanager
@@ -349,7 +349,7 @@ async def test_cluster_check_says_why_a_node_gave_no_status():
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
         async with serving(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
             arguments = ("--endpoints", other.url, "--ca-file", "clients/api-ca.pem")
-            result = await asyncio.to_thread(run, *arguments, "cluster", "check")
+            result = await asyncio.to_thread(run_shardctl, *arguments, "cluster", "check")
     assert result.status == 1
     assert "no status from n1" in result.out
     assert "certificate has expired" in result.out
@@ -366,7 +366,9 @@ async def test_cluster_check_names_a_node_whose_tokens_file_differs():
     # One scripted endpoint answers as each node in turn, like a load balancer.
     views = [ok({"node": n, "leader": "a", "nodes": nodes, "tokens_id": ids[n]}) for n in ids]
     async with serving(*views) as balancer:
-        result = await asyncio.to_thread(run, "--endpoints", balancer.url, "cluster", "check")
+        result = await asyncio.to_thread(
+            run_shardctl, "--endpoints", balancer.url, "cluster", "check"
+        )
     assert result.status == 1
     assert "list different tokens: a, c versus b;" in result.out
 

@@ -9,12 +9,12 @@ import click
 
 from shard_coordinator.cli.commands import root
 
-# The type of the captured stdout and stderr. A test can patch it to `Terminal`.
-Stream = io.StringIO
+# The type of the captured stdout and stderr. A test can patch it to `FakeTerminal`.
+OutputStream = io.StringIO
 
 
 @dataclass(frozen=True)
-class Run:
+class CommandResult:
     """The exit status and output of a command."""
 
     status: int
@@ -30,28 +30,28 @@ class Run:
         return self.out.splitlines()
 
 
-def run(*arguments):
+def run_shardctl(*arguments):
     """Run `shardctl`, and assert that it prints no traceback."""
-    out, err = Stream(), Stream()
+    out, err = OutputStream(), OutputStream()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         status = root.run(list(arguments))
     assert "Traceback" not in err.getvalue()
-    return Run(status, out.getvalue(), err.getvalue())
+    return CommandResult(status, out.getvalue(), err.getvalue())
 
 
-def commands(group=root.shardctl, path=()):
+def commands_by_name(group=root.shardctl, path=()):
     """Return every `shardctl` command by its full name, such as "shard list"."""
     by_path = {}
     for name, command in group.commands.items():
         if isinstance(command, click.Group):
-            by_path |= commands(command, (*path, name))
+            by_path |= commands_by_name(command, (*path, name))
         else:
             by_path[" ".join((*path, name))] = command
     return by_path
 
 
-class Terminal(io.StringIO):
-    """A stream that claims to be a terminal."""
+class FakeTerminal(io.StringIO):
+    """A stream that claims to be a terminal. As stdin, its text is what the user types."""
 
     def isatty(self) -> bool:
         return True

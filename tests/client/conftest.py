@@ -17,7 +17,7 @@ from coordinator.node import Node
 from shard_coordinator import Operator
 from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.testing.virtual_time import VirtualTime
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.client.fleet import CallbackLog
 from tests.clock import StallFreeClock
 from tests.ports import free_port
@@ -146,6 +146,6 @@ def shardctl(cluster, namespace):
 
     async def call(*arguments):
         common = ("--endpoints", ",".join(cluster.endpoints), "-n", namespace)
-        return await asyncio.to_thread(run, *common, *arguments)
+        return await asyncio.to_thread(run_shardctl, *common, *arguments)
 
     return call

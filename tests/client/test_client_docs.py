@@ -244,7 +244,7 @@ async def shell(cluster):
         ):
             command, *args = shlex.split(line, comments=True)
             assert command == "shardctl"
-            result = await asyncio.to_thread(cli_run.run, *args)
+            result = await asyncio.to_thread(cli_run.run_shardctl, *args)
             assert result.status == 0, result.err
             printed += result.out
         return printed

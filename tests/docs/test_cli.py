@@ -11,7 +11,7 @@ import textwrap
 import click
 
 from shard_coordinator.cli.commands.root import shardctl
-from tests.client.cli_run import commands
+from tests.client.cli_run import commands_by_name
 from tests.docs.pages import ROOT
 from tests.docs.test_commands import SUBCOMMANDS, node_parser
 
@@ -58,7 +58,7 @@ def click_row(command, paths):
 def render_shardctl():
     """Yield the table of global options, the help's epilog and the table of commands."""
     paths = {}
-    for path, command in commands().items():
+    for path, command in commands_by_name().items():
         paths.setdefault(command, []).append(path)
     context = click.Context(shardctl)
     yield table("Option", [option.get_help_record(context) for option in shardctl.params])

@@ -12,7 +12,7 @@ import signal
 import pytest
 
 from shard_coordinator import Operator
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.client.fleet import CallbackLog
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
@@ -51,7 +51,7 @@ async def serving(nodes):
 
 async def shardctl(nodes, *arguments):
     result = await asyncio.to_thread(
-        run, "cluster", *arguments, "--endpoints", ",".join(nodes.urls)
+        run_shardctl, "cluster", *arguments, "--endpoints", ",".join(nodes.urls)
     )
     assert result.status == 0, result
 

@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.demo.ownership import epoch_faults, overlaps
 from shard_coordinator._support.clock import lease_now_s
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.system.running import running
 
 LEASE_S = 3.0
@@ -24,7 +24,7 @@ GAUGE = 'shard_coordinator_mass_failure{namespace="flights"}'
 
 async def shardctl(fleet, *args):
     common = ("--endpoints", ",".join(fleet.nodes.urls), "-n", "flights")
-    return await asyncio.to_thread(run, *common, *args)
+    return await asyncio.to_thread(run_shardctl, *common, *args)
 
 
 async def gauges(fleet):

@@ -5,7 +5,8 @@ proxy, under the path prefix /shards. Its namespace "jobs" has `on_lease_loss = 
 executor that reaches no quorum keeps its shards after its lease ends.
 
 Clients are created without endpoints or a token, because the fixture sets those in the environment.
-`run` runs shardctl. A node throttles an address after `STRIKES_MAX` rejections in a minute.
+`run_shardctl` runs shardctl. A node throttles an address after `STRIKES_MAX` rejections in a
+minute.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ from coordinator.api.server.throttle import STRIKES_MAX
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from tests.api.keys import Keys
 from tests.api.nodes import running, settings_of
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 from tests.waiting import until
 from tests.windows import close_window
@@ -126,7 +127,9 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
         for key in ("plain", "a/b//c", "50% ü?#"):
             assert (await router.lookup(key)).key == key
         await until(lambda: len(router) == len(executor.running()) == 3)
-        assert (await asyncio.to_thread(run, "cluster", "check")).out.startswith("OK: 3 nodes")
+        assert (await asyncio.to_thread(run_shardctl, "cluster", "check")).out.startswith(
+            "OK: 3 nodes"
+        )
     async with site.browser() as session, session.get(site.url) as page:
         # The dashboard's links to its assets resolve under the prefix.
         assets = re.findall(r'(?:src|href)="([^"]*assets/[^"]+)"', await page.text())

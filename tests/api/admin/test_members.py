@@ -22,7 +22,7 @@ from coordinator.process import Reloader, StartOptions
 from coordinator.runtime.systemd import Notifier
 from shard_coordinator import Operator, errors
 from tests.api.nodes import running, settings_of
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -107,7 +107,9 @@ async def test_two_destroyed_nodes_of_five_are_removed_in_format_1(tmp_path):
 
 async def shardctl(node, *arguments):
     """Run `shardctl cluster ARGUMENTS` against the node."""
-    return await asyncio.to_thread(run, "--endpoints", node.settings.api_url, "cluster", *arguments)
+    return await asyncio.to_thread(
+        run_shardctl, "--endpoints", node.settings.api_url, "cluster", *arguments
+    )
 
 
 async def stop_member(leader, node):
@@ -189,7 +191,7 @@ async def test_clients_do_not_mistake_a_node_of_another_cluster_for_a_member(tmp
 
         # `cluster check` fails if its endpoints belong to two clusters.
         urls = f"{second.settings.api_url},{other.settings.api_url}"
-        result = await asyncio.to_thread(run, "--endpoints", urls, "cluster", "check")
+        result = await asyncio.to_thread(run_shardctl, "--endpoints", urls, "cluster", "check")
         assert result.status == 1
         assert "is not a node of the cluster that this client reached first" in result.out
         # The operator learns all members. Then a node of another cluster takes its endpoint.
@@ -210,7 +212,9 @@ async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
     # Restart the cluster's only node from its disk, and wait until the hold has begun.
     async with running(node.settings) as (node,):
         await until(lambda: node.leader.is_leading and node.leader.restart.hold_ends)
-        result = await asyncio.to_thread(run, "--endpoints", node.settings.api_url, "status")
+        result = await asyncio.to_thread(
+            run_shardctl, "--endpoints", node.settings.api_url, "status"
+        )
         assert "test: All nodes restarted, so starts, moves and drains wait" in result.out
         assert (await shardctl(node, "check")).status == 0
 

@@ -2,8 +2,8 @@
 
 The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
 `serving` replaces that node with a server that returns the given responses in order.
-`Terminal(text)` is a terminal on which the user types `text`, and `events list --orders` lists only
-operator actions.
+`FakeTerminal(text)` is a terminal on which the user types `text`, and `events list --orders` lists
+only operator actions.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
 (`err`). `callback_log.executor(..., "e1")` is a real executor on the host "host-e1", and its
@@ -23,7 +23,7 @@ from shard_coordinator import Operator
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import waits
 from shard_coordinator.cli.session import Session, Settings, with_watch
-from tests.client.cli_run import Terminal, run
+from tests.client.cli_run import FakeTerminal, run_shardctl
 from tests.client.fleet import CallbackLog
 from tests.client.scripted import ok, problem, serving
 from tests.waiting import until
@@ -44,13 +44,13 @@ async def test_undo_of_the_latest_action_requires_confirmation(
         # The action is described with its reason and its author, here the client's address.
         assert "shard_pinned of a to e1 (wrong), by 127.0.0.1" in unconfirmed.err
         # A declined prompt and a dry run both leave the pin in place.
-        monkeypatch.setattr("sys.stdin", Terminal("no\n"))
+        monkeypatch.setattr("sys.stdin", FakeTerminal("no\n"))
         assert (await shardctl("undo")).status == cli_errors.USAGE
         preview = await shardctl("undo", "--dry-run")
         assert (preview.status, "would undo event" in preview.err) == (0, True)
         assert (await operator.shard(namespace, "a")).pinned == "e1"
         # Typing "undo" confirms.
-        monkeypatch.setattr("sys.stdin", Terminal("undo\n"))
+        monkeypatch.setattr("sys.stdin", FakeTerminal("undo\n"))
         result = await shardctl("undo", "--reason", "it was the other one")
         assert result.status == 0
         assert re.search(r"undid event \d+; recorded as event \d+: shard_unpinned of a", result.err)
@@ -85,7 +85,7 @@ async def test_undo_does_not_skip_an_irreversible_action():
     }
     async with serving(ok(page)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "undo", "--yes")
-        result = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run_shardctl, *arguments)
     assert result.status == cli_errors.CONFLICT
     assert "executor_evicted of e1, by me" in result.err
 
@@ -177,7 +177,7 @@ async def test_wait_exits_with_a_conflict_if_the_move_is_cancelled():
         ok(releasing), ok(releasing), problem(503, "no_leader"), ok(unmoved)
     ) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
-        result = await asyncio.to_thread(run, *arguments, "--wait")
+        result = await asyncio.to_thread(run_shardctl, *arguments, "--wait")
     assert result.status == cli_errors.CONFLICT
     assert "a did not move to e2: it is owned on e1" in result.err
 
@@ -187,7 +187,7 @@ async def test_wait_succeeds_if_the_shard_moves_again_immediately():
     moving_again = {"key": "a", "state": "releasing", "executor": "e2", "next": "e3"}
     async with serving(ok(releasing), ok(moving_again)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
-        moved = await asyncio.to_thread(run, *arguments, "--wait")
+        moved = await asyncio.to_thread(run_shardctl, *arguments, "--wait")
     assert moved.status == 0
     assert "1 of 1 moved" in moved.err
 
@@ -204,7 +204,7 @@ async def test_inspect_lists_executors_that_are_ruled_out_for_the_same_reason_on
     view = {"key": "a", "state": "owned", "executor": "e1", "why_here": "it had no owner"}
     async with serving(ok(view | {"why_not_there": others})) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "inspect", "a")
-        result = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run_shardctl, *arguments)
     why_not_lines = [" ".join(line.split()) for line in result.lines if line.startswith("WHY-NOT ")]
     assert why_not_lines == [
         "WHY-NOT e2, e4: it rests",
@@ -222,7 +222,7 @@ async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     async with serving(ok(releasing)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
-        result = await asyncio.to_thread(run, *arguments, "--wait")
+        result = await asyncio.to_thread(run_shardctl, *arguments, "--wait")
     assert result.status == cli_errors.INTERRUPTED
     assert "move of a to e2 continues; follow it with `shardctl -n jobs shard show a`" in result.err
 
@@ -231,7 +231,7 @@ async def test_a_wait_for_a_move_times_out():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     async with serving(*(ok(releasing) for _ in range(9))) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
-        late = await asyncio.to_thread(run, *arguments, "--wait", "--timeout", "100ms")
+        late = await asyncio.to_thread(run_shardctl, *arguments, "--wait", "--timeout", "100ms")
     assert late.status == cli_errors.WAIT_TIMED_OUT
     assert "move of a to e2 continues" in late.err
 
@@ -300,7 +300,7 @@ async def test_the_at_option_shows_a_past_owner_and_events_are_filtered_by_host_
 
 
 async def test_progress_bar_does_not_interpret_a_key_as_markup(shardctl, monkeypatch):
-    monkeypatch.setattr("tests.client.cli_run.Stream", Terminal)
+    monkeypatch.setattr("tests.client.cli_run.OutputStream", FakeTerminal)
     await shardctl("shard", "declare", "[/a]")
     result = await shardctl("shard", "drain", "[/a]", "--reason", "x", "--wait")
     assert result.status == 0
@@ -328,6 +328,6 @@ async def test_a_host_without_executors_gets_a_warning(shardctl, cluster, namesp
 async def test_a_cordon_succeeds_even_if_the_executors_cannot_be_listed():
     async with serving(ok({"host": "h1"}), problem(403, "forbidden")) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "executor", "cordon", "--host", "h1")
-        result = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run_shardctl, *arguments)
     assert result.status == 0
     assert "could not list the executors on host 'h1'" in result.err

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from coordinator.config.settings import StorageSettings
 from shard_coordinator import Executor, Operator, errors
 from tests.api.nodes import running, settings_of
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, serving
 from tests.ports import free_port
 from tests.waiting import until
 
 
 async def check(url):
-    return await asyncio.to_thread(run, "--endpoints", url, "cluster", "check")
+    return await asyncio.to_thread(run_shardctl, "--endpoints", url, "cluster", "check")
 
 
 @pytest.mark.long
@@ -61,7 +61,9 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
             assert result.status == 1
             for text in ("missing namespaces: jobs", "namespace create", "storage.dir"):
                 assert text in result.out
-        outcome = [await asyncio.to_thread(run, "--endpoints", url, "status") for url in urls]
+        outcome = [
+            await asyncio.to_thread(run_shardctl, "--endpoints", url, "status") for url in urls
+        ]
         assert any("missing namespaces: jobs" in result.out for result in outcome)
         await operator.create_namespace("jobs")
         assert (await check(urls[0])).status == 0

@@ -5,8 +5,8 @@ The `shardctl` fixture runs the command against a real node, in a namespace of t
 give the response that a test needs, `serving` returns it.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
-(`err`). `Terminal(text)` is a terminal on which the user types `text`. `events list --orders` lists
-only operator actions, and `shard drain` parks a shard. The namespace has balancing off.
+(`err`). `FakeTerminal(text)` is a terminal on which the user types `text`. `events list --orders`
+lists only operator actions, and `shard drain` parks a shard. The namespace has balancing off.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ import pytest
 
 from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
-from tests.client.cli_run import Terminal, run
+from tests.client.cli_run import FakeTerminal, run_shardctl
 from tests.client.scripted import ok, problem, serving
 from tests.ports import free_port
 from tests.waiting import until
@@ -60,10 +60,10 @@ async def test_delete_requires_yes_without_a_terminal(shardctl, namespace, monke
 
 async def test_a_deletion_is_confirmed_by_typing_the_name(shardctl, monkeypatch):
     await shardctl("namespace", "create", "grid", "--shard-count", "8")
-    monkeypatch.setattr("sys.stdin", Terminal("gird\n"))
+    monkeypatch.setattr("sys.stdin", FakeTerminal("gird\n"))
     assert (await shardctl("namespace", "delete", "grid")).status == cli_errors.USAGE
     assert (await shardctl("namespace", "show", "grid")).status == 0
-    monkeypatch.setattr("sys.stdin", Terminal("grid\n"))
+    monkeypatch.setattr("sys.stdin", FakeTerminal("grid\n"))
     assert (await shardctl("namespace", "delete", "grid")).status == 0
 
 
@@ -174,7 +174,7 @@ async def test_an_interrupted_wait_reports_that_the_drain_continues(
 async def test_a_terminal_shows_a_drain_progress_bar(
     shardctl, callback_log, cluster, namespace, monkeypatch
 ):
-    monkeypatch.setattr("tests.client.cli_run.Stream", Terminal)
+    monkeypatch.setattr("tests.client.cli_run.OutputStream", FakeTerminal)
     await shardctl("shard", "declare", "a")
     first = callback_log.executor(cluster.endpoints, namespace, "e1")
     async with first, callback_log.executor(cluster.endpoints, namespace, "e2"):
@@ -444,7 +444,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
             "--reason",
             "x",
         )
-        result = await asyncio.to_thread(run, *arguments, "--yes")
+        result = await asyncio.to_thread(run_shardctl, *arguments, "--yes")
     assert result.err == "failing over 3 unresponsive executors in jobs\n"
     # It needs a reason, and supports a dry run.
     assert (await shardctl("mass-failure", "proceed")).status == cli_errors.USAGE
@@ -454,7 +454,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     alarm = {"namespace": "jobs", "alarm": "mass_failure", "state": "holding", "since": "2026"}
     body = {"cluster_id": "c", "leader": "n1", "term": 3, "nodes": [], "alarms": [alarm]}
     async with serving(ok(body)) as node:
-        check = await asyncio.to_thread(run, "--endpoints", node.url, "cluster", "check")
+        check = await asyncio.to_thread(run_shardctl, "--endpoints", node.url, "cluster", "check")
     assert check.status == 1  # WARNING
     assert check.out == (
         "WARNING: mass_failure in jobs: many executors are unresponsive and failover is paused;"
@@ -465,7 +465,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
 async def test_check_is_critical_when_no_node_responds():
     closed_url = f"http://127.0.0.1:{free_port()}"
     arguments = ("--endpoints", closed_url, "--request-timeout", "0.2", "cluster", "check")
-    result = await asyncio.to_thread(run, *arguments)
+    result = await asyncio.to_thread(run_shardctl, *arguments)
     assert result.status == 2
     assert result.out.startswith("CRITICAL")
 
@@ -479,8 +479,8 @@ async def test_the_environment_supplies_defaults_for_flags(
     monkeypatch.setenv("SHARDCTL_ENDPOINTS", f" {cluster.endpoints[0]} ,")
     monkeypatch.setenv("SHARDCTL_NAMESPACE", namespace)
     monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(token))
-    assert (await asyncio.to_thread(run, "shard", "list")).status == 0
-    other = await asyncio.to_thread(run, "shard", "list", "-n", "other")
+    assert (await asyncio.to_thread(run_shardctl, "shard", "list")).status == 0
+    other = await asyncio.to_thread(run_shardctl, "shard", "list", "-n", "other")
     assert other.status == cli_errors.NOT_FOUND
 
 
@@ -490,7 +490,7 @@ async def test_the_token_from_the_token_file_is_sent(tmp_path):
     token.chmod(0o600)
     async with serving(problem(403, "forbidden")) as node:
         arguments = ("--endpoints", node.url, "--token-file", str(token), "namespace", "list")
-        result = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run_shardctl, *arguments)
     assert node.header("Authorization") == ["Bearer secret"]
     assert result.status == cli_errors.REFUSED
     assert "secret" not in result.err

@@ -5,8 +5,8 @@ that fails midway says how far it got. The `shardctl` fixture runs the command a
 in a namespace of the test's own.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
-(`err`). `CallbackLog().executor` is a real executor. `Terminal(text)` is a terminal on which the
-user types `text`. The namespace has a lease of 1.5 s and balancing off, and the cluster has one
+(`err`). `CallbackLog().executor` is a real executor. `FakeTerminal(text)` is a terminal on which
+the user types `text`. The namespace has a lease of 1.5 s and balancing off, and the cluster has one
 node. `backup abandon` ends an unfinished restore.
 """
 
@@ -24,7 +24,7 @@ from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.transfer import operations
 from tests.api.nodes import running, settings_of
 from tests.client import cli_run
-from tests.client.cli.test_actions import Terminal
+from tests.client.cli_run import FakeTerminal
 from tests.client.fleet import CallbackLog
 from tests.waiting import until
 
@@ -167,7 +167,7 @@ async def test_only_a_terminal_asks_before_a_destructive_restore(
 ):
     await add_pool_after_backup(shardctl, tmp_path)
     if typed is not None:
-        monkeypatch.setattr("sys.stdin", Terminal(typed))
+        monkeypatch.setattr("sys.stdin", FakeTerminal(typed))
     result = await restore(*options)
     assert result.status == status
     # The destructive step is printed exactly once, whether or not the command asks.
@@ -186,7 +186,7 @@ async def test_a_restore_is_refused_if_the_namespace_changes_during_the_prompt(
         return "restore"
 
     await add_pool_after_backup(shardctl, tmp_path)
-    monkeypatch.setattr("sys.stdin", Terminal())
+    monkeypatch.setattr("sys.stdin", FakeTerminal())
     monkeypatch.setattr("click.prompt", change_policy_and_confirm)
     result = await restore()
     assert (result.status, "nothing was changed" in result.err) == (cli_errors.CONFLICT, True)
@@ -260,7 +260,7 @@ async def test_a_terminal_gets_no_control_characters(shardctl, monkeypatch, comm
     await shardctl("shard", "drain", "a", "--reason", "x\x1b]0;title\x07\x9b2J")
     # A pipe gets the control character unchanged, and a terminal gets it escaped.
     assert "\x9b" in (await shardctl("shard", *command.split())).out
-    monkeypatch.setattr(cli_run, "Stream", Terminal)
+    monkeypatch.setattr(cli_run, "OutputStream", FakeTerminal)
     out = (await shardctl("shard", *command.split())).out
     assert "\\u009b2J" in out
     assert out.replace("\n", "").lstrip("\ufeff").isprintable()
@@ -300,6 +300,6 @@ async def test_a_warning_arrives_intact_through_the_leader_and_through_followers
         for node_settings in settings:
             args = ("-n", "jobs", "executor", "undrain", "--zone", "zoë, 1%")
             result = await asyncio.to_thread(
-                cli_run.run, "--endpoints", node_settings.api_url, *args
+                cli_run.run_shardctl, "--endpoints", node_settings.api_url, *args
             )
             assert "warning: zone zoë, 1% had no drain of its own" in warnings(result)

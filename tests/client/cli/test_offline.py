@@ -10,7 +10,7 @@ from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
 from shard_coordinator.cli.commands.namespaces import parse_policy
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 
 
@@ -45,22 +45,24 @@ def test_set_options_nest_at_dots_and_their_values_are_parsed_as_json():
     ],
 )
 def test_wrong_usage_is_one_line_and_status_2(arguments):
-    result = run(*arguments)
+    result = run_shardctl(*arguments)
     assert result.status == cli_errors.USAGE
     assert result.err.count("\n") == 1
     assert result.out == ""
 
 
 def test_a_global_option_may_follow_the_command():
-    result = run("profile", "-ojson", "show", "--request-timeout", "1m30s", "--endpoints=a").json
+    result = run_shardctl(
+        "profile", "-ojson", "show", "--request-timeout", "1m30s", "--endpoints=a"
+    ).json
     assert (result["request_timeout"]["value"], result["endpoints"]["value"]) == (90, "a")
-    assert "'--profile' requires an argument" in run("cluster", "status", "--profile").err
-    assert run("--version").out == f"shardctl {run('version').out}"
-    assert "No such option" in run("cluster", "status", "--unknown").err
+    assert "'--profile' requires an argument" in run_shardctl("cluster", "status", "--profile").err
+    assert run_shardctl("--version").out == f"shardctl {run_shardctl('version').out}"
+    assert "No such option" in run_shardctl("cluster", "status", "--unknown").err
 
 
 def test_group_without_a_subcommand_prints_help():
-    result = run("executor")
+    result = run_shardctl("executor")
     assert result.status == cli_errors.USAGE
     assert "cordon" in result.out + result.err
 
@@ -146,5 +148,5 @@ def test_a_profile_file_may_deviate_from_strict_toml(tmp_path, monkeypatch):
     # CR line ends, a dash in a key, an unquoted duration, and other capitalisation.
     text = '[profiles.a]\rrequest-timeout = 1m\rno_header = True\routput = "JSON"'
     (tmp_path / "config.toml").write_text(text)
-    result = run("profile", "show", "--profile", "a").json
+    result = run_shardctl("profile", "show", "--profile", "a").json
     assert (result["request_timeout"]["value"], result["no_header"]["value"]) == (60, True)

@@ -1,7 +1,8 @@
 """`shardctl` profiles, completion, time parsing, exit codes and raw JSON output.
 
-A *profile* is a named set of default options in `config.toml`. No test needs a real node: `run`
-calls `shardctl` in this process, and `serving` is a server that returns the given responses.
+A *profile* is a named set of default options in `config.toml`. No test needs a real node:
+`run_shardctl` calls `shardctl` in this process, and `serving` is a server that returns the given
+responses.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from aiohttp import web
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.commands import root
 from shard_coordinator.cli.times import TIMESTAMP, parse_time
-from tests.client.cli_run import Terminal, commands, run
+from tests.client.cli_run import FakeTerminal, commands_by_name, run_shardctl
 from tests.client.scripted import ok, problem, serving
 
 ZONE = timezone(timedelta(hours=2))
@@ -76,7 +77,7 @@ async def test_each_error_class_has_its_exit_status(http_status, reason, status)
     async with serving(problem(http_status, reason)) as node:
         timeout = "0.3" if is_tried_again else "20"
         arguments = ("--endpoints", node.url, "--request-timeout", timeout, "namespace", "list")
-        result = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run_shardctl, *arguments)
     assert (result.status, result.out, result.err.count("\n")) == (status, "", 1)
     # Only an error that is not retried has to be named in the message.
     assert is_tried_again or reason in result.err
@@ -85,7 +86,7 @@ async def test_each_error_class_has_its_exit_status(http_status, reason, status)
 async def test_non_coordinator_response_exits_as_unreachable():
     async with serving(lambda _: web.Response(text="<html>")) as node:
         arguments = ("--endpoints", node.url, "--request-timeout", "0.3", "namespace", "list")
-        result = await asyncio.to_thread(run, *arguments)
+        result = await asyncio.to_thread(run_shardctl, *arguments)
     assert (result.status, result.err.count("\n")) == (cli_errors.UNREACHABLE, 1)
 
 
@@ -114,7 +115,7 @@ output = "json"
 
 def resolved_settings(*arguments):
     """Return the (value, origin) of each setting that `shardctl` would use with these options."""
-    result = run("-o", "json", *arguments, "profile", "show", "--origin")
+    result = run_shardctl("-o", "json", *arguments, "profile", "show", "--origin")
     return {name: (row["value"], row["origin"]) for name, row in result.json.items()}
 
 
@@ -134,20 +135,20 @@ def test_precedence_of_flag_environment_and_profile(write_config, monkeypatch):
 
 def test_profile_selection_persists(write_config):
     write_config(TWO_PROFILES)
-    listed = run("profile", "list")
+    listed = run_shardctl("profile", "list")
     assert [line.split() for line in listed.lines] == [
         ["PROFILE", "ENDPOINTS"],
         ["here", "http://127.0.0.1:7070"],
         ["prod", "http://10.0.0.1:7070,http://10.0.0.2:7070"],
     ]
-    assert run("profile", "use", "prod").status == 0
+    assert run_shardctl("profile", "use", "prod").status == 0
     assert resolved_settings()["namespace"] == ("orders", "profile")
-    assert run("profile", "list").lines[2].startswith("*")  # marks "prod" as current
-    plain = run("profile", "show")
+    assert run_shardctl("profile", "list").lines[2].startswith("*")  # marks "prod" as current
+    plain = run_shardctl("profile", "show")
     assert ["namespace", "orders"] in [line.split() for line in plain.lines]
-    assert run("profile", "use", "-").status == 0  # selects none
+    assert run_shardctl("profile", "use", "-").status == 0  # selects none
     assert resolved_settings()["namespace"] == (None, "default")
-    assert run("profile", "use", "nothing").status == cli_errors.USAGE
+    assert run_shardctl("profile", "use", "nothing").status == cli_errors.USAGE
 
 
 @pytest.mark.parametrize(
@@ -165,7 +166,7 @@ def test_profile_selection_persists(write_config):
 )
 def test_invalid_profile_file_gives_a_one_line_error(write_config, text, message):
     write_config(text)
-    result = run("--profile", "prod", "profile", "show")
+    result = run_shardctl("--profile", "prod", "profile", "show")
     assert result.status == cli_errors.USAGE
     assert message in result.err
     assert result.err.count("\n") == 1
@@ -173,8 +174,8 @@ def test_invalid_profile_file_gives_a_one_line_error(write_config, text, message
 
 @pytest.mark.usefixtures("write_config")
 def test_without_a_file_there_is_no_profile():
-    assert run("profile", "list").out == ""
-    assert run("--profile", "prod", "profile", "list").status == cli_errors.USAGE
+    assert run_shardctl("profile", "list").out == ""
+    assert run_shardctl("--profile", "prod", "profile", "list").status == cli_errors.USAGE
 
 
 def test_config_directory_follows_xdg(monkeypatch, tmp_path):
@@ -185,12 +186,12 @@ def test_config_directory_follows_xdg(monkeypatch, tmp_path):
     assert resolved_settings("--profile", "prod")["namespace"] == ("orders", "profile")
     monkeypatch.delenv("XDG_CONFIG_HOME")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    assert run("profile", "list").out == ""
+    assert run_shardctl("profile", "list").out == ""
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_each_shell_gets_a_completion_script(shell):
-    script = run("completion", shell)
+    script = run_shardctl("completion", shell)
     assert script.status == 0
     assert f"_SHARDCTL_COMPLETE={shell}_complete" in script.out
     if shell == "bash":
@@ -254,7 +255,7 @@ async def test_json_output_is_the_unmodified_response(arguments, field):
     body = response_body(arguments.split()[0], field)
     async with serving(lambda _: web.Response(body=body, content_type="application/json")) as node:
         common = ("--endpoints", node.url, "-n", "jobs", "-o", "json")
-        result = await asyncio.to_thread(run, *common, *arguments.split())
+        result = await asyncio.to_thread(run_shardctl, *common, *arguments.split())
     assert result.status == 0, result.err
     assert result.out.encode() == body
 
@@ -265,10 +266,12 @@ def test_raw_json_test_covers_every_read_command():
     # Every command that changes the cluster has `--dry-run`.
     write_commands = {
         path
-        for path, command in commands().items()
+        for path, command in commands_by_name().items()
         if any(option.name == "dry_run" for option in command.params)
     }
-    asks_no_node = {path for path in commands() if path.split()[0] in {"profile", "completion"}}
+    asks_no_node = {
+        path for path in commands_by_name() if path.split()[0] in {"profile", "completion"}
+    }
     others = {
         "backup save",
         "backup verify",
@@ -283,14 +286,14 @@ def test_raw_json_test_covers_every_read_command():
         "watch",
         "version",
     }
-    assert set(commands()) == read | write_commands | asks_no_node | others
+    assert set(commands_by_name()) == read | write_commands | asks_no_node | others
 
 
 async def test_json_ends_with_a_newline_on_a_terminal(monkeypatch):
-    monkeypatch.setattr("tests.client.cli_run.Stream", Terminal)
+    monkeypatch.setattr("tests.client.cli_run.OutputStream", FakeTerminal)
     async with serving(ok({"namespaces": []})) as node:
         arguments = ("--endpoints", node.url, "-o", "json", "namespace", "list")
-        listed = await asyncio.to_thread(run, *arguments)
+        listed = await asyncio.to_thread(run_shardctl, *arguments)
     assert listed.out == '{"namespaces": []}\n'
 
 
@@ -299,7 +302,7 @@ def test_profile_files_may_have_a_byte_order_mark(write_config):
     (directory / "current").write_text("prod\r\n", encoding="utf-8-sig")
     assert resolved_settings()["namespace"] == ("orders", "profile")
     (directory / "config.toml").write_text(TWO_PROFILES, encoding="utf-16")
-    assert "save the file as UTF-8" in run("profile", "show").err
+    assert "save the file as UTF-8" in run_shardctl("profile", "show").err
 
 
 def test_profile_values_are_read_like_flags(write_config, monkeypatch):
@@ -314,7 +317,7 @@ def test_profile_values_are_read_like_flags(write_config, monkeypatch):
         2.0,
     ]
     assert resolved_settings("--profile", "c")["no_header"] == (True, "profile")
-    assert run("profile", "list").lines[2].split() == ["b", "7070"]
+    assert run_shardctl("profile", "list").lines[2].split() == ["b", "7070"]
 
 
 def test_local_times_use_the_utc_offset_of_their_date(monkeypatch):

@@ -28,7 +28,7 @@ from coordinator.core.model.shard import Fate
 from shard_coordinator import Operator
 from shard_coordinator.errors import IncarnationClosed
 from tests.api.nodes import running
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.client.fleet import CallbackLog
 from tests.client.sessions.commands import KEYS, NAMESPACES, POLICY_VALUES, SERVED, ZONES
 from tests.ports import free_ports
@@ -145,7 +145,7 @@ class SessionCluster:
         """Run a `shardctl` command line with the token of `role`."""
         access = f"--ca-file cluster/clients/api-ca.pem --token-file cluster/clients/{role}.token"
         line = f"--endpoints {','.join(self.endpoints)} --request-timeout 30 {access} {line}"
-        return await asyncio.to_thread(run, *line.split())
+        return await asyncio.to_thread(run_shardctl, *line.split())
 
     @staticmethod
     def write(file, text):

@@ -103,8 +103,8 @@ class Step:
 
     name: str
     plan: Plan
-    dry_run: cli_run.Run | None
-    result: cli_run.Run
+    dry_run: cli_run.CommandResult | None
+    result: cli_run.CommandResult
     before: dict
     after: dict
     placement: dict
@@ -222,7 +222,7 @@ class Session:
         before, placement, events = cluster.facts(), cluster.placement(), cluster.action_event_ids()
         files, logged = read_files(cluster.files), len(log)
         dry_run = None
-        if any(option.name == "dry_run" for option in cli_run.commands()[name].params):
+        if any(option.name == "dry_run" for option in cli_run.commands_by_name()[name].params):
             dry_run = await cluster.shardctl(f"{line} --dry-run")
             await cluster.settle()
             assert (cluster.facts(), cluster.action_event_ids()) == (before, events), (

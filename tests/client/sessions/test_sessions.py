@@ -23,7 +23,7 @@ READ_ONLY = {
 
 
 def test_sessions_use_every_command_that_is_not_read_only():
-    everything = cli_run.commands()
+    everything = cli_run.commands_by_name()
     changing = {command for command in everything.values() if command.name not in READ_ONLY}
     assert changing == {everything[name] for name in COMMANDS}
 

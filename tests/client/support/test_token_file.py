@@ -7,7 +7,7 @@ new token, the last accepted one is used for 10 s. The `path` fixture is a file 
 
 `serving(...)` starts a server that gives the listed responses in order and repeats the last: `ok`
 is a success and `problem` an API error. `node.header(name)` lists that header of every request.
-`run(...)` runs `shardctl`, and returns its exit `status` and its stderr, `err`.
+`run_shardctl(...)` runs `shardctl`, and returns its exit `status` and its stderr, `err`.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ import pytest
 from shard_coordinator import Executor, Operator, Router, blocking, errors
 from shard_coordinator._support.token_file import CHECK_INTERVAL_S, TokenFile, TokenFileError
 from shard_coordinator.connection import Connection
-from tests.client.cli_run import run
+from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, problem, serving
 
 NAMESPACES = {"namespaces": []}
@@ -162,8 +162,8 @@ async def test_shardctl_prefers_a_token_file_to_the_token_in_the_environment(pat
     monkeypatch.setenv("SHARDCTL_TOKEN", "from-environment")
     async with serving(problem(401, "unauthenticated")) as node:
         args = ("--endpoints", node.url, "namespace", "list")
-        result = await asyncio.to_thread(run, *args)
-        await asyncio.to_thread(run, "--token-file", str(path), *args)
+        result = await asyncio.to_thread(run_shardctl, *args)
+        await asyncio.to_thread(run_shardctl, "--token-file", str(path), *args)
     assert node.header("Authorization")[0] == "Bearer from-environment"
     assert set(node.header("Authorization")[1:]) == {"Bearer first"}
     # The error says where the rejected token came from, without showing it.
@@ -183,7 +183,7 @@ async def test_shardctl_prefers_a_token_file_to_the_token_in_the_environment(pat
 def test_shardctl_says_which_file_is_wrong(path, argv, expected):
     path.chmod(0o666)
     argv = [str(path) if args == "TOKEN" else args for args in argv]
-    result = run(*argv, "namespace", "list")
+    result = run_shardctl(*argv, "namespace", "list")
     assert result.status == 2
     assert expected in result.err
 

@@ -29,7 +29,7 @@ from coordinator.core.planner import RejectionRule
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.holds import list_holds, remedy, why_no_rebalance
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
-from tests.client.cli_run import commands
+from tests.client.cli_run import commands_by_name
 from tests.core.builders import pin
 from tests.core.controller_world import WALL_MS, World, quick_policy, settled
 
@@ -54,7 +54,9 @@ def check_remedy(reason):
     """Assert that the `shardctl` commands and options in a hold's advice exist."""
     for line in re.findall(r"`shardctl (?:-n jobs )?(.*?)`", remedy("jobs", reason)):
         group, verb, *rest = shlex.split(line)
-        options = {name for param in commands()[f"{group} {verb}"].params for name in param.opts}
+        options = {
+            name for param in commands_by_name()[f"{group} {verb}"].params for name in param.opts
+        }
         assert {word for word in rest if word.startswith("--")} <= options
 
 
