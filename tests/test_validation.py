@@ -34,7 +34,7 @@ from shard_coordinator import Operator, errors
 from shard_coordinator._support import token_file
 from tests.api.nodes import running
 from tests.client.cli_run import run_shardctl
-from tests.client.scripted import ok, serving
+from tests.client.scripted import ok, scripted_server
 from tests.ports import free_ports
 from tests.system.secured import run_program
 from tests.waiting import until
@@ -347,7 +347,7 @@ async def test_cluster_check_says_why_a_node_gave_no_status():
     async with running(settings()) as (node,):
         # A scripted node "a" responds, and lists the real n1 as its peer.
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
-        async with serving(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
+        async with scripted_server(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
             arguments = ("--endpoints", other.url, "--ca-file", "clients/api-ca.pem")
             result = await asyncio.to_thread(run_shardctl, *arguments, "cluster", "check")
     assert result.status == 1
@@ -365,7 +365,7 @@ async def test_cluster_check_names_a_node_whose_tokens_file_differs():
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_ports(1)[0]}"} for name in ids]
     # One scripted endpoint answers as each node in turn, like a load balancer.
     views = [ok({"node": n, "leader": "a", "nodes": nodes, "tokens_id": ids[n]}) for n in ids]
-    async with serving(*views) as balancer:
+    async with scripted_server(*views) as balancer:
         result = await asyncio.to_thread(
             run_shardctl, "--endpoints", balancer.url, "cluster", "check"
         )

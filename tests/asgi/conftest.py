@@ -17,7 +17,7 @@ from shard_coordinator import Operator
 from shard_coordinator.asgi import ShardMiddleware, middleware
 from shard_coordinator.asgi.worker import Worker
 from tests.asgi.service import build_app
-from tests.client.conftest import NAMESPACE, Cluster
+from tests.client.cluster import NAMESPACE, InProcessCluster
 from tests.ports import free_port
 from tests.rig.web_servers import run_servers
 from tests.waiting import until
@@ -116,7 +116,7 @@ async def servers(tmp_path):
 @pytest.fixture
 async def fleet(monkeypatch):
     """A running node and a fleet without workers."""
-    cluster = Cluster(1)
+    cluster = InProcessCluster(node_count=1)
     await cluster.start()
     async with Operator(cluster.endpoints) as operator, aiohttp.ClientSession() as http:
         policy = {"lease_ttl_s": 10.0, "handoff": {"release_timeout_s": 30.0}}

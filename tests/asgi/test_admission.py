@@ -12,12 +12,12 @@ import pytest
 from shard_coordinator.asgi.exchange import TimeLimits
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.load import LoadRecorder
-from tests.client.test_shard import granted
+from tests.client.handles import running_shard
 
 
 @pytest.mark.parametrize("is_granted", [True, False])
 async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_granted):
-    shard, handle, _ = granted()  # a running shard and its internal state
+    shard, handle, _ = running_shard()
     shards = LocalShards(
         state=None,
         limits=TimeLimits(finish_timeout_s=None, leave_timeout_s=30.0),

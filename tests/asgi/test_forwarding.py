@@ -29,7 +29,7 @@ from starlette.background import BackgroundTask
 
 from shard_coordinator import Misdirected
 from shard_coordinator.asgi import ShardMiddleware
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 pytestmark = pytest.mark.long

@@ -22,7 +22,7 @@ from fastapi import HTTPException
 from shard_coordinator.asgi import Reject, ShardMiddleware
 from shard_coordinator.asgi.rejection import as_rejection
 from shard_coordinator.transfer.records import ShardRecord
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 

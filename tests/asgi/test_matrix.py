@@ -23,7 +23,7 @@ import aiohttp
 import pytest
 
 from tests.asgi.counters import read_journal
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.ports import free_port
 from tests.waiting import until
 

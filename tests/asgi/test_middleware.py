@@ -31,7 +31,7 @@ from shard_coordinator import Executor, Misdirected, shard_for
 from shard_coordinator.asgi import exchange, worker
 from shard_coordinator.asgi.identity import Credentials
 from shard_coordinator.asgi.peers import PeerClient
-from tests.client.conftest import NAMESPACE, POLICY, Cluster
+from tests.client.cluster import NAMESPACE, SHORT_LEASE_POLICY, InProcessCluster
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -219,7 +219,7 @@ async def test_a_stalled_event_loop_is_not_an_outage(fleet, monkeypatch):
 async def test_a_worker_started_during_an_outage_keeps_trying(fleet, monkeypatch, caplog):
     await fleet.cluster.stop()
     # The worker points at a node that has not started. Only paths without a key work.
-    late_cluster = Cluster(1)
+    late_cluster = InProcessCluster(node_count=1)
     with monkeypatch.context() as patch:
         patch.setattr(worker, "OUTAGE_S", 0.2)
         await fleet.start("a", endpoints=late_cluster.endpoints, join_timeout_s=0.5, timeout_s=600)
@@ -279,9 +279,9 @@ async def test_a_fixed_namespace_with_a_key_function_and_a_plain_generator(fleet
         yield int(shard.key)
         fleet.events.append("stop")
 
-    policy = POLICY | {"lease_ttl_s": 10.0}
+    policy = SHORT_LEASE_POLICY | {"lease_ttl_s": 10.0}
     await fleet.operator.create_namespace("few", kind="fixed", shard_count=3, policy=policy)
-    await fleet.cluster.close_window("few")
+    await fleet.cluster.close_claim_window("few")
     options = {"namespace": "few", "shard_count": 3, "state": state}
     await fleet.start("a", key=lambda request: int(request.headers["X-User"]), **options)
     # The key function's result, 42, is hashed to a shard. Without the header there is no key.

@@ -13,7 +13,7 @@ import asyncio
 
 import pytest
 
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 pytestmark = pytest.mark.long

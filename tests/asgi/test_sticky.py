@@ -27,7 +27,7 @@ from shard_coordinator.asgi import ShardMiddleware, Sticky
 from shard_coordinator.asgi.sessions import Load
 from shard_coordinator.asgi.sticky import SessionId
 from tests.asgi.service import build_app
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 TAG, OTHER_TAG = "0123456789abcdef", "f" * 16

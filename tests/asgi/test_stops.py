@@ -29,7 +29,7 @@ from shard_coordinator.asgi import ShardMiddleware, exchange, worker
 from shard_coordinator.asgi.listeners import find_listeners
 from shard_coordinator.asgi.signals import ExitSignals
 from tests.asgi.service import build_app
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from shard_coordinator import Executor
 from shard_coordinator.testing.virtual_time import VirtualTime
 from shard_coordinator.transport import Response, TransportFailed
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 
 INTERVAL_S = 0.01
 TTL_S = 10.0
@@ -143,6 +143,6 @@ class FakeCoordinator:
         name = options.pop("name", "e1")
         options.setdefault("rng", random.Random(name))
         callback_log = callback_log or CallbackLog()
-        return callback_log.executor(
+        return callback_log.new_executor(
             ["http://fake"], "jobs", name, transport=self, clock=self.clock, **options
         )

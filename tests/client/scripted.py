@@ -1,5 +1,6 @@
 """HTTP servers with scripted responses, for errors that a healthy node does not produce."""
 
+import inspect
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -8,10 +9,11 @@ from typing import Any
 
 from aiohttp import web
 
-Handler = Callable[[web.Request], web.StreamResponse] | web.Response
+# A handler returns a response, and may be async.
+Handler = Callable[[web.Request], Any]
 
 
-def ok(body: Any, **headers: str) -> Callable[[web.Request], web.Response]:
+def ok(body: Any, **headers: str) -> Handler:
     """Return a handler that responds with 200 and this JSON body. `X_Leader=` sets `X-Leader`."""
     header_values = {name.replace("_", "-"): value for name, value in headers.items()}
     return lambda _: web.Response(
@@ -19,10 +21,8 @@ def ok(body: Any, **headers: str) -> Callable[[web.Request], web.Response]:
     )
 
 
-def problem(
-    status: int, reason: str, *, retry_after: str | None = None, **extra: Any
-) -> Callable[[web.Request], web.Response]:
-    """An error response in the API's problem format."""
+def problem(status: int, reason: str, *, retry_after: str | None = None, **extra: Any) -> Handler:
+    """Return a handler that responds with an error in the API's problem format."""
     body = {"reason": reason, "status": status, "detail": f"because {reason}", **extra}
     headers = {"X-Request-Id": "r-1"} | ({"Retry-After": retry_after} if retry_after else {})
     return lambda _: web.Response(
@@ -35,9 +35,9 @@ def problem(
 
 @dataclass
 class ScriptedServer:
-    """Returns its responses in order, repeats the last, and records the requests."""
+    """Uses one handler per request, in order, and then repeats the last. Records the requests."""
 
-    handlers: list[Callable[[web.Request], Any]]
+    handlers: list[Handler]
     url: str = ""
     requests: list[web.Request] = field(default_factory=list)
     bodies: list[bytes] = field(default_factory=list)
@@ -45,25 +45,25 @@ class ScriptedServer:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         self.bodies.append(await request.read())
         self.requests.append(request)
-        turn = min(len(self.requests), len(self.handlers)) - 1
-        result = self.handlers[turn](request)
-        return await result if hasattr(result, "__await__") else result
+        index = min(len(self.requests), len(self.handlers)) - 1
+        result = self.handlers[index](request)
+        return await result if inspect.isawaitable(result) else result
 
-    def header(self, name: str) -> list[str | None]:
-        """This header of every request so far."""
+    def received_headers(self, name: str) -> list[str | None]:
+        """Return this header's value in each request so far."""
         return [request.headers.get(name) for request in self.requests]
 
 
 @asynccontextmanager
-async def serving(*responses: Callable[[web.Request], Any]) -> AsyncIterator[ScriptedServer]:
-    """A scripted server on a free port of loopback."""
-    script = ScriptedServer(list(responses))
+async def scripted_server(*handlers: Handler) -> AsyncIterator[ScriptedServer]:
+    """Run a `ScriptedServer` on a free loopback port."""
+    server = ScriptedServer(list(handlers))
     app = web.Application()
-    app.router.add_route("*", "/{path:.*}", script.handle)
+    app.router.add_route("*", "/{path:.*}", server.handle)
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
-    script.url = "http://{}:{}".format(*runner.addresses[0][:2])
-    yield script
+    server.url = "http://{}:{}".format(*runner.addresses[0][:2])
+    yield server
     await runner.cleanup()

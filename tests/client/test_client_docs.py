@@ -23,8 +23,8 @@ import shard_coordinator
 from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
-from tests.client.conftest import node_fixture
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
+from tests.client.cluster import session_loop_fixture
 
 PAGE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
 PYTHON = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
@@ -233,7 +233,7 @@ async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
             assert (now.executor, now.address) == (before[key].executor, before[key].address)
 
 
-@node_fixture()
+@session_loop_fixture()
 async def shell(cluster):
     """Run a shell block and return its output."""
 

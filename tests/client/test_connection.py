@@ -1,13 +1,13 @@
 """`Connection`, the kit's HTTP client: choice of node, retries, timeouts and error types.
 
-`serving(...)` starts a real server that gives the listed responses in order and repeats the last;
-`ok` is a success and `problem` an API error. `send` retries until its timeout, and `once` makes one
-attempt. Delays between retries are recorded and skipped.
+`scripted_server(...)` starts a real server that gives the listed responses in order and repeats the
+last; `ok` is a success and `problem` an API error. `send` retries until its timeout, and `once`
+makes one attempt. Delays between retries are recorded and skipped.
 
 `calls` builds the kit's requests. `X_Leader=` sets the header in which a node names the leader, and
 `connection.leader` is the URL that the client believes in. `problem(status, reason)` has the detail
-"because REASON" and the request ID "r-1". `node.header(name)` lists that header of every request
-that the server received.
+"because REASON" and the request ID "r-1". `node.received_headers(name)` lists that header of every
+request that the server received.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from aiohttp import web
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import Connection
 from shard_coordinator.transport import Response, TransportFailed
-from tests.client.scripted import ok, problem, serving
+from tests.client.scripted import ok, problem, scripted_server
 from tests.ports import free_port
 
 NAMESPACES = {"namespaces": [{"namespace": "jobs"}]}
@@ -64,14 +64,14 @@ def dead_url():
 
 async def test_a_response_is_decoded_and_unknown_fields_are_ignored():
     body = {"namespaces": [{"namespace": "jobs", "invented": 1}], "more": True}
-    async with serving(ok(body)) as node, connect(node.url)[0] as connection:
+    async with scripted_server(ok(body)) as node, connect(node.url)[0] as connection:
         result = await connection.send(READ, timeout_s=5)
     assert [view.namespace for view in result.namespaces] == ["jobs"]
-    assert node.header("Authorization") == ["Bearer secret"]
+    assert node.received_headers("Authorization") == ["Bearer secret"]
 
 
 async def test_a_dead_node_is_replaced_by_a_live_one_permanently():
-    async with serving(ok(NAMESPACES)) as node:
+    async with scripted_server(ok(NAMESPACES)) as node:
         connection, waits = connect(dead_url(), node.url)
         async with connection:
             await connection.send(READ, timeout_s=5)
@@ -83,8 +83,8 @@ async def test_a_dead_node_is_replaced_by_a_live_one_permanently():
 
 async def test_writes_go_directly_to_the_known_leader():
     async with (
-        serving(ok({})) as leader,
-        serving(ok(NAMESPACES, X_Leader=leader.url)) as follower,
+        scripted_server(ok({})) as leader,
+        scripted_server(ok(NAMESPACES, X_Leader=leader.url)) as follower,
         connect(follower.url)[0] as connection,
     ):
         await connection.send(calls.cluster(), timeout_s=5)
@@ -96,7 +96,7 @@ async def test_writes_go_directly_to_the_known_leader():
 
 async def test_a_dead_leader_is_forgotten_although_followers_still_name_it():
     dead = dead_url()
-    async with serving(ok(NAMESPACES, X_Leader=dead)) as follower:
+    async with scripted_server(ok(NAMESPACES, X_Leader=dead)) as follower:
         connection, _ = connect(follower.url)
         async with connection:
             await connection.send(calls.cluster(), timeout_s=5)
@@ -111,22 +111,22 @@ async def test_a_dead_leader_is_forgotten_although_followers_still_name_it():
 )
 async def test_transient_errors_are_retried_with_the_same_idempotency_key(status, reason):
     async with (
-        serving(problem(status, reason), problem(status, reason), ok({})) as node,
+        scripted_server(problem(status, reason), problem(status, reason), ok({})) as node,
         connect(node.url)[0] as connection,
     ):
         await connection.send(WRITE, timeout_s=30)
-    keys = node.header("Idempotency-Key")
+    keys = node.received_headers("Idempotency-Key")
     assert len(keys) == 3
     assert len(set(keys)) == 1
     assert keys[0]
 
 
 async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
-    async with serving(ok({})) as node, connect(node.url)[0] as connection:
+    async with scripted_server(ok({})) as node, connect(node.url)[0] as connection:
         await connection.send(WRITE, timeout_s=5)
         await connection.send(WRITE, timeout_s=5)
         await connection.send(READ, timeout_s=5)
-    first, second, third = node.header("Idempotency-Key")
+    first, second, third = node.received_headers("Idempotency-Key")
     assert first != second
     assert third is None
 
@@ -150,7 +150,7 @@ async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
 async def test_a_rejection_raises_immediately_with_its_details(status, reason, kind):
     errors = [{"path": "a.b", "message": "no"}]
     async with (
-        serving(problem(status, reason, errors=errors)) as node,
+        scripted_server(problem(status, reason, errors=errors)) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(kind) as raised:
@@ -166,7 +166,7 @@ async def test_a_rejection_raises_immediately_with_its_details(status, reason, k
 
 async def test_a_closed_incarnation_is_raised_with_its_cause():
     async with (
-        serving(problem(409, "incarnation_closed", cause="superseded")) as node,
+        scripted_server(problem(409, "incarnation_closed", cause="superseded")) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(errors.IncarnationClosed) as closed:
@@ -175,7 +175,7 @@ async def test_a_closed_incarnation_is_raised_with_its_cause():
 
 
 async def test_retry_after_is_honoured():
-    async with serving(problem(503, "no_leader", retry_after="3"), ok(NAMESPACES)) as node:
+    async with scripted_server(problem(503, "no_leader", retry_after="3"), ok(NAMESPACES)) as node:
         connection, waits = connect(node.url)
         async with connection:
             await connection.send(READ, timeout_s=30)
@@ -184,7 +184,7 @@ async def test_retry_after_is_honoured():
 
 async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
     async with (
-        serving(problem(503, "no_leader", retry_after_s=60)) as node,
+        scripted_server(problem(503, "no_leader", retry_after_s=60)) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(errors.NoLeader):
@@ -193,7 +193,7 @@ async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
 
 
 async def test_retries_end_at_the_deadline_with_the_last_error():
-    async with serving(problem(503, "shard_unassigned")) as node:
+    async with scripted_server(problem(503, "shard_unassigned")) as node:
         connection, waits = connect(node.url)
         async with connection:
             with pytest.raises(errors.Unassigned):
@@ -224,7 +224,7 @@ async def hang(_):
 
 
 async def test_a_hung_node_is_abandoned_after_one_attempt_timeout():
-    async with serving(hang) as slow, serving(ok(NAMESPACES)) as node:
+    async with scripted_server(hang) as slow, scripted_server(ok(NAMESPACES)) as node:
         connection, _ = connect(slow.url, node.url, attempt_timeout_s=0.2)
         async with connection:
             await connection.send(READ, timeout_s=10)
@@ -232,13 +232,19 @@ async def test_a_hung_node_is_abandoned_after_one_attempt_timeout():
 
 
 async def test_a_write_with_a_lost_response_has_an_unknown_outcome():
-    async with serving(hang) as slow, connect(slow.url, attempt_timeout_s=0.2)[0] as connection:
+    async with (
+        scripted_server(hang) as slow,
+        connect(slow.url, attempt_timeout_s=0.2)[0] as connection,
+    ):
         with pytest.raises(errors.OutcomeUnknown):
             await connection.send(WRITE, timeout_s=0.3)
 
 
 async def test_a_read_with_a_lost_response_times_out():
-    async with serving(hang) as slow, connect(slow.url, attempt_timeout_s=0.2)[0] as connection:
+    async with (
+        scripted_server(hang) as slow,
+        connect(slow.url, attempt_timeout_s=0.2)[0] as connection,
+    ):
         with pytest.raises(errors.TimedOut):
             await connection.send(READ, timeout_s=0.3)
 
@@ -252,7 +258,7 @@ async def test_a_write_that_was_never_sent_has_a_known_outcome():
 @pytest.mark.parametrize("body", ["<html>", '{"namespaces": 7}', "[]", '{"namespaces": [{}]}'])
 async def test_an_unexpected_body_raises_bad_answer(body):
     async with (
-        serving(lambda _: web.Response(text=body)) as node,
+        scripted_server(lambda _: web.Response(text=body)) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(errors.BadAnswer):
@@ -261,7 +267,7 @@ async def test_an_unexpected_body_raises_bad_answer(body):
 
 async def test_an_error_without_a_problem_document_keeps_its_status():
     async with (
-        serving(lambda _: web.Response(status=404, text="<html>")) as node,
+        scripted_server(lambda _: web.Response(status=404, text="<html>")) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(errors.NotFound) as missing:
@@ -270,10 +276,10 @@ async def test_an_error_without_a_problem_document_keeps_its_status():
 
 
 async def test_redirects_are_not_followed():
-    async with serving(ok(NAMESPACES)) as elsewhere:
+    async with scripted_server(ok(NAMESPACES)) as elsewhere:
         moved = {"Location": elsewhere.url}
         async with (
-            serving(lambda _: web.Response(status=302, headers=moved)) as node,
+            scripted_server(lambda _: web.Response(status=302, headers=moved)) as node,
             connect(node.url)[0] as connection,
         ):
             with pytest.raises(errors.ShardCoordinatorError):
@@ -284,7 +290,7 @@ async def test_redirects_are_not_followed():
 async def test_an_oversized_response_is_rejected(monkeypatch):
     monkeypatch.setattr("shard_coordinator.transport.BODY_BYTES_MAX", 1_000)
     async with (
-        serving(lambda _: web.Response(body=b" " * 2_000)) as node,
+        scripted_server(lambda _: web.Response(body=b" " * 2_000)) as node,
         connect(node.url)[0] as connection,
     ):
         with pytest.raises(errors.Unreachable, match="larger than"):
@@ -293,7 +299,10 @@ async def test_an_oversized_response_is_rejected(monkeypatch):
 
 @pytest.mark.parametrize("key", ["a/b", "a b", "ü%2F?#", "..", "%"])
 async def test_any_shard_key_arrives_unchanged(key):
-    async with serving(problem(404, "shard_not_found")) as node, connect(node.url)[0] as connection:
+    async with (
+        scripted_server(problem(404, "shard_not_found")) as node,
+        connect(node.url)[0] as connection,
+    ):
         with pytest.raises(errors.NotFound):
             await connection.send(calls.shard("jobs", key), timeout_s=5)
     segments = node.requests[0].rel_url.raw_parts

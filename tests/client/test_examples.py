@@ -21,7 +21,7 @@ import pytest
 
 import shard_coordinator
 from shard_coordinator import Operator
-from tests.client.conftest import POLICY, node_fixture
+from tests.client.cluster import SHORT_LEASE_POLICY, session_loop_fixture
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -74,7 +74,7 @@ async def services(cluster, module, count, folder, *, exits_cleanly=False):
         yield urls
 
 
-@node_fixture()
+@session_loop_fixture()
 async def make_namespace(cluster):
     """Create the examples' namespaces with their claim windows closed."""
     created = []
@@ -86,10 +86,10 @@ async def make_namespace(cluster):
                 kind="open" if shard_count is None else "fixed",
                 shard_count=shard_count,
                 # A long lease, because an expiry would discard a shard's state and unreported load.
-                policy={**POLICY, "lease_ttl_s": 20, **policy},
+                policy={**SHORT_LEASE_POLICY, "lease_ttl_s": 20, **policy},
             )
             created.append(name)
-            await cluster.close_window(name)
+            await cluster.close_claim_window(name)
             return operator
 
         yield make

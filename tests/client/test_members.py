@@ -20,8 +20,8 @@ import pytest
 from shard_coordinator import Executor, Operator, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
+from tests.client.callback_log import noop
 from tests.client.fake_coordinator import error_response
-from tests.client.fleet import noop
 
 POLICY = {"lease_ttl_s": 10, "heartbeat_interval_s": 2}
 OLD, NEW = ["old1", "old2", "old3"], ["new1", "new2", "new3"]

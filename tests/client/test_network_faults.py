@@ -18,8 +18,8 @@ import pytest
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
+from tests.client.callback_log import noop
 from tests.client.fake_coordinator import error_response
-from tests.client.fleet import noop
 from tests.waiting import until
 
 LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"

@@ -1,13 +1,13 @@
 """The methods of `Operator`, the kit's client for the operator routes.
 
 Most tests share one real node, and each has an empty open `namespace` of its own. Tests of retries
-use `serving(...)`, a server that gives the listed responses in order.
+use `scripted_server(...)`, a server that gives the listed responses in order.
 
-`cluster` is that node, named "n1", and `operator` is its client. `CallbackLog().executor(endpoints,
-namespace, "e1")` creates an executor with the address "e1:80" on the host "host-e1". Its
-`running()` maps the keys that it runs to their epochs. `drain_shard` parks a shard, and
-`undrain_shard` unparks it. Among the scripted responses, `ok` is a success and `problem` an API
-error.
+`cluster` is that node, named "n1", and `operator` is its client.
+`CallbackLog().new_executor(endpoints, namespace, "e1")` creates an executor with the address
+"e1:80" on the host "host-e1". Its `running()` maps the keys that it runs to their epochs.
+`drain_shard` parks a shard, and `undrain_shard` unparks it. Among the scripted responses, `ok` is a
+success and `problem` an API error.
 """
 
 import asyncio
@@ -17,8 +17,8 @@ import pytest
 from aiohttp import web
 
 from shard_coordinator import Conflict, Invalid, NotFound, Operator, PreconditionFailed, TimedOut
-from tests.client.fleet import CallbackLog
-from tests.client.scripted import ok, problem, serving
+from tests.client.callback_log import CallbackLog
+from tests.client.scripted import ok, problem, scripted_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -147,7 +147,7 @@ async def test_watch_starts_with_retained_events_and_retries():
         problem(503, "no_leader"),
         ok(page),
     )
-    async with serving(*script) as node, Operator([node.url], sleep=sleep) as operator:
+    async with scripted_server(*script) as node, Operator([node.url], sleep=sleep) as operator:
         pages = operator.watch_events("jobs", kinds=("executor_lost",))
         first, second = await anext(pages), await anext(pages)
         await pages.aclose()
@@ -165,7 +165,7 @@ async def test_a_pin_is_undone_once_and_past_owners_and_expiries_are_shown(
     cluster, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
+    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         await operator.pin_shard(namespace, "a", "e1", reason="oops", expires_in_s=600.0)
         # A pin shows its reason and its expiry.
@@ -230,8 +230,8 @@ async def test_unknown_targets_raise_not_found(operator, namespace):
 async def test_cordons_moves_and_pins_take_effect_and_can_be_reversed(cluster, operator, namespace):
     callback_log = CallbackLog()
     await operator.declare_shards(namespace, ["a"])
-    first = callback_log.executor(cluster.endpoints, namespace, "e1")
-    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.new_executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: first.running() or second.running())
         # Cordon and uncordon an executor, then its host.
         assert (await operator.cordon_executor(namespace, "e1")).status == "cordoned"
@@ -253,7 +253,7 @@ async def test_cordons_moves_and_pins_take_effect_and_can_be_reversed(cluster, o
 async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, namespace):
     callback_log = CallbackLog()
     await operator.declare_shards(namespace, ["a"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as first:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as first:
         await until(first.running)
         # No other executor could take the shard, so the drain needs `force` and stays blocked.
         with pytest.raises(Conflict, match="would_overload"):
@@ -264,7 +264,7 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
             await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
         # Once e2 has joined, the drain completes and reports its progress.
         progress = []
-        async with callback_log.executor(cluster.endpoints, namespace, "e2") as second:
+        async with callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
             final = await operator.wait_drained(
                 namespace, drain.id, timeout_s=10, on_progress=progress.append
             )
@@ -285,7 +285,7 @@ async def test_waiting_for_a_drain_survives_an_outage():
     drained = {"id": "d-1", "state": "drained"}
     draining = {"id": "d-1", "state": "draining", "shards_left": 2}
     responses = (ok(draining), problem(500, "internal"), problem(503, "no_leader"), ok(drained))
-    async with serving(*responses) as node, Operator([node.url]) as operator:
+    async with scripted_server(*responses) as node, Operator([node.url]) as operator:
         view = await operator.wait_drained("jobs", "d-1", timeout_s=20)
     assert view.state == "drained"
 

@@ -18,7 +18,7 @@ import pytest
 
 from shard_coordinator import LeaseState
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
 
 pytestmark = pytest.mark.long
 

@@ -2,17 +2,17 @@
 
 `owner(key)` reads the local table, and `lookup(key)` asks the coordinator. `misdirected(key,
 epoch)` returns the owner to try after an executor rejected a request that was routed with that
-epoch. The first tests use a real node. The others use `serving(...)`, a server that gives the
-listed responses in order and repeats the last.
+epoch. The first tests use a real node. The others use `scripted_server(...)`, a server that gives
+the listed responses in order and repeats the last.
 
 In those tests `snapshot(...)` is a response with a routing table, and `hang` keeps the next long
 poll open. A *refresh* is an extra read of the table that `misdirected` makes, at most once per
 `REFRESH_EVERY_S`.
 
 `cluster` is one real node that the tests share, `namespace` is an empty open namespace of the
-test's own, and `operator` is a client of that node. `callback_log.executor(..., "e1")` creates an
-executor with the address "e1:80" on the host "host-e1". `len(router)` counts the shards that have
-an owner, and `is_stale` means that the last poll failed or is overdue. A cursor is
+test's own, and `operator` is a client of that node. `callback_log.new_executor(..., "e1")` creates
+an executor with the address "e1:80" on the host "host-e1". `len(router)` counts the shards that
+have an owner, and `is_stale` means that the last poll failed or is overdue. A cursor is
 "CLUSTER_ID:REVISION".
 """
 
@@ -25,12 +25,32 @@ from aiohttp import web
 from shard_coordinator import NotFound, Router, ShardParked, TimedOut
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.router import REFRESH_EVERY_S
-from tests.client.fleet import DisconnectableTransport
-from tests.client.scripted import ok, problem, serving
+from shard_coordinator.transport import AiohttpTransport, Response, TransportFailed
+from tests.client.scripted import ok, problem, scripted_server
 from tests.ports import free_port
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+class DisconnectableTransport(AiohttpTransport):
+    """The real transport. While `is_disconnected` is set, new and pending requests fail."""
+
+    is_disconnected = False
+
+    async def request(self, method: str, url: str, **options) -> Response:
+        if self.is_disconnected:
+            raise TransportFailed("not connected", was_sent=False)
+        pending = asyncio.ensure_future(super().request(method, url, **options))
+        try:
+            while not pending.done():
+                await asyncio.wait({pending}, timeout=0.02)
+                if self.is_disconnected and not pending.done():
+                    raise TransportFailed("disconnected during the request", was_sent=True)
+            return await pending
+        finally:
+            pending.cancel()
+            await asyncio.gather(pending, return_exceptions=True)
 
 
 def new_router(cluster, namespace, **options):
@@ -44,12 +64,12 @@ async def test_the_table_follows_every_move(cluster, namespace, operator, callba
         await router.ready(timeout_s=5)
         assert router.is_ready
         assert router.owner("a") is None
-        async with callback_log.executor(cluster.endpoints, namespace, "e1") as first:
+        async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as first:
             await until(lambda: len(router) == 2)
             owner = router.owner("a")
             assert (owner.executor, owner.address, owner.host) == ("e1", "e1:80", "host-e1")
             await until(lambda: owner.epoch == first.running().get("a"))
-            async with callback_log.executor(cluster.endpoints, namespace, "e2"):
+            async with callback_log.new_executor(cluster.endpoints, namespace, "e2"):
                 await operator.move_shard(namespace, "a", "e2", reason="test")
                 await until(lambda: router.owner("a").executor == "e2")
                 assert router.owner("a").epoch > owner.epoch
@@ -63,7 +83,7 @@ async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, opera
     await operator.declare_shards(namespace, ["a"])
     async with (
         new_router(cluster, namespace) as router,
-        callback_log.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: router.owner("a"))
         await operator.drain_shard(namespace, "a", reason="poison")
@@ -77,7 +97,7 @@ async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, opera
 async def test_a_lookup_creates_the_shard_in_an_open_namespace(cluster, namespace, callback_log):
     async with (
         new_router(cluster, namespace) as router,
-        callback_log.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1"),
     ):
         owners = await asyncio.gather(*(router.lookup("new/1") for _ in range(5)))
         assert {owner.executor for owner in owners} == {"e1"}
@@ -88,7 +108,7 @@ async def test_a_lookup_creates_the_shard_in_an_open_namespace(cluster, namespac
 async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, callback_log):
     async with (
         new_router(cluster, namespace) as router,
-        callback_log.executor(cluster.endpoints, namespace, "e1", zone="eu"),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1", zone="eu"),
     ):
         await router.lookup("a")
         owner = await until(lambda: router.owner("a"))
@@ -141,14 +161,14 @@ async def test_during_an_outage_the_last_table_is_served_and_marked_stale(
     transport = DisconnectableTransport()
     async with (
         new_router(cluster, namespace, transport=transport) as router,
-        callback_log.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: router.owner("a"))
         assert not router.is_stale
-        transport.is_cut = True
+        transport.is_disconnected = True
         await until(lambda: router.is_stale)
         assert router.owner("a").executor == "e1"
-        transport.is_cut = False
+        transport.is_disconnected = False
         await until(lambda: not router.is_stale)
 
 
@@ -191,7 +211,9 @@ async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
         return snapshot(revision=6, epoch=6)(request)
 
     async with (
-        serving(snapshot(revision=5, epoch=5), problem(503, "recovering"), slow, hang) as node,
+        scripted_server(
+            snapshot(revision=5, epoch=5), problem(503, "recovering"), slow, hang
+        ) as node,
         Router([node.url], namespace="jobs") as router,
     ):
         await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
@@ -199,7 +221,7 @@ async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
 
 async def test_an_older_table_never_replaces_a_newer_one():
     async with (
-        serving(snapshot(revision=5, epoch=5), snapshot(revision=4, epoch=4), hang) as node,
+        scripted_server(snapshot(revision=5, epoch=5), snapshot(revision=4, epoch=4), hang) as node,
         Router([node.url], namespace="jobs") as router,
     ):
         await until(lambda: len(node.requests) >= 3)  # the older table has arrived
@@ -208,7 +230,7 @@ async def test_an_older_table_never_replaces_a_newer_one():
 
 async def test_the_table_of_a_new_cluster_replaces_the_old_one():
     async with (
-        serving(
+        scripted_server(
             snapshot(revision=5, epoch=5), snapshot(revision=1, epoch=9, cluster="c2"), hang
         ) as node,
         Router([node.url], namespace="jobs") as router,
@@ -224,8 +246,8 @@ async def test_the_router_leaves_a_node_without_a_leader():
     # This node last heard from a leader 9.5 s ago. Routers tolerate 3 s.
     cut_off = snapshot(revision=5, epoch=5, X_Leader_Contact_Seconds="9.5")
     async with (
-        serving(cut_off, hang) as behind,
-        serving(snapshot(revision=6, epoch=6), hang) as node,
+        scripted_server(cut_off, hang) as behind,
+        scripted_server(snapshot(revision=6, epoch=6), hang) as node,
         Router([behind.url, node.url], namespace="jobs") as router,
     ):
         await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
@@ -236,8 +258,8 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
         return web.Response(status=304, headers={"X-Leader-Contact-Seconds": "9.5"})
 
     async with (
-        serving(snapshot(revision=5, epoch=5), not_modified) as behind,
-        serving(snapshot(revision=6, epoch=6), hang) as node,
+        scripted_server(snapshot(revision=5, epoch=5), not_modified) as behind,
+        scripted_server(snapshot(revision=6, epoch=6), hang) as node,
         Router([behind.url, node.url], namespace="jobs") as router,
     ):
         await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
@@ -251,8 +273,8 @@ def set_endpoints(router, *urls):
 
 async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     async with (
-        serving(snapshot(revision=5, epoch=5), hang) as first,
-        serving(snapshot(revision=6, epoch=7)) as second,
+        scripted_server(snapshot(revision=5, epoch=5), hang) as first,
+        scripted_server(snapshot(revision=6, epoch=7)) as second,
         Router([first.url], namespace="jobs") as router,
     ):
         await router.ready(timeout_s=5)
@@ -269,8 +291,8 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
 
 async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
     async with (
-        serving(snapshot(revision=5, epoch=5), hang) as first,
-        serving(snapshot(revision=6, epoch=5)) as second,
+        scripted_server(snapshot(revision=5, epoch=5), hang) as first,
+        scripted_server(snapshot(revision=6, epoch=5)) as second,
         Router([first.url], namespace="jobs") as router,
     ):
         await router.ready(timeout_s=5)
@@ -287,7 +309,7 @@ async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
 
 async def test_misdirected_returns_the_handoff_target_without_a_request():
     async with (
-        serving(snapshot(revision=5, epoch=5, moving_to="e2"), hang) as node,
+        scripted_server(snapshot(revision=5, epoch=5, moving_to="e2"), hang) as node,
         Router([node.url], namespace="jobs") as router,
     ):
         await router.ready(timeout_s=5)
@@ -305,8 +327,8 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
         return snapshot(revision=6, epoch=7)(request)
 
     async with (
-        serving(snapshot(revision=5, epoch=5), polled, hang) as first,
-        serving(hang) as second,
+        scripted_server(snapshot(revision=5, epoch=5), polled, hang) as first,
+        scripted_server(hang) as second,
         Router([first.url], namespace="jobs") as router,
     ):
         await router.ready(timeout_s=5)
@@ -321,7 +343,7 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
 
 async def test_a_refresh_that_fails_leaves_the_last_table():
     async with (
-        serving(snapshot(revision=5, epoch=5), hang, problem(503, "no_leader")) as node,
+        scripted_server(snapshot(revision=5, epoch=5), hang, problem(503, "no_leader")) as node,
         Router([node.url], namespace="jobs") as router,
     ):
         await until(lambda: len(node.requests) == 2)
@@ -334,7 +356,7 @@ async def test_an_error_in_on_change_does_not_stop_routing(fault):
         raise fault
 
     async with (
-        serving(snapshot(revision=5, epoch=5), snapshot(revision=6, epoch=6), hang) as node,
+        scripted_server(snapshot(revision=5, epoch=5), snapshot(revision=6, epoch=6), hang) as node,
         Router([node.url], namespace="jobs", on_change=broken) as router,
     ):
         await until(lambda: router.owner("a") and router.owner("a").epoch == 6)
@@ -344,7 +366,7 @@ async def test_rapid_responses_are_rate_limited():
     def newer(request):
         return snapshot(revision=1_000 + len(node.requests), epoch=5)(request)
 
-    async with serving(newer) as node, Router([node.url], namespace="jobs"):
+    async with scripted_server(newer) as node, Router([node.url], namespace="jobs"):
         await asyncio.sleep(0.6)
         # The limit is a burst of 8 polls and then 50 per second: about 38 in 0.6 s.
         assert len(node.requests) < 60
@@ -354,8 +376,10 @@ async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
     owner = {"namespace": "jobs", "key": "k", "executor": "e1", "epoch": 1, "cursor": "c1:1"}
     response = ok(owner | {"address": "e1:80", "host": "h", "state": "owned"})
     async with (
-        serving(response) as leader,
-        serving(snapshot(revision=1, epoch=1, X_Leader=leader.url), hang, response) as follower,
+        scripted_server(response) as leader,
+        scripted_server(
+            snapshot(revision=1, epoch=1, X_Leader=leader.url), hang, response
+        ) as follower,
         Router([follower.url], namespace="jobs") as router,
     ):
         await until(lambda: len(follower.requests) == 2)

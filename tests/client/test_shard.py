@@ -10,29 +10,12 @@ import threading
 import pytest
 
 from shard_coordinator.errors import LeaseLost
-from shard_coordinator.lease import Lease
-from shard_coordinator.shard import LOAD_MAX, HandleState, LoadMeter, Shard
-
-
-class Clock:
-    def __init__(self, now=0.0):
-        self.now = now
-
-    def __call__(self):
-        return self.now
-
-
-def granted(now=0.0):
-    """Return a shard with a 10 s lease, its internal state and its clock."""
-    clock, lease = Clock(now), Lease()
-    lease.renew(sent_at=now, ttl_s=10.0, interval_s=2.0)
-    state = HandleState(key="a", epoch=5, lease=lease, now=now)
-    state.is_granted = True
-    return Shard("jobs", state, clock), state, clock
+from shard_coordinator.shard import LOAD_MAX, LoadMeter
+from tests.client.handles import running_shard
 
 
 def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
-    shard, _, clock = granted()
+    shard, _, clock = running_shard(lease_ttl_s=10.0)
     assert shard.may_act()
     shard.require_owned()
     clock.now = 9.9  # the lease ends 1 % early, to allow for clock error
@@ -42,7 +25,7 @@ def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
 
 
 def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
-    shard, state, clock = granted()
+    shard, state, clock = running_shard(lease_ttl_s=10.0)
     # Setting `ends_at` excludes the shard from renewals: it keeps the lease's present expiry.
     state.ends_at = state.lease.act_until
     state.lease.renew(sent_at=8.0, ttl_s=10.0, interval_s=2.0)
@@ -53,7 +36,7 @@ def test_a_renewal_does_not_extend_a_shard_that_it_no_longer_covers():
 
 
 def test_a_stopping_shard_may_not_act_but_reports_its_remaining_lease():
-    shard, state, clock = granted()
+    shard, state, clock = running_shard(lease_ttl_s=10.0)
     state.is_granted = False  # as when its stop begins
     clock.now = 4.9
     assert not shard.may_act()
@@ -61,7 +44,7 @@ def test_a_stopping_shard_may_not_act_but_reports_its_remaining_lease():
 
 
 def test_a_handle_shows_the_current_epoch():
-    shard, state, _ = granted()
+    shard, state, _ = running_shard(epoch=5)
     assert (shard.namespace, shard.key, shard.epoch) == ("jobs", "a", 5)
     state.epoch = 9
     assert shard.epoch == 9
@@ -69,14 +52,14 @@ def test_a_handle_shows_the_current_epoch():
 
 
 def test_counted_load_is_reported_as_its_mean_per_second():
-    shard, state, _ = granted()
+    shard, state, _ = running_shard()
     shard.add_load(3.0)
     shard.add_load()  # adds 1, for a total of 4 in 2 s
     assert state.meter.report(now=2.0, window_min_s=1.0) == pytest.approx(2.0)
 
 
 def test_a_gauge_is_time_weighted():
-    shard, state, clock = granted()
+    shard, state, clock = running_shard()
     shard.set_load(1.0)
     clock.now = 3.0
     shard.set_load(0.0)
@@ -139,7 +122,7 @@ def test_no_load_is_lost_between_threads():
 
 @pytest.mark.parametrize("load", [-0.1, float("nan"), float("inf"), 2 * LOAD_MAX])
 def test_an_invalid_load_is_rejected_locally(load):
-    shard, _, _ = granted()
+    shard = running_shard().shard
     with pytest.raises(ValueError, match="load"):
         shard.add_load(load)
     with pytest.raises(ValueError, match="load"):

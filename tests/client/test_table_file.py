@@ -24,7 +24,7 @@ from shard_coordinator.router import SAVE_EVERY_S
 from shard_coordinator.table import RoutingTable
 from shard_coordinator.table_file import read_table, write_table
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import CallbackLog, noop
+from tests.client.callback_log import CallbackLog, noop
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -138,7 +138,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
     callback_log, path = CallbackLog(), tmp_path / "routes"
     await operator.declare_shards(namespace, ["a", "b"])
     async with (
-        callback_log.executor(cluster.endpoints, namespace, "e1"),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1"),
         Router(cluster.endpoints, namespace=namespace, table_file=path) as routes,
     ):
         await until(lambda: len(routes) == 2)

@@ -12,7 +12,7 @@ import pytest
 
 from shard_coordinator import Operator
 from shard_coordinator.transfer.shard_file import parse_shards
-from tests.client.conftest import Cluster
+from tests.client.cluster import InProcessCluster
 from tests.compat.compare import data_changes
 from tests.compat.link_script import EXCHANGES, exchange_frames
 from tests.compat.release import read_fixture
@@ -34,7 +34,7 @@ async def test_backup_is_restored_whole(tmp_path):
     (tmp_path / "released").write_bytes(TRANSFER["backup"])
     # Restore the released backup into one real node and save it again; nothing may be lost. `start`
     # always creates a namespace, which is deleted so that the node is empty.
-    cluster = Cluster(1)
+    cluster = InProcessCluster(node_count=1)
     await cluster.start("unrelated")
     try:
         async with Operator(cluster.endpoints) as operator:

@@ -6,8 +6,8 @@ under the same epoch.
 
 `release` is the unpacked source of 0.1.0, and `module_arguments` runs one of its modules:
 `tests.system.compacting` is its server, and `tests.system.worker` an executor whose shards keep
-writing to a `FencingStore`. `Nodes` runs node processes, and `Cluster(1)` is one node of the
-current code in this process.
+writing to a `FencingStore`. `Nodes` runs node processes, and `InProcessCluster(node_count=1)` is
+one node of the current code in this process.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ import sys
 import pytest
 
 from shard_coordinator import Executor, Operator, Router, Switchboard
-from tests.client.conftest import NAMESPACE, Cluster
+from tests.client.cluster import NAMESPACE, InProcessCluster
 from tests.compat.test_rolling_upgrade import processes, release  # noqa: F401 - fixtures
 from tests.fencing_store import FencingStore
 from tests.rig.nodes import Nodes
@@ -69,7 +69,7 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
 
 
 async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, processes, release):
-    cluster = Cluster(1)
+    cluster = InProcessCluster(node_count=1)
     await cluster.start()
     task = {
         "name": "old",

@@ -20,7 +20,7 @@ import pytest
 
 from tests.asgi import conftest as asgi
 from tests.asgi import test_sticky as sticky
-from tests.client.conftest import NAMESPACE
+from tests.client.cluster import NAMESPACE
 from tests.compat import test_rolling_upgrade as upgrade
 from tests.ports import free_port
 from tests.rig.releases import module_arguments

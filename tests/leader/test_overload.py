@@ -17,7 +17,7 @@ from coordinator.runtime.busy_time import busy_s
 from shard_coordinator import errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.testing.node import SingleNodeConsensus
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
 
 CALLBACKS = {"on_start": noop, "on_stop": noop}
 

@@ -19,7 +19,7 @@ import pytest
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
 from tests.metrics.test_alerts import promtool
 from tests.system.recording import Recording
 

@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
 from shard_coordinator import Executor, Operator
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.waiting import until

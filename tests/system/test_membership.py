@@ -12,8 +12,8 @@ import signal
 import pytest
 
 from shard_coordinator import Operator
+from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import run_shardctl
-from tests.client.fleet import CallbackLog
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.waiting import until
@@ -35,8 +35,8 @@ async def serving(nodes):
     async with Operator(nodes.urls) as operator:
         await operator.create_namespace("jobs", policy=POLICY)
         async with (
-            log.executor(nodes.urls, "jobs", "e1") as one,
-            log.executor(nodes.urls, "jobs", "e2") as two,
+            log.new_executor(nodes.urls, "jobs", "e1") as one,
+            log.new_executor(nodes.urls, "jobs", "e2") as two,
         ):
 
             def running_epochs():
@@ -45,8 +45,8 @@ async def serving(nodes):
             await operator.declare_shards("jobs", [f"first-{number}" for number in range(20)])
             await until(lambda: len(running_epochs()) == 20, within_s=60)
             yield operator, running_epochs
-            assert [key for _, callback, key in log.lines if callback == "stop"] == []
-            assert len(log.lines) == len(running_epochs())  # each shard started once
+            assert log.stopped_keys() == []
+            assert len(log.calls) == len(running_epochs())  # each shard started once
 
 
 async def shardctl(nodes, *arguments):

@@ -2,7 +2,7 @@
 
 One in-process node without a journal is stopped and started empty. It learns the owners from the
 executors' claims, and gives their shards higher epochs. `executor.running()` maps keys to epochs,
-and `recorder.lines` lists the callbacks as (executor, callback, key).
+and `recorder.calls` lists the callbacks as (executor, callback, key).
 
 With the policy `on_lease_loss = "continue"`, an executor that reaches no node keeps running its
 shards after its lease ends. Its lease state is then `CONTINUED`.
@@ -19,8 +19,8 @@ from coordinator.config.settings import ApiSettings, NamespaceSettings, NodeSett
 from coordinator.node import Node
 from shard_coordinator import LeaseState, Operator
 from shard_coordinator.errors import ShardCoordinatorError
-from tests.client.conftest import POLICY
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
+from tests.client.cluster import SHORT_LEASE_POLICY
 from tests.ports import free_port
 from tests.waiting import until
 from tests.windows import close_window
@@ -56,7 +56,7 @@ class RestartableCluster:
             while True:
                 with contextlib.suppress(ShardCoordinatorError):
                     await self.operator.create_namespace(
-                        "jobs", policy=POLICY | {"lease_ttl_s": self.lease_s}
+                        "jobs", policy=SHORT_LEASE_POLICY | {"lease_ttl_s": self.lease_s}
                     )
                     return
                 await asyncio.sleep(0.02)
@@ -91,14 +91,14 @@ async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, outage_s):
     await close_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
 
     def executor(name):
-        return recorder.executor(cluster.endpoints, "jobs", name)
+        return recorder.new_executor(cluster.endpoints, "jobs", name)
 
     async with executor("e1") as e1, executor("e2") as e2:
         await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(e1.running()) + len(e2.running()) == len(KEYS), within_s=10)
         before = {"e1": e1.running(), "e2": e2.running()}
         assert all(before.values())
-        callbacks_before = len(recorder.lines)
+        callbacks_before = len(recorder.calls)
         await cluster.node.stop()
         await asyncio.sleep(outage_s)
         await cluster.start()
@@ -117,7 +117,7 @@ async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, outage_s):
         assert {key: name for key, (name, _) in owners.items()} == {
             key: name for name, epochs in before.items() for key in epochs
         }
-        stops = [key for _, call, key in recorder.lines[callbacks_before:] if call == "stop"]
+        stops = [key for _, call, key in recorder.calls[callbacks_before:] if call == "stop"]
         # Shards stop only if the outage outlasts the lease.
         assert len(stops) == (len(KEYS) if outage_s else 0)
 
@@ -125,13 +125,13 @@ async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, outage_s):
 @pytest.mark.slow
 async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_nodes(recorder):
     lease_s = 0.8
-    policy = POLICY | {"lease_ttl_s": lease_s, "on_lease_loss": "continue"}
+    policy = SHORT_LEASE_POLICY | {"lease_ttl_s": lease_s, "on_lease_loss": "continue"}
     # Put the namespace in the settings, so that a new cluster has it from the start.
     seeded = NamespaceSettings(kind="open", policy=msgspec.convert(policy, PolicyFields))
     cluster = RestartableCluster(namespaces={"jobs": seeded})
     await cluster.start()
     await close_window([cluster.node], "jobs")
-    async with recorder.executor(cluster.endpoints, "jobs", "e1") as e1:
+    async with recorder.new_executor(cluster.endpoints, "jobs", "e1") as e1:
         await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(e1.running()) == len(KEYS), within_s=10)
         before = e1.running()
@@ -139,11 +139,11 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
         await until(lambda: e1.lease_state is LeaseState.CONTINUED)
         await asyncio.sleep(2 * lease_s)
         # These are the `Shard` objects that e1's start callback received.
-        shards = [shard for (name, _), shard in recorder.shards.items() if name == "e1"]
+        shards = [shard for (name, _), shard in recorder.handles.items() if name == "e1"]
         assert all(shard.may_act() for shard in shards)
         await cluster.start()
         await until(lambda: all(e1.running()[key] > before[key] for key in KEYS), within_s=10)
         assert all(shard.may_act() for shard in shards)
         assert e1.lease_state is LeaseState.CONNECTED
-        assert [key for _, call, key in recorder.lines if call == "stop"] == []
+        assert recorder.stopped_keys() == []
     await cluster.close()

@@ -1,15 +1,15 @@
 """Operator actions in `shardctl`: undo, dry runs, `--wait`, `--watch` and history.
 
 The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
-`serving` replaces that node with a server that returns the given responses in order.
+`scripted_server` replaces that node with a server that returns the given responses in order.
 `FakeTerminal(text)` is a terminal on which the user types `text`, and `events list --orders` lists
 only operator actions.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
-(`err`). `callback_log.executor(..., "e1")` is a real executor on the host "host-e1", and its
+(`err`). `callback_log.new_executor(..., "e1")` is a real executor on the host "host-e1", and its
 `running()` has the shards that it has started. `ok(body)` and `problem(status, reason)` are a
-success and an error for `serving`, which repeats its last response. In a shard's view, "releasing"
-means that a handoff to the executor `next` is in progress.
+success and an error for `scripted_server`, which repeats its last response. In a shard's view,
+"releasing" means that a handoff to the executor `next` is in progress.
 """
 
 import asyncio
@@ -23,9 +23,9 @@ from shard_coordinator import Operator
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import waits
 from shard_coordinator.cli.session import Session, Settings, with_watch
+from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import FakeTerminal, run_shardctl
-from tests.client.fleet import CallbackLog
-from tests.client.scripted import ok, problem, serving
+from tests.client.scripted import ok, problem, scripted_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -35,7 +35,7 @@ async def test_undo_of_the_latest_action_requires_confirmation(
     shardctl, cluster, namespace, operator, monkeypatch
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
+    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         await shardctl("shard", "pin", "a", "--to", "e1", "--reason", "wrong")
         # Without a terminal, `undo` names the action and refuses.
@@ -83,7 +83,7 @@ async def test_undo_does_not_skip_an_irreversible_action():
         ],
         "cursor": "c:9",
     }
-    async with serving(ok(page)) as node:
+    async with scripted_server(ok(page)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "undo", "--yes")
         result = await asyncio.to_thread(run_shardctl, *arguments)
     assert result.status == cli_errors.CONFLICT
@@ -94,10 +94,10 @@ async def test_a_dry_run_shows_moved_load_and_remaining_headroom(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    first = callback_log.executor(cluster.endpoints, namespace, "e1", capacity=1.0)
+    first = callback_log.new_executor(cluster.endpoints, namespace, "e1", capacity=1.0)
     async with (
         first,
-        callback_log.executor(cluster.endpoints, namespace, "e2", capacity=1.0) as second,
+        callback_log.new_executor(cluster.endpoints, namespace, "e2", capacity=1.0) as second,
     ):
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         preview = await shardctl("executor", "drain", "e1", "--reason", "x", "--dry-run")
@@ -118,7 +118,7 @@ async def test_a_drain_without_headroom_suggests_a_remedy(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         result = await shardctl("executor", "drain", "e1", "--reason", "x")
         assert result.status == cli_errors.CONFLICT
@@ -129,7 +129,7 @@ async def test_a_drain_without_headroom_suggests_a_remedy(
 
 async def test_actions_accept_an_expiry(shardctl, callback_log, cluster, namespace, operator):
     await operator.declare_shards(namespace, ["a"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         cordoned = await shardctl("executor", "cordon", "e1", "--expires-in", "2h", "-o", "json")
         assert cordoned.json["cordon"]["until"] > cordoned.json["cordon"]["since"]
@@ -149,8 +149,8 @@ async def test_wait_follows_a_move_a_pin_a_drain_and_an_undrain_to_their_end(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    first = callback_log.executor(cluster.endpoints, namespace, "e1")
-    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.new_executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: first.running() or second.running())
         owner, target = ("e1", "e2") if first.running() else ("e2", "e1")
         moved = await shardctl("shard", "move", "a", "--to", target, "--reason", "x", "--wait")
@@ -173,7 +173,7 @@ async def test_wait_exits_with_a_conflict_if_the_move_is_cancelled():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     # The move is accepted and in progress. After an election, the shard is back with its owner.
     unmoved = {"key": "a", "state": "owned", "executor": "e1"}
-    async with serving(
+    async with scripted_server(
         ok(releasing), ok(releasing), problem(503, "no_leader"), ok(unmoved)
     ) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
@@ -185,7 +185,7 @@ async def test_wait_exits_with_a_conflict_if_the_move_is_cancelled():
 async def test_wait_succeeds_if_the_shard_moves_again_immediately():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
     moving_again = {"key": "a", "state": "releasing", "executor": "e2", "next": "e3"}
-    async with serving(ok(releasing), ok(moving_again)) as node:
+    async with scripted_server(ok(releasing), ok(moving_again)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         moved = await asyncio.to_thread(run_shardctl, *arguments, "--wait")
     assert moved.status == 0
@@ -202,7 +202,7 @@ async def test_inspect_lists_executors_that_are_ruled_out_for_the_same_reason_on
         )
     ]
     view = {"key": "a", "state": "owned", "executor": "e1", "why_here": "it had no owner"}
-    async with serving(ok(view | {"why_not_there": others})) as node:
+    async with scripted_server(ok(view | {"why_not_there": others})) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "inspect", "a")
         result = await asyncio.to_thread(run_shardctl, *arguments)
     why_not_lines = [" ".join(line.split()) for line in result.lines if line.startswith("WHY-NOT ")]
@@ -220,7 +220,7 @@ async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
         waits, "asyncio", SimpleNamespace(**{**vars(asyncio), "sleep": interrupted})
     )
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
-    async with serving(ok(releasing)) as node:
+    async with scripted_server(ok(releasing)) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         result = await asyncio.to_thread(run_shardctl, *arguments, "--wait")
     assert result.status == cli_errors.INTERRUPTED
@@ -229,7 +229,7 @@ async def test_an_interrupted_wait_reports_that_the_move_continues(monkeypatch):
 
 async def test_a_wait_for_a_move_times_out():
     releasing = {"key": "a", "state": "releasing", "executor": "e1", "next": "e2"}
-    async with serving(*(ok(releasing) for _ in range(9))) as node:
+    async with scripted_server(*(ok(releasing) for _ in range(9))) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "shard", "move", "a", "--to", "e2")
         late = await asyncio.to_thread(run_shardctl, *arguments, "--wait", "--timeout", "100ms")
     assert late.status == cli_errors.WAIT_TIMED_OUT
@@ -260,7 +260,7 @@ async def test_watch_refreshes_on_events(cluster, namespace, operator, monkeypat
 
 async def test_a_watch_retries_after_a_503_and_then_draws():
     responses = (problem(503, "no_leader"), ok({"events": [], "cursor": "c:1"}))
-    async with serving(*responses) as node, Operator([node.url], timeout_s=0.1) as operator:
+    async with scripted_server(*responses) as node, Operator([node.url], timeout_s=0.1) as operator:
 
         async def draw(_):
             raise StopWatchingError
@@ -278,7 +278,7 @@ async def test_the_at_option_shows_a_past_owner_and_events_are_filtered_by_host_
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         since = (await operator.shard(namespace, "a")).since
         result = await shardctl("shard", "inspect", "--shard-key", "a", "--at", since)
@@ -315,7 +315,7 @@ async def test_empty_host_option_does_not_turn_an_executor_into_a_host(shardctl)
 @pytest.mark.parametrize("action", ["drain --wait", "drain --dry-run", "cordon"])
 async def test_a_host_without_executors_gets_a_warning(shardctl, cluster, namespace, action):
     command = ("executor", *action.split(), "--reason", "x", "--host")
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
+    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1"):
         mistyped = await shardctl(*command, "typo")
         correct = await shardctl(*command, "host-e1")
     # An unknown host is an error only with `--wait`.
@@ -326,7 +326,7 @@ async def test_a_host_without_executors_gets_a_warning(shardctl, cluster, namesp
 
 
 async def test_a_cordon_succeeds_even_if_the_executors_cannot_be_listed():
-    async with serving(ok({"host": "h1"}), problem(403, "forbidden")) as node:
+    async with scripted_server(ok({"host": "h1"}), problem(403, "forbidden")) as node:
         arguments = ("--endpoints", node.url, "-n", "jobs", "executor", "cordon", "--host", "h1")
         result = await asyncio.to_thread(run_shardctl, *arguments)
     assert result.status == 0

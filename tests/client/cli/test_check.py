@@ -1,7 +1,7 @@
 """`shardctl cluster check` reports a cluster's faults, whichever node it is pointed at.
 
 It asks every node for its status, prints OK, WARNING or CRITICAL, and exits with 0, 1 or 2. The
-first tests run real nodes. In the others, `serving` returns the given responses in order.
+first tests run real nodes. In the others, `scripted_server` returns the given responses in order.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from coordinator.config.settings import StorageSettings
 from shard_coordinator import Executor, Operator, errors
 from tests.api.nodes import running, settings_of
 from tests.client.cli_run import run_shardctl
-from tests.client.scripted import ok, serving
+from tests.client.scripted import ok, scripted_server
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -76,7 +76,7 @@ async def test_nodes_behind_a_load_balancer_are_asked_through_it(responders, exp
     """No node is reachable at its own URL. `responders` is the order in which they respond."""
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_port()}"} for name in "abc"]
     responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
-    async with serving(*responses) as balancer:
+    async with scripted_server(*responses) as balancer:
         assert (await check(balancer.url)).out.startswith(expected)
 
 
@@ -86,11 +86,11 @@ async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported(
 
     cut_off = ok({"node": "b", "has_quorum": False, "nodes": listing("abc")})
     leader = ok({"node": "a", "leader": "a", "nodes": listing("ab")})
-    async with serving(leader) as a, serving(cut_off) as b:
+    async with scripted_server(leader) as a, scripted_server(cut_off) as b:
         result = await check(f"{a.url},{b.url}")
     assert result.out.startswith("WARNING: node b reports no quorum;")
 
 
 async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
-    async with serving(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
+    async with scripted_server(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
         assert (await check(a.url)).out.startswith("WARNING: no status from b;")

@@ -1,8 +1,8 @@
 """The output and exit codes of `shardctl`'s everyday commands.
 
 The `shardctl` fixture runs the command against a real node, in a namespace of the test's own.
-`callback_log.executor` is a real executor on the host `host-NAME`. Where a healthy node would not
-give the response that a test needs, `serving` returns it.
+`callback_log.new_executor` is a real executor on the host `host-NAME`. Where a healthy node would
+not give the response that a test needs, `scripted_server` returns it.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
 (`err`). `FakeTerminal(text)` is a terminal on which the user types `text`. `events list --orders`
@@ -20,7 +20,7 @@ import pytest
 from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
 from tests.client.cli_run import FakeTerminal, run_shardctl
-from tests.client.scripted import ok, problem, serving
+from tests.client.scripted import ok, problem, scripted_server
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -83,7 +83,9 @@ async def test_a_policy_that_has_changed_meanwhile_is_a_conflict(shardctl, names
 
 
 async def test_executors_are_listed_and_shown(shardctl, callback_log, cluster, namespace):
-    async with callback_log.executor(cluster.endpoints, namespace, "e1", version="7") as executor:
+    async with callback_log.new_executor(
+        cluster.endpoints, namespace, "e1", version="7"
+    ) as executor:
         rows = [line.split() for line in (await shardctl("executor", "list")).lines]
         assert rows[0][:5] == ["EXECUTOR", "STATUS", "HOST", "ADDRESS", "SHARDS"]
         assert rows[1][:5] == ["e1", "active", "host-e1", "e1:80", "0"]
@@ -102,8 +104,8 @@ async def test_a_host_is_drained_and_followed_to_the_end(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    first = callback_log.executor(cluster.endpoints, namespace, "e1")
-    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.new_executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         drained = await shardctl(
             "executor",
@@ -132,7 +134,7 @@ async def test_waiting_for_a_drain_that_cannot_end_times_out(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         late = await shardctl(
             *("executor", "drain", "e1", "--reason", "x", "--force", "--yes"),
@@ -148,7 +150,7 @@ async def test_an_interrupted_wait_reports_that_the_drain_continues(
     callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         arguments = ("executor", "drain", "e1", "--reason", "x", "--wait", "--force", "--yes")
         process = await asyncio.create_subprocess_exec(
@@ -176,8 +178,8 @@ async def test_a_terminal_shows_a_drain_progress_bar(
 ):
     monkeypatch.setattr("tests.client.cli_run.OutputStream", FakeTerminal)
     await shardctl("shard", "declare", "a")
-    first = callback_log.executor(cluster.endpoints, namespace, "e1")
-    async with first, callback_log.executor(cluster.endpoints, namespace, "e2"):
+    first = callback_log.new_executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.new_executor(cluster.endpoints, namespace, "e2"):
         await until(first.running)
         drained = await shardctl("executor", "drain", "e1", "--reason", "x", "--wait")
         assert drained.status == 0
@@ -189,7 +191,7 @@ async def test_executors_are_cordoned_uncordoned_and_evicted(
     shardctl, callback_log, cluster, namespace
 ):
     async def run_executor():
-        async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+        async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
             for verb, status in (("cordon", "cordoned"), ("uncordon", "active")):
                 changed = await shardctl("executor", verb, "e1", "-o", "json")
                 assert changed.json["status"] == status
@@ -219,7 +221,7 @@ async def test_executor_list_reports_restarting_executors(
     shardctl, callback_log, cluster, namespace, operator
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1") as executor:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(lambda: len(executor.running()) == 2)
         await executor.leave(back_within_s=20.0)
         listed = await shardctl("executor", "list")
@@ -232,8 +234,8 @@ async def test_shards_are_declared_listed_moved_pinned_and_parked(
     shardctl, callback_log, cluster, namespace
 ):
     assert (await shardctl("shard", "declare", "a", "b/ü", "-o", "json")).json["created"] == 2
-    first = callback_log.executor(cluster.endpoints, namespace, "e1")
-    async with first, callback_log.executor(cluster.endpoints, namespace, "e2") as second:
+    first = callback_log.new_executor(cluster.endpoints, namespace, "e1")
+    async with first, callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         assert (await shardctl("shard", "list", "-o", "name")).lines == ["a", "b/ü"]
         assert (await shardctl("shard", "list", "--limit", "1", "-o", "name")).lines == ["a"]
@@ -301,7 +303,7 @@ async def test_an_unknown_shard_is_reported_and_not_created(shardctl):
 
 
 async def test_balancing_is_shown_paused_and_resumed(shardctl, callback_log, cluster, namespace):
-    async with callback_log.executor(cluster.endpoints, namespace, "e1"):
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1"):
         status = await shardctl("balance", "status")
         fields = {line.split()[0] for line in status.lines if line.strip()}
         assert {"spread", "best_possible", "hottest", "EXECUTOR", "e1"} <= fields
@@ -317,8 +319,8 @@ async def test_plan_what_if_capacity_history_and_inspect_print_their_fields(
     shardctl, callback_log, cluster, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    async with callback_log.executor(cluster.endpoints, namespace, "e1"):
-        await until(lambda: callback_log.of("a"))
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1"):
+        await until(lambda: callback_log.calls_for("a"))
         # `plan` previews the moves of the balancer.
         plan = await shardctl("balance", "plan", "--level", "tight")
         assert {"stopped_why", "best_possible", "before.hottest"} <= first_column(plan.lines)
@@ -433,7 +435,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     assert "no mass failure in" in result.err
     # During a mass failure, `proceed` ends the pause and fails over the unresponsive executors.
     output = ok({"namespace": "jobs", "state": "proceeded", "given_up": 3})
-    async with serving(output) as node:
+    async with scripted_server(output) as node:
         arguments = (
             "--endpoints",
             node.url,
@@ -453,7 +455,7 @@ async def test_a_mass_failure_is_shown_and_can_be_overridden(shardctl):
     # `cluster check` reports a mass failure that is in progress.
     alarm = {"namespace": "jobs", "alarm": "mass_failure", "state": "holding", "since": "2026"}
     body = {"cluster_id": "c", "leader": "n1", "term": 3, "nodes": [], "alarms": [alarm]}
-    async with serving(ok(body)) as node:
+    async with scripted_server(ok(body)) as node:
         check = await asyncio.to_thread(run_shardctl, "--endpoints", node.url, "cluster", "check")
     assert check.status == 1  # WARNING
     assert check.out == (
@@ -488,9 +490,9 @@ async def test_the_token_from_the_token_file_is_sent(tmp_path):
     token = tmp_path / "token"
     token.write_text("secret\n")
     token.chmod(0o600)
-    async with serving(problem(403, "forbidden")) as node:
+    async with scripted_server(problem(403, "forbidden")) as node:
         arguments = ("--endpoints", node.url, "--token-file", str(token), "namespace", "list")
         result = await asyncio.to_thread(run_shardctl, *arguments)
-    assert node.header("Authorization") == ["Bearer secret"]
+    assert node.received_headers("Authorization") == ["Bearer secret"]
     assert result.status == cli_errors.REFUSED
     assert "secret" not in result.err

@@ -5,9 +5,9 @@ that fails midway says how far it got. The `shardctl` fixture runs the command a
 in a namespace of the test's own.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
-(`err`). `CallbackLog().executor` is a real executor. `FakeTerminal(text)` is a terminal on which
-the user types `text`. The namespace has a lease of 1.5 s and balancing off, and the cluster has one
-node. `backup abandon` ends an unfinished restore.
+(`err`). `CallbackLog().new_executor` is a real executor. `FakeTerminal(text)` is a terminal on
+which the user types `text`. The namespace has a lease of 1.5 s and balancing off, and the cluster
+has one node. `backup abandon` ends an unfinished restore.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.transfer import operations
 from tests.api.nodes import running, settings_of
 from tests.client import cli_run
+from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import FakeTerminal
-from tests.client.fleet import CallbackLog
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -64,7 +64,7 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
 ):
     """`before` is a command that sets the scene, and `{}` stands for the namespace."""
     await shardctl("shard", "declare", "a", "b")
-    async with CallbackLog().executor(
+    async with CallbackLog().new_executor(
         cluster.endpoints, namespace, "e1", zone="eu", leave_timeout_s=0.1
     ) as executor:
         await until(lambda: len(executor.running()) == 2)
@@ -109,7 +109,7 @@ async def test_a_repeated_action_replaces_the_expiry_only_once_every_node_is_upg
 async def test_an_action_on_an_executor_that_left_can_be_ended(
     shardctl, cluster, namespace, action
 ):
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
+    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1"):
         assert (await shardctl("executor", action, "e1", "--reason", "r")).status == 0
     for expected in (0, cli_errors.NOT_FOUND):  # the second time, nothing is left to end
         for options in (["--dry-run"], []):
@@ -127,7 +127,9 @@ async def test_declaring_or_importing_a_shard_that_is_being_deleted_reports_the_
 
     await shardctl("namespace", "update", namespace, "--set", "handoff.release_timeout_s=60")
     await shardctl("shard", "declare", "a")
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1", on_stop=stop) as executor:
+    async with CallbackLog().new_executor(
+        cluster.endpoints, namespace, "e1", on_stop=stop
+    ) as executor:
         await until(executor.running)
         # The deletion waits for the blocked stop. Declaring and importing the key must both say so.
         await shardctl("shard", "delete", "a", "--yes")

@@ -3,8 +3,8 @@
 Such a shard may not have saved its state, so the command exits with STOP_FAILED. The `shardctl`
 fixture runs the command against a real node, in a namespace of the test's own.
 
-`callback_log.executor(..., "e1")` is a real executor on the host "host-e1", and its `running()` has
-the shards that it has started. A result has the exit code (`status`), stdout (`out`, also as
+`callback_log.new_executor(..., "e1")` is a real executor on the host "host-e1", and its `running()`
+has the shards that it has started. A result has the exit code (`status`), stdout (`out`, also as
 `lines` and `json`) and stderr (`err`). `balance now` asks the balancer for an immediate rebalance.
 """
 
@@ -39,12 +39,12 @@ async def failing_stop(_shard):
 async def test_a_failed_save_is_printed_and_changes_the_exit_code(
     shardctl, cluster, namespace, *, operator, callback_log, command
 ):
-    async with callback_log.executor(
+    async with callback_log.new_executor(
         cluster.endpoints, namespace, "e1", on_stop=failing_stop
     ) as first:
         await operator.declare_shards(namespace, list("abcdef"))
         await until(lambda: len(first.running()) == 6)
-        async with callback_log.executor(cluster.endpoints, namespace, "e2"):
+        async with callback_log.new_executor(cluster.endpoints, namespace, "e2"):
             if command == "balance now":
                 await operator.change_policy(namespace, {"balancer": {"mode": "on"}})
             result = await shardctl(*command.split(), "--wait")
@@ -54,12 +54,12 @@ async def test_a_failed_save_is_printed_and_changes_the_exit_code(
 async def test_a_failed_stop_counts_for_its_own_drain_but_not_for_a_later_command(
     shardctl, cluster, namespace, operator, callback_log
 ):
-    async with callback_log.executor(
+    async with callback_log.new_executor(
         cluster.endpoints, namespace, "e1", on_stop=failing_stop
     ) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
-        async with callback_log.executor(cluster.endpoints, namespace, "e2") as second:
+        async with callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
             drain = await operator.drain_executor(namespace, "e1", reason="test")
             await until(second.running)
             assert (await shardctl("drain", "wait", drain.id)).status == cli_errors.STOP_FAILED
@@ -73,7 +73,7 @@ async def test_a_stop_that_never_ends_is_reported(
     async def hang(_shard):
         await asyncio.Event().wait()
 
-    async with callback_log.executor(cluster.endpoints, namespace, "e1", on_stop=hang) as first:
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1", on_stop=hang) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
         result = await shardctl("shard", "park", "a", "--reason", "r", "--wait")

@@ -5,7 +5,7 @@ that is backed off after failed starts, and executors without a declared capacit
 fixture runs the command against a real node, in a namespace of the test's own.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
-(`err`). `callback_log.executor` is a real executor. In the balance view, `urgent` describes a
+(`err`). `callback_log.new_executor` is a real executor. In the balance view, `urgent` describes a
 requested rebalance until it ends, and `hottest` is the highest utilisation.
 """
 
@@ -30,7 +30,7 @@ async def test_balance_now_needs_the_balancer_on_and_supports_dry_run_and_wait(
     assert result.status == cli_errors.CONFLICT
     assert "balancer.mode=on" in result.err
     await operator.change_policy(namespace, {"balancer": {"mode": "on"}, "lease_ttl_s": 10})
-    async with callback_log.executor(cluster.endpoints, namespace, "e1"):
+    async with callback_log.new_executor(cluster.endpoints, namespace, "e1"):
         assert "would rebalance" in (await shardctl("balance", "now", "--dry-run")).err
         assert (await operator.balance(namespace)).urgent is None
         outcome = await shardctl("balance", "now", "--wait", "-o", "json")
@@ -47,7 +47,7 @@ async def test_load_that_is_left_uneven_is_explained_without_a_warning(
     def executor(name):
         # Four shards use 4 % of one executor, too little to be worth moving to a second one.
         loads = dict.fromkeys("abcd", 0.01)
-        return callback_log.executor(
+        return callback_log.new_executor(
             cluster.endpoints, namespace, name, capacity=1.0, loads=lambda: loads
         )
 
@@ -80,8 +80,8 @@ async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metri
         return "active,backed_off" in (await shardctl("executor", "list")).out
 
     async with (
-        callback_log.executor(cluster.endpoints, namespace, "e1", leave_timeout_s=0.05),
-        callback_log.executor(cluster.endpoints, namespace, "e2", on_start=fail),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1", leave_timeout_s=0.05),
+        callback_log.new_executor(cluster.endpoints, namespace, "e2", on_start=fail),
     ):
         await operator.declare_shards(namespace, list("abcdefgh"))
         await until(is_marked)
@@ -107,8 +107,8 @@ async def test_load_is_printed_as_a_percentage_only_if_a_capacity_is_declared(
 
     common = {"on_start": start, "leave_timeout_s": 0.05, **options}
     async with (
-        callback_log.executor(cluster.endpoints, namespace, "e1", **common),
-        callback_log.executor(cluster.endpoints, namespace, "e2", **common),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1", **common),
+        callback_log.new_executor(cluster.endpoints, namespace, "e2", **common),
     ):
         await operator.declare_shards(namespace, ["a", "b"])
         await until(is_measured)

@@ -5,7 +5,7 @@ with a byte order mark, blank lines and duplicates. The `shardctl` fixture runs 
 a real node, in a namespace of the test's own.
 
 A result has the exit code (`status`), stdout (`out`, also as `lines` and `json`) and stderr
-(`err`). `CallbackLog().executor(..., "e1")` is a real executor on the host "host-e1".
+(`err`). `CallbackLog().new_executor(..., "e1")` is a real executor on the host "host-e1".
 """
 
 import io
@@ -15,7 +15,7 @@ import pytest
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.targets import closest_host
 from shard_coordinator.hashing import shard_for
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -25,7 +25,7 @@ async def test_drain_with_wait_fails_for_an_unknown_host_and_suggests_a_known_on
 ):
     # "--profile" is the reason here, and must not be taken for the option of that name.
     drain = ("executor", "drain", "--reason", "--profile", "-o", "JSON", "--host")
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1"):
+    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1"):
         mistyped = await shardctl(*drain, "HOST-E1", "--wait")
     assert (mistyped.status, mistyped.json["reason"]) == (cli_errors.NOT_FOUND, "--profile")
     assert "did you mean 'host-e1'?" in mistyped.err

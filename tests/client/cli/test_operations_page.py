@@ -15,7 +15,7 @@ import pytest
 
 from shard_coordinator import Operator
 from shard_coordinator.cli.commands import root
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 from tests.docs.pages import ROOT
 from tests.waiting import until
 
@@ -83,7 +83,7 @@ def run_shardctl(line: str, *common: str) -> tuple[int, list[str]]:
 async def example_fleet(cluster, operator, callback_log):
     """Eight hosts with an executor and three shards each, all of them measured."""
     await operator.create_namespace("orders", policy=POLICY)
-    await cluster.close_window("orders")
+    await cluster.close_claim_window("orders")
     keys = [f"orders/{number}" for number in range(HOSTS * len(LOADS))]
     await operator.declare_shards("orders", keys)
     placed = asyncio.Event()
@@ -113,7 +113,7 @@ def example_executor(cluster, callback_log, number, placed):
         if placed.is_set() or home + 1 == number:
             shard.set_load(LOADS[rank])
 
-    return callback_log.executor(
+    return callback_log.new_executor(
         cluster.endpoints,
         "orders",
         name,

@@ -1,8 +1,8 @@
 """`shardctl` profiles, completion, time parsing, exit codes and raw JSON output.
 
 A *profile* is a named set of default options in `config.toml`. No test needs a real node:
-`run_shardctl` calls `shardctl` in this process, and `serving` is a server that returns the given
-responses.
+`run_shardctl` calls `shardctl` in this process, and `scripted_server` is a server that returns the
+given responses.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.commands import root
 from shard_coordinator.cli.times import TIMESTAMP, parse_time
 from tests.client.cli_run import FakeTerminal, commands_by_name, run_shardctl
-from tests.client.scripted import ok, problem, serving
+from tests.client.scripted import ok, problem, scripted_server
 
 ZONE = timezone(timedelta(hours=2))
 NOW = datetime(2026, 11, 30, 12, 0, tzinfo=ZONE)
@@ -74,7 +74,7 @@ def test_a_time_in_the_local_zone_is_parsed():
 async def test_each_error_class_has_its_exit_status(http_status, reason, status):
     # Transient errors are retried until the timeout.
     is_tried_again = status == cli_errors.UNREACHABLE
-    async with serving(problem(http_status, reason)) as node:
+    async with scripted_server(problem(http_status, reason)) as node:
         timeout = "0.3" if is_tried_again else "20"
         arguments = ("--endpoints", node.url, "--request-timeout", timeout, "namespace", "list")
         result = await asyncio.to_thread(run_shardctl, *arguments)
@@ -84,7 +84,7 @@ async def test_each_error_class_has_its_exit_status(http_status, reason, status)
 
 
 async def test_non_coordinator_response_exits_as_unreachable():
-    async with serving(lambda _: web.Response(text="<html>")) as node:
+    async with scripted_server(lambda _: web.Response(text="<html>")) as node:
         arguments = ("--endpoints", node.url, "--request-timeout", "0.3", "namespace", "list")
         result = await asyncio.to_thread(run_shardctl, *arguments)
     assert (result.status, result.err.count("\n")) == (cli_errors.UNREACHABLE, 1)
@@ -253,7 +253,9 @@ def response_body(noun, field):
 @pytest.mark.parametrize(("arguments", "field"), READ_COMMANDS)
 async def test_json_output_is_the_unmodified_response(arguments, field):
     body = response_body(arguments.split()[0], field)
-    async with serving(lambda _: web.Response(body=body, content_type="application/json")) as node:
+    async with scripted_server(
+        lambda _: web.Response(body=body, content_type="application/json")
+    ) as node:
         common = ("--endpoints", node.url, "-n", "jobs", "-o", "json")
         result = await asyncio.to_thread(run_shardctl, *common, *arguments.split())
     assert result.status == 0, result.err
@@ -291,7 +293,7 @@ def test_raw_json_test_covers_every_read_command():
 
 async def test_json_ends_with_a_newline_on_a_terminal(monkeypatch):
     monkeypatch.setattr("tests.client.cli_run.OutputStream", FakeTerminal)
-    async with serving(ok({"namespaces": []})) as node:
+    async with scripted_server(ok({"namespaces": []})) as node:
         arguments = ("--endpoints", node.url, "-o", "json", "namespace", "list")
         listed = await asyncio.to_thread(run_shardctl, *arguments)
     assert listed.out == '{"namespaces": []}\n'

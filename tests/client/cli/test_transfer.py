@@ -10,7 +10,7 @@ it, while a running shard stays where it is. With `pinned`, the shard is pinned 
 import pytest
 
 from shard_coordinator.cli import errors as cli_errors
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -43,7 +43,7 @@ async def test_dry_run_reports_and_changes_nothing(
 ):
     # Shard "10" will run on e1, although the file gives it to e2, which has not joined.
     await operator.declare_shards(namespace, ["10"])
-    async with CallbackLog().executor(cluster.endpoints, namespace, "e1") as executor:
+    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1") as executor:
         await until(executor.running)
         assert (await shardctl("shard", "import", shards_csv, "--dry-run")).err.splitlines() == [
             "would import 3 shards: 2 new, 1 with a preferred owner, 1 pinned, 0 parked",

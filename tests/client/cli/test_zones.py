@@ -6,7 +6,7 @@ The `shardctl` fixture runs the command against a real node, in a namespace of t
 import pytest
 
 from shard_coordinator.cli import errors as cli_errors
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 ZONE = "eu west/1"  # needs escaping in a URL
@@ -20,8 +20,8 @@ async def test_zone_is_drained_and_cordoned(shardctl, cluster, namespace):
         return (await shardctl("executor", "list", "--status", status, "-o", "name")).lines
 
     async with (
-        CallbackLog().executor(cluster.endpoints, namespace, "e1", zone=ZONE),
-        CallbackLog().executor(cluster.endpoints, namespace, "e2", zone="us"),
+        CallbackLog().new_executor(cluster.endpoints, namespace, "e1", zone=ZONE),
+        CallbackLog().new_executor(cluster.endpoints, namespace, "e2", zone="us"),
     ):
         await shardctl("shard", "declare", "a")
         assert (await shardctl("shard", "move", "a", "--to", "e1", "--wait")).status == 0

@@ -11,7 +11,7 @@ from itertools import cycle
 import pytest
 
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
 
 
 class RecordingTransport:

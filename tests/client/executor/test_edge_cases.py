@@ -4,13 +4,13 @@
 `fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5. The
 fake records the `heartbeats`, `polls`, `acks` and deregistrations (`left`) that it receives.
 `fake.clock.skip` advances the lease's clock without running timers, like a paused process.
-`callback_log.of("a")` lists the (executor, callback) pairs of shard "a" in order.
+`callback_log.calls_for("a")` lists the (executor, callback) pairs of shard "a" in order.
 
 While `fake.heartbeat_error` or `fake.poll_error` is set, it is the response to every such request.
 The assignment (5, "release") asks the executor to stop the shard and acknowledge that.
-`executor.running()` maps each started shard to its epoch. `callback_log.shards["e1", "a"]` is the
+`executor.running()` maps each started shard to its epoch. `callback_log.handles["e1", "a"]` is the
 latest `Shard` handle that the executor "e1" got for "a". Its `may_act()` says whether the executor
-may work on the shard now. `callback_log.lines` has every callback as (executor, callback, key).
+may work on the shard now. `callback_log.calls` has every callback as (executor, callback, key).
 """
 
 import asyncio
@@ -35,7 +35,7 @@ async def test_the_lease_starts_at_the_send_time_despite_a_late_response(fake, c
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
-        shard = callback_log.shards["e1", "a"]
+        shard = callback_log.handles["e1", "a"]
         fake.response_delay_s = 3.0
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) >= count_before + 3)
@@ -66,7 +66,7 @@ async def test_an_expired_incarnation_rejoins_as_a_new_one(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log) as executor:
         await until(executor.running)
-        first, shard = executor.incarnation, callback_log.shards["e1", "a"]
+        first, shard = executor.incarnation, callback_log.handles["e1", "a"]
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         await until(lambda: executor.incarnation != first)
         # The lease is still valid by the local clock, but the coordinator has closed it.
@@ -78,10 +78,10 @@ async def test_an_expired_incarnation_rejoins_as_a_new_one(fake, callback_log):
         # The new incarnation's first heartbeat joins afresh and claims no shards.
         fresh = next(b for b in fake.heartbeats if b["incarnation"] == executor.incarnation)
         assert (fresh["joining"], fresh["sequence"], fresh["shards"]) == (True, 1, {})
-        assert callback_log.of("a") == [("e1", "start"), ("e1", "stop"), ("e1", "start")]
+        assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop"), ("e1", "start")]
         assert not shard.may_act()
         # The old handle stays invalid, and only the one from the second start may act.
-        assert callback_log.shards["e1", "a"].may_act()
+        assert callback_log.handles["e1", "a"].may_act()
 
 
 async def test_repeated_rejoins_are_rate_limited(fake, callback_log):
@@ -124,7 +124,7 @@ async def test_a_rejected_heartbeat_is_retried_after_joining(fake, callback_log,
         await until(lambda: len(fake.heartbeats) >= count_before + 3)
         fake.heartbeat_error = None
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
-        assert callback_log.of("a") == [("e1", "start")]
+        assert callback_log.calls_for("a") == [("e1", "start")]
 
 
 async def test_an_internal_error_ends_the_executor(fake, callback_log):
@@ -140,7 +140,7 @@ async def test_an_internal_error_ends_the_executor(fake, callback_log):
     fake.assign(a=(5, "run"))
     with pytest.raises(ZeroDivisionError):
         await run_executor()
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
 
 
 async def test_an_internal_error_after_a_callback_ends_the_executor(
@@ -184,13 +184,13 @@ async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_
     fake.assign(a=(5, "run"), b=(6, "run"))
     # One callback runs at a time, so the start of "b" is queued behind that of "a".
     async with fake.executor(callback_log, on_start=start, max_concurrent_callbacks=1):
-        await until(lambda: callback_log.lines)
+        await until(lambda: callback_log.calls)
         fake.heartbeat_error = error_response(503, "no_leader")
         fake.clock.skip(2 * TTL_S)
         first_start_may_end.set()
-        await until(lambda: ("e1", "stop", "a") in callback_log.lines)
+        await until(lambda: ("e1", "stop", "a") in callback_log.calls)
         await asyncio.sleep(0.05)
-        assert callback_log.lines == [("e1", "start", "a"), ("e1", "stop", "a")]
+        assert callback_log.calls == [("e1", "start", "a"), ("e1", "stop", "a")]
 
 
 async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_starts(
@@ -198,7 +198,7 @@ async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_start
 ):
     async def start(shard):
         callback_log.record("e1", "start", shard)
-        if len(callback_log.lines) == 1:
+        if len(callback_log.calls) == 1:
             fake.heartbeat_error = error_response(503, "no_leader")
             fake.clock.skip(2 * TTL_S)  # as if it had blocked the loop for so long
             assert not shard.may_act()
@@ -209,8 +209,8 @@ async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_start
         callback_log, on_start=start, max_concurrent_callbacks=1, on_lease=states.append
     )
     async with executor:
-        await until(lambda: len(callback_log.lines) >= 2)
-        assert callback_log.lines == [("e1", "start", "a"), ("e1", "stop", "a")]
+        await until(lambda: len(callback_log.calls) >= 2)
+        assert callback_log.calls == [("e1", "start", "a"), ("e1", "stop", "a")]
         assert LeaseState.LOST in states
         fake.heartbeat_error = None
         await until(lambda: set(executor.running()) == {"a", "b"})
@@ -245,7 +245,7 @@ async def test_a_repeated_release_request_is_acknowledged_again(fake, callback_l
     async with fake.executor(callback_log):
         # Each unchanged poll repeats the acknowledgement, in case it was lost.
         await until(lambda: len(fake.acks) >= 2)
-        assert callback_log.lines == []
+        assert callback_log.calls == []
 
 
 async def test_the_first_poll_is_full_and_later_ones_are_incremental(fake, callback_log):
@@ -334,7 +334,7 @@ async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(fake, call
         fake.heartbeat_error = Response(200, {}, body)
         count_before = len(fake.heartbeats)
         await until(lambda: len(fake.heartbeats) >= count_before + 2)
-        assert callback_log.shards["e1", "a"].lease_left_s < TTL_S
+        assert callback_log.handles["e1", "a"].lease_left_s < TTL_S
         fake.heartbeat_error = None
 
 
@@ -369,7 +369,7 @@ async def test_a_hung_stop_prevents_deregistration(fake, callback_log):
     fake.assign(a=(5, "run"))
     async with fake.executor(callback_log, on_stop=hang, leave_timeout_s=0.3) as executor:
         await until(executor.running)
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
     assert fake.left == []
 
 
@@ -378,7 +378,7 @@ async def test_leaving_without_a_coordinator_ends_in_time(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.3) as executor:
         await until(executor.running)
         fake.heartbeat_error = error_response(503, "no_leader")
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
 
 
 async def test_cancelling_the_with_block_leaves_gracefully_and_raises_cancelled_error(
@@ -390,11 +390,11 @@ async def test_cancelling_the_with_block_leaves_gracefully_and_raises_cancelled_
 
     fake.assign(a=(5, "run"))
     task = asyncio.create_task(run_executor())
-    await until(lambda: callback_log.lines)
+    await until(lambda: callback_log.calls)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
     assert len(fake.left) == 1
 
 

@@ -1,9 +1,9 @@
 """An `Executor` with a real node on virtual time: joining, callbacks, load, leases, leaving.
 
 The lease is 1.5 s. It is SUSPENDED while renewals are late, and LOST when shards must stop.
-`cluster.cut` partitions an executor from the node until `heal`. `callback_log.of("a")` lists the
-(executor, callback) pairs of shard "a" in order. `callback_log.shards` has the `Shard` handles that
-the callbacks received.
+`cluster.cut` partitions an executor from the node until `heal`. `callback_log.calls_for("a")` lists
+the (executor, callback) pairs of shard "a" in order. `callback_log.handles` has the `Shard` handles
+that the callbacks received.
 
 The *body* is the code inside `async with executor`. A *hung* callback is one that does not return.
 
@@ -25,16 +25,16 @@ import pytest
 from shard_coordinator import IncarnationClosed, LeaseState, NotFound, TimedOut
 from shard_coordinator.executor.local_shard import START_TRIES_MAX
 from shard_coordinator.testing import LocalCluster
-from tests.client.conftest import POLICY
+from tests.client.cluster import SHORT_LEASE_POLICY
 from tests.ports import free_port
 from tests.waiting import until
 
-LEASE_S = POLICY["lease_ttl_s"]
+LEASE_S = SHORT_LEASE_POLICY["lease_ttl_s"]
 
 
 @pytest.fixture
 async def cluster():
-    async with LocalCluster(namespace="jobs", policy=POLICY) as local_cluster:
+    async with LocalCluster(namespace="jobs", policy=SHORT_LEASE_POLICY) as local_cluster:
         yield local_cluster
 
 
@@ -53,7 +53,7 @@ def new_executor(cluster, namespace, callback_log):
     """A function that creates an executor in this test's namespace, with recorded callbacks."""
 
     def create(name, **options):
-        return callback_log.executor(cluster.endpoints, namespace, name, **options)
+        return callback_log.new_executor(cluster.endpoints, namespace, name, **options)
 
     return create
 
@@ -75,15 +75,15 @@ async def test_an_executor_runs_its_shards_and_deregisters_on_exit(
         assert view.incarnation == executor.incarnation
         assert executor.lease_state is LeaseState.CONNECTED
         assert executor.status == "active"
-        assert callback_log.shards["e1", "a"].may_act()
-        assert callback_log.shards["e1", "a"].epoch == executor.running()["a"]
-    assert sorted(callback_log.lines) == [
+        assert callback_log.handles["e1", "a"].may_act()
+        assert callback_log.handles["e1", "a"].epoch == executor.running()["a"]
+    assert sorted(callback_log.calls) == [
         ("e1", "start", "a"),
         ("e1", "start", "b/ü"),
         ("e1", "stop", "a"),
         ("e1", "stop", "b/ü"),
     ]
-    assert not callback_log.shards["e1", "a"].may_act()
+    assert not callback_log.handles["e1", "a"].may_act()
     with pytest.raises(NotFound):
         await operator.executor(namespace, "e1")
 
@@ -102,12 +102,12 @@ async def test_an_executor_that_leaves_hands_everything_over_first(
         assert cluster.now() - started_at < 2.5  # by handoff, not by timeout
         await until(lambda: len(second.running()) == 8)
         for key in keys:
-            assert callback_log.of(key) == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
+            assert callback_log.calls_for(key) == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
 
 
 async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
     with pytest.raises(NotFound) as missing:
-        async with callback_log.executor(cluster.endpoints, "nowhere", "e1"):
+        async with callback_log.new_executor(cluster.endpoints, "nowhere", "e1"):
             pytest.fail("entered")
     assert missing.value.reason == "namespace_not_found"
 
@@ -115,7 +115,7 @@ async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
 async def test_joining_times_out_with_a_reason(callback_log):
     dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
     with pytest.raises(TimedOut, match=r"127\.0\.0\.1"):
-        async with callback_log.executor(dead_endpoints, "jobs", "e1", join_timeout_s=0.3):
+        async with callback_log.new_executor(dead_endpoints, "jobs", "e1", join_timeout_s=0.3):
             pytest.fail("entered")
 
 
@@ -131,7 +131,7 @@ async def test_an_error_in_the_body_is_raised_after_all_shards_stop(
 
     with pytest.raises(ZeroDivisionError):
         await body()
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
 
 
 async def test_a_signal_ends_the_body(new_executor, caplog):
@@ -173,9 +173,9 @@ async def test_plain_callbacks_run_in_threads(new_executor, callback_log, operat
     }
     async with new_executor("e1", **plain) as executor:
         await until(executor.running)
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
     # The names of the threads in which the callbacks ran.
-    assert callback_log.threads == {"shard-callback"}
+    assert callback_log.thread_names == {"shard-callback"}
 
 
 async def test_callbacks_that_hang_never_hold_up_heartbeats(new_executor, operator, namespace):
@@ -247,7 +247,7 @@ async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
         async with new_executor("e2", on_prepare=prepare) as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
             await until(second.running)
-            assert callback_log.of("a") == [
+            assert callback_log.calls_for("a") == [
                 ("e1", "start"),
                 ("e2", "prepare"),
                 ("e1", "stop"),
@@ -273,7 +273,7 @@ async def test_a_load_that_is_set_on_a_shard_reaches_the_coordinator(
     await operator.declare_shards(namespace, ["a"])
     async with new_executor("e1") as executor:
         await until(executor.running)
-        callback_log.shards["e1", "a"].set_load(0.25)
+        callback_log.handles["e1", "a"].set_load(0.25)
 
         await wait_for_load_of_a(operator, namespace, 0.25)
 
@@ -312,14 +312,14 @@ async def test_a_cut_off_executor_has_stopped_before_another_one_starts(
     states = []
     async with new_executor("e1", on_lease=states.append) as first:
         await until(first.running)
-        shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
+        shard, incarnation = callback_log.handles["e1", "a"], first.incarnation
         async with new_executor("e2") as second:
             cluster.cut("e1")
             cut_at = cluster.now()
             await until(lambda: not shard.may_act())
             assert cluster.now() - cut_at < LEASE_S
             await until(second.running)
-            assert callback_log.of("a") == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
+            assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop"), ("e2", "start")]
             assert first.lease_state is LeaseState.LOST
             assert not first.running()
             cluster.heal("e1")
@@ -346,7 +346,7 @@ async def test_may_act_turns_false_when_the_lease_ends_even_if_on_stop_hangs(
 
     async with new_executor("e1", on_stop=hang) as first:
         await until(first.running)
-        shard = callback_log.shards["e1", "a"]
+        shard = callback_log.handles["e1", "a"]
         async with new_executor("e2") as second:
             cluster.cut("e1")
             await until(second.running)
@@ -367,10 +367,10 @@ async def test_a_short_partition_stops_nothing(
         await until(executor.running)
         cluster.cut("e1")
         await until(lambda: executor.lease_state is LeaseState.SUSPENDED)
-        assert callback_log.shards["e1", "a"].may_act()
+        assert callback_log.handles["e1", "a"].may_act()
         cluster.heal("e1")
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
-        assert callback_log.of("a") == [("e1", "start")]
+        assert callback_log.calls_for("a") == [("e1", "start")]
 
 
 async def test_a_hung_stop_in_a_handoff_costs_only_that_shard_its_lease(
@@ -388,8 +388,8 @@ async def test_a_hung_stop_in_a_handoff_costs_only_that_shard_its_lease(
         async with new_executor("e2") as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
             await until(second.running)
-            assert not callback_log.shards["e1", "a"].may_act()
-            assert callback_log.shards["e1", "b"].may_act()
+            assert not callback_log.handles["e1", "a"].may_act()
+            assert callback_log.handles["e1", "b"].may_act()
             assert first.lease_state is LeaseState.CONNECTED
             stop_may_end.set()
 
@@ -407,7 +407,7 @@ async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_
 
     async with new_executor("e1", on_stop=hang, on_lease=states.append) as first:
         await until(first.running)
-        shard, incarnation = callback_log.shards["e1", "a"], first.incarnation
+        shard, incarnation = callback_log.handles["e1", "a"], first.incarnation
         await cluster.advance(15.0)  # until only the longer lease applies
         cluster.cut("e1")
         # The executor gives up its lease a little before the coordinator would, and begins the
@@ -443,13 +443,13 @@ async def test_a_newer_process_with_the_same_name_makes_the_older_one_raise(
         return older
 
     older = asyncio.create_task(run_older())
-    await until(lambda: callback_log.lines)
+    await until(lambda: callback_log.calls)
     async with new_executor("e1") as newer:
         with pytest.raises(IncarnationClosed) as closed:
             await older
         await until(newer.running)
     assert closed.value.cause == "superseded"
-    assert [event for _, event in callback_log.of("a")] == ["start", "stop", "start", "stop"]
+    assert [event for _, event in callback_log.calls_for("a")] == ["start", "stop", "start", "stop"]
 
 
 async def test_an_evicted_executor_stops_its_shards_and_raises(
@@ -466,7 +466,7 @@ async def test_an_evicted_executor_stops_its_shards_and_raises(
     with pytest.raises(IncarnationClosed) as closed:
         await body()
     assert closed.value.cause == "evicted"
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
     # The executor cancelled the body to end it, and has withdrawn that cancellation.
     assert asyncio.current_task().cancelling() == 0
 

@@ -1,6 +1,6 @@
 """Leader changes in a real three-node cluster do not affect executors and routers.
 
-`three_nodes` runs the nodes in this process. `callback_log.lines` records each start and stop as
+`three_nodes` runs the nodes in this process. `callback_log.calls` records each start and stop as
 (executor, callback, key), and `on_lease` reports each new lease state. `len(router)` is the number
 of shards in the router's table.
 """
@@ -10,8 +10,8 @@ import asyncio
 import pytest
 
 from shard_coordinator import LeaseState, Operator, Router
-from tests.client.conftest import NAMESPACE
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
+from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -33,7 +33,7 @@ async def test_losing_the_leader_interrupts_no_shard_or_lookup(three_nodes):
     async with (
         Operator(endpoints) as operator,
         Router(endpoints, namespace=NAMESPACE) as router,
-        callback_log.executor(endpoints, NAMESPACE, "e1", on_lease=states.append) as executor,
+        callback_log.new_executor(endpoints, NAMESPACE, "e1", on_lease=states.append) as executor,
     ):
         # A lease that outlives an election by far: two cores may be busy with other tests.
         await operator.change_policy(NAMESPACE, {"lease_ttl_s": 6.0})
@@ -47,6 +47,6 @@ async def test_losing_the_leader_interrupts_no_shard_or_lookup(three_nodes):
         await until(lambda: set(executor.running()) == {"a", "b", "c"})
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         assert LeaseState.LOST not in states
-        assert [key for _, callback, key in callback_log.lines if callback == "stop"] == []
+        assert callback_log.stopped_keys() == []
         await until(lambda: router.owner("c") is not None)
         assert not router.is_stale

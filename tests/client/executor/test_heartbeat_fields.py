@@ -18,7 +18,7 @@ import pytest
 from coordinator.core.tracking.soft_state import SoftState
 from shard_coordinator import LeaseState, LoadRecorder
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import noop
+from tests.client.callback_log import noop
 from tests.compat.release import read_fixture
 
 RELEASED_SCHEMAS = read_fixture("openapi.json")["components"]["schemas"]

@@ -11,8 +11,8 @@ import pytest
 
 from shard_coordinator import LeaseState
 from shard_coordinator.executor.assignments import AssignmentPoller
+from tests.client.callback_log import CallbackLog
 from tests.client.fake_coordinator import FakeCoordinator
-from tests.client.fleet import CallbackLog
 from tests.waiting import until
 
 
@@ -87,4 +87,4 @@ async def test_an_error_while_applying_assignments_ends_the_executor(fake):
 
     with pytest.raises(ZeroDivisionError):
         await run_executor()
-    assert not callback_log.shards["e1", "a"].may_act()
+    assert not callback_log.handles["e1", "a"].may_act()

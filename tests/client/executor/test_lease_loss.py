@@ -9,8 +9,8 @@ but none start. Any sign of a working coordinator makes it LOST instead, and the
 
 `fake.is_down` refuses all connections. While `fake.heartbeat_error` or `fake.poll_error` is set, it
 is the response to every such request. A lease is SUSPENDED while renewals are late.
-`callback_log.of("a")` lists the (executor, callback) pairs of shard "a" in order.
-`callback_log.shards["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
+`callback_log.calls_for("a")` lists the (executor, callback) pairs of shard "a" in order.
+`callback_log.handles["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
 Its `may_act()` says whether the executor may work on the shard now.
 """
 
@@ -51,7 +51,7 @@ async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
         fake.clock.skip(10 * TTL_S)
         await asyncio.sleep(0.1)
-        shard = callback_log.shards["e1", "a"]
+        shard = callback_log.handles["e1", "a"]
         assert shard.may_act()
         assert shard.lease_left_s == 0.0  # the shard may have another owner by now
         assert states[-1] is LeaseState.CONTINUED
@@ -60,7 +60,7 @@ async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         fake.assign(a=(5, "run"), b=(6, "run"))
         await until(lambda: len(executor.running()) == 2)
-        assert callback_log.of("a") == [("e1", "start")]
+        assert callback_log.calls_for("a") == [("e1", "start")]
 
 
 async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fake, callback_log):
@@ -79,7 +79,7 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
     executor_task = asyncio.create_task(run_executor())
     async with asyncio.timeout(5):
         await is_continued.wait()
-    shard = callback_log.shards["e1", "a"]
+    shard = callback_log.handles["e1", "a"]
     assert shard.may_act()
     # The first cancellation begins the shutdown, and the others interrupt it.
     for _ in range(20):
@@ -109,7 +109,7 @@ async def test_the_default_is_to_stop(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.LOST)
-        await until(lambda: callback_log.of("a") == [("e1", "start"), ("e1", "stop")])
+        await until(lambda: callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")])
 
 
 @pytest.mark.parametrize(
@@ -197,20 +197,20 @@ async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, r
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        shard = callback_log.shards["e1", "a"]
+        shard = callback_log.handles["e1", "a"]
         fake.clock.skip(TTL_S)
         fake.heartbeat_error = response
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
         assert not shard.may_act()
-        await until(lambda: callback_log.of("a") == [("e1", "start"), ("e1", "stop")])
+        await until(lambda: callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")])
 
 
 async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
         await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        shard, first = callback_log.shards["e1", "a"], executor.incarnation
+        shard, first = callback_log.handles["e1", "a"], executor.incarnation
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.incarnation != first)
@@ -231,7 +231,7 @@ async def test_a_superseded_executor_ends(fake, callback_log):
 
     with pytest.raises(IncarnationClosed):
         await run_executor()
-    assert not callback_log.shards["e1", "a"].may_act()
+    assert not callback_log.handles["e1", "a"].may_act()
 
 
 async def test_a_stall_past_the_lease_does_not_continue(fake, callback_log):

@@ -8,7 +8,7 @@ that still run. `last_held` in a heartbeat lists those that stopped when the lea
 
 The fake begins as cluster "c1", and records the `heartbeats` and `polls` that it receives.
 `fake.is_down` refuses all connections, and `fake.clock.skip` advances the lease's clock.
-`executor.running()` maps each started shard to its epoch. `callback_log.shards["e1", "a"]` is the
+`executor.running()` maps each started shard to its epoch. `callback_log.handles["e1", "a"]` is the
 latest `Shard` handle that the executor "e1" got for "a". Its `may_act()` says whether the executor
 may work on the shard now. The last test uses a real node instead, where `cut` partitions an
 executor and `owned(key)` is a shard's handle, or None.
@@ -44,7 +44,7 @@ def switch_to_new_cluster(fake):
 async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake, callback_log):
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
-        shard, incarnation = callback_log.shards["e1", "a"], executor.incarnation
+        shard, incarnation = callback_log.handles["e1", "a"], executor.incarnation
         switch_to_new_cluster(fake)
         count_before, polls = len(fake.heartbeats), len(fake.polls)
         await until(lambda: len(fake.heartbeats) > count_before + 5 and len(fake.polls) > polls + 5)
@@ -58,7 +58,7 @@ async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake
         await until(lambda: executor.running() == {"a": 50, "b": 60})
         assert shard.epoch == 50
         assert shard.may_act()
-        assert [key for _, callback, key in callback_log.lines if callback == "stop"] == []
+        assert callback_log.stopped_keys() == []
 
 
 async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
@@ -88,7 +88,7 @@ async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
 async def test_a_claimed_shard_stops_if_the_new_cluster_assigns_it_elsewhere(fake, callback_log):
     async with fake.executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
-        shard = callback_log.shards["e1", "b"]
+        shard = callback_log.handles["e1", "b"]
         switch_to_new_cluster(fake)
         # The new cluster gave "b" to another executor that claimed it too.
         fake.assign(a=(50, "run"))
@@ -133,13 +133,13 @@ async def test_the_claim_window_covers_the_longest_reported_lease(callback_log):
     """The holder is unreachable, and the cluster that granted its lease is gone."""
     async with (
         LocalCluster(shard_count=2, policy={"lease_ttl_s": 10.0}) as cluster,
-        callback_log.executor(cluster.endpoints, "test", "e1") as first,
-        callback_log.executor(cluster.endpoints, "test", "e2") as second,
+        callback_log.new_executor(cluster.endpoints, "test", "e1") as first,
+        callback_log.new_executor(cluster.endpoints, "test", "e2") as second,
     ):
         await cluster.place({"0": "e1", "1": "e2"})
         await cluster.operator().change_policy("test", {"lease_ttl_s": 40.0})
         await cluster.advance(5.0)
-        cut_at, shard = cluster.now(), callback_log.shards["e2", "1"]
+        cut_at, shard = cluster.now(), callback_log.handles["e2", "1"]
         cluster.cut("e2")
         await cluster.forget()  # all state is lost; e1 then reports the lease of 40 s
         await cluster.advance(1.0)

@@ -12,7 +12,7 @@ import pytest
 
 from shard_coordinator import ShardCoordinatorError
 from shard_coordinator.testing import LocalCluster
-from tests.client.conftest import POLICY
+from tests.client.cluster import SHORT_LEASE_POLICY
 
 KEYS = [f"k{number}" for number in range(12)]
 NAMES = ("e1", "e2", "e3")
@@ -84,7 +84,7 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
 
         return cluster.executor(name, on_start=start, on_stop=stop, leave_timeout_s=0.5)
 
-    async with LocalCluster(policy=POLICY, seed=seed) as cluster:
+    async with LocalCluster(policy=SHORT_LEASE_POLICY, seed=seed) as cluster:
         await cluster.declare(*KEYS)
         async with (
             executor(cluster, "e1") as e1,

@@ -82,7 +82,7 @@ def shards_of(placement, executor):
 @pytest.fixture
 def executor(cluster, namespace, callback_log):
     def create(name, **options):
-        return callback_log.executor(cluster.endpoints, namespace, name, **options)
+        return callback_log.new_executor(cluster.endpoints, namespace, name, **options)
 
     return create
 

@@ -2,13 +2,13 @@
 
 `fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 `fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
-`fake.left` records deregistrations. `callback_log.of("a")` lists the (executor, callback) pairs of
-shard "a" in order.
+`fake.left` records deregistrations. `callback_log.calls_for("a")` lists the (executor, callback)
+pairs of shard "a" in order.
 
 The fake also records `heartbeats`, and in `acks` the releases that the executor acknowledges.
 `fake.heartbeat_error` is the response to every heartbeat while it is set. `leave_timeout_s` limits
 the time to exit, and the *body* is the code inside `async with executor`.
-`callback_log.shards["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
+`callback_log.handles["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
 Its `may_act()` says whether the executor may work on the shard now.
 """
 
@@ -42,7 +42,7 @@ async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log)
         started_at = fake.clock()
     assert fake.clock() - started_at < 2.0  # far below `leave_timeout_s`
     assert announcements[:3] == [20.0] * 3  # retried until acknowledged
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
     assert fake.acks == []  # the shard is reserved for the restart, so no release is acknowledged
     assert len(fake.left) == 1
 
@@ -54,7 +54,7 @@ async def test_shutdown_finishes_even_if_the_restart_announcement_gets_no_respon
     async with fake.executor(callback_log, back_within_s=20.0, leave_timeout_s=0.5) as executor:
         await until(executor.running)
         fake.heartbeat_error = error_response(503, "no_leader")
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
 
 
 async def test_an_executor_can_leave_before_its_body_ends(fake, callback_log):
@@ -62,8 +62,8 @@ async def test_an_executor_can_leave_before_its_body_ends(fake, callback_log):
     async with fake.executor(callback_log, leave_timeout_s=5.0) as executor:
         await until(executor.running)
         await executor.leave(back_within_s=7.0)
-        assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
-        assert not callback_log.shards["e1", "a"].may_act()
+        assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
+        assert not callback_log.handles["e1", "a"].may_act()
         await executor.leave()  # a repeated call does nothing
         heartbeat_count = len(fake.heartbeats)
         await asyncio.sleep(0.1)
@@ -98,9 +98,9 @@ async def test_exit_waits_for_a_concurrent_leave(fake, callback_log):
         await until(executor.running)
         fake.assign()
         leaving = asyncio.create_task(executor.leave())
-        await until(lambda: not callback_log.shards["e1", "a"].may_act())
+        await until(lambda: not callback_log.handles["e1", "a"].may_act())
     # The process may exit after the block, so the block must wait for the stops.
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stopped")]
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stopped")]
     assert len(fake.left) == 1
     await leaving
 
@@ -125,7 +125,7 @@ async def test_uncancellable_user_code_does_not_block_leaving(fake, callback_log
         await until(executor.running)
     assert fake.clock() - started_at < 4.0  # the stop would take 10 s
     assert "tasks_left_behind" in caplog.text
-    assert not callback_log.shards["e1", "a"].may_act()
+    assert not callback_log.handles["e1", "a"].may_act()
     stop_may_end.set()
 
 
@@ -138,6 +138,6 @@ async def test_cancellation_during_the_join_stops_started_shards(fake, callback_
     entering.cancel()
     with pytest.raises(asyncio.CancelledError):
         await entering
-    assert callback_log.of("a") == [("e1", "start"), ("e1", "stop")]
-    assert not callback_log.shards["e1", "a"].may_act()
+    assert callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")]
+    assert not callback_log.handles["e1", "a"].may_act()
     assert len(fake.left) == 1

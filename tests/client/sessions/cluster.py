@@ -28,8 +28,8 @@ from coordinator.core.model.shard import Fate
 from shard_coordinator import Operator
 from shard_coordinator.errors import IncarnationClosed
 from tests.api.nodes import running
+from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import run_shardctl
-from tests.client.fleet import CallbackLog
 from tests.client.sessions.commands import KEYS, NAMESPACES, POLICY_VALUES, SERVED, ZONES
 from tests.ports import free_ports
 from tests.waiting import until
@@ -134,7 +134,7 @@ class SessionCluster:
         """Run an executor, and start it again after an eviction."""
         options = {"zone": ZONES[name], "leave_timeout_s": 0.05, "lock_dir": ".", "tls": tls}
         while True:
-            executor = self.executors[name] = self.callbacks.executor(
+            executor = self.executors[name] = self.callbacks.new_executor(
                 self.endpoints, SERVED, name, token_file="cluster/clients/executor.token", **options
             )
             with contextlib.suppress(IncarnationClosed):

@@ -129,7 +129,7 @@ def move(draw):
     return Plan(
         f"{key} --to {target}",
         moves=lambda _, moved: moved == key,
-        is_done=lambda: (target, "start", key) in draw.cluster.callbacks.lines,
+        is_done=lambda: (target, "start", key) in draw.cluster.callbacks.calls,
     )
 
 

@@ -216,7 +216,7 @@ class Session:
 
     async def run_command(self, name, namespace, plan, fault=None, faulty_write=0):
         """Run a command after its dry run, and check both."""
-        cluster, log = self.cluster, self.cluster.callbacks.lines
+        cluster, log = self.cluster, self.cluster.callbacks.calls
         line = f"{name} {plan.arguments}" + ("" if name == "backup restore" else f" -n {namespace}")
         print(f"$ shardctl {line}", f"# with {fault} ({faulty_write})" if fault else "")
         before, placement, events = cluster.facts(), cluster.placement(), cluster.action_event_ids()
@@ -272,7 +272,7 @@ class Session:
 
     async def reload(self, texts, *, is_refused):
         """Write the files, reload every node, and check that all or none report a refusal."""
-        cluster, callbacks_before = self.cluster, len(self.cluster.callbacks.lines)
+        cluster, callbacks_before = self.cluster, len(self.cluster.callbacks.calls)
         for path, text in texts.items():
             path.write_text(text)
         for node in cluster.nodes:
@@ -290,4 +290,4 @@ class Session:
             return len(reported) == (len(cluster.nodes) if is_refused else 0)
 
         await until(is_reported)
-        assert len(cluster.callbacks.lines) == callbacks_before  # no shard started or stopped
+        assert len(cluster.callbacks.calls) == callbacks_before  # no shard started or stopped

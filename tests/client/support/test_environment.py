@@ -8,7 +8,7 @@ import pytest
 
 from shard_coordinator import Executor, Operator, Router, blocking, errors
 from shard_coordinator.transport import Response
-from tests.client.scripted import problem, serving
+from tests.client.scripted import problem, scripted_server
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +49,7 @@ async def test_every_client_reads_the_environment(monkeypatch):
 
     options = {"namespace": "n", "name": "e", "on_start": print, "on_stop": print}
     # The server refuses everything. `Forbidden` shows that a client reached it.
-    async with serving(problem(403, "forbidden")) as node:
+    async with scripted_server(problem(403, "forbidden")) as node:
         monkeypatch.setenv("SHARDCTL_ENDPOINTS", node.url.removeprefix("http://"))
         monkeypatch.setenv("SHARDCTL_TOKEN", "secret\n")
         with pytest.raises(errors.Forbidden):
@@ -59,7 +59,7 @@ async def test_every_client_reads_the_environment(monkeypatch):
             async with Router(namespace="n") as router:
                 await router.lookup("k")
         await asyncio.to_thread(use_blocking_clients)
-    assert set(node.header("Authorization")) == {"Bearer secret"}
+    assert set(node.received_headers("Authorization")) == {"Bearer secret"}
 
 
 async def test_an_argument_overrides_a_token_file_which_overrides_a_token(monkeypatch, tmp_path):

@@ -14,7 +14,7 @@ from shard_coordinator._support.forks import register_after_fork
 FORK_WHILE_OWNING_A_SHARD = """
 import asyncio, os, sys
 sys.path.insert(0, ".")
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 from tests.waiting import until
 from tests.client.fake_coordinator import FakeCoordinator
 
@@ -23,7 +23,7 @@ async def main():
     fake.assign(a=(5, "run"))  # shard "a" at epoch 5
     async with fake.executor(log) as executor:
         await until(executor.running)
-        shard = log.shards["e1", "a"]
+        shard = log.handles["e1", "a"]
         assert shard.may_act()
         child = os.fork()
         if child == 0:

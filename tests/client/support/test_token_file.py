@@ -5,9 +5,10 @@ request with that token got, and returns whether to retry with another token. If
 new token, the last accepted one is used for 10 s. The `path` fixture is a file with the token
 "first".
 
-`serving(...)` starts a server that gives the listed responses in order and repeats the last: `ok`
-is a success and `problem` an API error. `node.header(name)` lists that header of every request.
-`run_shardctl(...)` runs `shardctl`, and returns its exit `status` and its stderr, `err`.
+`scripted_server(...)` starts a server that gives the listed responses in order and repeats the
+last: `ok` is a success and `problem` an API error. `node.received_headers(name)` lists that header
+of every request. `run_shardctl(...)` runs `shardctl`, and returns its exit `status` and its stderr,
+`err`.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from shard_coordinator import Executor, Operator, Router, blocking, errors
 from shard_coordinator._support.token_file import CHECK_INTERVAL_S, TokenFile, TokenFileError
 from shard_coordinator.connection import Connection
 from tests.client.cli_run import run_shardctl
-from tests.client.scripted import ok, problem, serving
+from tests.client.scripted import ok, problem, scripted_server
 
 NAMESPACES = {"namespaces": []}
 
@@ -108,7 +109,10 @@ async def test_a_401_reloads_the_token_and_retries(path):
         known = request.headers["Authorization"] == "Bearer second one"
         return (ok(NAMESPACES) if known else problem(401, "unauthenticated"))(request)
 
-    async with serving(only_second) as node, Operator([node.url], token_file=path) as operator:
+    async with (
+        scripted_server(only_second) as node,
+        Operator([node.url], token_file=path) as operator,
+    ):
         with pytest.raises(errors.Unauthenticated):
             await operator.namespaces()
         assert len(node.requests) == 1, "the same token is not tried twice"
@@ -119,8 +123,8 @@ async def test_a_401_reloads_the_token_and_retries(path):
 async def test_reads_leave_a_node_that_does_not_know_the_token_yet(path):
     responses = []
     async with (
-        serving(problem(401, "unauthenticated")) as behind,
-        serving(ok(NAMESPACES)) as node,
+        scripted_server(problem(401, "unauthenticated")) as behind,
+        scripted_server(ok(NAMESPACES)) as node,
         Operator([behind.url, node.url], token_file=path) as operator,
     ):
         for _ in range(3):
@@ -134,7 +138,7 @@ async def test_reads_leave_a_node_that_does_not_know_the_token_yet(path):
 
 
 async def test_every_client_accepts_a_token_file(path):
-    async with serving(problem(403, "forbidden")) as node:
+    async with scripted_server(problem(403, "forbidden")) as node:
         with pytest.raises(errors.Forbidden):
             async with Executor(
                 [node.url], namespace="n", name="e", token_file=path, on_start=print, on_stop=print
@@ -150,7 +154,7 @@ async def test_every_client_accepts_a_token_file(path):
 
         with pytest.raises(errors.Forbidden):
             await asyncio.to_thread(ask)
-    assert {"Bearer first"} == set(node.header("Authorization"))
+    assert {"Bearer first"} == set(node.received_headers("Authorization"))
     # The executor, the router and the operator each sent a request.
     assert len(node.requests) >= 3
 
@@ -160,12 +164,12 @@ async def test_every_client_accepts_a_token_file(path):
 
 async def test_shardctl_prefers_a_token_file_to_the_token_in_the_environment(path, monkeypatch):
     monkeypatch.setenv("SHARDCTL_TOKEN", "from-environment")
-    async with serving(problem(401, "unauthenticated")) as node:
+    async with scripted_server(problem(401, "unauthenticated")) as node:
         args = ("--endpoints", node.url, "namespace", "list")
         result = await asyncio.to_thread(run_shardctl, *args)
         await asyncio.to_thread(run_shardctl, "--token-file", str(path), *args)
-    assert node.header("Authorization")[0] == "Bearer from-environment"
-    assert set(node.header("Authorization")[1:]) == {"Bearer first"}
+    assert node.received_headers("Authorization")[0] == "Bearer from-environment"
+    assert set(node.received_headers("Authorization")[1:]) == {"Bearer first"}
     # The error says where the rejected token came from, without showing it.
     assert "SHARDCTL_TOKEN" in result.err
     assert "from-environment" not in result.err
@@ -191,7 +195,7 @@ def test_shardctl_says_which_file_is_wrong(path, argv, expected):
 async def test_no_token_is_logged(path, caplog):
     caplog.set_level(logging.DEBUG)
     async with (
-        serving(problem(500, "internal")) as node,
+        scripted_server(problem(500, "internal")) as node,
         Operator([node.url], token_file=path, timeout_s=0.2) as operator,
     ):
         with pytest.raises(errors.ShardCoordinatorError) as raised:

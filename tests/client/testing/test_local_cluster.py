@@ -2,8 +2,8 @@
 
 It runs the real leader and API without Raft or sockets, and switches the event loop to virtual
 time. The tests cover its placement helpers and each fault that it injects. `wire` is its simulated
-network. Leases last 10 s, and `callback_log.of(key)` lists a shard's callbacks as `(executor,
-"start" or "stop")`.
+network. Leases last 10 s, and `callback_log.calls_for(key)` lists a shard's callbacks as
+`(executor, "start" or "stop")`.
 
 The faults: `cut` and `drop_heartbeats` drop an executor's requests until `heal`, and `expire` drops
 its heartbeats until its lease has ended. `down` and `up` stop and resume the coordinator, `elect`
@@ -11,7 +11,7 @@ replaces the leader, and `forget` loses all its data. `until` advances time unti
 and fails after 60 virtual seconds.
 
 The default namespace is "test". `declare` creates shards, `place({key: executor})` also moves them
-there, and `settle` runs all work that needs no timer. `callback_log.shards[executor, key]` is the
+there, and `settle` runs all work that needs no timer. `callback_log.handles[executor, key]` is the
 latest shard handle, and an executor's `running()` maps its keys to their epochs. A lease is
 CONNECTED, then SUSPENDED once a renewal is late, then LOST.
 """
@@ -28,11 +28,11 @@ from shard_coordinator.errors import Invalid, Unreachable
 from shard_coordinator.executor.local_shard import START_RETRY_S
 from shard_coordinator.testing import LocalCluster, TimeLimitReached
 from shard_coordinator.testing.cluster import SETTLE_S
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 
 
 def new_executor(cluster, callback_log, name, **options):
-    return callback_log.executor(cluster.endpoints, cluster.namespace, name, **options)
+    return callback_log.new_executor(cluster.endpoints, cluster.namespace, name, **options)
 
 
 async def test_clients_connect_by_endpoints_without_a_socket():
@@ -44,7 +44,7 @@ async def test_clients_connect_by_endpoints_without_a_socket():
         new_executor(cluster, callback_log, "e1"),
     ):
         await cluster.declare("orders")
-        assert callback_log.of("orders") == [("e1", "start")]
+        assert callback_log.calls_for("orders") == [("e1", "start")]
         assert cluster.owners() == {"orders": "e1"}
         owner = router.owner("orders")
         assert owner is not None
@@ -83,13 +83,13 @@ async def test_a_shard_moves_by_handoff_and_never_overlaps():
     ):
         await cluster.place({"orders": "e1", "mail": "e2"})
         assert cluster.owners() == {"orders": "e1", "mail": "e2"}
-        callback_log.lines.clear()
-        before = callback_log.shards["e1", "orders"].epoch
+        callback_log.calls.clear()
+        before = callback_log.handles["e1", "orders"].epoch
         await cluster.move("orders", "e2")
-        assert callback_log.of("orders") == [("e1", "stop"), ("e2", "start")]
-        assert callback_log.shards["e2", "orders"].epoch > before
-        assert callback_log.shards["e2", "orders"].may_act()
-        assert not callback_log.shards["e1", "orders"].may_act()
+        assert callback_log.calls_for("orders") == [("e1", "stop"), ("e2", "start")]
+        assert callback_log.handles["e2", "orders"].epoch > before
+        assert callback_log.handles["e2", "orders"].may_act()
+        assert not callback_log.handles["e1", "orders"].may_act()
 
 
 async def test_a_pinned_shard_returns_to_its_executor():
@@ -114,11 +114,11 @@ async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
     ):
         await cluster.place({"orders": "e1"})
         before = instance.incarnation
-        callback_log.lines.clear()
+        callback_log.calls.clear()
         states.clear()
         await cluster.expire("e1")
         assert states[:2] == [LeaseState.SUSPENDED, LeaseState.LOST]
-        assert callback_log.of("orders") == [("e1", "stop"), ("e2", "start")]
+        assert callback_log.calls_for("orders") == [("e1", "stop"), ("e2", "start")]
         assert cluster.owners() == {"orders": "e2"}
         # The expired executor joins again as a new incarnation.
         await cluster.advance(10)
@@ -144,14 +144,14 @@ async def test_a_partitioned_executor_receives_no_updates():
         new_executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e2"})
-        callback_log.lines.clear()
+        callback_log.calls.clear()
         cluster.cut("e1")
         await cluster.operator().pin_shard("test", "orders", "e1", reason="test")
         await cluster.advance(5)
         # The old owner has released the shard, but e1 has not heard that it should start it.
-        assert callback_log.of("orders") == [("e2", "stop")]
+        assert callback_log.calls_for("orders") == [("e2", "stop")]
         cluster.heal("e1")
-        await cluster.until(lambda: ("e1", "start") in callback_log.of("orders"))
+        await cluster.until(lambda: ("e1", "start") in callback_log.calls_for("orders"))
 
 
 async def test_during_an_outage_routers_keep_their_table_and_executors_lose_their_leases():
@@ -169,7 +169,7 @@ async def test_during_an_outage_routers_keep_their_table_and_executors_lose_thei
         assert router.owner("orders") is not None
         assert router.is_stale
         assert instance.lease_state is LeaseState.LOST
-        assert not callback_log.shards["e1", "orders"].may_act()
+        assert not callback_log.handles["e1", "orders"].may_act()
         cluster.up()
         await cluster.until(instance.running)
         await cluster.until(lambda: not router.is_stale)
@@ -186,7 +186,7 @@ async def test_an_election_moves_nothing_and_ends_no_lease():
         await election
         await cluster.advance(30)
         assert instance.lease_state is LeaseState.CONNECTED
-        assert callback_log.of("orders") == [("e1", "start")]
+        assert callback_log.calls_for("orders") == [("e1", "start")]
 
 
 async def test_after_a_total_loss_shards_stay_where_they_are_under_higher_epochs():
@@ -198,7 +198,7 @@ async def test_after_a_total_loss_shards_stay_where_they_are_under_higher_epochs
         await cluster.advance(20)
         assert cluster.owners() == {"orders": "e1"}
         assert instance.running()["orders"] > before
-        assert callback_log.of("orders") == [("e1", "start")]
+        assert callback_log.calls_for("orders") == [("e1", "start")]
 
 
 async def test_several_namespaces_share_a_cluster():
@@ -206,8 +206,8 @@ async def test_several_namespaces_share_a_cluster():
     async with LocalCluster(namespace="jobs") as cluster:
         await cluster.create_namespace("mail", shard_count=2)
         async with (
-            callback_log.executor(cluster.endpoints, "jobs", "a"),
-            callback_log.executor(cluster.endpoints, "mail", "b"),
+            callback_log.new_executor(cluster.endpoints, "jobs", "a"),
+            callback_log.new_executor(cluster.endpoints, "mail", "b"),
         ):
             await cluster.declare("orders")
             assert cluster.owners() == {"orders": "a"}
@@ -241,7 +241,7 @@ async def test_the_same_seed_gives_the_same_run():
             await cluster.expire("e1")
             await cluster.elect()
             took_s = round(cluster.now() - began_at, 3)
-            return [(event, key) for _, event, key in callback_log.lines], took_s, cluster.owners()
+            return [(event, key) for _, event, key in callback_log.calls], took_s, cluster.owners()
 
     assert await run_scenario() == await run_scenario()
 
@@ -295,15 +295,15 @@ async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything
         new_executor(cluster, callback_log, "e1", on_lease=lease_states.append) as instance,
     ):
         await cluster.declare("orders")
-        shard = callback_log.shards["e1", "orders"]
+        shard = callback_log.handles["e1", "orders"]
         lease_states.clear()
-        callback_log.lines.clear()
+        callback_log.calls.clear()
         cluster.block(30)  # time passes while nothing runs
         assert not shard.may_act()
         assert instance.owned("orders") is None
         await cluster.settle()
         assert lease_states[0] is LeaseState.LOST
-        assert callback_log.of("orders")[0] == ("e1", "stop")
+        assert callback_log.calls_for("orders")[0] == ("e1", "stop")
         await cluster.until(lambda: instance.owned("orders"))
 
 

@@ -10,9 +10,9 @@ Backups and exports are read in pages from one copy of the state; a node keeps a
 such reads open.
 
 `drain_shard` parks a shard and `undrain_shard` unparks it. `cluster.place({key: executor})` creates
-shards and moves them to those executors. `log.executor(...)` creates an executor. The log's `lines`
-list the callbacks as `(executor, "start" or "stop", key)`. `operations` holds the functions behind
-the operator's methods; tests call them directly to intercept requests.
+shards and moves them to those executors. `log.new_executor(...)` creates an executor. The log's
+`calls` list the callbacks as `(executor, "start" or "stop", key)`. `operations` holds the functions
+behind the operator's methods; tests call them directly to intercept requests.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from shard_coordinator.transfer import operations
 from shard_coordinator.transfer.backup_file import read_backup, write_backup
 from shard_coordinator.transfer.differences import Contents
 from shard_coordinator.transfer.records import Backup, Page
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 
 VERSION_1_BACKUP = Path(__file__).parent / "version_1.backup"
 """Saved by the first version with backups. Never regenerate it."""
@@ -78,7 +78,7 @@ async def test_a_version_1_backup_restores():
         assert (policy.lease_ttl_s, policy.mass_failure_hold_s) == (20, None)
         assert {d.target for d in await operator.drains("tenants")} == {"host/h1", "zone/west"}
         assert (await operator.balance("tenants")).paused
-        async with CallbackLog().executor(cluster.endpoints, "tenants", "e9", host="h2"):
+        async with CallbackLog().new_executor(cluster.endpoints, "tenants", "e9", host="h2"):
             await cluster.advance(1)
             assert (await operator.executor("tenants", "e9")).status == "cordoned"
 
@@ -121,8 +121,8 @@ async def test_running_executors_keep_their_shards_through_a_repeated_restore(fi
     log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        log.executor(cluster.endpoints, NS, "e1"),
-        log.executor(cluster.endpoints, NS, "e2") as second,
+        log.new_executor(cluster.endpoints, NS, "e1"),
+        log.new_executor(cluster.endpoints, NS, "e2") as second,
     ):
         operator = cluster.operator()
         await cluster.place({"a": "e1", "b": "e2", "bad": "e1"})
@@ -130,14 +130,14 @@ async def test_running_executors_keep_their_shards_through_a_repeated_restore(fi
         await operator.save_backup(file)
         await cluster.place({"a": "e2", "later": "e1"})
         await cluster.advance(3)
-        callbacks, epoch = list(log.lines), second.running()["a"]
+        callbacks, epoch = list(log.calls), second.running()["a"]
         if is_lost:
             await lose_everything(cluster)
         for _ in range(2):
             await operator.restore_backup(file)
             await cluster.advance(30)
         # No shard started or stopped, although the backup has an older placement.
-        assert log.lines == callbacks
+        assert log.calls == callbacks
         assert cluster.owners() == {"a": "e2", "b": "e2", "later": "e1"}
         if is_lost:  # the shard gets a higher epoch without a restart
             assert second.running()["a"] > epoch
@@ -161,23 +161,23 @@ async def test_interrupted_restore_starts_nothing_and_can_be_repeated(file):
             await operations.restore(
                 send_with_hook(operator, fail), read_backup(file)[0], dry_run=False
             )
-        async with log.executor(cluster.endpoints, NS, "e1"):
+        async with log.new_executor(cluster.endpoints, NS, "e1"):
             await cluster.elect()
             await cluster.advance(60)
             # The unfinished restore holds back all shards, even under a new leader.
-            assert log.lines == []
+            assert log.calls == []
             assert "restoring" in {hold.reason for hold in await operator.holds()}
             with pytest.raises(errors.Conflict, match="partly restored"):
                 await operator.save_backup(file, force=True)
             await operator.restore_backup(file)
             await cluster.advance(30)
             # Shard "1" is parked again, and never started.
-            assert sorted(log.lines) == [("e1", "start", "0"), ("e1", "start", "2")]
+            assert sorted(log.calls) == [("e1", "start", "0"), ("e1", "start", "2")]
 
 
 @pytest.mark.parametrize("is_same_cluster", [False, True])
 async def test_epochs_end_above_those_of_the_backup(file, is_same_cluster):
-    async with LocalCluster() as cluster, CallbackLog().executor(cluster.endpoints, NS, "e1"):
+    async with LocalCluster() as cluster, CallbackLog().new_executor(cluster.endpoints, NS, "e1"):
         operator = cluster.operator()
         await cluster.place({"a": "e1"})
         await operator.save_backup(file)
@@ -294,7 +294,7 @@ GOLD = views.Pool("gold", prefixes=("gold-",), labels={"tier": "gold"})
 
 
 async def test_a_pin_that_contradicts_the_saved_policy_is_refused_or_replaced(file):
-    async with LocalCluster() as cluster, CallbackLog().executor(cluster.endpoints, NS, "e1"):
+    async with LocalCluster() as cluster, CallbackLog().new_executor(cluster.endpoints, NS, "e1"):
         operator = cluster.operator()
         await cluster.place({"gold-1": "e1"})
         await operator.set_pool(NS, GOLD)
@@ -313,7 +313,7 @@ async def test_a_pin_that_contradicts_the_saved_policy_is_refused_or_replaced(fi
 
 
 async def test_a_pin_made_during_the_restore_does_not_drop_the_policy_silently(file):
-    async with LocalCluster() as cluster, CallbackLog().executor(cluster.endpoints, NS, "e1"):
+    async with LocalCluster() as cluster, CallbackLog().new_executor(cluster.endpoints, NS, "e1"):
         operator = cluster.operator()
         await cluster.place({"gold-1": "e1"})
         await operator.set_pool(NS, GOLD)
@@ -341,7 +341,7 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
     log = CallbackLog()
     async with (
         LocalCluster(policy={"lease_ttl_s": 10}) as cluster,
-        log.executor(cluster.endpoints, NS, "e1"),
+        log.new_executor(cluster.endpoints, NS, "e1"),
     ):
         operator = cluster.operator()
         await cluster.place(dict.fromkeys("abcd", "e1"))
@@ -383,7 +383,7 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(file):
         }
         assert differences_of(await operator.restore_backup(file, replace=True)) == {}
         # A shard that is newer than the backup keeps running throughout.
-        assert ("e1", "stop", "later") not in log.lines
+        assert ("e1", "stop", "later") not in log.calls
 
 
 @pytest.mark.parametrize(
@@ -415,7 +415,7 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
     first, second = tmp_path / "first", tmp_path / "second"
     async with LocalCluster() as cluster:
         operator = cluster.operator()
-        async with CallbackLog().executor(cluster.endpoints, NS, "e1"):
+        async with CallbackLog().new_executor(cluster.endpoints, NS, "e1"):
             await operator.import_shards(
                 NS, [ShardRecord("a", pin="e1", parked=""), ShardRecord("deleted", parked="")]
             )
@@ -466,7 +466,7 @@ async def test_the_pins_of_an_import_are_checked_as_a_whole(target):
     pins = [ShardRecord(str(number), pin=target) for number in range(2000)]
     async with (
         LocalCluster(policy={"max_shards_per_executor": 600}) as cluster,
-        CallbackLog().executor(cluster.endpoints, NS, "e1"),
+        CallbackLog().new_executor(cluster.endpoints, NS, "e1"),
     ):
         operator = cluster.operator()
         for dry_run in (True, False):
@@ -480,7 +480,7 @@ async def test_an_import_places_pinned_shards_before_others_can_fill_their_execu
     rows = [*numbered_records(4), *(ShardRecord(key, pin="e1") for key in "abc")]
     async with (
         LocalCluster(policy={"max_shards_per_executor": 3}) as cluster,
-        CallbackLog().executor(cluster.endpoints, NS, "e1"),
+        CallbackLog().new_executor(cluster.endpoints, NS, "e1"),
     ):
         await cluster.settle()
         # The leader gets time to place each batch before the next arrives.
@@ -505,8 +505,8 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
     log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        log.executor(cluster.endpoints, NS, "e1"),
-        log.executor(cluster.endpoints, NS, "e2"),
+        log.new_executor(cluster.endpoints, NS, "e1"),
+        log.new_executor(cluster.endpoints, NS, "e2"),
     ):
         operator = cluster.operator()
         await cluster.settle()
@@ -527,12 +527,12 @@ async def test_a_restore_after_leases_ended_returns_shards_to_their_owners_and_k
     log = CallbackLog()
     async with (
         LocalCluster() as cluster,
-        log.executor(cluster.endpoints, NS, "e1"),
-        log.executor(cluster.endpoints, NS, "e2") as second,
+        log.new_executor(cluster.endpoints, NS, "e1"),
+        log.new_executor(cluster.endpoints, NS, "e2") as second,
     ):
         operator = cluster.operator()
         await cluster.place({"a": "e2", "b": "e2"})
-        async with log.executor(cluster.endpoints, NS, "e3"):
+        async with log.new_executor(cluster.endpoints, NS, "e3"):
             await operator.drain_executor(NS, "e3", reason="disk")
             await operator.save_backup(file)
         await lose_everything(cluster)
@@ -554,8 +554,8 @@ async def test_pools_and_ceilings_are_restored_and_override_a_saved_owner(file):
         await lose_everything(cluster)
         await operator.restore_backup(file)
         async with (
-            log.executor(cluster.endpoints, NS, "e1"),
-            log.executor(cluster.endpoints, NS, "e2", labels={"tier": "gold"}),
+            log.new_executor(cluster.endpoints, NS, "e1"),
+            log.new_executor(cluster.endpoints, NS, "e2", labels={"tier": "gold"}),
         ):
             await cluster.advance(30)
             # The backup names e1 for all three shards. The pool sends "gold-1" to e2, and the

@@ -5,9 +5,9 @@ starts a shard, and must issue higher epochs. Usually it has restored a backup o
 switches an executor over by setting `cluster` on its transport.
 
 Each `LocalCluster` is an in-process coordinator with 10 s leases; `down()` stops it, and `owners()`
-maps each key to its executor. `log.executor(...)` creates an executor. The log's `lines` list the
-callbacks as `(executor, "start" or "stop", key)`, and `log.shards[executor, key]` is the latest
-shard handle, with its epoch.
+maps each key to its executor. `log.new_executor(...)` creates an executor. The log's `calls` list
+the callbacks as `(executor, "start" or "stop", key)`, and `log.handles[executor, key]` is the
+latest shard handle, with its epoch.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ import contextlib
 import pytest
 
 from shard_coordinator.testing import LocalCluster
-from tests.client.fleet import CallbackLog
+from tests.client.callback_log import CallbackLog
 
 NS = "test"
 LEASE_S = 10.0
@@ -53,7 +53,7 @@ async def three_executors(cluster, log):
     transports = {name: SwitchableTransport(cluster) for name in ("e1", "e2", "e3")}
     async with contextlib.AsyncExitStack() as stack:
         for name, transport in transports.items():
-            executor = log.executor(cluster.endpoints, NS, name, transport=transport)
+            executor = log.new_executor(cluster.endpoints, NS, name, transport=transport)
             await stack.enter_async_context(executor)
         await cluster.place({"a": "e1", "b": "e2", "c": "e3"})
         yield transports
@@ -63,7 +63,7 @@ async def advance_and_assert_one_owner(cluster, log, seconds):
     """Advance time, and check every 0.1 s that no two executors may act on the same shard."""
     for _ in range(round(seconds * 10)):
         await cluster.advance(0.1)
-        acting = [key for (_, key), shard in log.shards.items() if shard.may_act()]
+        acting = [key for (_, key), shard in log.handles.items() if shard.may_act()]
         assert len(acting) == len(set(acting)), f"a shard has two owners: {acting}"
 
 
@@ -79,7 +79,7 @@ async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_pa
         await standby.operator().restore_backup(tmp_path / "backup")
         # Idle time before any executor arrives must not count as the wait.
         await standby.advance(3 * LEASE_S)
-        callbacks_before = len(log.lines)
+        callbacks_before = len(log.calls)
         first.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
         await advance_and_assert_one_owner(standby, log, seconds=3)
@@ -89,7 +89,7 @@ async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_pa
         target = standby.owners()["c"]
         # e1 and e2 kept their shards. e3 never arrived, and stopped "c" before it started
         # elsewhere.
-        assert log.lines[callbacks_before:] == [("e3", "stop", "c"), (target, "start", "c")]
+        assert log.calls[callbacks_before:] == [("e3", "stop", "c"), (target, "start", "c")]
         transports["e3"].cluster = standby  # so that it can leave
 
 
@@ -104,7 +104,7 @@ async def test_a_new_executor_on_a_standby_gets_shards_only_after_the_old_leases
         await standby.operator().restore_backup(tmp_path / "backup")
         await standby.advance(3 * LEASE_S)
         first.down()
-        async with log.executor(standby.endpoints, NS, "e4"):
+        async with log.new_executor(standby.endpoints, NS, "e4"):
             await advance_and_assert_one_owner(standby, log, seconds=1.2 * LEASE_S)
             assert standby.owners() == dict.fromkeys("abc", "e4")
         for transport in transports.values():  # so that they can leave
@@ -120,11 +120,11 @@ async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
     ):
         await standby.declare("a", "b", "c")
         # The standby is the older cluster here, so its own epochs are below this one.
-        highest = log.shards["e3", "c"].epoch
+        highest = log.handles["e3", "c"].epoch
         first.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
         await advance_and_assert_one_owner(standby, log, seconds=2 * LEASE_S)
-        assert log.shards[standby.owners()["c"], "c"].epoch > highest
+        assert log.handles[standby.owners()["c"], "c"].epoch > highest
         transports["e3"].cluster = standby  # so that it can leave
 
 
@@ -139,10 +139,10 @@ async def test_epochs_rise_after_a_restore_into_an_older_cluster(tmp_path, is_in
                 await lost.move("a", name)
             highest = (await lost.operator().shard(NS, "a")).epoch
         if is_in_service:
-            await stack.enter_async_context(log.executor(older.endpoints, NS, "e4"))
+            await stack.enter_async_context(log.new_executor(older.endpoints, NS, "e4"))
             await older.declare("a")
         await older.operator().restore_backup(tmp_path / "backup")
         if not is_in_service:
-            await stack.enter_async_context(log.executor(older.endpoints, NS, "e4"))
+            await stack.enter_async_context(log.new_executor(older.endpoints, NS, "e4"))
         await older.advance(2 * LEASE_S)
-        assert log.shards["e4", "a"].epoch > highest
+        assert log.handles["e4", "a"].epoch > highest
