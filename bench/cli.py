@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 import uvloop
 
-from tests.rig.results import Table, progress
+from tests.rig.results import Table, print_progress
 
 LOG_LINES: Final = 15
 
@@ -85,4 +85,4 @@ def print_result(result: Result, *, as_json: bool) -> int:
 def _print_log_tails(folder: Path) -> None:
     for path in sorted(folder.rglob("*.log"), key=lambda log: log.stat().st_mtime):
         for line in path.read_text(errors="replace").splitlines()[-LOG_LINES:]:
-            progress(f"{path.stem}: {line}")
+            print_progress(f"{path.stem}: {line}")

@@ -43,13 +43,13 @@ async def lose_leader(nodes: Nodes, registers: Registers, failure: signal.Signal
 
     `registers` are replicated values that background clients keep overwriting through every node.
     """
-    leader = await nodes.leader()
+    leader = await nodes.wait_for_leader()
     os.kill(nodes.pid(leader), failure)
     failed_at = time.monotonic()
-    write = await registers.first_after(failed_at, TIMEOUT_S)
+    write = await registers.wait_for_write_begun_after(failed_at, TIMEOUT_S)
     await nodes.kill(leader)
     await nodes.start(leader)
-    await nodes.ready([leader])
+    await nodes.wait_until_ready([leader])
     return write.ended_at - failed_at
 
 
@@ -68,7 +68,7 @@ async def measure(folder: Path, rounds: int) -> Result:
                 for label, failure in LEADER_FAILURES.items():
                     await asyncio.sleep(rng.uniform(*PAUSE_S))
                     samples.add(label, "Time", await lose_leader(nodes, registers, failure), "s")
-                    failures += await registers.faults()  # such as a lost write
+                    failures += await registers.find_consistency_errors()  # such as a lost write
                 if epochs_before != [executor.epochs for executor in running]:
                     failures.append("the loss of a leader moved a shard")
                 await asyncio.sleep(rng.uniform(*PAUSE_S))

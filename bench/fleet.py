@@ -27,7 +27,7 @@ from tests.fleet.loads import FILES as LOAD_FILES
 from tests.fleet.mixed import mixed
 from tests.fleet.scenarios import RECOVERY
 from tests.fleet.stability import STABILITY
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 
 SCENARIOS: Final = {scenario.__name__: scenario for scenario in (*RECOVERY, *STABILITY, mixed)}
 
@@ -38,8 +38,8 @@ def measure(args: argparse.Namespace) -> Result:
     for name, seed in itertools.product(args.names or SCENARIOS, args.seeds):
         load_file = args.loads or list(LOAD_FILES)[seed % len(LOAD_FILES)]
         case = Case(seed=seed, size=args.size, loads=load_file)
-        result = run(SCENARIOS[name], case, progress if args.trace else None)
-        progress(f"{name}, seed {seed}: {result}")
+        result = run(SCENARIOS[name], case, print_progress if args.trace else None)
+        print_progress(f"{name}, seed {seed}: {result}")
         # A fleet that never became level is shown as taking infinitely long.
         level_s = math.inf if result.level_s is None else round(result.level_s)
         samples.add(f"`{name}`", "Seconds until level", level_s)

@@ -39,8 +39,8 @@ async def create_namespace(
         {"kind": "open"} if shard_count is None else {"kind": "fixed", "shard_count": shard_count}
     )
     policy = {"initial_hold_s": 1.0, "max_shards": 1_000_000, "balancer": {"mode": "dry_run"}}
-    await nodes.request_ok("PUT", PATH, {**kind, "policy": policy | SHORT_LEASE})
-    await nodes.request_ok("PATCH", PATH, {"policy": timing})
+    await nodes.request_leader("PUT", PATH, {**kind, "policy": policy | SHORT_LEASE})
+    await nodes.request_leader("PATCH", PATH, {"policy": timing})
 
 
 async def wait_until_assigned(executors: Sequence[SimulatedExecutor], shard_count: int) -> float:

@@ -121,7 +121,7 @@ async def long_poll_routing_table(
 
 
 async def read_cursor(nodes: Nodes) -> str:
-    return str(json.loads(await nodes.request_ok("GET", f"{PATH}/routing"))["cursor"])
+    return str(json.loads(await nodes.request_leader("GET", f"{PATH}/routing"))["cursor"])
 
 
 def revision_of(cursor: str) -> int:
@@ -134,7 +134,7 @@ async def on_coordinator(folder: Path, router_count: int) -> tuple[float, float]
     async with running_nodes(folder) as nodes:
 
         async def park(shard: int) -> int:
-            await nodes.request_ok("POST", f"{PATH}/shards/{shard}/drain", {"reason": "bench"})
+            await nodes.request_leader("POST", f"{PATH}/shards/{shard}/drain", {"reason": "bench"})
             return revision_of(await read_cursor(nodes))
 
         await create_namespace(nodes, SHARDS)
@@ -142,7 +142,7 @@ async def on_coordinator(folder: Path, router_count: int) -> tuple[float, float]
         async with running_routers(router_count, poll_table) as routers:
             change_s = await time_changes(routers, park)
             await asyncio.sleep(PAUSE_S)
-            leader, killed_at = await nodes.leader(), time.monotonic()
+            leader, killed_at = await nodes.wait_for_leader(), time.monotonic()
             await nodes.kill(leader)
             revision = await park(shard=CHANGES)  # the first shard that is not yet parked
             return change_s, await routers.wait_for_revision(revision) - killed_at

@@ -27,7 +27,7 @@ from bench.namespaces import (
 from bench.samples import Samples
 from tests.rig.elections import leaders_by_term
 from tests.rig.nodes import Nodes, running_nodes
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 from tests.rig.simulated_executors import Group, simulate
 
 DESIGN_TARGET_SHARDS: Final = 100_000
@@ -53,19 +53,21 @@ async def declare_shards(nodes: Nodes, shard_count: int) -> None:
     for first in range(0, shard_count, KEYS_PER_REQUEST):
         numbers = range(first, min(shard_count, first + KEYS_PER_REQUEST))
         keys = [f"tenant-{number:07}" for number in numbers]
-        await nodes.request_ok("POST", f"{PATH}/shards", {"keys": keys})
+        await nodes.request_leader("POST", f"{PATH}/shards", {"keys": keys})
 
 
 async def restart_follower(nodes: Nodes) -> None:
     """Kill and start a follower, and wait until it has applied what the leader had before."""
-    leader = await nodes.leader()
-    leader_index = json.loads(await nodes.request_ok("GET", "/v1/cluster"))["applied_index"]
+    leader = await nodes.wait_for_leader()
+    leader_index = json.loads(await nodes.request_leader("GET", "/v1/cluster"))["applied_index"]
     follower = next(name for name in nodes.names if name != leader)
     await nodes.kill(follower)
     await nodes.start(follower)
-    await nodes.ready([follower], TIMEOUT_S)
+    await nodes.wait_until_ready([follower], TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
-        while (view := await nodes.view(follower)) is None or view.applied_index < leader_index:  # noqa: ASYNC110 - another process
+        while (  # noqa: ASYNC110
+            view := await nodes.cluster_view(follower)
+        ) is None or view.applied_index < leader_index:
             await asyncio.sleep(0.1)
 
 
@@ -95,7 +97,7 @@ async def run_round(
                 "s",
             )
             await asyncio.sleep(HEARTBEAT_S)  # every executor reports its loads
-            fetched_s = await timed(nodes.request_ok("GET", f"{PATH}/routing"))
+            fetched_s = await timed(nodes.request_leader("GET", f"{PATH}/routing"))
             yield "Fetch the full routing table", fetched_s, "s"
             crashed, running = executors[: executor_count // 10], executors[executor_count // 10 :]
             for executor in crashed:
@@ -120,7 +122,7 @@ async def measure(
                 async for label, value, unit in run_round(
                     new_folder(root), shard_count, executor_count
                 ):
-                    progress(f"{column}: {label}: {value:.1f} {unit}")
+                    print_progress(f"{column}: {label}: {value:.1f} {unit}")
                     samples.add(label, column, value, unit)
             except LeaseLostError as error:
                 if shard_count <= DESIGN_TARGET_SHARDS:

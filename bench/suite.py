@@ -14,7 +14,7 @@ import msgspec
 
 from bench.cli import Result, print_result
 from bench.page import PAGE, with_result
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 
 
 class Options(NamedTuple):
@@ -45,10 +45,10 @@ def run(name: str, *, is_quick: bool) -> bool:
     """Run one benchmark in its own process, and return whether it succeeded."""
     arguments = [name, *(RUNS[name].quick if is_quick else RUNS[name].full).split()]
     command, began = " ".join(["python -m bench", *arguments]), time.monotonic()
-    progress(f"== {command}")
+    print_progress(f"== {command}")
     argv = [sys.executable, "-m", "bench", *arguments, "--json"]
     process = subprocess.run(argv, stdout=subprocess.PIPE, check=False)
-    progress(f"== {name} ended with {process.returncode} in {time.monotonic() - began:.0f} s")
+    print_progress(f"== {name} ended with {process.returncode} in {time.monotonic() - began:.0f} s")
     if not process.stdout:
         return False
     result = msgspec.json.decode(process.stdout, type=Result)
@@ -71,5 +71,5 @@ def main(argv: Sequence[str]) -> int:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
     failed = [name for name in args.names or RUNS if not run(name, is_quick=args.quick)]
     if failed:
-        progress(f"Failed: {', '.join(failed)}")
+        print_progress(f"Failed: {', '.join(failed)}")
     return 1 if failed else 0

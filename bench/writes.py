@@ -47,7 +47,9 @@ async def on_coordinator(folder: Path) -> AsyncIterator[Target]:
             for executor in executors
             for key in executor.epochs
         ]
-        yield Target(nodes.api[await nodes.leader()], random.Random(1).sample(pins, KEY_COUNT))
+        yield Target(
+            nodes.api_urls[await nodes.wait_for_leader()], random.Random(1).sample(pins, KEY_COUNT)
+        )
 
 
 @contextlib.asynccontextmanager

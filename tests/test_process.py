@@ -21,7 +21,7 @@ import pytest
 from coordinator.config.settings import parse_settings
 from coordinator.process import changed_sections
 from tests.ports import free_ports
-from tests.rig.processes import TETHER
+from tests.rig.processes import DIE_WITH_PARENT_SCRIPT
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -84,7 +84,7 @@ async def running(
         notify_socket.bind(str(tmp_path / "notify"))
         process = await asyncio.create_subprocess_exec(
             # The tether script makes the node exit if this test process dies.
-            *(sys.executable, "-S", str(TETHER), str(os.getpid())),
+            *(sys.executable, "-S", str(DIE_WITH_PARENT_SCRIPT), str(os.getpid())),
             *(sys.executable, "-m", "coordinator", "--config", str(config), *options),
             env={
                 "NOTIFY_SOCKET": str(tmp_path / "notify"),

@@ -40,7 +40,7 @@ async def cluster(tmp_path):
         nodes = Nodes(tmp_path, processes)
         await nodes.start_all()
         yield nodes
-        await nodes.close()
+        await nodes.close_connections()
 
 
 @pytest.mark.long

@@ -19,7 +19,7 @@ from bench.balance.methods import Hashing, Mergify, Method, Uber, run_until_stab
 from bench.balance.ours import TIGHT_GAP, Ours
 from coordinator.core.planner import best_possible
 from tests.rig.load_snapshots import Snapshot, executor_counts
-from tests.rig.results import Table, progress
+from tests.rig.results import Table, print_progress
 
 METHODS: Final[Mapping[str, Callable[[], Method]]] = {
     "Hashing": Hashing,
@@ -45,7 +45,7 @@ class Case:
 def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> Case:
     """Run every method, and the solver from their best result. If `solver_s` is 0, use a bound."""
     label = f"`{snapshot.name}` on {executor_count}"
-    progress(label)
+    print_progress(label)
     fleets = [
         run_until_stable(method(), Fleet.hashed(snapshot.loads, executor_count))
         for method in METHODS.values()

@@ -17,7 +17,7 @@ from bench.capacity.kit_driver import KitGroup
 from bench.capacity.sizes import Sizes
 from bench.samples import Samples
 from coordinator.core.model.policy import Policy
-from tests.rig.results import Table, progress
+from tests.rig.results import Table, print_progress
 
 SHARDS_PER_KIT_EXECUTOR: Final = 100
 SHARDS_PER_SIMULATED_EXECUTOR: Final = 10
@@ -86,14 +86,14 @@ async def _record_cpu(
 ) -> None:
     """Add CPU samples to `row`. Raises RuntimeError if the fleet did not stay at rest."""
     await asyncio.sleep(sizes.settle_s)
-    leader_before = await cluster.nodes.leader()
+    leader_before = await cluster.nodes.wait_for_leader()
     for _ in range(sizes.rounds):
         leader_percent, follower_percent = await cluster.cpu_percent(sizes.cpu_window_s)
-        progress(f"{row}: leader {leader_percent:.1f} %, follower {follower_percent:.1f} %")
+        print_progress(f"{row}: leader {leader_percent:.1f} %, follower {follower_percent:.1f} %")
         samples.add(row, "Leader", leader_percent, "%")
         samples.add(row, "Leader per 1,000 executors", leader_percent * 1_000 / executor_count, "%")
         samples.add(row, "Busier follower", follower_percent, "%")
     counts = await cluster.read_counts()
-    has_same_leader = await cluster.nodes.leader() == leader_before
+    has_same_leader = await cluster.nodes.wait_for_leader() == leader_before
     if counts.lost or counts.shards != cluster.shard_count or not has_same_leader:
         raise RuntimeError(f"{row}: the fleet was not at rest: {counts}, {has_same_leader=}")

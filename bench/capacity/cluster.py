@@ -45,7 +45,7 @@ class Cluster:
 
     async def set_policy(self, policy: Mapping[str, object]) -> None:
         """Change these fields of the namespace's policy."""
-        await self.nodes.request_ok("PATCH", PATH, {"policy": policy})
+        await self.nodes.request_leader("PATCH", PATH, {"policy": policy})
 
     async def start_driver(self, module: str, settings: msgspec.Struct) -> None:
         """Start a driver: run `module` in a child process, and pass it `settings`."""
@@ -57,7 +57,7 @@ class Cluster:
     ) -> None:
         """Start a driver of simulated executors, which join within `join_s`."""
         nodes, driver_number = self.nodes, len(self.drivers)
-        leader_url = nodes.api[await nodes.leader()]
+        leader_url = nodes.api_urls[await nodes.wait_for_leader()]
         group = Group(
             nodes.urls,
             NAMESPACE,
@@ -95,7 +95,9 @@ class Cluster:
         """Wait until the new namespace's claim window closes. The API calls it `recovering`."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
-                if not msgspec.json.decode(await self.nodes.request_ok("GET", PATH))["recovering"]:
+                if not msgspec.json.decode(await self.nodes.request_leader("GET", PATH))[
+                    "recovering"
+                ]:
                     return
                 await asyncio.sleep(POLL_S)
 
@@ -108,7 +110,7 @@ class Cluster:
 
     async def cpu_percent(self, seconds: float) -> tuple[float, float]:
         """Return the CPU use of the leader and of the busier follower, in percent of a core."""
-        nodes, leader = self.nodes, await self.nodes.leader()
+        nodes, leader = self.nodes, await self.nodes.wait_for_leader()
         before_s = {name: cpu_s([nodes.pid(name)]) for name in nodes.running}
         began_at = time.monotonic()
         await asyncio.sleep(seconds)
@@ -130,12 +132,14 @@ async def running_cluster(
     folder = Path(tempfile.mkdtemp(dir=parent))
     settings = "".join(f"{name} = {value}\n" for name, value in (limits or {}).items())
     async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes, extra=f"[limits]\n{settings}", program=("-m", node_module))
+        nodes = Nodes(
+            folder, processes, extra_settings=f"[limits]\n{settings}", program=("-m", node_module)
+        )
         try:
             await nodes.start_all()
             policy = {**policy, "initial_hold_s": INITIAL_HOLD_S}
             namespace = {"kind": "fixed", "shard_count": shard_count, "policy": policy}
-            await nodes.request_ok("PUT", PATH, namespace)
+            await nodes.request_leader("PUT", PATH, namespace)
             yield Cluster(folder, processes, nodes, shard_count)
         finally:
-            await nodes.close()
+            await nodes.close_connections()

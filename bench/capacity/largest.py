@@ -20,7 +20,7 @@ from bench.capacity.cluster import NAMESPACE, PATH, POLL_S, TIMEOUT_S, Cluster, 
 from bench.capacity.sizes import Sizes
 from bench.samples import Samples
 from shard_coordinator.protocol import OwnerAnswer, decoded
-from tests.rig.results import Table, progress
+from tests.rig.results import Table, print_progress
 from tests.rig.simulated_executors import Group, SimulatedExecutor, simulate
 
 LARGE_SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.toml"
@@ -113,7 +113,7 @@ async def _grow_fleet(cluster: Cluster, sizes: Sizes, executor_count: int, grace
 
 async def _wait_until_joined(cluster: Cluster, executor_count: int, timeout_s: float) -> None:
     await cluster.wait_until(lambda counts: counts.joined == executor_count, timeout_s)
-    progress(f"{executor_count:,} executors have joined")
+    print_progress(f"{executor_count:,} executors have joined")
 
 
 async def _record_size_and_cpu(
@@ -125,7 +125,7 @@ async def _record_size_and_cpu(
 ) -> None:
     leader_percent, _ = await cluster.cpu_percent(window_s)
     counts = await cluster.read_counts()
-    progress(f"{column}: {counts}, leader {leader_percent:.1f} %")
+    print_progress(f"{column}: {counts}, leader {leader_percent:.1f} %")
     samples.add(
         "Executors with a lease", column, counts.joined - counts.lost + executors_outside_drivers
     )
@@ -135,16 +135,16 @@ async def _record_size_and_cpu(
 async def _kill_leader(cluster: Cluster, samples: Samples, column: str) -> None:
     """Kill the leader, wait until every lease is renewed or lost, and restart the node."""
     nodes, lost_before = cluster.nodes, (await cluster.read_counts()).lost
-    leader = await nodes.leader()
+    leader = await nodes.wait_for_leader()
     await nodes.kill(leader)
     killed_at = time.monotonic()
     await cluster.wait_until(lambda counts: counts.renewed_at > killed_at)
     seconds, lost = time.monotonic() - killed_at, (await cluster.read_counts()).lost - lost_before
-    progress(f"{column}: {lost} leases lost, and the others renewed after {seconds:.1f} s")
+    print_progress(f"{column}: {lost} leases lost, and the others renewed after {seconds:.1f} s")
     samples.add("Leader killed: until every lease is renewed", column, seconds, "s")
     samples.add("Leader killed: leases lost", column, lost)
     await nodes.start(leader)
-    await nodes.ready([leader])
+    await nodes.wait_until_ready([leader])
 
 
 async def _crash(cluster: Cluster, victim: SimulatedExecutor, delay_s: float) -> float:
@@ -162,5 +162,5 @@ async def _crash(cluster: Cluster, victim: SimulatedExecutor, delay_s: float) ->
 
 
 async def _owner(cluster: Cluster, key: str) -> str:
-    response = await cluster.nodes.request_ok("GET", f"{PATH}/shards/{key}/owner")
+    response = await cluster.nodes.request_leader("GET", f"{PATH}/shards/{key}/owner")
     return decoded(response, OwnerAnswer).executor

@@ -6,7 +6,7 @@ import subprocess
 from dataclasses import dataclass
 from typing import Final
 
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Program:
         """Return a sentence with the version, for a table's caption. Warn if it is missing."""
         if not self.is_installed:
             warning = f"{self.name} is skipped: install it (Debian: {self.debian_package})."
-            progress(warning)
+            print_progress(warning)
             return warning
         output = subprocess.run([self.name, "--version"], capture_output=True, check=False).stdout
         version = re.search(r"\d+\.\d+\.\d+", output.decode())

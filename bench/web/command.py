@@ -24,7 +24,7 @@ from bench.samples import Samples
 from bench.web import crash, handoff, keys, skew
 from bench.web.parts import QUICK, Measurements, Sizes
 from bench.web.servers import REDIS
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 from tests.rig.web_servers import Servers, run_servers
 
 PARTS: Final[dict[str, Callable[[Servers, Sizes], Measurements]]] = {
@@ -50,7 +50,7 @@ async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:
     async with run_servers(folder) as launcher:
         launcher.endpoints = "local://"
         for part in parts:
-            progress(part)
+            print_progress(part)
             samples = skew_samples if part == "skew" else counter_samples
             async for row, app, value, unit in PARTS[part](launcher, sizes):
                 samples.add(row, COLUMN_BY_APP[app], value, unit)

@@ -53,7 +53,9 @@ async def measure(launcher: Servers, sizes: Sizes) -> Measurements:
         )
         for app in ("sharded", "redis"):
             async with running_app(launcher, app) as server:
-                launcher.processes.send(server.name, signal.SIGSTOP)  # so it replaces no worker
+                launcher.processes.send_signal(
+                    server.name, signal.SIGSTOP
+                )  # so it replaces no worker
                 killed_at, victim_pid, responses_before = await _kill_a_worker(server)
                 served_at = await _wait_until_keys_served(server, victim_pid, responses_before)
             yield Measurement(

@@ -173,7 +173,7 @@ class Fleet:
     async def end_routers(self) -> None:
         """Stop the routers and let them flush their records. Raises if they failed."""
         if "routers" in self.processes.running:
-            status = await self.processes.finish("routers", ROUTERS_END_S)
+            status = await self.processes.close_stdin_and_wait("routers", ROUTERS_END_S)
             if status != 0:
                 raise StepError(f"the routers' process ended with status {status}; see its log")
 
@@ -184,4 +184,4 @@ class Fleet:
             await asyncio.gather(self._counts_task, return_exceptions=True)
         await self._exit_stack.aclose()
         await self.operator.close()
-        await self.nodes.close()
+        await self.nodes.close_connections()

@@ -90,7 +90,7 @@ class Monitor:
     async def _poll_nodes(self) -> None:
         nodes = self.fleet.nodes
         names = nodes.running
-        views = await asyncio.gather(*[nodes.view(name) for name in names])
+        views = await asyncio.gather(*[nodes.cluster_view(name) for name in names])
         roles = dict.fromkeys(nodes.names, "killed")
         for name, view in zip(names, views, strict=True):
             roles[name] = "starting" if view is None else view.role_of(name)

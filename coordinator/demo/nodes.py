@@ -52,8 +52,8 @@ class LocalNodes:
 
     def __init__(self, folder: Path, processes: Processes, size: int = 3) -> None:
         addresses = (f"127.0.0.1:{port}" for port in free_ports(2 * size))
-        self.raft = {f"n{number + 1}": next(addresses) for number in range(size)}
-        self.api = {name: f"http://{next(addresses)}" for name in self.raft}
+        self.raft_addresses = {f"n{number + 1}": next(addresses) for number in range(size)}
+        self.api_urls = {name: f"http://{next(addresses)}" for name in self.raft_addresses}
         # -P keeps modules in the user's working directory from shadowing installed ones.
         self.program: Sequence[str] = ("-P", "-m", "coordinator")
         self._folder = folder
@@ -73,32 +73,32 @@ class LocalNodes:
     @property
     def names(self) -> list[str]:
         """The member names."""
-        return list(self.api)
+        return list(self.api_urls)
 
     @property
     def urls(self) -> list[str]:
         """The members' API URLs."""
-        return list(self.api.values())
+        return list(self.api_urls.values())
 
     @property
     def running(self) -> list[str]:
         """The members that were started and have not been stopped through this object."""
-        return [name for name in self.api if name in self._processes.running]
+        return [name for name in self.api_urls if name in self._processes.running]
 
-    def config(self, name: str) -> Path:
+    def write_config(self, name: str) -> Path:
         """Write a node's settings file and return its path."""
-        peers = ", ".join(f'{peer} = "{address}"' for peer, address in self.raft.items())
+        peers = ", ".join(f'{peer} = "{address}"' for peer, address in self.raft_addresses.items())
         path = self._folder / f"{name}.toml"
         path.write_text(f'[node]\nname = "{name}"\npeers = {{ {peers} }}\n{self._sections(name)}')
         return path
 
     def _sections(self, name: str) -> str:
         """Return the settings that follow `[node]`."""
-        return f'[api]\nbind = "{self.api[name].removeprefix("http://")}"\n'
+        return f'[api]\nbind = "{self.api_urls[name].removeprefix("http://")}"\n'
 
     async def start(self, name: str, *options: str) -> None:
-        """Start one node; `ready` waits for it."""
-        argv = [sys.executable, *self.program, "--config", str(self.config(name)), *options]
+        """Start one node; `wait_until_ready` waits for it."""
+        argv = [sys.executable, *self.program, "--config", str(self.write_config(name)), *options]
         # Environment overrides are meant for the user's own nodes, so drop them.
         foreign = [key for key in os.environ if key.startswith("SHARD_COORDINATOR__")]
         await self._processes.start(name, argv, without=foreign)
@@ -107,7 +107,7 @@ class LocalNodes:
         """Start every node and wait until all are ready."""
         for name in self.names:
             await self.start(name)
-        await self.ready(self.names)
+        await self.wait_until_ready(self.names)
 
     async def kill(self, name: str) -> None:
         """Kill a node to simulate a crash."""
@@ -117,11 +117,11 @@ class LocalNodes:
         """Stop a node gracefully and return its exit status."""
         return await self._processes.terminate(name)
 
-    async def view(self, name: str, query: str = "") -> ClusterView | None:
+    async def cluster_view(self, name: str, query: str = "") -> ClusterView | None:
         """Return this node's view of the cluster, or None if it does not respond."""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError):
             status, body = await self.request(
-                "GET", f"{self.api[name]}/v1/cluster{query}", timeout_s=REQUEST_TIMEOUT_S
+                "GET", f"{self.api_urls[name]}/v1/cluster{query}", timeout_s=REQUEST_TIMEOUT_S
             )
             if status == 200:
                 return msgspec.json.decode(body, type=ClusterView)
@@ -143,7 +143,7 @@ class LocalNodes:
         ) as response:
             return response.status, await response.read()
 
-    async def close(self) -> None:
+    async def close_connections(self) -> None:
         """Release connections; the processes end with `Processes`."""
         session, self._session = self._session, None
         if session is not None:
@@ -153,12 +153,12 @@ class LocalNodes:
         """Return whether a node reports that it is ready."""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
             status, _ = await self.request(
-                "GET", f"{self.api[name]}/readyz", timeout_s=REQUEST_TIMEOUT_S
+                "GET", f"{self.api_urls[name]}/readyz", timeout_s=REQUEST_TIMEOUT_S
             )
             return status == 200
         return False
 
-    async def ready(self, names: Sequence[str], timeout_s: float = READY_S) -> float:
+    async def wait_until_ready(self, names: Sequence[str], timeout_s: float = READY_S) -> float:
         """Wait until these nodes are ready and return the elapsed seconds."""
         began = time.monotonic()
         waiting = list(names)
@@ -175,24 +175,26 @@ class LocalNodes:
                 await asyncio.sleep(POLL_S)
         return time.monotonic() - began
 
-    async def leader(self, timeout_s: float = READY_S) -> str:
+    async def wait_for_leader(self, timeout_s: float = READY_S) -> str:
         """Return the node that reports itself as leader."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             for name in self.running:
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                     status, _ = await self.request(
-                        "GET", f"{self.api[name]}/leader", timeout_s=REQUEST_TIMEOUT_S
+                        "GET", f"{self.api_urls[name]}/leader", timeout_s=REQUEST_TIMEOUT_S
                     )
                     if status == 200:
                         return name
             await asyncio.sleep(POLL_S)
         raise TimeoutError(f"no leader within {timeout_s:g} s")
 
-    async def first_write(self, label: str, timeout_s: float = READY_S) -> float:
-        """Return the seconds until a write commits, trying each running node in turn.
+    async def create_namespace_with_retries(
+        self, namespace: str, timeout_s: float = READY_S
+    ) -> float:
+        """Create an empty namespace, trying each running node in turn. Return the seconds taken.
 
-        The write creates a separate empty namespace, so it is safe to retry.
+        This shows when the cluster accepts writes. The request is idempotent, so retries are safe.
         """
         began = time.monotonic()
         number = 0
@@ -203,7 +205,7 @@ class LocalNodes:
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                 status, _ = await self.request(
                     "PUT",
-                    f"{self.api[name]}/v1/namespaces/{label}",
+                    f"{self.api_urls[name]}/v1/namespaces/{namespace}",
                     body={"kind": "open"},
                     timeout_s=REQUEST_TIMEOUT_S,
                 )

@@ -12,7 +12,7 @@ from typing import Final, Self
 
 from shard_coordinator._support.timeouts import timeout
 
-TETHER: Final = Path(__file__).with_name("tether.py")
+DIE_WITH_PARENT_SCRIPT: Final = Path(__file__).with_name("tether.py")
 STOP_S: Final = 5.0
 """A node waits up to 3 s for requests in progress; after that it is killed."""
 LINE_BYTES_MAX: Final = 1 << 20
@@ -62,7 +62,7 @@ class Processes:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-S",  # only the program that the tether executes needs site packages
-                str(TETHER),
+                str(DIE_WITH_PARENT_SCRIPT),
                 str(os.getpid()),
                 *argv,
                 stdin=asyncio.subprocess.PIPE,
@@ -93,11 +93,11 @@ class Processes:
         """Send SIGTERM and return the exit status."""
         return await self._end(name, signal.SIGTERM)
 
-    def send(self, name: str, number: signal.Signals) -> None:
+    def send_signal(self, name: str, number: signal.Signals) -> None:
         """Send a signal without waiting."""
         self.running[name].send_signal(number)
 
-    async def finish(self, name: str, timeout_s: float) -> int:
+    async def close_stdin_and_wait(self, name: str, timeout_s: float) -> int:
         """Close a program's stdin and return its exit status."""
         process = self.running[name]
         if process.stdin is not None:

@@ -168,19 +168,19 @@ class Scenario:
 
     async def _kill_leader(self) -> None:
         monitor, measured = self.monitor, self.measured
-        leader = await monitor.fleet.nodes.leader()
+        leader = await monitor.fleet.nodes.wait_for_leader()
         self._phase("killing the leader", f"kill -9 {leader}, the leader")
         since = lease_now_s()
         await monitor.fleet.nodes.kill(leader)
         try:
-            await monitor.fleet.nodes.first_write("demo-failover", STEP_TIMEOUT_S)
+            await monitor.fleet.nodes.create_namespace_with_retries("demo-failover", STEP_TIMEOUT_S)
             measured.failover_s = lease_now_s() - since
         finally:
             measured.outages.append(Outage(since, lease_now_s()))
         monitor.display.add_event(f"writes work again after {measured.failover_s:.2f} s")
         await asyncio.sleep(WATCH_S)
         await monitor.fleet.nodes.start(leader)
-        measured.rejoin_s = await monitor.fleet.nodes.ready([leader], STEP_TIMEOUT_S)
+        measured.rejoin_s = await monitor.fleet.nodes.wait_until_ready([leader], STEP_TIMEOUT_S)
         monitor.display.add_event(f"{leader} restarted without data and has caught up")
 
     async def _kill_executor(self) -> None:

@@ -110,7 +110,7 @@ async def servers(tmp_path):
     async with run_servers(tmp_path) as servers:
         yield servers
         for name in servers.urls:
-            print(f"--- {name}\n{servers.log(name)}")  # noqa: T201 - shown if the test fails
+            print(f"--- {name}\n{servers.read_log(name)}")  # noqa: T201 - shown if the test fails
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
         await servers.start_uvicorn(name, free_port(), app, "--factory", NAMESPACE="rooms")
 
     (servers.folder / "journal").touch()  # the application's storage
-    await servers.start_dev()  # a coordinator
+    await servers.start_dev_node()  # a coordinator
     await start("a")
     async with contextlib.AsyncExitStack() as stack:
         http = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))

@@ -117,7 +117,7 @@ async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_o
 
         os.kill(owner_pid, signal.SIGKILL)
         # The failover must also survive an election.
-        await nodes.kill(await nodes.leader())
+        await nodes.kill(await nodes.wait_for_leader())
 
         # The sibling serves the waiting request, and starts "job" without any request.
         assert (await waiting)[0] == sibling_pid
@@ -138,7 +138,7 @@ async def test_a_new_worker_does_not_take_a_live_workers_name_after_the_lock_fol
     await servers.start_uvicorn("b", free_port(), "app:app")
     numbers = [row.executor[-2:] for row in await operator.executors("crashes")]
     assert sorted(numbers) == ["-0", "-1"]
-    assert "worker_name_taken" not in servers.log("a")
+    assert "worker_name_taken" not in servers.read_log("a")
 
 
 async def test_a_replacement_takes_the_name_and_shards_while_a_child_of_the_killed_worker_lives(

@@ -222,7 +222,7 @@ class Service:
         await until(lambda: all(process.returncode is not None for process in processes), WAIT_S)
 
     async def reload(self):
-        self.servers.processes.send("web-0", signal.SIGHUP)
+        self.servers.processes.send_signal("web-0", signal.SIGHUP)
         await self._wait_for_replacements()
 
     async def recycle(self):

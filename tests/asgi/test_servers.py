@@ -53,7 +53,7 @@ def saved_counts(folder):
 async def operator(servers):
     """Start a development node for the servers, and yield an operator client for it."""
     ports = free_ports(4)  # the node needs two adjacent ones
-    await servers.start_dev(next(port for port in ports if port + 1 in ports))
+    await servers.start_dev_node(next(port for port in ports if port + 1 in ports))
     async with Operator(servers.endpoints, timeout_s=60) as operator:
         yield operator
 
@@ -168,7 +168,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
             assert not before & traffic.owner_pids()
 
             # Kill the coordinator's leader.
-            await nodes.kill(await nodes.leader())
+            await nodes.kill(await nodes.wait_for_leader())
             async with http.post(f"{servers.urls['a']}/count/new") as response:
                 assert response.status == 200
             await asyncio.sleep(11)  # a lease that was not renewed would have ended
@@ -182,7 +182,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
         counts = sorted(response["count"] for response in responses)
         assert counts == list(range(1, len(counts) + 1))
         assert saved_counts(servers.folder)[key] == len(counts)
-    assert "Traceback" not in servers.log("a") + servers.log("b")
+    assert "Traceback" not in servers.read_log("a") + servers.read_log("b")
 
 
 @pytest.mark.usefixtures("operator")
@@ -204,7 +204,7 @@ async def test_django_forwards_to_the_owner_and_takes_over_when_it_exits(servers
     async with http.get(f"{servers.urls['b']}/count/x") as response:
         # The Django example saves nothing, so the new owner counts from 1.
         assert await response.json() == {"count": 1, "worker": servers.processes.running["b"].pid}
-    assert "Traceback" not in servers.log("a") + servers.log("b")
+    assert "Traceback" not in servers.read_log("a") + servers.read_log("b")
 
 
 async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_exit(
@@ -241,15 +241,15 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
         assert sorted(results) == [(number, name) for number in range(1, 41)]
         await operator.unpin_shard("counters", name)
 
-    servers.processes.send("web", signal.SIGTTOU)  # one worker exits
-    await until(lambda: "Worker exiting" in servers.log("web"), within_s=60)
+    servers.processes.send_signal("web", signal.SIGTTOU)  # one worker exits
+    await until(lambda: "Worker exiting" in servers.read_log("web"), within_s=60)
     # Requests keep succeeding during the exit, and then all run on the remaining worker.
     while await has_two_workers():
         await asyncio.gather(*map(count, names))
     assert {owner for _, owner in await asyncio.gather(*map(count, names))} == await executors()
     await servers.stop("web")
     assert await executors() == set()
-    assert "Traceback" not in servers.log("web")
+    assert "Traceback" not in servers.read_log("web")
 
 
 async def has_moved(operator, name):
@@ -281,7 +281,7 @@ async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
         _, closed = await asyncio.gather(servers.stop(name), sockets[name].receive())
         # The WebSocket closes with 1012 (service restart), and the event stream ends cleanly.
         assert (closed.data, await streams[name].read()) == (1012, b"data: w\n\n")
-        assert "Traceback" not in servers.log(name)
+        assert "Traceback" not in servers.read_log(name)
 
 
 @pytest.mark.usefixtures("operator")
@@ -338,14 +338,19 @@ async def test_workers_read_tokens_and_the_ca_from_the_environment(servers, http
             (servers.folder / name).write_text(text)
     extra = '[namespaces.counts]\nkind = "open"\npolicy = { lease_ttl_s = 5, initial_hold_s = 0 }\n'
     nodes = Nodes(
-        servers.folder, servers.processes, size=1, has_tokens=True, has_tls=True, extra=extra
+        servers.folder,
+        servers.processes,
+        size=1,
+        has_tokens=True,
+        has_tls=True,
+        extra_settings=extra,
     )
     await nodes.start_all()
     # This closes only the harness's HTTP client. The node keeps running.
-    await nodes.close()
+    await nodes.close_connections()
     servers.endpoints = nodes.urls[0]
     # A worker also looks up owners. With only the executor's token it fails, and names the remedy.
-    variables = {"SHARDCTL_TOKEN_FILE": "executor", "SHARDCTL_CA_FILE": nodes.ca}
+    variables = {"SHARDCTL_TOKEN_FILE": "executor", "SHARDCTL_CA_FILE": nodes.ca_file}
     with pytest.raises(RuntimeError, match="SHARDCTL_ROUTER_TOKEN_FILE"):
         await servers.start_uvicorn("wrong", free_port(), "app:app", **variables)
     # With both tokens, two servers share one counter.

@@ -41,7 +41,7 @@ class Fleet:
 
     async def get(self, path: str, node: str | None = None) -> Any:
         """Return the JSON at `path`, retrying while the node responds with 503."""
-        url = self.nodes.api[node or self.nodes.running[0]]
+        url = self.nodes.api_urls[node or self.nodes.running[0]]
 
         async def response_unless_503() -> Any:
             response = await self.nodes.request("GET", url + path, timeout_s=20.0)
@@ -70,7 +70,7 @@ class Fleet:
         return next(name for name in self.nodes.running if name != cluster.leader)
 
     async def _status_with_leader(self) -> Any:
-        status = await self.nodes.view(self.nodes.running[0])
+        status = await self.nodes.cluster_view(self.nodes.running[0])
         return status if status is not None and status.leader in self.nodes.running else None
 
     async def executor(self, name: str, host: str, **options: Any) -> None:

@@ -292,7 +292,7 @@ async def test_failover_to_another_node_and_total_outage(
     async with cluster(tmp_path) as fleet, executors(fleet, count=4, shards=40):
         # Kill the node that served the page. The page marks it unreachable and connects to another.
         stopped = await fleet.follower()
-        tab = await window(fleet.nodes.api[stopped])
+        tab = await window(fleet.nodes.api_urls[stopped])
         await wait_until_live(tab)
         await wait_for_script(tab, "document.querySelectorAll('#nodes tr').length === 3")
         await fleet.nodes.kill(stopped)

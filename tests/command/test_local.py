@@ -267,7 +267,7 @@ async def test_web_workers_lose_no_state_when_their_node_is_killed_or_its_folder
         saves = [(key, n) for action, key, n, _pid in read_journal(tmp_path) if action == "save"]
         assert dict(saves) == counts | {"new": 1}
         # Both workers could also tell the node that they left.
-        assert "deregister_failed" not in servers.log("web")
+        assert "deregister_failed" not in servers.read_log("web")
         await until(lambda: not is_running(second_node_pid))
         assert not (folder / "pid").exists()  # nothing started another
 

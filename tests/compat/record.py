@@ -11,15 +11,15 @@ import tempfile
 from pathlib import Path
 
 from tests.compat.release import FIXTURES
-from tests.rig.releases import COMMITS, module_arguments, unpack_release
+from tests.rig.releases import RELEASE_COMMITS, python_args_for_release, unpack_release
 
 if __name__ == "__main__":
-    *_, version = COMMITS
+    *_, version = RELEASE_COMMITS
     (FIXTURES / version).mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         release = unpack_release(Path(folder), version)
         shutil.copytree(Path(__file__).parent, release / "tests" / "compat", dirs_exist_ok=True)
-        recorder = module_arguments(release, "tests.compat.recorder")
+        recorder = python_args_for_release(release, "tests.compat.recorder")
         subprocess.run(
             [sys.executable, *recorder, FIXTURES / version], cwd=release, check=True, timeout=900
         )

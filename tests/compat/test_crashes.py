@@ -21,7 +21,7 @@ from tests.asgi import test_crashes as crashes
 from tests.compat import test_web_workers as web
 from tests.ports import free_port
 from tests.rig.nodes import Nodes
-from tests.rig.releases import module_arguments
+from tests.rig.releases import python_args_for_release
 
 # The marks of the crash tests, with `slow` in place of the first, `long`.
 pytestmark = [pytest.mark.slow, *crashes.pytestmark[1:]]
@@ -35,10 +35,10 @@ http = crashes.http
 async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_report(
     servers, http, release
 ):
-    program = module_arguments(release, "tests.system.compacting")
+    program = python_args_for_release(release, "tests.system.compacting")
     nodes = Nodes(servers.folder, servers.processes, size=1, program=program)
     await nodes.start_all()
-    await nodes.close()  # closes only the test's connections; the node keeps running
+    await nodes.close_connections()  # closes only the test's connections; the node keeps running
     servers.endpoints = nodes.urls[0]
     async with Operator(nodes.urls, timeout_s=60) as operator:
         # The namespace "crashes" has a 300 s lease, so no failover here is due to an expiry.

@@ -26,14 +26,14 @@ version, release, processes = upgrade.version, upgrade.release, upgrade.processe
 
 
 async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processes, release):
-    nodes = Nodes(tmp_path, processes, has_journal=True, extra=upgrade.SETTINGS)
+    nodes = Nodes(tmp_path, processes, has_journal=True, extra_settings=upgrade.SETTINGS)
 
     async def restart(copy):
         """Kill all nodes, call `copy(journal, saved)` for each, and start them again."""
         for name in nodes.names:
             await nodes.kill(name)
         for name in nodes.names:
-            copy(nodes.journal(name), tmp_path / f"copy-{name}")
+            copy(nodes.journal_dir(name), tmp_path / f"copy-{name}")
             await nodes.start(name)
 
     def put_back(journal, saved):
@@ -42,12 +42,12 @@ async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processe
 
     try:
         await nodes.start_all()
-        urls, clients = list(nodes.api.values()), upgrade.ReleasedClients(tmp_path, processes)
+        urls, clients = list(nodes.api_urls.values()), upgrade.ReleasedClients(tmp_path, processes)
         await clients.start(release, urls)
         await clients.wait_for_progress()
         await clients.stop_traffic()
         await restart(shutil.copytree)  # saves the copies
-        await nodes.ready(nodes.names)
+        await nodes.wait_until_ready(nodes.names)
         async with Operator(urls) as operator, Router(urls, namespace="jobs") as router:
             # Move every shard to "b". The copies do not know of this.
             await operator.drain_executor("jobs", "a", reason="lost", force=True)
@@ -68,4 +68,4 @@ async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processe
                 assert router.owners()[key].epoch >= owner.epoch
             assert clients.events("stop") == stops
     finally:
-        await nodes.close()
+        await nodes.close_connections()

@@ -4,11 +4,11 @@
 logs often, so that the versions also exchange snapshots. A cluster's *format* is the version of its
 log entries and snapshots, which must not rise while an old node remains.
 
-`module_arguments(release, module)` gives the Python arguments that run a module of the release.
-`tests.system.worker` is an executor whose shards write every `pause_s` seconds to a `FencingStore`,
-a SQLite file that logs each write as accepted or, if its epoch is outdated, as refused.
-`released_traffic.py` keeps declaring shards, and prints each key once it is routed.
-`nodes.view(name)` returns a node's Raft status, or None if it does not respond.
+`python_args_for_release(release, module)` gives the Python arguments that run a module of the
+release. `tests.system.worker` is an executor whose shards write every `pause_s` seconds to a
+`FencingStore`, a SQLite file that logs each write as accepted or, if its epoch is outdated, as
+refused. `released_traffic.py` keeps declaring shards, and prints each key once it is routed.
+`nodes.cluster_view(name)` returns a node's Raft status, or None if it does not respond.
 """
 
 import asyncio
@@ -24,7 +24,12 @@ from shard_coordinator import Conflict, Operator, Router
 from tests.fencing_store import FencingStore
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.releases import COMMITS, ReleaseUnavailableError, module_arguments, unpack_release
+from tests.rig.releases import (
+    RELEASE_COMMITS,
+    ReleaseUnavailableError,
+    python_args_for_release,
+    unpack_release,
+)
 from tests.system.cluster import agree
 from tests.waiting import until
 
@@ -42,7 +47,7 @@ NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2}
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+@pytest.fixture(scope="module", params=RELEASE_COMMITS)
 def version(request):
     return request.param
 
@@ -56,7 +61,7 @@ def release(tmp_path_factory, version):
     shutil.copy(Path(__file__).with_name("released_traffic.py"), folder)
     # The installed `client` is an alias of the current kit, so check that the release's is used.
     (folder / "locate_kit.py").write_text("import client; print(client.router.__file__)")
-    argv = [sys.executable, *module_arguments(folder, "locate_kit")]
+    argv = [sys.executable, *python_args_for_release(folder, "locate_kit")]
     assert Path(subprocess.check_output(argv, text=True, timeout=30).strip()).is_relative_to(folder)
     return folder
 
@@ -73,14 +78,14 @@ async def nodes(request, tmp_path, processes, release):
         tmp_path,
         processes,
         has_journal=request.param == "journal",
-        extra=SETTINGS,
-        program=module_arguments(release, "tests.system.compacting"),
+        extra_settings=SETTINGS,
+        program=python_args_for_release(release, "tests.system.compacting"),
     )
     try:
         await cluster.start_all()
         yield cluster
     finally:
-        await cluster.close()
+        await cluster.close_connections()
 
 
 class ReleasedClients:
@@ -102,9 +107,14 @@ class ReleasedClients:
                 "lock_dir": str(self.folder),
                 "pause_s": 0.5,
             }
-            worker = module_arguments(release, "tests.system.worker")
+            worker = python_args_for_release(release, "tests.system.worker")
             await self.processes.start(name, [sys.executable, *worker, json.dumps(task)])
-        traffic = [sys.executable, *module_arguments(release, "released_traffic"), "jobs", *urls]
+        traffic = [
+            sys.executable,
+            *python_args_for_release(release, "released_traffic"),
+            "jobs",
+            *urls,
+        ]
         self.traffic = await self.processes.start("traffic", traffic, has_output=True)
         self.reader = asyncio.create_task(self._read_keys())
 
@@ -133,7 +143,7 @@ async def restart(nodes, name, program):
     assert await nodes.terminate(name) == 0
     nodes.program = program
     await nodes.start(name)
-    await nodes.ready(nodes.names)
+    await nodes.wait_until_ready(nodes.names)
 
 
 async def make_leader(nodes, operator, name):
@@ -142,21 +152,21 @@ async def make_leader(nodes, operator, name):
             await operator.transfer_leadership(to=name)
         except Conflict:  # the node is still catching up
             return False
-        return await nodes.leader() == name
+        return await nodes.wait_for_leader() == name
 
     await until(transferred)
 
 
 async def write_until_snapshot(nodes, operator):
     """Make the leader compact its log, so that an empty node needs its snapshot."""
-    leader = await nodes.leader()
-    before = await until(lambda: nodes.view(leader))
+    leader = await nodes.wait_for_leader()
+    before = await until(lambda: nodes.cluster_view(leader))
 
     async def has_snapshot():
         for _ in range(10):
             await operator.create_namespace("scratch")
             await operator.delete_namespace("scratch")
-        status = await nodes.view(leader)
+        status = await nodes.cluster_view(leader)
         return status and status.snapshot_index > before.applied_index
 
     await until(has_snapshot, within_s=60)

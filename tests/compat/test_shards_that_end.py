@@ -4,7 +4,7 @@ A shard is retired when its owner calls `shard.finish()`, or after `idle_shard_t
 Release 0.1.0 has neither feature, so with its nodes or its executors the shard must keep running
 under the same epoch.
 
-`release` is the unpacked source of 0.1.0, and `module_arguments` runs one of its modules:
+`release` is the unpacked source of 0.1.0, and `python_args_for_release` runs one of its modules:
 `tests.system.compacting` is its server, and `tests.system.worker` an executor whose shards keep
 writing to a `FencingStore`. `Nodes` runs node processes, and `InProcessCluster(node_count=1)` is
 one node of the current code in this process.
@@ -21,7 +21,7 @@ from tests.client.cluster import NAMESPACE, InProcessCluster
 from tests.compat.test_rolling_upgrade import processes, release  # noqa: F401 - fixtures
 from tests.fencing_store import FencingStore
 from tests.rig.nodes import Nodes
-from tests.rig.releases import module_arguments
+from tests.rig.releases import python_args_for_release
 from tests.waiting import until
 
 # ruff: noqa: F811 - the fixtures
@@ -49,8 +49,8 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
         shard.finish()
         return shard.epoch
 
-    program = module_arguments(release, "tests.system.compacting")
-    nodes = Nodes(tmp_path, processes, has_journal=False, extra=SETTINGS, program=program)
+    program = python_args_for_release(release, "tests.system.compacting")
+    nodes = Nodes(tmp_path, processes, has_journal=False, extra_settings=SETTINGS, program=program)
     options = {"name": "a", "on_start": nothing, "on_stop": nothing, "leave_timeout_s": 0.5}
     try:
         await nodes.start_all()
@@ -62,7 +62,7 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
             call = Switchboard(executor, router).call
             epochs = {await call("job", finish, nothing, timeout_s=60) for _ in range(3)}
     finally:
-        await nodes.close()
+        await nodes.close_connections()
     # A retired shard would have come back under a higher epoch. The executor logged the refusal.
     assert len(epochs) == 1
     assert "shard_not_finished" in caplog.text
@@ -80,7 +80,11 @@ async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, proces
         "lock_dir": str(tmp_path),
         "pause_s": 0.1,
     }
-    worker = [sys.executable, *module_arguments(release, "tests.system.worker"), json.dumps(task)]
+    worker = [
+        sys.executable,
+        *python_args_for_release(release, "tests.system.worker"),
+        json.dumps(task),
+    ]
     try:
         with FencingStore(tmp_path / "store.sqlite") as store:
             async with (

@@ -161,16 +161,16 @@ async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
 async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version):
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes, size=1, has_journal=True)
-        restore_journal(version, nodes.journal("n1"), "stopped")
+        restore_journal(version, nodes.journal_dir("n1"), "stopped")
         try:
             # The journal records that it was already forced with this ID, so the option must
             # not found another cluster.
             await nodes.start("n1", "--force-new-cluster", JOURNALS[version]["notes"]["forced"])
-            await nodes.first_write("after-upgrade", timeout_s=30)
-            status = await until(lambda: nodes.view("n1"))
+            await nodes.create_namespace_with_retries("after-upgrade", timeout_s=30)
+            status = await until(lambda: nodes.cluster_view("n1"))
             assert status.cluster_id == JOURNALS[version]["notes"]["cluster_id"]
         finally:
-            await nodes.close()
+            await nodes.close_connections()
 
 
 @each_release

@@ -23,7 +23,7 @@ from tests.asgi import test_sticky as sticky
 from tests.client.cluster import NAMESPACE
 from tests.compat import test_rolling_upgrade as upgrade
 from tests.ports import free_port
-from tests.rig.releases import module_arguments
+from tests.rig.releases import python_args_for_release
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -51,7 +51,7 @@ async def old(fleet, processes, release):
     """The URL of the key "x" at a worker of the release, which owns that key."""
     shutil.copy(Path(__file__).with_name("released_worker.py"), release)
     port, http = free_port(), fleet.http
-    program = [sys.executable, *module_arguments(release, "released_worker")]
+    program = [sys.executable, *python_args_for_release(release, "released_worker")]
     await processes.start("old", [*program, str(port), NAMESPACE, *fleet.endpoints])
     old = f"http://127.0.0.1:{port}/k/x"
     assert await until(lambda: owner_of(http, old), 60) == "old"

@@ -1,11 +1,11 @@
 """A synthetic workload for the tests of memory ceilings (limits on an executor's shard memory).
 
-A `Case` holds each shard's load and memory, the executors and their ceiling.
+A `CeilingCase` holds each shard's load and memory, the executors and their ceiling.
 """
 
 import random
 
-from tests.rig.ceilings import Case
+from tests.rig.ceilings import CeilingCase
 
 
 def skewed_case(shards, executors, seed=0):
@@ -20,7 +20,7 @@ def skewed_case(shards, executors, seed=0):
     sizes.append(round(0.8 * sum(sizes) / (executors - 0.8)))
     rng.shuffle(sizes)
     loads = {key: rng.lognormvariate(0, 1.2) for key in keys}
-    return Case.of(loads, dict(zip(keys, sizes, strict=True)), executors)
+    return CeilingCase.with_derived_ceiling(loads, dict(zip(keys, sizes, strict=True)), executors)
 
 
 def lower_bound(case):

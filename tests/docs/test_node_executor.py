@@ -63,7 +63,7 @@ class Fleet:
     async def start(self, label, name=None):
         """Start an executor and wait until it joins. `label` tells processes of one name apart."""
         # The leader comes first, so that killing it forces the executor to change nodes.
-        leader = self.nodes.api[await self.nodes.leader()]
+        leader = self.nodes.api_urls[await self.nodes.wait_for_leader()]
         urls = sorted(self.nodes.urls, key=lambda url: url != leader)
         argv = [NODE, str(EXAMPLE), "jobs", name or label, *urls]
         process = await self.processes.start(label, argv, has_output=True)
@@ -114,7 +114,7 @@ async def fleet(tmp_path, monkeypatch):
                 fleet = Fleet(nodes, processes, operator)
                 yield fleet
         finally:
-            await nodes.close()
+            await nodes.close_connections()
     await asyncio.gather(*fleet.readers)
 
 
@@ -129,7 +129,7 @@ async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_r
     b = await fleet.start("b")
     await fleet.move("0", to="b")
 
-    await fleet.nodes.kill(await fleet.nodes.leader())
+    await fleet.nodes.kill(await fleet.nodes.wait_for_leader())
     await fleet.move("1", to="b")
     await fleet.wait_for_work("a", {"2", "3"})
     assert [e["key"] for e in fleet.events("a", "stop")] == ["0", "1"]

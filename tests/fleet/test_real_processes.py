@@ -67,9 +67,9 @@ async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, se
                 await asyncio.sleep(15)
                 await start(name)
             else:
-                processes.send(name, signal.SIGSTOP)
+                processes.send_signal(name, signal.SIGSTOP)
                 await asyncio.sleep(15)
-                processes.send(name, signal.SIGCONT)
+                processes.send_signal(name, signal.SIGCONT)
             await asyncio.sleep(21)
 
         assert (await operator.events(NAMESPACE, kinds=["shard_parked"])).events == []

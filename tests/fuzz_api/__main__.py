@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 
 HERE: Final = Path(__file__).parent
 CASES: Final = 20_000
@@ -46,7 +46,7 @@ async def run_schemathesis(
         name,
         [
             *(sys.executable, "-m", "schemathesis.cli", "--config-file"),
-            *(str(HERE / "schemathesis.toml"), "run", f"{nodes.api[node]}/openapi.json"),
+            *(str(HERE / "schemathesis.toml"), "run", f"{nodes.api_urls[node]}/openapi.json"),
             *[f"--header={key}: {value}" for key, value in nodes.headers.items()],
             *("--seed", str(seed), "--max-examples", str(examples), "--no-shrink"),
             *("--request-timeout", "30", "--continue-on-failure", "--no-color"),
@@ -54,7 +54,7 @@ async def run_schemathesis(
     )
     async with asyncio.timeout(ROUND_S):
         await started.wait()
-    await processes.finish(name, 5.0)
+    await processes.close_stdin_and_wait(name, 5.0)
     if not report.exists():
         raise RuntimeError(f"schemathesis gave no report, see {folder / (name + '.log')}")
     result: dict[str, Any] = json.loads(report.read_text())
@@ -65,7 +65,9 @@ async def wait_for_equal_replicas(nodes: Nodes) -> bool:
     """Return whether all nodes converge to byte-identical state."""
     ends_at = time.monotonic() + AGREE_S
     while time.monotonic() < ends_at:
-        views = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
+        views = await asyncio.gather(
+            *[nodes.cluster_view(name, "?digest=true") for name in nodes.names]
+        )
         states = {(view.applied_index, view.digest) for view in views if view is not None}
         if len(states) == 1 and None not in views:
             return True
@@ -110,11 +112,11 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
             for report in reports:
                 counts.update(report["counts"])
                 unexpected += report["unexpected"]
-            progress(f"{counts['cases']} cases, {len(unexpected)} findings")
-            await nodes.ready(nodes.names)
-        await nodes.first_write("after-all")
+            print_progress(f"{counts['cases']} cases, {len(unexpected)} findings")
+            await nodes.wait_until_ready(nodes.names)
+        await nodes.create_namespace_with_retries("after-all")
         is_agreed = await wait_for_equal_replicas(nodes)
-        await nodes.close()
+        await nodes.close_connections()
     return {
         "cases": counts["cases"],
         "seeds": [arguments.seed, seed - 1],

@@ -77,7 +77,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
             assert statuses.count(b"200") >= FILES // 4
             assert set(statuses[-10:]) - {b""} == {b"503"}
             # A write over an existing connection still commits, within 20 s.
-            assert await nodes.first_write("afterwards") < 20
+            assert await nodes.create_namespace_with_retries("afterwards") < 20
             for caller in callers:
                 caller.close()
 
@@ -87,7 +87,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
 
             await until(is_admitted)
         finally:
-            await nodes.close()
+            await nodes.close_connections()
         log = (tmp_path / "n1.log").read_text()
         # The node logged that it lowered its connection limit, and never ran out of descriptors.
         assert "connections_bounded" in log

@@ -95,7 +95,7 @@ def no_telemetry(monkeypatch, tmp_path):
 
 @pytest.fixture
 async def service(servers):
-    await servers.start_dev()
+    await servers.start_dev_node()
     async with Operator(servers.endpoints) as operator:
         service = Service(servers, operator)
         async with await asyncio.start_server(service.accept, "127.0.0.1", 0) as balancer:

@@ -65,7 +65,7 @@ async def test_mcp_sessions_keep_their_state(service):
         await check_counting(service, counters)
     # Every original worker created sessions, so they were really spread.
     for name in ("w0", "w1", "w2"):
-        assert "Created new" in service.servers.log(name)
+        assert "Created new" in service.servers.read_log(name)
 
 
 async def test_mcp_loses_sessions_without_the_middleware(service):

@@ -30,7 +30,7 @@ PASSES_MAX: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class CeilingCase:
     """Shards with a load and a memory size, and the executors to put them on."""
 
     loads: dict[str, float]
@@ -39,7 +39,9 @@ class Case:
     ceiling: int
 
     @classmethod
-    def of(cls, loads: dict[str, float], memory: dict[str, int], executors: int) -> "Case":
+    def with_derived_ceiling(
+        cls, loads: dict[str, float], memory: dict[str, int], executors: int
+    ) -> "CeilingCase":
         """Name the executors and derive their ceiling."""
         return cls(
             loads,
@@ -48,7 +50,7 @@ class Case:
             floor(CEILING_RATIO * sum(memory.values()) / executors),
         )
 
-    def hottest(self, owners: Mapping[str, str]) -> float:
+    def hottest_to_mean(self, owners: Mapping[str, str]) -> float:
         """Return the highest executor load divided by the mean."""
         totals = dict.fromkeys(self.executors, 0.0)
         for key, load in self.loads.items():
@@ -56,7 +58,7 @@ class Case:
         return max(totals.values()) * len(totals) / fsum(totals.values())
 
 
-def balance(case: Case) -> tuple[dict[str, str], int]:
+def balance(case: CeilingCase) -> tuple[dict[str, str], int]:
     """Return the planner's final owners and its number of moves. Raises if it breaks a ceiling."""
     executors = [PlanExecutor(name) for name in case.executors]
     unused_executor = Usage(max_memory=case.ceiling)

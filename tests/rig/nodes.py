@@ -37,43 +37,43 @@ class Nodes(LocalNodes):
         has_journal: bool = False,
         has_tokens: bool = False,
         has_tls: bool = False,
-        extra: str = "",
+        extra_settings: str = "",
         program: Sequence[str] = ("-m", "coordinator"),
     ) -> None:
         """With authentication, every request carries the operator token `token`.
 
-        With TLS, the API is addressed as localhost and verified with `tls`. `extra` is appended to
-        each node's settings.
+        With TLS, the API is addressed as localhost and verified with `tls`. `extra_settings` is
+        appended to each node's settings.
         """
         super().__init__(folder, processes, size)
         self._certificates = make_certificates(folder / "certs", "localhost") if has_tls else None
         if has_tls:
-            self.api = {
+            self.api_urls = {
                 name: url.replace("http://127.0.0.1", "https://localhost")
-                for name, url in self.api.items()
+                for name, url in self.api_urls.items()
             }
         self.has_journal = has_journal
-        self._extra = extra
+        self._extra_settings = extra_settings
         self.token = generate_token() if has_tokens else None
         self.program = program
 
     @property
-    def ca(self) -> str:
+    def ca_file(self) -> str:
         """The CA file for the API's certificate; empty without TLS."""
         return "" if self._certificates is None else str(self._certificates / "ca.pem")
 
     @property
     def tls(self) -> ssl.SSLContext | None:
         """The SSL context that trusts the API; None without TLS."""
-        return ssl.create_default_context(cafile=self.ca) if self.ca else None
+        return ssl.create_default_context(cafile=self.ca_file) if self.ca_file else None
 
     def _sections(self, name: str) -> str:
-        bind = self.api[name].removeprefix("http://")
+        bind = self.api_urls[name].removeprefix("http://")
         return (
             f"[api]\n{self._listening(bind)}"
-            + (f'[storage]\ndir = "{self.journal(name)}"\n' if self.has_journal else "")
+            + (f'[storage]\ndir = "{self.journal_dir(name)}"\n' if self.has_journal else "")
             + self._security()
-            + self._extra
+            + self._extra_settings
         )
 
     def _listening(self, bind: str) -> str:
@@ -88,7 +88,7 @@ class Nodes(LocalNodes):
         if self._certificates is not None:
             certificate = self._certificates / "localhost"
             lines += [f'api_certificate = "{certificate}.pem"', f'api_key = "{certificate}.key"']
-            lines += [f'api_ca = "{self.ca}"']
+            lines += [f'api_ca = "{self.ca_file}"']
         return "\n".join(["[security]", *lines, ""]) if lines else ""
 
     def _tokens(self) -> Path:
@@ -104,7 +104,7 @@ class Nodes(LocalNodes):
         """The headers that requests to this cluster need."""
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
-    def journal(self, name: str) -> Path:
+    def journal_dir(self, name: str) -> Path:
         """The folder of a node's journal."""
         return self._folder / f"{name}-journal"
 
@@ -112,14 +112,14 @@ class Nodes(LocalNodes):
         """The process id of a running node."""
         return self._processes.running[name].pid
 
-    async def request_ok(self, method: str, path: str, body: object = None) -> bytes:
+    async def request_leader(self, method: str, path: str, body: object = None) -> bytes:
         """Send an idempotent request to the leader, retrying across elections.
 
         Raises RuntimeError if the request is refused.
         """
         async with asyncio.timeout(REQUEST_S):
             while True:
-                url = self.api[await self.leader()] + path
+                url = self.api_urls[await self.wait_for_leader()] + path
                 with contextlib.suppress(aiohttp.ClientError):
                     status, content = await self.request(
                         method, url, body=body, timeout_s=REQUEST_S
@@ -140,4 +140,4 @@ async def running_nodes(folder: Path, *, has_journal: bool = False) -> AsyncIter
             await nodes.start_all()
             yield nodes
         finally:
-            await nodes.close()
+            await nodes.close_connections()

@@ -26,7 +26,7 @@ milliseconds."""
 TIMEOUT_S: Final = 0.5
 """The timeout per attempt, so that a frozen node cannot block a writer."""
 READ_TIMEOUT_S: Final = 5.0
-DEFINITE: Final = frozenset({"no_leader", "rate_limited", "recovering", "shutting_down"})
+DEFINITE_REFUSALS: Final = frozenset({"no_leader", "rate_limited", "recovering", "shutting_down"})
 """Errors that guarantee the write was not and will not be applied."""
 
 
@@ -64,7 +64,7 @@ class Attempt:
     @property
     def is_refused(self) -> bool:
         """Whether the write was definitely rejected."""
-        return self.reason in DEFINITE
+        return self.reason in DEFINITE_REFUSALS
 
 
 @dataclass(slots=True)
@@ -121,7 +121,7 @@ class Registers:
 
     async def start(self) -> None:
         """Create the registers and start writing."""
-        leader = self._nodes.api[await self._nodes.leader()]
+        leader = self._nodes.api_urls[await self._nodes.wait_for_leader()]
         for register in self.registers:
             status, body = await self._nodes.request(
                 "PUT",
@@ -159,9 +159,9 @@ class Registers:
                 node_index += 1
                 await asyncio.sleep(RETRY_S)
 
-    async def write(self, number: int, node: str, timeout_s: float = TIMEOUT_S) -> Attempt:
-        """Write the next value to register `number` through one node, and record the outcome."""
-        register = self.registers[number]
+    async def write(self, register_index: int, node: str, timeout_s: float = TIMEOUT_S) -> Attempt:
+        """Write the next value to a register through one node, and record the outcome."""
+        register = self.registers[register_index]
         register.sent += 1
         value = register.sent
         register.unknown.add(value)  # until a response arrives
@@ -170,12 +170,12 @@ class Registers:
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
             status, body = await self._nodes.request(
                 "POST",
-                f"{self._nodes.api[node]}/v1/namespaces/{register.name}/balance/pause",
+                f"{self._nodes.api_urls[node]}/v1/namespaces/{register.name}/balance/pause",
                 body={"reason": str(value)},
                 timeout_s=timeout_s,
             )
             reason = "" if status == 200 else msgspec.json.decode(body, type=Problem).reason
-        attempt = Attempt(number, value, node, began_at, time.monotonic(), status, reason)
+        attempt = Attempt(register_index, value, node, began_at, time.monotonic(), status, reason)
         if attempt.is_acknowledged:
             register.unknown.discard(value)
             register.acknowledged[value] = attempt.ended_at
@@ -189,7 +189,7 @@ class Registers:
         return attempt
 
     def _notify(self, attempt: Attempt) -> None:
-        """Wake the callers of `first_after` that were waiting for this write."""
+        """Wake the callers of `wait_for_write_begun_after` that were waiting for this write."""
         if not attempt.is_acknowledged:
             return
         for since, future in self._waiting:
@@ -197,7 +197,7 @@ class Registers:
                 future.set_result(attempt)
         self._waiting = [pair for pair in self._waiting if not pair[1].done()]
 
-    async def first_after(self, since: float, timeout_s: float) -> Attempt:
+    async def wait_for_write_begun_after(self, since: float, timeout_s: float) -> Attempt:
         """Return the first acknowledged write started after this `time.monotonic` value."""
         for attempt in self.attempts:
             if attempt.is_acknowledged and attempt.began_at >= since:
@@ -207,7 +207,7 @@ class Registers:
         async with asyncio.timeout(timeout_s):
             return await future
 
-    async def faults(self) -> list[str]:
+    async def find_consistency_errors(self) -> list[str]:
         """Read every register linearizably and report invalid values."""
         faults = []
         for register in self.registers:

@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-COMMITS: Final = {
+RELEASE_COMMITS: Final = {
     "0.1.0": "0f3641fd0f929ee8e7504a02b756cf990acedfc3",
     "0.2.0": "78666a02ef7a4a495e274d61a4ed71f321e734f2",
 }
@@ -18,7 +18,7 @@ class ReleaseUnavailableError(Exception):
 def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
     """Write the release's source tree into the folder, and return the folder."""
     archive = subprocess.run(
-        ["/usr/bin/env", "git", "archive", COMMITS[version]],
+        ["/usr/bin/env", "git", "archive", RELEASE_COMMITS[version]],
         cwd=ROOT,
         capture_output=True,
         check=False,
@@ -35,7 +35,7 @@ def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
     return folder
 
 
-def module_arguments(release: Path, module: str) -> tuple[str, str]:
+def python_args_for_release(release: Path, module: str) -> tuple[str, str]:
     """Python arguments that run a module with the release first on the import path."""
     paths = [str(release), *(str(kit.parent) for kit in release.glob("client/shard_coordinator"))]
     script = (

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class Measurement:
     """One measurement."""
 
     name: str
@@ -36,7 +36,9 @@ def percentile(ordered: list[float], share: float) -> float:
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
-def publish(rows: Iterable[Row], summary: dict[str, object], *, as_json: bool) -> None:
+def print_measurements(
+    rows: Iterable[Measurement], summary: dict[str, object], *, as_json: bool
+) -> None:
     """Print the rows and then the summary to stdout, as JSON lines or as text."""
     if as_json:
         print(*map(json.dumps, [*map(asdict, rows), summary]), sep="\n")
@@ -46,6 +48,6 @@ def publish(rows: Iterable[Row], summary: dict[str, object], *, as_json: bool) -
     print("  ".join(f"{key}={value}" for key, value in summary.items()))
 
 
-def progress(text: str) -> None:
+def print_progress(text: str) -> None:
     """Print a progress line to stderr."""
     print(text, file=sys.stderr, flush=True)

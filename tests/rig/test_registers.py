@@ -72,9 +72,9 @@ class FakeNodes:
 
     def __init__(self, session, url):
         self._session = session
-        self.api = {"n1": url, "n2": f"http://127.0.0.1:{free_port()}"}
+        self.api_urls = {"n1": url, "n2": f"http://127.0.0.1:{free_port()}"}
 
-    async def leader(self):
+    async def wait_for_leader(self):
         return "n1"
 
     async def request(self, method, url, *, body=None, timeout_s):
@@ -114,8 +114,8 @@ async def registers(server):
 async def test_responses_are_classified_as_acknowledged_refused_or_unknown(server, registers):
     _, responses = server
     responses += [(200, ""), (503, "no_leader"), (503, "outcome_unknown")]
-    first, refused, unknown = [await registers.write(number=0, node="n1") for _ in range(3)]
-    unreachable = await registers.write(number=0, node="n2")
+    first, refused, unknown = [await registers.write(register_index=0, node="n1") for _ in range(3)]
+    unreachable = await registers.write(register_index=0, node="n2")
     assert (first.is_acknowledged, refused.is_acknowledged, unreachable.is_acknowledged) == (
         True,
         False,
@@ -130,9 +130,9 @@ async def test_responses_are_classified_as_acknowledged_refused_or_unknown(serve
     assert history.newest == first
 
 
-async def test_first_after_returns_an_acknowledged_write_that_began_after_the_given_time(registers):
+async def test_waiting_for_a_write_skips_those_that_began_before_the_given_time(registers):
     async with registers:
         since = time.monotonic() + 0.05
-        first = await registers.first_after(since, timeout_s=5.0)
+        first = await registers.wait_for_write_begun_after(since, timeout_s=5.0)
         assert first.began_at >= since
         assert first.is_acknowledged

@@ -3,7 +3,7 @@
 import json
 import math
 
-from tests.rig.results import Row, percentile, publish
+from tests.rig.results import Measurement, percentile, print_measurements
 
 
 def test_percentiles_are_values_that_occurred():
@@ -13,6 +13,6 @@ def test_percentiles_are_values_that_occurred():
 
 
 def test_json_output_has_a_line_per_row_and_ends_with_the_summary(capsys):
-    publish([Row("one", 1.5, "ms")], {"ok": True}, as_json=True)
+    print_measurements([Measurement("one", 1.5, "ms")], {"ok": True}, as_json=True)
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert lines == [{"name": "one", "value": 1.5, "unit": "ms"}, {"ok": True}]

@@ -25,7 +25,7 @@ async def until_they_own(executors, shards):
 async def test_a_crashed_executor_loses_its_lease_and_the_others_get_its_shards(tmp_path):
     async with running_nodes(tmp_path) as nodes:
         body = {"kind": "fixed", "shard_count": 12, "policy": POLICY}
-        await nodes.request_ok("PUT", "/v1/namespaces/jobs", body)
+        await nodes.request_leader("PUT", "/v1/namespaces/jobs", body)
         async with simulate(Group(nodes.urls, "jobs", executors=4, join_s=0.0)) as executors:
             await until_they_own(executors, shards=12)
             crashed = max(executors, key=lambda one: len(one.epochs))

@@ -40,7 +40,7 @@ class Servers:
         await self.processes.start(name, command, without=inherited_settings)
         self.urls[name] = f"http://127.0.0.1:{port}"
 
-    async def start_dev(self, port: int | None = None) -> None:
+    async def start_dev_node(self, port: int | None = None) -> None:
         """Start `coordinator dev`, a single node, and point servers started later at it.
 
         The node listens on `port` and `port + 1`. By default, a free pair is chosen.
@@ -60,13 +60,13 @@ class Servers:
     ) -> None:
         """Start uvicorn, and wait until all its workers have completed their startup."""
         line = "Application startup complete"
-        wanted = self.log(name).count(line) + workers
+        wanted = self.read_log(name).count(line) + workers
         options = (*options, "--no-access-log", f"--port={port}", f"--workers={workers}")
         await self.start(name, port, "uvicorn", app, *options, **variables)
         await self.wait_for_log(name, line, wanted)
         await wait_for_port(port)
 
-    def log(self, name: str) -> str:
+    def read_log(self, name: str) -> str:
         """Return what all runs of a server have written to stderr."""
         path = self.folder / f"{name}.log"
         return path.read_text() if path.exists() else ""
@@ -74,15 +74,15 @@ class Servers:
     async def wait_for_log(self, name: str, text: str, count: int = 1) -> None:
         """Wait until the log contains `text` at least `count` times."""
         deadline = asyncio.get_running_loop().time() + WAIT_S
-        while self.log(name).count(text) < count:
+        while self.read_log(name).count(text) < count:
             has_ended = self.processes.running[name].returncode is not None
             if has_ended or asyncio.get_running_loop().time() > deadline:
-                raise RuntimeError(f"{name} did not log {text!r}:\n{self.log(name)}")
+                raise RuntimeError(f"{name} did not log {text!r}:\n{self.read_log(name)}")
             await asyncio.sleep(0.01)
 
     async def stop(self, name: str) -> None:
         """Send SIGTERM, and wait until the server has exited by itself."""
-        self.processes.send(name, signal.SIGTERM)
+        self.processes.send_signal(name, signal.SIGTERM)
         async with asyncio.timeout(WAIT_S):
             await self.processes.running[name].wait()
         await self.processes.kill(name)
@@ -97,7 +97,7 @@ async def run_servers(folder: Path) -> AsyncIterator[Servers]:
             yield servers
         except Exception as error:
             for name in processes.running:
-                error.add_note(f"--- {name}\n{servers.log(name)[-2000:]}")
+                error.add_note(f"--- {name}\n{servers.read_log(name)[-2000:]}")
             raise
         finally:
             for pid in processes.pids:  # each leads its own process group

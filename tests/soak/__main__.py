@@ -32,7 +32,7 @@ from shard_coordinator._support.clock import lease_now_s
 from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.results import Row, progress, publish
+from tests.rig.results import Measurement, print_measurements, print_progress
 from tests.soak.churn import KILLED, Churn
 from tests.soak.flatness import trend
 from tests.soak.samples import read_samples
@@ -66,7 +66,7 @@ JOIN_S: Final = 60.0
 class Measurements:
     """The measurements of one run."""
 
-    rows: list[Row] = field(default_factory=list)
+    rows: list[Measurement] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
     refused: dict[str, int] = field(default_factory=dict)
@@ -116,7 +116,7 @@ class Soak:
                 await asyncio.wait([churning], timeout=60.0)
                 if churning.done():
                     break
-                progress(f"{minute + 1} of {minutes:g} minutes: {dict(self._churn.counts)}")
+                print_progress(f"{minute + 1} of {minutes:g} minutes: {dict(self._churn.counts)}")
             await asyncio.wait([churning], timeout=60.0 * (minutes % 1.0))
             churning.cancel()
             with contextlib.suppress(asyncio.CancelledError):
@@ -133,7 +133,7 @@ class Soak:
 
     async def _fill_buffers(self) -> None:
         """Send writes until every bounded buffer is full."""
-        progress(f"{FILL_OPERATIONS} operations to fill the ring buffers")
+        print_progress(f"{FILL_OPERATIONS} operations to fill the ring buffers")
         operator, namespace = self._fleet.operator, self._fleet.namespace
         names = sorted(self._fleet.executors)
 
@@ -150,7 +150,7 @@ class Soak:
         for name in self._nodes.names:
             if name not in fleet.processes.running:
                 await self._nodes.start(name)
-        await self._nodes.ready(self._nodes.names, SETTLE_S)
+        await self._nodes.wait_until_ready(self._nodes.names, SETTLE_S)
         for name in fleet.executors:
             if name not in fleet.processes.running:
                 await fleet.start_executor(name)
@@ -181,7 +181,9 @@ class Soak:
         deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline:
             names = self._nodes.names
-            views = await asyncio.gather(*[self._nodes.view(n, "?digest=true") for n in names])
+            views = await asyncio.gather(
+                *[self._nodes.cluster_view(n, "?digest=true") for n in names]
+            )
             seen = [one for one in views if one is not None and one.digest is not None]
             if len(seen) == len(names) and len({one.applied_index for one in seen}) == 1:
                 return {one.digest or "" for one in seen}
@@ -199,10 +201,10 @@ class Soak:
             if name != KILLED:
                 self._check_node(result, name, since, until)
         result.rows += [
-            Row("minutes", (until - began) / 60.0, "min"),
-            Row("starts_of_shards", len(tenures), "starts"),
-            Row("moves", moves(tenures, 0.0, float("inf")), "moves"),
-            Row("leaders", len(leaders_by_term(self._folder, self._nodes.names)), "terms"),
+            Measurement("minutes", (until - began) / 60.0, "min"),
+            Measurement("starts_of_shards", len(tenures), "starts"),
+            Measurement("moves", moves(tenures, 0.0, float("inf")), "moves"),
+            Measurement("leaders", len(leaders_by_term(self._folder, self._nodes.names)), "terms"),
         ]
 
     def _check_node(self, result: Measurements, name: str, since: float, until: float) -> None:
@@ -213,9 +215,9 @@ class Soak:
         for metric, unit, negligible, leak in GROWTH_LIMITS:
             line = trend([(sample.at, float(getattr(sample, metric))) for sample in samples])
             result.rows += [
-                Row(f"{name}_{metric}", line.mean, unit),
-                Row(f"{name}_{metric}_slope", line.per_hour, f"{unit}/h"),
-                Row(f"{name}_{metric}_slope_error", line.error_per_hour, f"{unit}/h"),
+                Measurement(f"{name}_{metric}", line.mean, unit),
+                Measurement(f"{name}_{metric}_slope", line.per_hour, f"{unit}/h"),
+                Measurement(f"{name}_{metric}_slope_error", line.error_per_hour, f"{unit}/h"),
             ]
             if not line.is_flat(negligible, leak):
                 span = f"{line.per_hour:.2f} +- {line.error_per_hour:.2f}"
@@ -240,7 +242,7 @@ def main() -> int:
         folder.mkdir(parents=True, exist_ok=True)
         result = asyncio.run(measure(folder, args.minutes, args.seed))
     summary = {"done": result.counts, "refused": result.refused, "failures": result.failures}
-    publish(result.rows, summary, as_json=False)
+    print_measurements(result.rows, summary, as_json=False)
     return 1 if result.failures else 0
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from coordinator.demo.fleet import Fleet
 from shard_coordinator import ShardCoordinatorError
-from tests.rig.results import progress
+from tests.rig.results import print_progress
 
 PAUSE_RANGE_S: Final = (0.3, 2.0)
 DOWNTIME_RANGE_S: Final = (0.5, 8.0)
@@ -58,7 +58,7 @@ class Churn:
             except ShardCoordinatorError as refusal:
                 # Rejected because another operation is in progress. An operator would retry.
                 self.refused[name] += 1
-                progress(f"{name}: {type(refusal).__name__}: {refusal}")
+                print_progress(f"{name}: {type(refusal).__name__}: {refusal}")
             else:
                 self.counts[name] += 1
 
@@ -120,4 +120,4 @@ class Churn:
         await self._fleet.nodes.kill(KILLED)
         await asyncio.sleep(self._rng.uniform(*DOWNTIME_RANGE_S))
         await self._fleet.nodes.start(KILLED)
-        await self._fleet.nodes.ready([KILLED], 120.0)
+        await self._fleet.nodes.wait_until_ready([KILLED], 120.0)

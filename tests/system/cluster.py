@@ -8,14 +8,16 @@ HEARTBEAT_TIMEOUT_S = 5.0
 
 
 async def term_of(nodes, name):
-    view = await nodes.view(name)
+    view = await nodes.cluster_view(name)
     assert view is not None, f"{name} does not answer"
     return view.term
 
 
 async def agree(nodes):
     """Return whether all nodes have applied the same log index and hash to the same state."""
-    views = await asyncio.gather(*[nodes.view(name, "?digest=true") for name in nodes.names])
+    views = await asyncio.gather(
+        *[nodes.cluster_view(name, "?digest=true") for name in nodes.names]
+    )
     if any(entry is None or entry.digest is None for entry in views):
         return False
     return len({(entry.applied_index, entry.digest) for entry in views}) == 1
@@ -32,10 +34,10 @@ class HeartbeatSender:
 
     async def join(self, lease_s=60.0):
         """Create the namespace, join it as a new executor and return the leader's term."""
-        leader = await self._nodes.leader()
+        leader = await self._nodes.wait_for_leader()
         status, body = await self._nodes.request(
             "PUT",
-            f"{self._nodes.api[leader]}/v1/namespaces/{self._namespace}",
+            f"{self._nodes.api_urls[leader]}/v1/namespaces/{self._namespace}",
             body={"kind": "open", "policy": {"lease_ttl_s": lease_s}},
             timeout_s=HEARTBEAT_TIMEOUT_S,
         )
@@ -49,7 +51,7 @@ class HeartbeatSender:
         self._sequence += 1
         status, body = await self._nodes.request(
             "POST",
-            self._nodes.api[node] + self._path,
+            self._nodes.api_urls[node] + self._path,
             body={
                 "incarnation": "i1",
                 "sequence": self._sequence,

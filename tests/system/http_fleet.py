@@ -61,7 +61,7 @@ class HttpFleet:
                 yield
         finally:
             await self.operator.close()
-            await self.nodes.close()
+            await self.nodes.close_connections()
 
     async def start_executor(self, name: str, **changes: Any) -> None:
         """Start an executor, overriding these task fields."""

@@ -204,17 +204,17 @@ class NamespacedNodes(Nodes):
         names = network.names if names is None else names
         super().__init__(folder, processes, len(names))
         self._network = network
-        self.raft = {name: f"{network.address(name)}:7071" for name in names}
-        self.api = {name: f"http://{network.address(name)}:7070" for name in names}
+        self.raft_addresses = {name: f"{network.address(name)}:7071" for name in names}
+        self.api_urls = {name: f"http://{network.address(name)}:7070" for name in names}
 
-    def config(self, name: str) -> Path:
-        path = super().config(name)
+    def write_config(self, name: str) -> Path:
+        path = super().write_config(name)
         path.write_text(path.read_text() + "[security]\ninsecure = true\n")
         return path
 
     async def start(self, name: str) -> None:
         argv = [*self._network.within(name), sys.executable, *self.program]
-        argv += ["--config", str(self.config(name))]
+        argv += ["--config", str(self.write_config(name))]
         foreign = [key for key in os.environ if key.startswith("SHARD_COORDINATOR__")]
         await self._processes.start(name, argv, without=foreign)
 

@@ -25,7 +25,7 @@ import aiohttp
 
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.results import percentile, progress
+from tests.rig.results import percentile, print_progress
 
 WRITERS = 8
 WRITE_PAUSE_S = (0.0, 0.02)
@@ -135,7 +135,7 @@ class Rounds:
             await self.nodes.start(name)
         for _ in range(3):
             try:
-                await self.nodes.ready(self.nodes.names, READY_TIMEOUT_S)
+                await self.nodes.wait_until_ready(self.nodes.names, READY_TIMEOUT_S)
             except TimeoutError as late:
                 # Another program may have taken the port for an outgoing connection. That is not a
                 # failure of the node, so retry.
@@ -171,7 +171,7 @@ class Rounds:
         for _ in range(200):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                 name = self.rng.choice(self.nodes.running)
-                url = f"{self.nodes.api[name]}/v1/namespaces/{path}"
+                url = f"{self.nodes.api_urls[name]}/v1/namespaces/{path}"
                 status, _ = await self.nodes.request(
                     method, url, body=body, timeout_s=REQUEST_TIMEOUT_S
                 )
@@ -205,7 +205,7 @@ class Rounds:
     async def _declare(
         self, name: str, namespace: str, keys: list[str], query: str = ""
     ) -> tuple[int, bytes]:
-        url = f"{self.nodes.api[name]}/v1/namespaces/{namespace}/shards{query}"
+        url = f"{self.nodes.api_urls[name]}/v1/namespaces/{namespace}/shards{query}"
         return await self.nodes.request(
             "POST", url, body={"keys": keys}, timeout_s=REQUEST_TIMEOUT_S
         )
@@ -239,7 +239,7 @@ class Rounds:
 
     async def _view(self, name: str):
         for _ in range(100):
-            view = await self.nodes.view(name, "?digest=true")
+            view = await self.nodes.cluster_view(name, "?digest=true")
             if view is not None:
                 return view
             await asyncio.sleep(RETRY_S)
@@ -309,13 +309,15 @@ async def run(mode: str, rounds: int, seed: int, folder: Path) -> Results:
                 if time.monotonic() - reported_at > 10.0 or results.rounds == rounds:
                     reported_at = time.monotonic()
                     count = results.acknowledged + sum(map(len, runner.acknowledged.values()))
-                    progress(f"round {results.rounds}/{rounds}  {count} acknowledged, none lost")
+                    print_progress(
+                        f"round {results.rounds}/{rounds}  {count} acknowledged, none lost"
+                    )
             await runner.finish()
             _check_logs(folder, runner.nodes.names)
         except (CheckFailed, TimeoutError, RuntimeError) as broken:
             results.broken = f"round {results.rounds}: {broken}"
         finally:
-            await runner.nodes.close()
+            await runner.nodes.close_connections()
     return results
 
 

@@ -36,9 +36,9 @@ class SecuredNodes(Nodes):
         self.secrets = {}  # the token by label
         self.lines = {}  # the entry of the tokens file by label
         self.certs = make_certificates(folder / "certs", *self.names, API_NAME)
-        self.api = {
+        self.api_urls = {
             name: url.replace("http://127.0.0.1", f"https://{API_NAME}")
-            for name, url in self.api.items()
+            for name, url in self.api_urls.items()
         }
         self.add("admin", "--role", "operator")
 
@@ -62,12 +62,13 @@ class SecuredNodes(Nodes):
         self.tokens.write_text("[tokens]\n" + "".join(self.lines.values()) + appended)
         self.tokens.chmod(0o640)
 
-    def config(self, name):
-        path = super().config(name)
+    def write_config(self, name):
+        path = super().write_config(name)
         text, certs = path.read_text(), self.certs
-        bind = self.api[name].replace(f"https://{API_NAME}", "127.0.0.1")
+        bind = self.api_urls[name].replace(f"https://{API_NAME}", "127.0.0.1")
         text = text.replace(
-            f'bind = "{self.api[name]}"', f'bind = "{bind}"\nadvertised_url = "{self.api[name]}"'
+            f'bind = "{self.api_urls[name]}"',
+            f'bind = "{bind}"\nadvertised_url = "{self.api_urls[name]}"',
         )
         path.write_text(
             f"{text}[security]\n"
@@ -94,4 +95,4 @@ class SecuredNodes(Nodes):
             await self.start_all()
             yield self
         finally:
-            await self.close()
+            await self.close_connections()

@@ -31,8 +31,8 @@ class NodesWithNamespace(Nodes):
 
     lease_s = 2.0
 
-    def config(self, name):
-        path = super().config(name)
+    def write_config(self, name):
+        path = super().write_config(name)
         policy = f"lease_ttl_s = {self.lease_s}, heartbeat_interval_s = 0.3, initial_hold_s = 0.2"
         path.write_text(
             f'{path.read_text()}[namespaces.{NAMESPACE}]\nkind = "open"\n'
@@ -122,12 +122,12 @@ async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(t
         unmoved = {key: name for key, name in before.items() if name != paused}
         await asyncio.sleep(1.0)  # let it record its lease deadline, which the overlap check uses
         since = lease_now_s()
-        fleet.processes.send(paused, signal.SIGSTOP)
+        fleet.processes.send_signal(paused, signal.SIGSTOP)
         old_cluster_id = await restart_nodes_empty(fleet, for_s=0.0)
         # Unclaimed shards of an open namespace are lost, so declare them again.
         await fleet.operator.declare_shards(NAMESPACE, fleet.keys)
         assert await wait_for_recovery(fleet, old_cluster_id, before, lease_s)
-        fleet.processes.send(paused, signal.SIGCONT)
+        fleet.processes.send_signal(paused, signal.SIGCONT)
         assert await fleet.until(lambda: len(fleet.router.owners()) == SHARDS, SLACK_S)
         await asyncio.sleep(1.0)
         tenures = fleet.tenures()

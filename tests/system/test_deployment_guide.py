@@ -100,7 +100,7 @@ async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
                     # `parked` holds the reason. Only shard 1 of "orders" was parked.
                     assert [shard.parked for shard in shards] == [None, reason, None]
         finally:
-            await nodes.close()
+            await nodes.close_connections()
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")

@@ -87,7 +87,7 @@ async def running_workers(folder, processes, nodes, **within):
         yield workers
     finally:
         await workers.operator.close()
-        await nodes.close()
+        await nodes.close_connections()
 
 
 async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
@@ -98,13 +98,13 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
         running_workers(tmp_path, processes, Nodes(tmp_path, processes)) as workers,
     ):
         lost = workers.shards_of("one")
-        processes.send("one", signal.SIGSTOP)
+        processes.send_signal("one", signal.SIGSTOP)
         stopped_at = time.monotonic()
         events_before = len(workers.events("one"))
         await until(lambda: workers.shards_of("two") == KEYS, TIMEOUT_S)
         await asyncio.sleep(max(0.0, stopped_at + 3 * LEASE_S - time.monotonic()))
         writes_before = len(workers.store.writes())
-        processes.send("one", signal.SIGCONT)
+        processes.send_signal("one", signal.SIGCONT)
         await until(
             lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, events_before)),
             within_s=5.0,

@@ -114,7 +114,7 @@ async def cluster_with_two_executors(folder):
                             gate.set()
         finally:
             await operator.close()
-            await nodes.close()
+            await nodes.close_connections()
 
 
 async def wait_until_owned(operator):
@@ -168,7 +168,7 @@ async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, bloc
         await until(member.reached[callback].is_set, SETTLED_S)
         if phase == "preparing":
             assert one.is_running  # the owner serves until the target has prepared
-        await nodes.kill(await nodes.leader())
+        await nodes.kill(await nodes.wait_for_leader())
         await asyncio.sleep(0.2)
         member.gates[callback].set()
         shard = await check_handoff(operator, one, two)
@@ -186,7 +186,7 @@ async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
         await until(one.reached["stop"].is_set, SETTLED_S)
         one.spans[-1].ended_at = time.monotonic()
         await asyncio.sleep(1.3)  # longer than the policy's `release_timeout_s`
-        await nodes.kill(await nodes.leader())
+        await nodes.kill(await nodes.wait_for_leader())
         # The stop still hangs and records no end, so its span lasts as long as its lease.
         async with asyncio.timeout(SETTLED_S):
             while not two.is_running:
@@ -206,7 +206,7 @@ async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each
     async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
         for _ in range(10):
             shard = await wait_until_owned(operator)
-            leader = await nodes.leader()
+            leader = await nodes.wait_for_leader()
             target = "two" if shard.executor == "one" else "one"
             move_request = asyncio.create_task(
                 operator.move_shard(NAMESPACE, KEY, target, reason="test")
@@ -217,4 +217,4 @@ async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each
                 await move_request
             await check_handoff(operator, one, two)
             await nodes.start(leader)
-            await nodes.ready([leader])
+            await nodes.wait_until_ready([leader])

@@ -69,9 +69,9 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
 
         # A leader without the checkpoint would now see two equal loads.
         reported.update(heavy=CHANGED, light=CHANGED)
-        await nodes.kill(await nodes.leader())
+        await nodes.kill(await nodes.wait_for_leader())
         # Wait for a new leader. It must balance sooner than one without load history could.
-        await nodes.first_write("after")
+        await nodes.create_namespace_with_retries("after")
         async with asyncio.timeout(SAMPLING_S / 2):
             await until(is_balancing)
         # Each estimate is still nearer to the load before the kill than to `CHANGED`.

@@ -45,7 +45,7 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
     options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
     async with running(tmp_path, executors=2, shards=6, **options) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
-        old_cluster_id = (await nodes.view("n3")).cluster_id
+        old_cluster_id = (await nodes.cluster_view("n3")).cluster_id
         crashed_incarnation = await incarnation_of(fleet, "executor-1")
         policy = {"lease_ttl_s": LONG_LEASE_S, "heartbeat_interval_s": LONG_LEASE_S / 5}
         await operator.change_policy(fleet.namespace, policy)
@@ -83,11 +83,11 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
         # Lose the only two journals that have those assignments.
         for name in ("n1", "n2"):
             await nodes.kill(name)
-            shutil.rmtree(nodes.journal(name))
+            shutil.rmtree(nodes.journal_dir(name))
         await nodes.start("n3", "--force-new-cluster", old_cluster_id)
         for name in ("n1", "n2"):
             await nodes.start(name)
-        await nodes.ready(nodes.names, WITHIN_S)
+        await nodes.wait_until_ready(nodes.names, WITHIN_S)
         await until(lambda: can_be_looked_up(fleet), WITHIN_S)
 
         # The cluster accepted the successor's claims, and no shard was stopped or restarted.
@@ -104,9 +104,9 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
         # Not the first key, which `can_be_looked_up` looks up and would create again.
         key = next(key for key in fleet.keys[1:] if fleet.owner_of(key) == "executor-1")
-        cluster_id = (await nodes.view("n1")).cluster_id
+        cluster_id = (await nodes.cluster_view("n1")).cluster_id
         paused_incarnation = await incarnation_of(fleet, "executor-1")
-        processes.send("executor-1", signal.SIGSTOP)
+        processes.send_signal("executor-1", signal.SIGSTOP)
         await operator.retire_shard(fleet.namespace, key)
 
         async def keys():
@@ -123,10 +123,10 @@ async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_pa
         for name in nodes.names:
             await nodes.kill(name)
         await nodes.start_all()
-        processes.send("executor-1", signal.SIGCONT)
+        processes.send_signal("executor-1", signal.SIGCONT)
         await until(has_rejoined, WITHIN_S)
         await until(lambda: can_be_looked_up(fleet), WITHIN_S)
 
-        assert (await nodes.view(await nodes.leader())).cluster_id == cluster_id
+        assert (await nodes.cluster_view(await nodes.wait_for_leader())).cluster_id == cluster_id
         assert await is_deleted()
         assert sum(tenure.key == key for tenure in fleet.tenures()) == 1  # never started again

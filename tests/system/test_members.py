@@ -18,7 +18,7 @@ NAMESPACE = "members"
 
 async def post(nodes, name, path, body):
     status, response = await nodes.request(
-        "POST", f"{nodes.api[name]}{path}", body=body, timeout_s=10.0
+        "POST", f"{nodes.api_urls[name]}{path}", body=body, timeout_s=10.0
     )
     return status, json.loads(response)
 
@@ -37,9 +37,9 @@ async def keep_writing(nodes, leader, stop):
 def assign_new_ports(nodes, name):
     """Give a node new ports for its next start, and return the request body that announces them."""
     raft, api = free_ports(2)
-    nodes.raft[name] = f"127.0.0.1:{raft}"
-    nodes.api[name] = f"http://127.0.0.1:{api}"
-    return {"node": name, "raft": nodes.raft[name], "api": nodes.api[name]}
+    nodes.raft_addresses[name] = f"127.0.0.1:{raft}"
+    nodes.api_urls[name] = f"http://127.0.0.1:{api}"
+    return {"node": name, "raft": nodes.raft_addresses[name], "api": nodes.api_urls[name]}
 
 
 async def check_replaced_process_is_rejected(folder, processes, nodes, name, api):
@@ -58,16 +58,16 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
         nodes = Nodes(tmp_path, processes)
         try:
             await nodes.start_all()
-            leader = await nodes.leader()
-            url = f"{nodes.api[leader]}/v1/namespaces/{NAMESPACE}"
+            leader = await nodes.wait_for_leader()
+            url = f"{nodes.api_urls[leader]}/v1/namespaces/{NAMESPACE}"
             status, _ = await nodes.request("PUT", url, body={"kind": "open"}, timeout_s=10.0)
             assert status == 201
             stop = asyncio.Event()
             writing = asyncio.create_task(keep_writing(nodes, leader, stop))
             try:
                 for name in [name for name in nodes.names if name != leader]:
-                    nodes.config(name).rename(tmp_path / f"former-{name}.toml")
-                    former_api = nodes.api[name]
+                    nodes.write_config(name).rename(tmp_path / f"former-{name}.toml")
+                    former_api = nodes.api_urls[name]
                     member = assign_new_ports(nodes, name)
                     status, problem = await post(nodes, leader, "/v1/cluster/members", member)
                     assert status == 409
@@ -77,7 +77,7 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
                     status, _ = await post(nodes, leader, "/v1/cluster/members", member)
                     assert status == 200
                     await nodes.start(name)
-                    await nodes.ready([name])
+                    await nodes.wait_until_ready([name])
                     # The node with the lowest name opens no connections to its peers, so its old
                     # process would never learn that it was replaced.
                     if name != min(nodes.names):
@@ -89,9 +89,9 @@ async def test_each_follower_is_replaced_at_a_new_address_and_no_write_fails(tmp
                 statuses = await writing
             assert set(statuses) == {201}, [s for s in statuses if s != 201]
             assert len(statuses) > 100  # the writer was active
-            views = [await nodes.view(name) for name in nodes.names]
+            views = [await nodes.cluster_view(name) for name in nodes.names]
             assert {view.leader for view in views} == {leader}
             # Every node knows the role of every member, including the replaced ones.
             assert all(item.role for view in views for item in view.nodes)
         finally:
-            await nodes.close()
+            await nodes.close_connections()

@@ -1,8 +1,8 @@
 """Real nodes join, leave and lose their state while executors keep their shards.
 
-`serving` runs two executors, and fails the test if either stops a shard. `nodes.raft` maps the
-members to their Raft addresses. Each node's settings are written from it when the node starts, so
-the first test edits it as the membership changes.
+`serving` runs two executors, and fails the test if either stops a shard. `nodes.raft_addresses`
+maps the members to their Raft addresses. Each node's settings are written from it when the node
+starts, so the first test edits it as the membership changes.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ async def wait_for_voters(nodes, names):
     async with asyncio.timeout(60):
         for name in names:
             while True:
-                view = await nodes.view(name)
+                view = await nodes.cluster_view(name)
                 roles = {item.node: item.role for item in view.nodes} if view else {}
                 if roles.keys() == set(names) and set(roles.values()) <= {"leader", "follower"}:
                     break
@@ -82,31 +82,33 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, processes, size=5, has_journal=True)
         stack.push_async_callback(nodes.close)
-        spare_addresses = {name: nodes.raft.pop(name) for name in nodes.names[1:]}
+        spare_addresses = {name: nodes.raft_addresses.pop(name) for name in nodes.names[1:]}
         await nodes.start("n1")
-        await nodes.ready(["n1"])
+        await nodes.wait_until_ready(["n1"])
         operator, running_epochs = await stack.enter_async_context(serving(nodes))
         before, stop = running_epochs(), asyncio.Event()
         writing = asyncio.create_task(declare_until(operator, stop))
         try:
             # A member that was added with the wrong address can be removed again.
-            await operator.add_member("n2", api=nodes.api["n2"], raft=spare_addresses["n3"])
+            await operator.add_member("n2", api=nodes.api_urls["n2"], raft=spare_addresses["n3"])
             await operator.remove_member("n2")
             # Grow to five members.
             for name, raft in spare_addresses.items():
-                await shardctl(nodes, "add-member", name, "--raft", raft, "--api", nodes.api[name])
-                nodes.raft[name] = raft
+                await shardctl(
+                    nodes, "add-member", name, "--raft", raft, "--api", nodes.api_urls[name]
+                )
+                nodes.raft_addresses[name] = raft
                 await nodes.start(name)
-                await wait_for_voters(nodes, nodes.raft)
+                await wait_for_voters(nodes, nodes.raft_addresses)
             # Shrink to one member, removing the leader and a follower in turn.
             for removes_leader in (True, False, True, False):
-                leader = await nodes.leader()
-                name = leader if removes_leader else max(nodes.raft.keys() - {leader})
+                leader = await nodes.wait_for_leader()
+                name = leader if removes_leader else max(nodes.raft_addresses.keys() - {leader})
                 await shardctl(nodes, "remove-member", name)
-                del nodes.raft[name]
+                del nodes.raft_addresses[name]
                 log = tmp_path / f"{name}.log"
                 await until(lambda log=log: "was removed from the cluster" in log.read_text())
-                await wait_for_voters(nodes, nodes.raft)
+                await wait_for_voters(nodes, nodes.raft_addresses)
         finally:
             stop.set()
             keys = await writing
@@ -120,27 +122,27 @@ async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses
         stack.push_async_callback(nodes.close)
         await nodes.start_all()
         operator, running_epochs = await stack.enter_async_context(serving(nodes))
-        former_id, leader = (await operator.cluster()).cluster_id, await nodes.leader()
+        former_id, leader = (await operator.cluster()).cluster_id, await nodes.wait_for_leader()
         survivor = max(set(nodes.names) - {leader})
         lost = sorted(set(nodes.names) - {survivor})
         # The survivor misses the shard "unseen". The other two then lose their state.
-        processes.send(survivor, signal.SIGSTOP)
+        processes.send_signal(survivor, signal.SIGSTOP)
         await asyncio.sleep(2)  # until its links are closed
-        async with Operator([nodes.api[leader]]) as direct:
+        async with Operator([nodes.api_urls[leader]]) as direct:
             await direct.declare_shards("jobs", ["unseen"])
         await until(lambda: "unseen" in running_epochs(), within_s=30)
         before = running_epochs()
         for name in lost:
             await nodes.kill(name)
-        processes.send(survivor, signal.SIGCONT)
+        processes.send_signal(survivor, signal.SIGCONT)
         for name in lost:
             # The flag lets a majority of empty nodes start a new cluster.
             await nodes.start(name, "--bootstrap")
-        await nodes.ready(nodes.names)
+        await nodes.wait_until_ready(nodes.names)
         # The shard is recovered from its executor's claim, with an epoch above all earlier ones.
         await until(lambda: running_epochs().get("unseen", 0) > max(before.values()), within_s=30)
         assert running_epochs().keys() == before.keys()
         # The new cluster's ID extends the old one, and it opened a period for executors' claims.
         assert (await operator.cluster()).cluster_id.startswith(f"{former_id}.")
-        url = f"{nodes.api[survivor]}/v1/namespaces/jobs/events"
+        url = f"{nodes.api_urls[survivor]}/v1/namespaces/jobs/events"
         assert b"claims_opened" in (await nodes.request("GET", url, timeout_s=10))[1]

@@ -80,7 +80,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         # Six of twelve executors are paused for several leases, yet no shard moves.
         before = await owners(fleet)
         for name in FAILING:
-            fleet.processes.send(name, signal.SIGSTOP)
+            fleet.processes.send_signal(name, signal.SIGSTOP)
         await until_state(fleet, "holding", 2 * LEASE_S)
         await asyncio.sleep(2 * LEASE_S)
         assert await owners(fleet) == before
@@ -99,7 +99,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
 
         # They return, one after the other, and nothing has moved.
         for name in FAILING:
-            fleet.processes.send(name, signal.SIGCONT)
+            fleet.processes.send_signal(name, signal.SIGCONT)
             await asyncio.sleep(0.4)
         await until_state(fleet, "none", 2 * LEASE_S)
         await asyncio.sleep(1.0)
@@ -111,8 +111,8 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         for name in FAILING:
             await fleet.processes.kill(name)
         await until_state(fleet, "holding", 2 * LEASE_S)
-        await fleet.nodes.kill(await fleet.nodes.leader())
-        await fleet.nodes.ready(fleet.nodes.running)
+        await fleet.nodes.kill(await fleet.nodes.wait_for_leader())
+        await fleet.nodes.wait_until_ready(fleet.nodes.running)
         await asyncio.sleep(2 * LEASE_S)
         assert await owners(fleet) == before
         assert await gauges(fleet) == ["1.0"] * 2  # the two remaining nodes

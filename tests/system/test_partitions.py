@@ -1,12 +1,13 @@
 """Real nodes under network partitions and delays. Clients can always reach every node.
 
-A register is a replicated value that a client keeps overwriting; `registers.faults()` reads each
-back and lists lost writes, and rejected writes that took effect. `registers.attempts` records every
-write, and `DEFINITE` holds the error reasons that guarantee that a write was not applied.
+A register is a replicated value that a client keeps overwriting;
+`registers.find_consistency_errors()` reads each back and lists lost writes, and rejected writes
+that took effect. `registers.attempts` records every write, and `DEFINITE_REFUSALS` holds the error
+reasons that guarantee that a write was not applied.
 
-`registers.first_after(time, timeout)` waits for an acknowledged write that began after that time.
-`HeartbeatSender` is an executor whose heartbeats the test sends to a node of its choice. Every test
-ends by checking the logs for a term with two leaders.
+`registers.wait_for_write_begun_after(time, timeout)` waits for an acknowledged write that began
+after that time. `HeartbeatSender` is an executor whose heartbeats the test sends to a node of its
+choice. Every test ends by checking the logs for a term with two leaders.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ import pytest
 
 from tests.rig.elections import election_conflicts
 from tests.rig.processes import Processes
-from tests.rig.registers import DEFINITE, Registers
+from tests.rig.registers import DEFINITE_REFUSALS, Registers
 from tests.system.cluster import HeartbeatSender, agree, term_of
 from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
 from tests.waiting import until
@@ -51,7 +52,7 @@ async def partitionable_cluster(folder, *, is_slow=False):
                 async with Registers(nodes, count=3) as registers:
                     yield nodes, network, registers
             finally:
-                await nodes.close()
+                await nodes.close_connections()
         finally:
             await network.close()
     assert election_conflicts(folder, network.names) == []
@@ -59,8 +60,8 @@ async def partitionable_cluster(folder, *, is_slow=False):
 
 async def wait_until_stable(nodes, registers, timeout_s=RECOVERY_S):
     """Wait for recovery. Check that no acknowledged write is lost and the replicas agree."""
-    await nodes.ready(nodes.names, timeout_s)
-    assert await registers.faults() == []
+    await nodes.wait_until_ready(nodes.names, timeout_s)
+    assert await registers.find_consistency_errors() == []
     await registers.stop()
     await until(lambda: agree(nodes), timeout_s)
 
@@ -74,7 +75,7 @@ def acknowledged_by(registers, node, since):
 
 
 async def leader_and_followers(nodes):
-    leader = await nodes.leader()
+    leader = await nodes.wait_for_leader()
     return leader, [name for name in nodes.names if name != leader]
 
 
@@ -95,7 +96,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
             status, _ = await sender.send(leader)
             statuses.append(status)
             timings.append((sent_at, time.monotonic() - cut_at))
-            await registers.write(number=0, node=leader)
+            await registers.write(register_index=0, node=leader)
             await asyncio.sleep(0.02)
 
         assert set(statuses) == {503}
@@ -115,10 +116,10 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         ]
         assert rejected
         assert {attempt.status for attempt in rejected} == {503}
-        assert all(attempt.reason in DEFINITE for attempt in rejected)
+        assert all(attempt.reason in DEFINITE_REFUSALS for attempt in rejected)
 
         # Meanwhile the other two nodes elected a leader and acknowledged writes.
-        first = await registers.first_after(cut_at, ELECTED_S)
+        first = await registers.wait_for_write_begun_after(cut_at, ELECTED_S)
         assert first.node in others
         assert first.ended_at - cut_at < ELECTED_S
 
@@ -134,9 +135,9 @@ async def observe_leaders(nodes, registers, names, seconds):
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         began_at = time.monotonic()
-        await registers.first_after(began_at, ELECTED_S)
+        await registers.wait_for_write_begun_after(began_at, ELECTED_S)
         for name in names:
-            view = await nodes.view(name)
+            view = await nodes.cluster_view(name)
             if view is not None and view.role_of(name) == "leader" and leaders[-1:] != [name]:
                 leaders.append(name)
         await asyncio.sleep(0.5)
@@ -186,7 +187,7 @@ async def test_flapping_follower_causes_no_leader_change(tmp_path):
             await asyncio.sleep(rng.uniform(0.1, 1.6))  # the range spans all timeouts
             network.heal()
             await asyncio.sleep(rng.uniform(0.05, 0.5))
-            assert await nodes.leader() == leader
+            assert await nodes.wait_for_leader() == leader
         await wait_until_stable(nodes, registers)
         assert await term_of(nodes, leader) == term
         gap_s = longest_gap_s(registers, {leader, other})

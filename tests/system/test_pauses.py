@@ -1,9 +1,10 @@
 """Real nodes that are paused with SIGSTOP, or killed, never act on stale leadership.
 
-A register is a replicated value that a client keeps overwriting; `registers.faults()` reads each
-back and lists lost writes, and rejected writes that took effect. `registers.first_after(time)`
-waits for an acknowledged write that began after that time. `DEFINITE` holds the error reasons that
-guarantee that a write was not applied.
+A register is a replicated value that a client keeps overwriting;
+`registers.find_consistency_errors()` reads each back and lists lost writes, and rejected writes
+that took effect. `registers.wait_for_write_begun_after(time)` waits for an acknowledged write that
+began after that time. `DEFINITE_REFUSALS` holds the error reasons that guarantee that a write was
+not applied.
 
 `HeartbeatSender` is an executor whose heartbeats the test sends to a node of its choice. `join`
 returns the leader's term, and `send` the HTTP status and the term of the acknowledging leader.
@@ -19,7 +20,7 @@ import pytest
 from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.registers import DEFINITE, Registers
+from tests.rig.registers import DEFINITE_REFUSALS, Registers
 from tests.system.cluster import HeartbeatSender, agree
 from tests.waiting import until
 
@@ -40,17 +41,17 @@ async def cluster_under_writes(folder):
             await nodes.start_all()
             async with Registers(nodes, count=3) as registers:
                 yield nodes, processes, registers
-                await nodes.ready(nodes.names)
-                assert await registers.faults() == []
+                await nodes.wait_until_ready(nodes.names)
+                assert await registers.find_consistency_errors() == []
                 await registers.stop()
                 await until(lambda: agree(nodes), within_s=10.0)
         finally:
-            await nodes.close()
+            await nodes.close_connections()
     assert election_conflicts(folder, nodes.names) == []
 
 
 async def leader_and_followers(nodes):
-    leader = await nodes.leader()
+    leader = await nodes.wait_for_leader()
     return leader, [name for name in nodes.names if name != leader]
 
 
@@ -65,7 +66,7 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         leader, others = await leader_and_followers(nodes)
         own_register = 0  # written by this test as well as by its background writer
 
-        processes.send(leader, signal.SIGSTOP)
+        processes.send_signal(leader, signal.SIGSTOP)
         stopped_at = time.monotonic()
         # These requests wait in the paused leader's sockets until it resumes.
         writes = [
@@ -79,15 +80,15 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
             for _ in range(5)
         ]
         # The other two nodes elect a successor and acknowledge writes.
-        first = await registers.first_after(stopped_at, ELECTED_S)
+        first = await registers.wait_for_write_begun_after(stopped_at, ELECTED_S)
         assert first.node in others
         await asyncio.sleep(stopped_at + stopped_s - time.monotonic())
-        successor = await nodes.leader()
+        successor = await nodes.wait_for_leader()
         assert successor in others
-        new_term = (await nodes.view(successor)).term
+        new_term = (await nodes.cluster_view(successor)).term
 
         # Resume the old leader, and keep sending it writes and heartbeats for a second.
-        processes.send(leader, signal.SIGCONT)
+        processes.send_signal(leader, signal.SIGCONT)
         woken_at = time.monotonic()
         while time.monotonic() - woken_at < 1.0:
             writes.append(
@@ -105,11 +106,12 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
         assert {term for status, term in responses if status == 200} <= {new_term}
         assert new_term > old_term
         for attempt in attempts:
-            assert attempt.is_acknowledged or attempt.reason in {*DEFINITE, "outcome_unknown"}, (
-                attempt
-            )
+            assert attempt.is_acknowledged or attempt.reason in {
+                *DEFINITE_REFUSALS,
+                "outcome_unknown",
+            }, attempt
         # Every replica has the acknowledged writes and none of the rejected ones.
-        assert await registers.faults() == []
+        assert await registers.find_consistency_errors() == []
         # The resumed node was not elected again, so it acknowledged nothing as a leader.
         later_leaders = [leaders for term, leaders in leaders_by_term(tmp_path, nodes.names).items()
                  if term > old_term]  # fmt: skip
@@ -119,18 +121,21 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, sto
 async def test_paused_follower_does_not_delay_writes(tmp_path):
     async with cluster_under_writes(tmp_path) as (nodes, processes, registers):
         leader, (paused, other) = await leader_and_followers(nodes)
-        term = (await nodes.view(leader)).term
-        processes.send(paused, signal.SIGSTOP)
+        term = (await nodes.cluster_view(leader)).term
+        processes.send_signal(paused, signal.SIGSTOP)
         since = time.monotonic()
         while time.monotonic() - since < 3.0:
-            attempt = await registers.write(number=0, node=leader)
+            attempt = await registers.write(register_index=0, node=leader)
             assert attempt.is_acknowledged
             assert attempt.ended_at - attempt.began_at < 0.4
             await asyncio.sleep(0.05)
-        processes.send(paused, signal.SIGCONT)
-        await nodes.ready(nodes.names)
+        processes.send_signal(paused, signal.SIGCONT)
+        await nodes.wait_until_ready(nodes.names)
         # The follower's return caused no election.
-        assert (await nodes.leader(), (await nodes.view(other)).term) == (leader, term)
+        assert (await nodes.wait_for_leader(), (await nodes.cluster_view(other)).term) == (
+            leader,
+            term,
+        )
 
 
 async def test_nothing_is_acknowledged_until_paused_followers_resume(
@@ -141,7 +146,7 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(
         await sender.join()
         leader, others = await leader_and_followers(nodes)
         for name in others:
-            processes.send(name, signal.SIGSTOP)
+            processes.send_signal(name, signal.SIGSTOP)
         since = time.monotonic()
         while time.monotonic() - since < 2.0:
             status, _ = await sender.send(leader)
@@ -153,9 +158,11 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(
             if attempt.is_acknowledged and attempt.began_at > since
         ]
         for name in others:
-            processes.send(name, signal.SIGCONT)
+            processes.send_signal(name, signal.SIGCONT)
         woken_at = time.monotonic()
-        await registers.first_after(woken_at, ELECTED_S)  # raises unless writes resume
+        await registers.wait_for_write_begun_after(
+            woken_at, ELECTED_S
+        )  # raises unless writes resume
 
 
 @pytest.mark.slow
@@ -176,11 +183,11 @@ async def test_killing_one_node_at_a_time_loses_no_write_and_no_term_has_two_lea
                     name = nodes.names[number]
             await nodes.kill(name)
             since = time.monotonic()
-            first = await registers.first_after(since, ELECTED_S)
+            first = await registers.wait_for_write_begun_after(since, ELECTED_S)
             assert first.ended_at - since < ELECTED_S
-            assert await registers.faults() == []
+            assert await registers.find_consistency_errors() == []
             await nodes.start(name)
-            await nodes.ready([name])
+            await nodes.wait_until_ready([name])
 
 
 async def test_two_nodes_that_lose_their_state_together_continue_from_the_leader(tmp_path):
@@ -189,16 +196,16 @@ async def test_two_nodes_that_lose_their_state_together_continue_from_the_leader
         nodes = Nodes(tmp_path, processes)
         try:
             await nodes.start_all()
-            await nodes.first_write("kept")
+            await nodes.create_namespace_with_retries("kept")
             _, others = await leader_and_followers(nodes)
             for name in others:
                 await nodes.kill(name)
             for name in others:
                 await nodes.start(name)
-            await nodes.ready(nodes.names)
-            await nodes.first_write("later")
+            await nodes.wait_until_ready(nodes.names)
+            await nodes.create_namespace_with_retries("later")
             for url in nodes.urls:
                 status, body = await nodes.request("GET", f"{url}/v1/namespaces", timeout_s=2)
                 assert (status, b'"kept"' in body) == (200, True)
         finally:
-            await nodes.close()
+            await nodes.close_connections()

@@ -126,4 +126,4 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
             for task in supervising:
                 task.cancel()
             await operator.close()
-            await nodes.close()
+            await nodes.close_connections()

@@ -104,7 +104,7 @@ async def test_prometheus_scrapes_the_cluster_and_fires_the_expected_alerts(tmp_
             await _check_unassigned_alert(nodes, server)
             await _check_node_loss_alerts(nodes, server)
         finally:
-            await nodes.close()
+            await nodes.close_connections()
 
 
 async def _check_all_nodes_are_scraped(server: Server) -> None:
@@ -141,7 +141,7 @@ async def _check_unassigned_alert(nodes: Nodes, server: Server) -> None:
 
 async def _check_node_loss_alerts(nodes: Nodes, server: Server) -> None:
     """Kill one follower, which leaves a quorum, and then the other, which does not."""
-    leader = await nodes.leader()
+    leader = await nodes.wait_for_leader()
     followers = [name for name in nodes.names if name != leader]
     await nodes.kill(followers[0])
     one_lost = await server.wait_for_alerts("NodeDown", "PeerUnlinked", "QuorumAtRisk")

@@ -76,7 +76,7 @@ async def test_rolling_node_restart_fails_no_call_and_moves_no_shard(tmp_path):
             await asyncio.sleep(1.0)
             assert await fleet.nodes.terminate(name) == 0
             await fleet.nodes.start(name)
-            await fleet.nodes.ready([name])
+            await fleet.nodes.wait_until_ready([name])
         await asyncio.sleep(1.0)
         lookup_task.cancel()
         assert failed == []

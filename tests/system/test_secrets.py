@@ -67,7 +67,7 @@ def secrets_of(nodes):
 async def send_bad_requests(nodes, client):
     """Trigger each kind of error that a response or log line can report."""
     admin, worker = nodes.secrets["admin"], nodes.secrets["worker"]
-    for api in nodes.api.values():
+    for api in nodes.api_urls.values():
         ns = f"{api}/v1/namespaces/{NAMESPACE}"
         assert await client.request(f"{ns}/routing", token=worker) == 403
         assert await client.request(f"{ns}/routing", token=admin[:-1]) == 401
@@ -176,7 +176,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             # and logs that it keeps its tokens.
             nodes.write(appended=f'"spare" = "{nodes.secrets["admin"]}"\n')
             for name in nodes.names:
-                processes.send(name, signal.SIGHUP)
+                processes.send_signal(name, signal.SIGHUP)
                 log = tmp_path / f"{name}.log"
                 await until(lambda log=log: "tokens_kept" in log.read_text())
             # Revoke a token, and use it until every node rejects it.
@@ -189,7 +189,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
                     )
                 )
             # Include the log lines of a clean shutdown.
-            leader = await nodes.leader()
+            leader = await nodes.wait_for_leader()
             assert await nodes.terminate(leader) == 0
     secrets = secrets_of(nodes)
     files = {path for path in tmp_path.rglob("*") if path.is_file()}

@@ -4,8 +4,8 @@
 and the two empty nodes then join it. A tenure is one executor's run of one shard, from start to
 stop, as that executor recorded it.
 
-`nodes.first_write(name)` creates a namespace of that name, and `agree` tells whether all replicas
-are equal.
+`nodes.create_namespace_with_retries(name)` creates a namespace of that name, and `agree` tells
+whether all replicas are equal.
 """
 
 import asyncio
@@ -46,17 +46,17 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
     async with running(tmp_path, executors=3, shards=30, routers=False, has_journal=True) as fleet:
         nodes, processes = fleet.nodes, fleet.processes
         await fleet.operator.change_policy(fleet.namespace, {"lease_ttl_s": LEASE_S})
-        await nodes.first_write("kept")
+        await nodes.create_namespace_with_retries("kept")
         await asyncio.sleep(1.0)  # let each executor renew with the longer lease
-        old_cluster_id = (await nodes.view("n1")).cluster_id
+        old_cluster_id = (await nodes.cluster_view("n1")).cluster_id
         before = running_shards(fleet)
         assert len(before) == 30
         await until(lambda: agree(nodes), within_s=10.0)
         for name in nodes.names:
             await nodes.kill(name)
-        shutil.copytree(nodes.journal("n2"), tmp_path / "old-n2")
-        shutil.rmtree(nodes.journal("n2"))
-        shutil.rmtree(nodes.journal("n3"))
+        shutil.copytree(nodes.journal_dir("n2"), tmp_path / "old-n2")
+        shutil.rmtree(nodes.journal_dir("n2"))
+        shutil.rmtree(nodes.journal_dir("n3"))
 
         # Operator mistakes are rejected and change nothing.
         error = await start_and_fail(
@@ -74,11 +74,11 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         await nodes.start("n1", "--force-new-cluster", old_cluster_id)
         await nodes.start("n2")
         await nodes.start("n3")
-        await nodes.ready(nodes.names)
-        views = [await nodes.view(name) for name in nodes.names]
+        await nodes.wait_until_ready(nodes.names)
+        views = [await nodes.cluster_view(name) for name in nodes.names]
         assert len({view.cluster_id for view in views}) == 1
         assert views[0].cluster_id != old_cluster_id
-        _, body = await nodes.request("GET", f"{nodes.api['n3']}/v1/namespaces", timeout_s=2)
+        _, body = await nodes.request("GET", f"{nodes.api_urls['n3']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
         await until(lambda: agree(nodes), within_s=10.0)
 
@@ -88,30 +88,30 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
 
         # A node with the old cluster's journal is rejected.
         await nodes.kill("n2")
-        shutil.rmtree(nodes.journal("n2"))
-        shutil.copytree(tmp_path / "old-n2", nodes.journal("n2"))
+        shutil.rmtree(nodes.journal_dir("n2"))
+        shutil.copytree(tmp_path / "old-n2", nodes.journal_dir("n2"))
         error = await start_and_fail(nodes, processes, tmp_path, "n2")
         assert (
             f"belongs to cluster {old_cluster_id}, but a majority of the members is in another"
             in error
         )
-        shutil.rmtree(nodes.journal("n2"))
+        shutil.rmtree(nodes.journal_dir("n2"))
         await nodes.start("n2")
-        await nodes.ready(nodes.names)
+        await nodes.wait_until_ready(nodes.names)
 
         # The option is idempotent, so it may stay on the command line.
-        cluster_id = (await nodes.view("n3")).cluster_id
+        cluster_id = (await nodes.cluster_view("n3")).cluster_id
         await nodes.kill("n1")
         await nodes.start("n1", "--force-new-cluster", old_cluster_id)
-        await nodes.ready(nodes.names)
-        assert (await nodes.view("n1")).cluster_id == cluster_id
+        await nodes.wait_until_ready(nodes.names)
+        assert (await nodes.cluster_view("n1")).cluster_id == cluster_id
 
 
 async def can_be_looked_up(fleet):
     """Return whether n2 answers a lookup of the first shard, which shows that recovery is over."""
     status, _ = await fleet.nodes.request(
         "GET",
-        f"{fleet.nodes.api['n2']}/v1/namespaces/{fleet.namespace}/shards/{fleet.keys[0]}/owner",
+        f"{fleet.nodes.api_urls['n2']}/v1/namespaces/{fleet.namespace}/shards/{fleet.keys[0]}/owner",
         timeout_s=2,
     )
     return status == 200

@@ -107,4 +107,4 @@ def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     world.run(10).apply_command(b.declare(*case.loads))
     assert None not in world.run(30).owners.values()
     # The load is also balanced to within 5 % of the best possible.
-    assert case.hottest(world.owners) < 1.05 * lower_bound(case)
+    assert case.hottest_to_mean(world.owners) < 1.05 * lower_bound(case)

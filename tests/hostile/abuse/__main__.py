@@ -24,7 +24,7 @@ from tests.hostile.abuse.attackers import AttackConfig
 from tests.hostile.abuse.honest import EXECUTORS, Fleet, HeartbeatLog
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.rig.results import Row, percentile, progress, publish
+from tests.rig.results import Measurement, percentile, print_measurements, print_progress
 
 QUIET_S: Final = 5.0
 P99_MAX_MS: Final = 250.0
@@ -77,13 +77,15 @@ async def until(holds: Callable[[], Any], timeout_s: float) -> float | None:
     return None
 
 
-async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row], dict[str, Any]]:
+async def measure(
+    arguments: argparse.Namespace, folder: Path
+) -> tuple[list[Measurement], dict[str, Any]]:
     """Measure the leader before, during and after the attack. Return figures and a summary."""
     async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes, has_tls=arguments.tls, extra=LIMITS)
+        nodes = Nodes(folder, processes, has_tls=arguments.tls, extra_settings=LIMITS)
         await nodes.start_all()
-        name = await nodes.leader()
-        url, pid = nodes.api[name], processes.running[name].pid
+        name = await nodes.wait_for_leader()
+        url, pid = nodes.api_urls[name], processes.running[name].pid
         fleet = Fleet(url, NAMESPACE, nodes.tls)
         try:
             await fleet.start()
@@ -91,10 +93,10 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
             await asyncio.sleep(QUIET_S)
             before, initial_usage = fleet.log.take(), read_usage(pid)
             owners = await fleet.owners()
-            progress("executors are running; starting the attack")
+            print_progress("executors are running; starting the attack")
             usages: list[Usage] = []
             watching = asyncio.create_task(sample_usage(pid, usages))
-            outcomes = await attack(arguments, url, nodes.ca, processes, folder)
+            outcomes = await attack(arguments, url, nodes.ca_file, processes, folder)
             during = fleet.log.take()
             watching.cancel()
 
@@ -111,23 +113,23 @@ async def measure(arguments: argparse.Namespace, folder: Path) -> tuple[list[Row
             after, final_usage = fleet.log.take(), read_usage(pid)
             lost, waiting = await fleet.lost(), await waiters(nodes, url)
             has_same_owners = await fleet.owners() == owners
-            still_leads = await nodes.leader() == name
+            still_leads = await nodes.wait_for_leader() == name
         finally:
             await fleet.stop()
-            await nodes.close()
+            await nodes.close_connections()
     peak = max(usages, key=lambda usage: usage.rss_mb)
     rows = [
         *latency_rows("before", before),
         *latency_rows("during", during),
         *latency_rows("after", after),
-        Row("memory_before", initial_usage.rss_mb, "MB"),
-        Row("memory_most", peak.rss_mb, "MB"),
-        Row("memory_after", final_usage.rss_mb, "MB"),
-        Row("files_most", max(usage.files for usage in usages), "descriptors"),
-        Row("files_before", initial_usage.files, "descriptors"),
-        Row("files_after", final_usage.files, "descriptors"),
-        Row("waiters_after", waiting, "long polls"),
-        Row("recovery", -1.0 if recovered_s is None else recovered_s, "s"),
+        Measurement("memory_before", initial_usage.rss_mb, "MB"),
+        Measurement("memory_most", peak.rss_mb, "MB"),
+        Measurement("memory_after", final_usage.rss_mb, "MB"),
+        Measurement("files_most", max(usage.files for usage in usages), "descriptors"),
+        Measurement("files_before", initial_usage.files, "descriptors"),
+        Measurement("files_after", final_usage.files, "descriptors"),
+        Measurement("waiters_after", waiting, "long polls"),
+        Measurement("recovery", -1.0 if recovered_s is None else recovered_s, "s"),
     ]
     memory_max_mb = MEMORY_TLS_MAX_MB if arguments.tls else MEMORY_MAX_MB
     p99_ms = percentile(sorted(during.waited_s), 0.99) * 1e3
@@ -180,16 +182,16 @@ async def attack(
     assert started.stdout is not None
     async with asyncio.timeout(arguments.seconds + 60):
         output = await started.stdout.read()
-    await processes.finish("attackers", 10.0)
+    await processes.close_stdin_and_wait("attackers", 10.0)
     outcomes: dict[str, int] = json.loads(output)
     return outcomes
 
 
-def latency_rows(when: str, log: HeartbeatLog) -> list[Row]:
+def latency_rows(when: str, log: HeartbeatLog) -> list[Measurement]:
     """The median and 99th percentile of heartbeat latency in one phase of the run."""
     ordered = sorted(log.waited_s)
     return [
-        Row(f"heartbeat_p{name}_{when}", percentile(ordered, share) * 1e3, "ms")
+        Measurement(f"heartbeat_p{name}_{when}", percentile(ordered, share) * 1e3, "ms")
         for name, share in (("50", 0.5), ("99", 0.99))
     ]
 
@@ -227,7 +229,7 @@ def main() -> int:
         folder = arguments.keep or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)
         rows, summary = uvloop.run(measure(arguments, folder))
-    publish(rows, summary, as_json=arguments.json)
+    print_measurements(rows, summary, as_json=arguments.json)
     return 1 if summary["failed"] else 0
 
 
