@@ -12,13 +12,13 @@ owner did not stop the shard in time; the leader then no longer renews that shar
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from coordinator.core import commands as c
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.controller.membership import close_command, join_command
-from coordinator.core.model.policy import Policy
+from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import (
     Claim,
     CloseCause,
@@ -61,26 +61,25 @@ class SimExecutor:
     host: str = ""
     rate: float = 1.0
     """The speed of its clock."""
-    number: int = 1
-    """The number of its incarnation."""
+    incarnation_number: int = 1
     is_alive: bool = True
-    is_cut_off: bool = False
+    is_partitioned: bool = False
     """Running, but partitioned from the coordinator."""
-    hangs_on: set[str] = field(default_factory=set)
+    hangs_stopping: set[str] = field(default_factory=set)
     """Shards whose stop (or warm-up) never ends."""
-    fails_on: set[str] = field(default_factory=set)
+    fails_to_start: set[str] = field(default_factory=set)
     """Shards that it cannot start."""
     starts_slowly: set[str] = field(default_factory=set)
     """Shards that it reports as still starting."""
     connected: set[str] = field(default_factory=set)
     """Shards that have open connections while it runs them."""
-    dies_of: set[str] = field(default_factory=set)
+    crashes_on_start: set[str] = field(default_factory=set)
     """Shards whose start kills the process."""
-    keeps: set[str] = field(default_factory=set)
+    keeps_running: set[str] = field(default_factory=set)
     """Shards that it keeps running after acknowledging their stop."""
     restarts_after_s: float | None = None
     """The supervisor's restart delay; None disables restarts."""
-    proves_death: bool = False
+    proves_predecessor_dead: bool = False
     """After a restart, it proves with a lock file that its predecessor is dead."""
     died_at: float = 0.0
     deaths: int = 0
@@ -113,7 +112,7 @@ class SimExecutor:
 
     @property
     def incarnation(self) -> str:
-        return f"{self.name}-{self.number}"
+        return f"{self.name}-{self.incarnation_number}"
 
     @property
     def profile(self) -> ExecutorProfile:
@@ -145,7 +144,7 @@ class SimExecutor:
         self.status, self.back_within_s = ExecutorStatus.LEAVING, back_within_s
         self.next_heartbeat_at = 0.0
 
-    def come_back(self, version: str = "") -> None:
+    def start_again(self, version: str = "") -> None:
         """Start a new process under the same name after a clean shutdown."""
         self.status, self.back_within_s = ExecutorStatus.ACTIVE, 0.0
         self.version = version
@@ -159,13 +158,13 @@ class SimExecutor:
 
     def _begin_incarnation(self) -> None:
         """Begin the next incarnation, without shards or a lease."""
-        self.number += 1
+        self.incarnation_number += 1
         self.joining, self.is_alive = True, True
         self.running, self.ends_at, self.stopped = {}, {}, set()
         self.sent_at, self.sequence, self.next_heartbeat_at = float("-inf"), 0, 0.0
-        self.hangs_on = set()
+        self.hangs_stopping = set()
 
-    def die(self, now: float) -> None:
+    def crash(self, now: float) -> None:
         """Crash the process."""
         self.is_alive, self.died_at = False, now
         self.deaths += 1
@@ -190,18 +189,18 @@ class SimExecutor:
 class World:
     """One leader and its executors, named e1, e2 and so on.
 
-    `load` gives the load that a shard reports, by key; None reports no load. With `is_recovering`,
+    `load_of` gives a shard's reported load by key; None reports no load. With `is_recovering`,
     the namespace starts with an open claim window. `controller` is None while there is no leader.
     """
 
     def __init__(
         self,
+        *,
         executors: int = 3,
         shards: int = 12,
-        *,
         policy: Policy | None = None,
         kind: NamespaceKind = NamespaceKind.FIXED,
-        load: Callable[[str], float | None] = lambda _key: 1.0,
+        load_of: Callable[[str], float | None] = lambda _key: 1.0,
         is_recovering: bool = False,
     ) -> None:
         self.state: ClusterState = bootstrapped()
@@ -212,10 +211,10 @@ class World:
         if kind is NamespaceKind.OPEN:
             self.state.apply(declare(*map(str, range(shards))))
         self.now = 100.0
-        self.load = load
-        self.memory: dict[str, int] = {}
+        self.load_of = load_of
+        self.shard_memory: dict[str, int] = {}
         """The memory that shards report, by key."""
-        self.members: dict[str, SimExecutor] = {}
+        self.executors: dict[str, SimExecutor] = {}
         self.controller: Controller | None = Controller(self.state, self.now)
         self.wake_at = self.now
         """When the controller asked to be stepped next."""
@@ -227,9 +226,9 @@ class World:
         """How often the controller has been stepped."""
         self.max_steps_per_tick = 0
         """Most steps within one tick."""
-        self.commands: list[tuple[float, c.Command, c.Outcome]] = []
+        self.command_log: list[tuple[float, c.Command, c.Outcome]] = []
         """Each applied command of the controller, with its time and outcome."""
-        self.log: list[tuple[float, str, str | None]] = []
+        self.owner_changes: list[tuple[float, str, str | None]] = []
         """Each change of an owner: when, which shard, to whom."""
         self.state_losses = 0
         """How often the cluster has lost its state."""
@@ -237,7 +236,7 @@ class World:
         self._revision_at_last_step = -1
         """The state's next revision after the last step. A change wakes the controller."""
         for number in range(1, executors + 1):
-            self.add(f"e{number}")
+            self.add_executor(f"e{number}")
 
     # Queries.
 
@@ -246,7 +245,7 @@ class World:
         return self.state.namespaces[NS]
 
     @property
-    def soft(self) -> SoftState:
+    def soft_state(self) -> SoftState:
         assert self.controller is not None
         return self.controller.soft_state(self.namespace, self.now)
 
@@ -255,52 +254,56 @@ class World:
         return {key: shard.executor for key, shard in sorted(self.namespace.shards.items())}
 
     @property
-    def counts(self) -> dict[str, int]:
+    def shard_counts(self) -> dict[str, int]:
         """The number of shards that each executor owns."""
         return {name: len(self.namespace.owned(name)) for name in sorted(self.namespace.executors)}
 
-    def status(self, name: str) -> str:
+    def executor_status(self, name: str) -> str:
         return self.namespace.status_of(self.namespace.executors[name])
 
-    def new_owners(self, since: float) -> set[str | None]:
+    def new_owners_since(self, since: float) -> set[str | None]:
         """The new owners since the given time; None stands for an unassignment."""
-        return {owner for at, _, owner in self.log if at > since}
+        return {owner for at, _, owner in self.owner_changes if at > since}
 
-    def runs(self, key: str) -> list[str]:
+    def executors_running(self, key: str) -> list[str]:
         """The executors that may run the shard now."""
         return [
-            member.name
-            for member in self.members.values()
-            if key in member.running and key not in member.keeps and member.may_act(key, self.now)
+            executor.name
+            for executor in self.executors.values()
+            if key in executor.running
+            and key not in executor.keeps_running
+            and executor.may_act(key, self.now)
         ]
 
-    def sent(self, kind: type[_Sent], since: float = 0.0) -> list[_Sent]:
+    def leader_commands(self, kind: type[_Sent], since: float = 0.0) -> list[_Sent]:
         """The leader's commands of one kind."""
         return [
-            command for at, command, _ in self.commands if isinstance(command, kind) and at >= since
+            command
+            for at, command, _ in self.command_log
+            if isinstance(command, kind) and at >= since
         ]
 
-    def moved(self, since: float) -> list[str]:
+    def shards_moved_since(self, since: float) -> list[str]:
         """The shard's key for each change of owner since the given time."""
-        return [key for at, key, _ in self.log if at > since]
+        return [key for at, key, _ in self.owner_changes if at > since]
 
     def is_settled(self) -> bool:
         """Whether no handoff is open and every shard runs, except parked and retiring ones."""
         return not self.namespace.in_flight and all(
-            shard.fate is not None or (shard.executor is not None and self.runs(key))
+            shard.fate is not None or (shard.executor is not None and self.executors_running(key))
             for key, shard in self.namespace.shards.items()
         )
 
     # Actions.
 
-    def add(self, name: str, host: str = "") -> SimExecutor:
+    def add_executor(self, name: str, host: str = "") -> SimExecutor:
         """Start an executor. It joins with its first heartbeat, in the next tick."""
         # Clocks as far apart as the bound allows: the first is slow, the second fast, and so on.
-        rate = (0.99, 1.01, 1.0)[len(self.members) % 3]
-        member = SimExecutor(name, host=host, rate=rate)
-        member.next_heartbeat_at = self.now
-        self.members[name] = member
-        return member
+        rate = (0.99, 1.01, 1.0)[len(self.executors) % 3]
+        executor = SimExecutor(name, host=host, rate=rate)
+        executor.next_heartbeat_at = self.now
+        self.executors[name] = executor
+        return executor
 
     def apply_command(self, command: c.Command) -> c.Outcome:
         """Apply a command at once and check the invariants."""
@@ -308,12 +311,12 @@ class World:
         assert check_invariants(self.state) == []
         return outcome
 
-    def leave(self, name: str) -> None:
+    def stop_and_leave(self, name: str) -> None:
         """Stop the executor and close its incarnation, as `LeaderService.leave` does."""
-        member, controller = self.members[name], self.controller
+        executor, controller = self.executors[name], self.controller
         assert controller is not None
-        member.running.clear()
-        member.is_alive = False
+        executor.running.clear()
+        executor.is_alive = False
         soft = controller.soft_state(self.namespace, self.now)
         command = close_command(
             self.namespace,
@@ -324,29 +327,29 @@ class World:
             now=self.now,
             at_ms=WALL_MS + round(self.now * 1000),
         )
-        soft.leases.close(name, member.incarnation)
+        soft.leases.close(name, executor.incarnation)
         controller.record_outcome(command, self.apply_command(command), self.state, self.now)
 
-    def lose_cluster(self, *, back_after_s: float = 0.0) -> None:
+    def lose_cluster_state(self, *, back_after_s: float = 0.0) -> None:
         """Lose the state of all nodes, and start an empty cluster after a delay."""
         info = self.namespace.info
         self.controller = None
-        self.run(back_after_s)
+        self.run_for(back_after_s)
         self.state_losses += 1
         self.state = bootstrapped(EPOCH_BASE + self.state_losses * EPOCHS_PER_CLUSTER)
         self.state.apply(create(info.kind, info.shard_count, policy=info.policy))
         self._owners = {}
-        self.elect()
+        self.elect_leader()
 
     def lose_leader(self) -> None:
         self.controller = None
 
-    def elect(self) -> None:
+    def elect_leader(self) -> None:
         """Start a new leader with an empty soft state."""
         self.controller = Controller(self.state, self.now)
         self.wake_at = self.now
 
-    def run(self, seconds: float) -> "World":
+    def run_for(self, seconds: float) -> Self:
         """Let time pass."""
         for _ in range(round(seconds / TICK_S)):
             self.tick()
@@ -363,19 +366,28 @@ class World:
             self.tick()
         return self.now - started_at
 
+    def run_until_settled(self, *, within_s: float = 60.0) -> Self:
+        """Advance until every shard runs and no handoff is open. Fails after `within_s`."""
+        self.run_until(World.is_settled, within_s)
+        return self
+
     def tick(self) -> None:
         """Advance by `TICK_S`: run the executors, then the leader, then the ownership check."""
         self.now += TICK_S
-        for member in list(self.members.values()):
-            if member.is_alive and not member.is_cut_off:
-                if self.controller is not None and self.now >= member.next_heartbeat_at:
-                    self._heartbeat(self.controller, member)
-                self._follow_assignments(member)
-            if not member.has_lease(self.now):
-                member.stop_on_lease_loss()
-            delay_s = member.restarts_after_s
-            if delay_s is not None and not member.is_alive and self.now - member.died_at >= delay_s:
-                member.restart(is_proven_dead=member.proves_death)
+        for executor in list(self.executors.values()):
+            if executor.is_alive and not executor.is_partitioned:
+                if self.controller is not None and self.now >= executor.next_heartbeat_at:
+                    self._heartbeat(self.controller, executor)
+                self._follow_assignments(executor)
+            if not executor.has_lease(self.now):
+                executor.stop_on_lease_loss()
+            delay_s = executor.restarts_after_s
+            if (
+                delay_s is not None
+                and not executor.is_alive
+                and self.now - executor.died_at >= delay_s
+            ):
+                executor.restart(is_proven_dead=executor.proves_predecessor_dead)
         if self.controller is not None and (
             self.now >= self.wake_at or self.state.next_revision != self._revision_at_last_step
         ):
@@ -412,30 +424,31 @@ class World:
         outcome = None
         if roll > 0.1:
             outcome = self.state.apply(command)
-            self.commands.append((self.now, command, outcome))
+            self.command_log.append((self.now, command, outcome))
         controller.record_outcome(command, outcome if roll > 0.2 else None, self.state, self.now)
 
-    def _heartbeat(self, controller: Controller, member: SimExecutor) -> None:
+    def _heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
         """Handle one heartbeat as the leader does."""
         policy = self.namespace.info.policy
-        member.next_heartbeat_at = self.now + policy.heartbeat_interval_s / member.rate
-        member.sequence += 1
+        executor.next_heartbeat_at = self.now + policy.heartbeat_interval_s / executor.rate
+        executor.sequence += 1
         soft = controller.soft_state(self.namespace, self.now)
         heartbeat = Heartbeat(
-            executor=member.name,
-            incarnation=member.incarnation,
-            sequence=member.sequence,
-            joining=member.joining,
-            profile=member.profile,
+            executor=executor.name,
+            incarnation=executor.incarnation,
+            sequence=executor.sequence,
+            joining=executor.joining,
+            profile=executor.profile,
             shards={
-                key: ReportedShard(epoch, self.load(key)) for key, epoch in member.running.items()
+                key: ReportedShard(epoch, self.load_of(key))
+                for key, epoch in executor.running.items()
             },
-            starting=member.starts_slowly & member.running.keys(),
-            connected=member.connected & member.running.keys(),
-            memory=self.memory,
-            declares_capacity=member.capacity != 1.0,
-            predecessor_dead=member.predecessor_dead,
-            last_held={k: e for k, e in member.last_held.items() if k not in member.running},
+            starting=executor.starts_slowly & executor.running.keys(),
+            connected=executor.connected & executor.running.keys(),
+            memory=self.shard_memory,
+            declares_capacity=executor.capacity != 1.0,
+            predecessor_dead=executor.predecessor_dead,
+            last_held={k: e for k, e in executor.last_held.items() if k not in executor.running},
             received_at=self.now,
             at_ms=WALL_MS + round(self.now * 1000),
         )
@@ -444,11 +457,11 @@ class World:
         for _ in range(5):
             verdict = soft.validate_heartbeat(self.namespace, heartbeat)
             if isinstance(verdict, c.Refused):
-                member.handle_closed(verdict.cause)
+                executor.handle_closed(verdict.cause)
                 return
             if verdict is None:
                 if soft.record_heartbeat(self.namespace, heartbeat):
-                    self._extend_lease(member, rejected_claims(self.namespace, heartbeat))
+                    self._extend_lease(executor, rejected_claims(self.namespace, heartbeat))
                 return
             if verdict is RequiredAction.WAIT:
                 return
@@ -457,15 +470,15 @@ class World:
                 continue
             if verdict is RequiredAction.INHERIT:
                 command = inherit(
-                    member.name, self.namespace.executors[member.name].predecessor or ""
+                    executor.name, self.namespace.executors[executor.name].predecessor or ""
                 )
                 controller.record_outcome(
                     command, self.apply_command(command), self.state, self.now
                 )
                 continue
-            outcome = self._admit(controller, member, heartbeat, verdict)
+            outcome = self._admit(controller, executor, heartbeat, verdict)
             if outcome is not None:
-                member.handle_closed(outcome.cause)
+                executor.handle_closed(outcome.cause)
                 return
 
     def _adopt(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
@@ -484,7 +497,7 @@ class World:
     def _admit(
         self,
         controller: Controller,
-        member: SimExecutor,
+        executor: SimExecutor,
         heartbeat: Heartbeat,
         need: RequiredAction,
     ) -> c.Refused | None:
@@ -494,13 +507,13 @@ class World:
             self.apply_command(
                 c.UpdateExecutor(
                     namespace=NS,
-                    executor=member.name,
-                    incarnation=member.incarnation,
-                    profile=member.profile,
+                    executor=executor.name,
+                    incarnation=executor.incarnation,
+                    profile=executor.profile,
                 )
             )
             return None
-        record = self.namespace.executors.get(member.name)
+        record = self.namespace.executors.get(executor.name)
         if record is not None:
             soft.leases.close(record.id, record.incarnation)
         at_ms = WALL_MS + round(self.now * 1000)
@@ -509,79 +522,79 @@ class World:
             if record is not None:
                 soft.leases.reopen(record.id, record.incarnation)
             return outcome
-        soft.reports.reset(member.name)
+        soft.reports.reset(executor.name)
         return None
 
-    def _extend_lease(self, member: SimExecutor, rejected: Iterable[str]) -> None:
+    def _extend_lease(self, executor: SimExecutor, rejected: Iterable[str]) -> None:
         """Extend the executor's lease, except on its overdue shards and rejected claims."""
         # A shard that was not renewed stays unrenewed for its epoch, despite later responses.
-        for key in (*self.namespace.overdue_of(member.name), *rejected):
-            if key in member.running:
-                member.ends_at.setdefault(key, member.lease_end)
-        member.joining = False
-        member.sent_at = self.now
-        member.lease_length_s = self.namespace.info.policy.lease_ttl_s
+        for key in (*self.namespace.overdue_of(executor.name), *rejected):
+            if key in executor.running:
+                executor.ends_at.setdefault(key, executor.lease_end)
+        executor.joining = False
+        executor.sent_at = self.now
+        executor.lease_length_s = self.namespace.info.policy.lease_ttl_s
 
-    def _follow_assignments(self, member: SimExecutor) -> None:
+    def _follow_assignments(self, executor: SimExecutor) -> None:
         """Start and stop shards to match the assignments, and acknowledge the results."""
         # Acknowledgements need a leader, and are retried until there is one.
-        if not member.has_lease(self.now) or self.controller is None:
+        if not executor.has_lease(self.now) or self.controller is None:
             return
         # No assignments are served during a claim window.
         if self.namespace.info.window is not None:
             return
-        member.last_held.clear()
-        rows = self.namespace.assignments(member.name, member.incarnation)
+        executor.last_held.clear()
+        rows = self.namespace.assignments(executor.name, executor.incarnation)
         duties = {key: (epoch, duty) for key, epoch, duty in rows}
         released: list[Claim] = []
         prepared: list[Claim] = []
         failed: list[Claim] = []
         # Stop the shards that are no longer assigned.
-        for key in [key for key in member.running if key not in duties]:
-            if key not in member.hangs_on | member.keeps:
-                del member.running[key]
+        for key in [key for key in executor.running if key not in duties]:
+            if key not in executor.hangs_stopping | executor.keeps_running:
+                del executor.running[key]
         for key, (epoch, duty) in duties.items():
             claim = Claim(key, epoch)
             if duty == "prepare":
-                if key not in member.hangs_on:
+                if key not in executor.hangs_stopping:
                     prepared.append(claim)
             elif duty == "release":
-                if key not in member.running or key not in member.hangs_on:
-                    if key not in member.keeps:
-                        member.running.pop(key, None)
-                    member.stopped.add((key, epoch))
+                if key not in executor.running or key not in executor.hangs_stopping:
+                    if key not in executor.keeps_running:
+                        executor.running.pop(key, None)
+                    executor.stopped.add((key, epoch))
                     released.append(claim)
             elif (
-                (key, epoch) in member.stopped
-                or member.running.get(key) == epoch
-                or (key in member.running and key in member.hangs_on)
+                (key, epoch) in executor.stopped
+                or executor.running.get(key) == epoch
+                or (key in executor.running and key in executor.hangs_stopping)
             ):
                 # Do not start a shard that has ended, already runs, or is still stopping.
                 continue
-            elif key in member.dies_of:
-                member.die(self.now)
+            elif key in executor.crashes_on_start:
+                executor.crash(self.now)
                 return
-            elif key in member.fails_on:
-                member.running.pop(key, None)
-                member.stopped.add((key, epoch))
+            elif key in executor.fails_to_start:
+                executor.running.pop(key, None)
+                executor.stopped.add((key, epoch))
                 failed.append(claim)
             else:
-                member.running[key] = epoch
-                member.ends_at.pop(key, None)
+                executor.running[key] = epoch
+                executor.ends_at.pop(key, None)
         if released or prepared or failed:
-            self._acknowledge(member, released, prepared, failed)
+            self._acknowledge(executor, released, prepared, failed)
 
     def _acknowledge(
         self,
-        member: SimExecutor,
+        executor: SimExecutor,
         released: Iterable[Claim],
         prepared: Iterable[Claim],
         failed: Iterable[Claim],
     ) -> None:
         ack = c.Acknowledge(
             namespace=NS,
-            executor=member.name,
-            incarnation=member.incarnation,
+            executor=executor.name,
+            incarnation=executor.incarnation,
             released=tuple(released),
             prepared=tuple(prepared),
             failed=tuple(failed),
@@ -597,19 +610,13 @@ class World:
         owners = self.owners
         for key, owner in owners.items():
             if owner != self._owners.get(key):
-                self.log.append((self.now, key, owner))
-            acting = self.runs(key)
+                self.owner_changes.append((self.now, key, owner))
+            acting = self.executors_running(key)
             assert len(acting) <= 1, f"at {self.now:.1f} s {key!r} is run by {acting}"
         self._owners = owners
 
 
-def settled(world: World, within_s: float = 60.0) -> World:
-    """Run the world until every shard runs and no handoff is open, and return it."""
-    world.run_until(World.is_settled, within_s)
-    return world
-
-
-def quick_policy(policy: Policy | None = None, **balancer: Any) -> Policy:
+def fast_balancing_policy(policy: Policy | None = None, **balancer: Any) -> Policy:
     """A policy whose loads and passes are quick enough for short tests."""
     base = policy or Policy()
     fields: dict[str, Any] = {
@@ -619,6 +626,15 @@ def quick_policy(policy: Policy | None = None, **balancer: Any) -> Policy:
     }
     fields |= {"move_budget_ratio": 0.2, "cooldown_s": 5.0}
     return replace(base, balancer=replace(base.balancer, **{**fields, **balancer}))
+
+
+def world_with_overloaded_e1(mode: BalancerMode = BalancerMode.ON) -> World:
+    """Four executors with ten shards each. The load of each shard on e1 has just tripled."""
+    world = World(executors=4, shards=40, policy=fast_balancing_policy(mode=mode))
+    world.run_until_settled()
+    heavy = set(world.namespace.owned("e1"))
+    world.load_of = lambda key: 3.0 if key in heavy else 1.0
+    return world
 
 
 def balance_status(namespace, soft, now, at_ms):

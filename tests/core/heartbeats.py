@@ -50,6 +50,6 @@ def force_recovery(state: ClusterState) -> ClusterState:
     return state
 
 
-def report(**loads: float | None) -> dict[str, ReportedShard]:
-    """Shard reports by key: `s0=2.0` reports shard "0" with epoch 1 and a load of 2."""
-    return {key.removeprefix("s"): ReportedShard(epoch=1, load=load) for key, load in loads.items()}
+def reported_loads(loads: dict[str, float | None]) -> dict[str, ReportedShard]:
+    """The `shards` of a heartbeat that reports these loads by shard key, each with epoch 1."""
+    return {key: ReportedShard(epoch=1, load=load) for key, load in loads.items()}

@@ -49,7 +49,7 @@ def restore_command(*rows, drains=(), cordons=()):
 
 def why_waiting(world, key):
     """The reasons why an import or restore delays assignment, and why this shard is waiting."""
-    view = (world.namespace, world.soft)
+    view = (world.namespace, world.soft_state)
     holds = list_holds(*view, build_fleet(*view, world.now), world.now, 0)
     reasons = [hold.reason for hold in holds if hold.kind is HoldKind.IMPORT]
     return reasons, explain(*view, world.namespace.shards[key], world.now, 0).stays
@@ -73,29 +73,29 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     world.apply_command(
         import_command(*(Row(key=key, executor=name) for key, name in expected.items()))
     )
-    assert world.run(10).owners == expected | {"late": None, "never": None}
+    assert world.run_for(seconds=10).owners == expected | {"late": None, "never": None}
     assert shard(world.state, "a").cause is Cause.IMPORTED
     assert why_waiting(world, "late") == (
         ["not_joined"],
         "it waits for e3 to join, until the import's join timeout",
     )
     # A new leader still knows the preferred owner, and assigns the shard when that joins.
-    world.elect()
-    world.add("e3")
-    assert world.run(5).owners == expected | {"never": None}
+    world.elect_leader()
+    world.add_executor("e3")
+    assert world.run_for(seconds=5).owners == expected | {"never": None}
     # A later import moves the deadline into the past.
     world.apply_command(import_command(until_ms=1))
-    assert world.run(3).owners == expected | {"never": "e1"}
+    assert world.run_for(seconds=3).owners == expected | {"never": "e1"}
 
 
 def test_a_drain_or_a_pin_overrides_the_imported_owner():
-    world = World(executors=2, shards=0, kind=NamespaceKind.OPEN).run(1)
+    world = World(executors=2, shards=0, kind=NamespaceKind.OPEN).run_for(seconds=1)
     world.apply_command(b.drain("e1"))
     world.apply_command(
         import_command(Row(key="a", executor="e1"), Row(key="b", executor="absent"))
     )
     world.apply_command(b.pin("b", "e2"))
-    assert world.run(10).owners == {"a": "e2", "b": "e2"}
+    assert world.run_for(seconds=10).owners == {"a": "e2", "b": "e2"}
 
 
 def test_import_leaves_owned_reserved_and_retiring_shards_alone():
@@ -134,7 +134,7 @@ def test_restore_holds_the_claim_window_open():
     world = World(executors=1, shards=3)
     world.apply_command(BEGIN)
     # The window would normally close after one lease of 10 s.
-    assert set(world.run(30).owners.values()) == {None}
+    assert set(world.run_for(seconds=30).owners.values()) == {None}
     assert why_waiting(world, "0") == (
         ["restoring"],
         "it will be assigned when the restore has ended",
@@ -146,7 +146,7 @@ def test_restore_holds_the_claim_window_open():
     # After `END`, all shards are assigned except the one that was restored as parked.
     world.apply_command(restore_command(Row(key="1", executor="e1", park_note="crashes")))
     world.apply_command(END)
-    assert world.run(3).owners == {"0": "e1", "1": None, "2": "e1"}
+    assert world.run_for(seconds=3).owners == {"0": "e1", "1": None, "2": "e1"}
 
 
 def test_window_outlasts_the_saved_lease():
@@ -213,7 +213,7 @@ def test_a_fresh_saved_load_outweighs_one_report_but_an_old_one_does_not_even_if
 
 def test_a_requested_load_checkpoint_starts_soon_unless_one_is_being_written():
     # A checkpoint replicates the leader's smoothed loads. `request` takes the current time.
-    checkpoint = World().soft.checkpoint
+    checkpoint = World().soft_state.checkpoint
     checkpoint.request(100.0)
     assert checkpoint.next_at == 102.0  # `REQUEST_DELAY_S` later
     # While one is being written, even an earlier request does not bring the next one forward.

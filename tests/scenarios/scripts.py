@@ -35,7 +35,7 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.state_machine import ClusterState
 from tests.core import builders as b
-from tests.core.controller_world import World, quick_policy
+from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.invariants import check_invariants
 
 SEPARATOR = "----"
@@ -119,34 +119,34 @@ class Script:
             ),
         )
         mode = BalancerMode.ON if "balance" in settings else BalancerMode.OFF
-        policy = quick_policy(policy, mode=mode)
+        policy = fast_balancing_policy(policy, mode=mode)
         kind = NamespaceKind.OPEN if "open" in settings else NamespaceKind.FIXED
         executors, shards = int(settings["executors"]), int(settings["shards"])
         if verb == "world":
-            self.world = World(executors, shards, policy=policy, kind=kind)
+            self.world = World(executors=executors, shards=shards, policy=policy, kind=kind)
             self.state = self.world.state
-            for member in self.world.members.values():
+            for member in self.world.executors.values():
                 member.version = settings.get("version", "")
         else:
             self.state = b.fleet(executors, shards, policy=policy, kind=kind)
 
     def _lose_cluster(self, back_after_s: float) -> None:
         assert self.world is not None
-        self.world.lose_cluster(back_after_s=back_after_s)
+        self.world.lose_cluster_state(back_after_s=back_after_s)
         self.state, self._last_event_id = self.world.state, 0
 
     def _advance_clock(self, seconds: float) -> list[str]:
         assert self.world is not None
-        started_at, log_start = self.world.now, len(self.world.log)
-        commands_start = len(self.world.commands)
-        self.world.run(seconds)
+        started_at, log_start = self.world.now, len(self.world.owner_changes)
+        commands_start = len(self.world.command_log)
+        self.world.run_for(seconds)
         lines = [
             f"{at - started_at:.1f} s: leader: {type(command).__name__} {_format_outcome(outcome)}"
-            for at, command, outcome in self.world.commands[commands_start:]
+            for at, command, outcome in self.world.command_log[commands_start:]
         ]
         lines += [
             f"{at - started_at:.1f} s: {key} to {owner or 'nobody'}"
-            for at, key, owner in self.world.log[log_start:]
+            for at, key, owner in self.world.owner_changes[log_start:]
         ]
         return sorted(lines, key=lambda line: float(line.partition(" ")[0]))
 
@@ -168,7 +168,7 @@ class Script:
         world = self.world
         assert world is not None
         assert world.controller is not None
-        soft = world.soft
+        soft = world.soft_state
         command = proceed_command(
             world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=b.AT_MS
         )
@@ -191,39 +191,39 @@ class Script:
           executor. `resume EXECUTOR` ends both.
         """
         assert self.world is not None
-        member = self.world.members.get(name)
+        member = self.world.executors.get(name)
         match verb:
             case "elect":
-                self.world.elect()
+                self.world.elect_leader()
             case "arrive":
-                self.world.add(name).version = key
+                self.world.add_executor(name).version = key
             case "supervise":  # `name` holds the seconds
-                for item in self.world.members.values():
-                    item.restarts_after_s, item.proves_death = float(name), True
+                for item in self.world.executors.values():
+                    item.restarts_after_s, item.proves_predecessor_dead = float(name), True
             case "poison" | "repair":  # `name` holds the shard
-                for item in self.world.members.values():
-                    item.dies_of = {name} if verb == "poison" else set()
-                    if name in item.dies_of & item.running.keys():
-                        item.die(self.world.now)
+                for item in self.world.executors.values():
+                    item.crashes_on_start = {name} if verb == "poison" else set()
+                    if name in item.crashes_on_start & item.running.keys():
+                        item.crash(self.world.now)
             case "leave" if member is not None:
                 member.announce_leaving(float(key or 0))
                 if key:  # here the seconds until it is back
                     self.world.tick()
-                    self.world.leave(name)
+                    self.world.stop_and_leave(name)
             case "gone" if member is not None:
-                self.world.leave(name)
+                self.world.stop_and_leave(name)
             case "back" if member is not None:
-                member.come_back(key)
+                member.start_again(key)
             case "crash" if member is not None:
                 member.is_alive = False
             case "restart" if member is not None:
                 member.restart(is_proven_dead=key == "proven")
             case "hang" if member is not None:
-                member.hangs_on.add(key)
+                member.hangs_stopping.add(key)
             case "cut-off" if member is not None:
-                member.is_cut_off = True
+                member.is_partitioned = True
             case "resume" if member is not None:
-                member.is_cut_off, member.hangs_on = False, set()
+                member.is_partitioned, member.hangs_stopping = False, set()
             case _:
                 raise ValueError(f"{verb} {name}?")
 

@@ -5,7 +5,7 @@ at every tick that no shard runs twice. A failure names its seed, and `run_chaos
 it.
 
 The world is *settled* when every shard runs and no handoff is open, and `run_until` fails if that
-takes longer than its bound. `world.controller` is None while there is no leader. `is_cut_off`
+takes longer than its bound. `world.controller` is None while there is no leader. `is_partitioned`
 partitions an executor from the leader. After `restart(is_proven_dead=True)`, the new incarnation
 need not wait for the lease of the old one, its `predecessor`.
 """
@@ -34,7 +34,7 @@ from tests.core.builders import (
     unpark,
     unpin,
 )
-from tests.core.controller_world import SimExecutor, World, quick_policy
+from tests.core.controller_world import SimExecutor, World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
 
@@ -45,7 +45,7 @@ KEYS = tuple(map(str, range(8)))
 
 def inject_fault(world: World, rng: random.Random) -> None:
     """Apply one random fault or operator action."""
-    member = rng.choice(list(world.members.values()))
+    member = rng.choice(list(world.executors.values()))
     key = rng.choice(KEYS)
     name = member.name
     match rng.randrange(20):
@@ -57,16 +57,16 @@ def inject_fault(world: World, rng: random.Random) -> None:
             else:
                 revive(member)
         case 3:
-            member.is_cut_off = not member.is_cut_off
+            member.is_partitioned = not member.is_partitioned
         case 4:
-            member.hangs_on ^= {key}  # toggle whether this shard's stop hangs
+            member.hangs_stopping ^= {key}  # toggle whether this shard's stop hangs
         case 5:
-            member.fails_on ^= {key}  # toggle whether its start fails
+            member.fails_to_start ^= {key}  # toggle whether its start fails
         case 6:
             member.status = rng.choice(tuple(ExecutorStatus))
             member.back_within_s = rng.choice((0.0, 8.0))
         case 7:
-            world.elect()
+            world.elect_leader()
         case 8:
             world.lose_leader()
         case 9:
@@ -74,7 +74,7 @@ def inject_fault(world: World, rng: random.Random) -> None:
         case 10 if world.controller is not None and name in world.namespace.executors:
             # An eviction. The leader first blocks the incarnation's renewals.
             record = world.namespace.executors[name]
-            leases = world.soft.leases
+            leases = world.soft_state.leases
             leases.close(name, record.incarnation)
             world.apply_command(evict(name))
         case 11:
@@ -98,11 +98,11 @@ def inject_fault(world: World, rng: random.Random) -> None:
 
 def outage(world: World, rng: random.Random) -> None:
     """Partition all executors, then heal some. An operator may end the mass-failure hold."""
-    for member in world.members.values():
-        member.is_cut_off = True
-    world.run(rng.choice((4, 8, 12)))
-    for member in world.members.values():
-        member.is_cut_off = rng.random() < 0.4
+    for member in world.executors.values():
+        member.is_partitioned = True
+    world.run_for(seconds=rng.choice((4, 8, 12)))
+    for member in world.executors.values():
+        member.is_partitioned = rng.random() < 0.4
     if rng.random() < 0.5:
         proceed_with_failover(world)
 
@@ -111,7 +111,7 @@ def proceed_with_failover(world: World) -> None:
     """Fail over the silent executors, if the leader accepts the request."""
     if world.controller is None:
         return
-    soft = world.soft
+    soft = world.soft_state
     command = proceed_command(world.namespace, soft, world.now, by="ops", reason="", at_ms=0)
     if not isinstance(command, Refused):
         world.apply_command(command)
@@ -122,7 +122,7 @@ def leave_for_restart(world: World, member: SimExecutor, back_within_s: float) -
     member.announce_leaving(back_within_s)
     world.tick()
     if can_shut_down(world, member):
-        world.leave(member.name)
+        world.stop_and_leave(member.name)
 
 
 def can_shut_down(world: World, member: SimExecutor) -> bool:
@@ -131,8 +131,8 @@ def can_shut_down(world: World, member: SimExecutor) -> bool:
     return (
         world.controller is not None
         and member.is_alive
-        and not member.is_cut_off
-        and not member.hangs_on
+        and not member.is_partitioned
+        and not member.hangs_stopping
         and record is not None
         and record.incarnation == member.incarnation
         and record.predecessor is None
@@ -155,9 +155,9 @@ def end_faults(world: World) -> None:
     """End all faults and operator actions."""
     world.loss_rng = None
     if world.controller is None:
-        world.elect()
-    for name, member in world.members.items():
-        member.hangs_on, member.fails_on, member.is_cut_off = set(), set(), False
+        world.elect_leader()
+    for name, member in world.executors.items():
+        member.hangs_stopping, member.fails_to_start, member.is_partitioned = set(), set(), False
         member.status, member.back_within_s, member.version = ExecutorStatus.ACTIVE, 0.0, ""
         # An evicted executor exits when it learns of the eviction.
         close_cause = world.namespace.closed.get((name, member.incarnation))
@@ -174,15 +174,17 @@ def end_faults(world: World) -> None:
 
 def run_chaos(seed: int) -> World:
     rng = random.Random(seed)
-    policy = quick_policy(Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3)))
+    policy = fast_balancing_policy(
+        Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3))
+    )
     world = World(executors=3 + seed % 4, shards=len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
-    world.run(7)
+    world.run_for(seconds=7)
     world.loss_rng = rng if seed % 3 == 0 else None  # loses commands and outcomes
     for _ in range(round(FAULTS_S / 1.5)):  # a fault is followed by 1.5 s on average
         inject_fault(world, rng)
         if world.controller is None and rng.random() < 0.5:
-            world.elect()
-        world.run(rng.choice((0.1, 0.3, 1.0, 2.0, 4.0)))
+            world.elect_leader()
+        world.run_for(seconds=rng.choice((0.1, 0.3, 1.0, 2.0, 4.0)))
     end_faults(world)
     return world
 
@@ -195,15 +197,15 @@ def test_the_fleet_converges_after_any_faults_and_then_stays_idle(first_seed: in
         # retry delays and a heartbeat.
         bound_s = 2 * 10 * 1.01 + 3 + 5 + 5 + 2
         try:
-            world.run_until(World.is_settled, bound_s)
-            world.run(60)
+            world.run_until_settled(within_s=bound_s)
+            world.run_for(seconds=60)
             assert world.is_settled()
-            since, steps, command_count = world.now, world.steps, len(world.commands)
-            world.run(20)
+            since, steps, command_count = world.now, world.steps, len(world.command_log)
+            world.run_for(seconds=20)
         except AssertionError as error:
             raise AssertionError(f"run_chaos({seed})") from error
         # In the last 20 s, no shard changed its owner and the leader wrote no command.
-        assert world.moved(since) == [], f"run_chaos({seed})"
-        assert len(world.commands) == command_count, f"run_chaos({seed})"
+        assert world.shards_moved_since(since) == [], f"run_chaos({seed})"
+        assert len(world.command_log) == command_count, f"run_chaos({seed})"
         # About one step per 0.1 s tick at most: no busy loop.
         assert world.steps - steps <= 20 * 12, f"run_chaos({seed})"

@@ -65,13 +65,12 @@ from tests.core.controller_world import (
     ReportedShard,
     World,
     balance_status,
-    quick_policy,
-    settled,
+    fast_balancing_policy,
 )
 
 LEASE_S = Policy().lease_ttl_s
 WINDOW_S = LEASE_S * 1.01  # one lease, plus 1 % for clock error
-NO_BALANCING = quick_policy(mode=BalancerMode.OFF)
+NO_BALANCING = fast_balancing_policy(mode=BalancerMode.OFF)
 NOW = 1000.0
 
 
@@ -79,9 +78,9 @@ NOW = 1000.0
 
 
 def running_world(executors: int = 4, shards: int = 16, **options: object) -> World:
-    world = World(executors, shards, policy=NO_BALANCING, **options)  # type: ignore[arg-type]
-    world.run_until(World.is_settled, within_s=20)
-    return world.run(3)
+    world = World(executors=executors, shards=shards, policy=NO_BALANCING, **options)  # type: ignore[arg-type]
+    world.run_until_settled(within_s=20)
+    return world.run_for(seconds=3)
 
 
 def is_recovered(world: World) -> bool:
@@ -93,39 +92,39 @@ def test_a_fleet_with_valid_leases_continues_without_a_stop(kind: NamespaceKind)
     world = running_world(kind=kind)
     before = world.owners
     epochs = {key: record.epoch for key, record in world.namespace.shards.items()}
-    world.lose_cluster(back_after_s=2)
+    world.lose_cluster_state(back_after_s=2)
     for _ in range(round(WINDOW_S * 2 / 0.1)):
         world.tick()
-        assert all(world.runs(key) == [owner] for key, owner in before.items())
+        assert all(world.executors_running(key) == [owner] for key, owner in before.items())
     assert world.owners == before
     assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
     # Every executor is still in its first incarnation.
-    assert {m.number for m in world.members.values()} == {1}
+    assert {m.incarnation_number for m in world.executors.values()} == {1}
 
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_a_fleet_with_expired_leases_gets_its_shards_back(kind: NamespaceKind) -> None:
     world = running_world(kind=kind)
     before = world.owners
-    world.lose_cluster(back_after_s=3 * LEASE_S)
-    assert not any(world.runs(key) for key in before)
+    world.lose_cluster_state(back_after_s=3 * LEASE_S)
+    assert not any(world.executors_running(key) for key in before)
     took_s = world.run_until(is_recovered, within_s=20)
     assert took_s == pytest.approx(WINDOW_S, abs=0.5)
     assert world.owners == before
     # Each shard was assigned once, late in the window.
-    assert world.moved(world.now - took_s + WINDOW_S / 2) == sorted(before)
-    assert {m.number for m in world.members.values()} == {1}
+    assert world.shards_moved_since(world.now - took_s + WINDOW_S / 2) == sorted(before)
+    assert {m.incarnation_number for m in world.executors.values()} == {1}
 
 
 def test_shards_of_unreachable_executors_wait_for_their_leases() -> None:
     world = running_world()
     before = world.owners
-    world.members["e1"].is_cut_off = True
-    world.members["e2"].is_alive = False
-    world.lose_cluster(back_after_s=1)
-    world.run(WINDOW_S - 0.5)
+    world.executors["e1"].is_partitioned = True
+    world.executors["e2"].is_alive = False
+    world.lose_cluster_state(back_after_s=1)
+    world.run_for(WINDOW_S - 0.5)
     assert {owner for owner in world.owners.values() if owner} == {"e3", "e4"}
-    assert not any("e1" in world.runs(key) for key in before)
+    assert not any("e1" in world.executors_running(key) for key in before)
     world.run_until(is_recovered, within_s=10)
     unmoved = {key: owner for key, owner in before.items() if owner in {"e3", "e4"}}
     assert {key: world.owners[key] for key in unmoved} == unmoved
@@ -133,24 +132,27 @@ def test_shards_of_unreachable_executors_wait_for_their_leases() -> None:
 
 def test_a_late_executor_loses_its_shards_and_rejoins() -> None:
     world = running_world()
-    world.members["e1"].is_cut_off = True
-    world.lose_cluster(back_after_s=1)
-    world.run_until(World.is_settled, within_s=30)
-    world.members["e1"].is_cut_off = False
-    world.run(5)
+    world.executors["e1"].is_partitioned = True
+    world.lose_cluster_state(back_after_s=1)
+    world.run_until_settled(within_s=30)
+    world.executors["e1"].is_partitioned = False
+    world.run_for(seconds=5)
     # It rejoined as a second incarnation.
-    assert (world.members["e1"].number, world.members["e1"].close_cause) == (2, "expired")
+    assert (world.executors["e1"].incarnation_number, world.executors["e1"].close_cause) == (
+        2,
+        "expired",
+    )
 
 
 def test_a_leaving_executor_claims_its_shards_and_hands_them_off() -> None:
     world = running_world()
     before = [key for key, owner in world.owners.items() if owner == "e1"]
-    world.members["e1"].announce_leaving()
-    world.members["e1"].hangs_on = set(before[:1])
-    world.lose_cluster()
-    world.run(WINDOW_S - 0.5)
+    world.executors["e1"].announce_leaving()
+    world.executors["e1"].hangs_stopping = set(before[:1])
+    world.lose_cluster_state()
+    world.run_for(WINDOW_S - 0.5)
     assert [key for key, owner in world.owners.items() if owner == "e1"] == before
-    world.run(2)
+    world.run_for(seconds=2)
     # Only the shard whose stop hangs remains.
     assert [key for key, owner in world.owners.items() if owner == "e1"] == before[:1]
 
@@ -158,28 +160,28 @@ def test_a_leaving_executor_claims_its_shards_and_hands_them_off() -> None:
 def test_a_new_leader_restarts_the_window_and_collects_claims_again() -> None:
     world = running_world()
     before = world.owners
-    world.lose_cluster(back_after_s=3 * LEASE_S)
-    world.run(WINDOW_S - 1)
+    world.lose_cluster_state(back_after_s=3 * LEASE_S)
+    world.run_for(WINDOW_S - 1)
     world.lose_leader()
-    world.run(1)
-    world.elect()
-    world.run(WINDOW_S - 0.5)
+    world.run_for(seconds=1)
+    world.elect_leader()
+    world.run_for(WINDOW_S - 0.5)
     assert not any(world.owners.values())
-    world.run_until(World.is_settled, within_s=3)
+    world.run_until_settled(within_s=3)
     assert world.owners == before
 
 
 def test_a_leader_stall_extends_the_window() -> None:
     world = running_world()
-    world.lose_cluster()
-    world.run(WINDOW_S - 1)
+    world.lose_cluster_state()
+    world.run_for(WINDOW_S - 1)
     assert world.controller is not None
     world.controller.record_stall(3)
     # Step the controller in the next tick. The window had 1 s left, and now has 4 s.
     world.wake_at = world.now
-    world.run(3)
+    world.run_for(seconds=3)
     assert world.namespace.info.window is not None
-    world.run(1.5)
+    world.run_for(seconds=1.5)
     assert world.namespace.info.window is None
 
 
@@ -187,7 +189,7 @@ def test_shards_return_to_their_owners_although_commands_and_outcomes_get_lost()
     world = running_world()
     before = world.owners
     world.loss_rng = random.Random(1)
-    world.lose_cluster(back_after_s=3 * LEASE_S)
+    world.lose_cluster_state(back_after_s=3 * LEASE_S)
     world.run_until(is_recovered, within_s=30)
     assert world.owners == before
 
@@ -198,17 +200,17 @@ def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
     world = World(
         executors=4,
         shards=16,
-        policy=quick_policy(mode=BalancerMode.OFF),
-        load=lambda key: loads[key],
+        policy=fast_balancing_policy(mode=BalancerMode.OFF),
+        load_of=lambda key: loads[key],
     )
-    world.run_until(World.is_settled, within_s=20)
-    applied(world.state, set_policy(quick_policy(mode=BalancerMode.ON)))
+    world.run_until_settled(within_s=20)
+    applied(world.state, set_policy(fast_balancing_policy(mode=BalancerMode.ON)))
     before = world.owners
-    world.lose_cluster()
-    world.run(WINDOW_S + LEASE_S)
+    world.lose_cluster_state()
+    world.run_for(WINDOW_S + LEASE_S)
     assert world.namespace.info.window is None
     assert world.owners == before
-    assert not world.sent(c.StartHandoffs)
+    assert not world.leader_commands(c.StartHandoffs)
 
 
 def test_the_claim_window_and_initial_hold_overlap() -> None:
@@ -558,12 +560,12 @@ def test_only_a_registered_executor_can_claim_and_it_gets_a_higher_epoch() -> No
 def test_a_shard_released_in_lost_log_entries_runs_again(
     action: c.Command | None,
 ) -> None:
-    world = settled(World(executors=2, shards=6, policy=NO_BALANCING))
+    world = World(executors=2, shards=6, policy=NO_BALANCING).run_until_settled()
     stale_state = ClusterState.from_image(world.state.image())
     key = next(iter(world.namespace.owned("e1")))
     world.apply_command(move(key, "e2"))
-    world.run_until(lambda w: w.runs(key) == ["e2"], within_s=5)
-    world.members["e2"].die(world.now)
+    world.run_until(lambda w: w.executors_running(key) == ["e2"], within_s=5)
+    world.executors["e2"].crash(world.now)
     # The only surviving node knew nothing of the move.
     # In its state, e1 still owns the shard at an epoch that e1 has released and will never start
     # again, so the shard needs a new epoch. `_owners` is the world's record of the last owners.
@@ -574,9 +576,9 @@ def test_a_shard_released_in_lost_log_entries_runs_again(
     )
     if action is not None:
         world.apply_command(action)
-    world.elect()
-    world.run(1.5 * LEASE_S)
-    assert world.runs(key) == ["e1"]
+    world.elect_leader()
+    world.run_for(1.5 * LEASE_S)
+    assert world.executors_running(key) == ["e1"]
     assert world.namespace.shards[key].epoch >= base
     others = [other_key for other_key in world.namespace.owned("e1") if other_key != key]
-    assert all(world.runs(other_key) == ["e1"] for other_key in others)
+    assert all(world.executors_running(other_key) == ["e1"] for other_key in others)

@@ -39,7 +39,7 @@ def is_window_closed(world):
 def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():
     world = World(executors=0, shards=2, policy=NO_BALANCING, is_recovering=True)
     world.apply_command(END_RESTORE)
-    world.run(3 * LEASE_S).add("e1")
+    world.run_for(3 * LEASE_S).add_executor("e1")
     assert world.run_until(is_window_closed, within_s=2 * LEASE_S) == pytest.approx(
         WINDOW_S, abs=0.3
     )
@@ -54,7 +54,9 @@ def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():
 )
 def test_only_a_survivor_prolongs_the_window_of_a_new_namespace(last_held, waits_s):
     world = World(executors=0, shards=2, policy=NO_BALANCING, is_recovering=True)
-    world.run(8.0).add("e1").last_held = last_held  # the epochs of shards that it ran before
+    world.run_for(seconds=8.0).add_executor(
+        "e1"
+    ).last_held = last_held  # the epochs of shards that it ran before
     assert world.run_until(is_window_closed, within_s=2 * LEASE_S) == pytest.approx(
         waits_s, abs=0.3
     )
@@ -105,8 +107,8 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
 
 def test_a_late_survivor_raises_the_epochs_once():
     world = World(executors=0, shards=2, policy=NO_BALANCING)
-    world.soft.validate_heartbeat(
+    world.soft_state.validate_heartbeat(
         world.namespace, build_heartbeat(lease_s=LEASE_S, received_at=world.now)
     )
-    (floor,) = world.run(3.0).sent(c.RaiseEpochFloor)
+    (floor,) = world.run_for(seconds=3.0).leader_commands(c.RaiseEpochFloor)
     assert floor.above == clock_epoch(WALL_MS + 100_000)  # the world's clock starts at 100 s

@@ -11,10 +11,10 @@ to expire, and then *inherits* that incarnation's shards. `validate_heartbeat` r
 lease can be renewed, and `rejected_claims` lists the shards that the renewal leaves out.
 `shard_reports(s0=7)` reports shard "0" at epoch 7. In `fleet`, e1 owns the even keys.
 
-`running_world` is a fleet whose shards all run, and `settled` runs until that is so again.
-`runs(key)` lists the executors that run a shard. `build_heartbeat` defaults to e1 and its first
-incarnation, e1-1. A *survivor* is an executor that kept running through the recovery. `plan_window`
-returns the commands that close the claim window, or none if it must stay open.
+`running_world` is a fleet whose shards all run, and `run_until_settled` runs until that is so
+again. `runs(key)` lists the executors that run a shard. `build_heartbeat` defaults to e1 and its
+first incarnation, e1-1. A *survivor* is an executor that kept running through the recovery.
+`plan_window` returns the commands that close the claim window, or none if it must stay open.
 """
 
 from dataclasses import replace
@@ -52,7 +52,7 @@ from tests.core.controller.test_claim_window import (
     running_world,
     shard_reports,
 )
-from tests.core.controller_world import EPOCHS_PER_CLUSTER, settled
+from tests.core.controller_world import EPOCHS_PER_CLUSTER
 
 NEW_EPOCH_BASE = EPOCH_BASE + EPOCHS_PER_CLUSTER
 FORCED_RECOVERY = c.ForceNewCluster(
@@ -74,28 +74,28 @@ def copy_state(world):
 def recover(world, stale_state, recovery=FORCED_RECOVERY):
     world.state = stale_state
     world.apply_command(recovery)
-    world.elect()
+    world.elect_leader()
 
 
 def restart(world, name):
     """Restart an executor, and run until the new incarnation has joined."""
-    world.members[name].restart()
-    world.run(0.2)
+    world.executors[name].restart()
+    world.run_for(seconds=0.2)
 
 
 def move_one_shard(world, source, target):
     key = min(world.namespace.owned(source))
     world.apply_command(move(key, target))
-    world.run_until(lambda w: w.runs(key) == [target], within_s=5)
+    world.run_until(lambda w: w.executors_running(key) == [target], within_s=5)
     return key
 
 
 def assert_nothing_stops(world):
     """Run for 2.5 leases. Assert that no running shard stops, and that the recovery completes."""
-    before = {key: world.runs(key) for key in world.namespace.shards}
+    before = {key: world.executors_running(key) for key in world.namespace.shards}
     for _ in range(round(25 * LEASE_S)):  # 10 ticks per second
         world.tick()
-        assert all(world.runs(key) == names for key, names in before.items() if names)
+        assert all(world.executors_running(key) == names for key, names in before.items() if names)
     assert is_recovered(world)
 
 
@@ -104,7 +104,7 @@ def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
     world = running_world(executors=2, shards=6)
     restart(world, "e1")
     stale_state = copy_state(world)
-    settled(world)
+    world.run_until_settled()
     key = move_one_shard(world, "e2", "e1")
     recover(world, stale_state, recovery)
     assert_nothing_stops(world)
@@ -157,8 +157,8 @@ def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evic
 
 # What the stale state knows about an executor. Each function returns its name.
 def owned_nothing(world):
-    world.add("e3")
-    world.run(0.2)
+    world.add_executor("e3")
+    world.run_for(seconds=0.2)
     return "e3"
 
 
@@ -190,12 +190,15 @@ def test_an_executor_whose_restart_was_lost_keeps_running(
     restart(world, name)
     # The new incarnation also comes to run shards, of which the stale state knows nothing.
     if has_started:
-        move_one_shard(settled(world), "e2", name)
-    incarnation = world.members[name].incarnation
+        move_one_shard(world.run_until_settled(), "e2", name)
+    incarnation = world.executors[name].incarnation
     recover(world, stale_state, recovery)
     assert_nothing_stops(world)
     # The leader never closed the incarnation, so it did not have to join again.
-    assert (world.members[name].incarnation, world.members[name].close_cause) == (incarnation, "")
+    assert (world.executors[name].incarnation, world.executors[name].close_cause) == (
+        incarnation,
+        "",
+    )
 
 
 @pytest.mark.parametrize("has_reported", [True, False])
@@ -221,18 +224,18 @@ def unchanged(world):
 
 
 def restarts_in_the_window(world):
-    world.run(LEASE_S / 2)
+    world.run_for(LEASE_S / 2)
     restart(world, "e1")
 
 
 def is_evicted_in_the_window(world):
-    world.run(LEASE_S / 2)
+    world.run_for(LEASE_S / 2)
     world.apply_command(evict("e1"))
 
 
 def has_a_hung_release(world):
     key = min(world.namespace.owned("e1"))
-    world.members["e1"].hangs_on = {key}
+    world.executors["e1"].hangs_stopping = {key}
     world.apply_command(move(key, "e2"))
 
 
@@ -286,10 +289,10 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_st
 def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
     world = running_world(executors=2, shards=6, kind=NamespaceKind.OPEN)
     world.apply_command(retire("0"))
-    stale_state = copy_state(world.run(1.0))
+    stale_state = copy_state(world.run_for(seconds=1.0))
     assert "0" not in owners(stale_state)
     world.apply_command(c.DeclareShards(namespace=world.namespace.info.name, keys=("0",)))
-    owner = settled(world).owners["0"]
+    owner = world.run_until_settled().owners["0"]
     recover(world, stale_state)
-    world.run(2.5)
+    world.run_for(seconds=2.5)
     assert world.owners["0"] == owner

@@ -3,14 +3,14 @@
 A crash adds a strike to every shard of the executor. The suspects are then spread over the fleet,
 so each further crash narrows them down. `World` runs the real controller against simulated
 executors (`members`) in virtual time, and checks at every tick that no shard runs twice. A
-simulated supervisor restarts each crashed process after `after_s`. With `proves_death`, the new
-process holds the old one's lock file, and need not wait for its lease.
+simulated supervisor restarts each crashed process after `after_s`. With `proves_predecessor_dead`,
+the new process holds the old one's lock file, and need not wait for its lease.
 
-`run_until` and `settled` (until every shard runs) fail after `within_s`, so calling them is a
-check. Strikes expire once a shard has run for `STRIKE_TTL_S` without a new one.
+`run_until` and `run_until_settled` (until every shard runs) fail after `within_s`, so calling them
+is a check. Strikes expire once a shard has run for `STRIKE_TTL_S` without a new one.
 
 `namespace.strikes` holds the keys of the shards that have strikes, and a shard's own `strikes`
-lists them. `fails_on` names the shards that an executor cannot start. The policy's
+lists them. `fails_to_start` names the shards that an executor cannot start. The policy's
 `poison_threshold` (3 by default) is the fewest strikes for which a shard is parked, and None turns
 the detection off. `CrashTracker` is the leader's in-memory record of recent crashes.
 """
@@ -42,11 +42,13 @@ from tests.core.builders import (
     set_policy,
     unpark,
 )
-from tests.core.controller_world import World, quick_policy, settled
+from tests.core.controller_world import World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
 
-SHORT_LEASE = quick_policy(Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0))
+SHORT_LEASE = fast_balancing_policy(
+    Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0)
+)
 NO_BALANCING = replace(SHORT_LEASE, balancer=replace(SHORT_LEASE.balancer, mode=BalancerMode.OFF))
 
 
@@ -55,25 +57,25 @@ def supervised_world(
     shards: int,
     *,
     after_s: float = 0.5,
-    proves_death: bool = True,
+    proves_predecessor_dead: bool = True,
     policy: Policy = NO_BALANCING,
 ) -> World:
-    world = World(executors, shards, policy=policy)
-    for member in world.members.values():
-        member.restarts_after_s, member.proves_death = after_s, proves_death
-    return settled(world)
+    world = World(executors=executors, shards=shards, policy=policy)
+    for member in world.executors.values():
+        member.restarts_after_s, member.proves_predecessor_dead = after_s, proves_predecessor_dead
+    return world.run_until_settled()
 
 
 def poison(world: World, *keys: str) -> None:
     """Make these shards crash any executor that runs or starts them."""
-    for member in world.members.values():
-        member.dies_of = set(keys)
+    for member in world.executors.values():
+        member.crashes_on_start = set(keys)
         if any(key in member.running for key in keys):
-            member.die(world.now)
+            member.crash(world.now)
 
 
 def deaths(world: World) -> int:
-    return sum(member.deaths for member in world.members.values())
+    return sum(member.deaths for member in world.executors.values())
 
 
 def parked_keys(world: World) -> list[str]:
@@ -91,13 +93,13 @@ def crashes_max(executors: int, shards: int, threshold: int = 3) -> int:
     return max(threshold, ceil(log(10 * shards, executors)) + 1)
 
 
-# Each fleet gives the number of executors, the number of shards, and `proves_death`.
+# Each fleet gives the number of executors, the number of shards, and `proves_predecessor_dead`.
 FLEETS = [(2, 64, True), (2, 64, False), (3, 90, True), (5, 150, False), (12, 144, True)]
 LARGE_FLEETS = [(2, 1000), (3, 1000), (5, 1000), (10, 1000), (20, 1000), (50, 1000)]
 
 
 @pytest.mark.parametrize(
-    ("executors", "shards", "proves_death"),
+    ("executors", "shards", "proves_predecessor_dead"),
     [
         *FLEETS,
         *(
@@ -110,37 +112,39 @@ LARGE_FLEETS = [(2, 1000), (3, 1000), (5, 1000), (10, 1000), (20, 1000), (50, 10
 def test_one_poison_shard_is_found_within_the_bound_and_nothing_else_is_parked(
     executors: int,
     shards: int,
-    proves_death: bool,  # noqa: FBT001 - a parameter of the test
+    proves_predecessor_dead: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised_world(executors, shards, proves_death=proves_death)
+    world = supervised_world(executors, shards, proves_predecessor_dead=proves_predecessor_dead)
     poison(world, "7")
     world.run_until(lambda w: bool(parked_keys(w)), within_s=120)
     assert parked_keys(world) == ["7"]
     assert deaths(world) <= crashes_max(executors, shards)
-    settled(world)
-    world.run(20)
+    world.run_until_settled()
+    world.run_for(seconds=20)
     assert parked_keys(world) == ["7"]
     assert world.namespace.shards["7"].note.startswith("poison: present at")
 
 
-@pytest.mark.parametrize("proves_death", [True, False])
+@pytest.mark.parametrize("proves_predecessor_dead", [True, False])
 def test_poison_is_found_by_bisection_when_one_executor_is_up_at_a_time(
-    proves_death: bool,  # noqa: FBT001 - a parameter of the test
+    proves_predecessor_dead: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised_world(executors=2, shards=40, after_s=15.0, proves_death=proves_death)
+    world = supervised_world(
+        executors=2, shards=40, after_s=15.0, proves_predecessor_dead=proves_predecessor_dead
+    )
     poison(world, "7")
     world.run_until(lambda w: bool(parked_keys(w)), within_s=200)
     assert parked_keys(world) == ["7"]
     # Crashes this far apart need evidence that is 100 times stronger.
     assert deaths(world) <= crashes_max(executors=2, shards=100 * 40)
-    settled(world)
+    world.run_until_settled()
 
 
 def test_a_single_executor_parks_nothing() -> None:
     world = supervised_world(executors=1, shards=8)
     poison(world, "7")
-    world.run(90)
-    assert world.members["e1"].deaths >= 5
+    world.run_for(seconds=90)
+    assert world.executors["e1"].deaths >= 5
     assert parked_keys(world) == []
 
 
@@ -149,26 +153,28 @@ def keys_with_strikes(world: World) -> list[str]:
 
 
 def crash(world: World, name: str) -> None:
-    world.members[name].die(world.now)
+    world.executors[name].crash(world.now)
 
 
 @pytest.mark.parametrize("executors", [2, 3, 8, pytest.param(20, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("proves_death", [True, False])
+@pytest.mark.parametrize("proves_predecessor_dead", [True, False])
 def test_a_deploy_that_crashes_everywhere_parks_and_moves_nothing(
     executors: int,
-    proves_death: bool,  # noqa: FBT001 - a parameter of the test
+    proves_predecessor_dead: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
-    world = supervised_world(executors=executors, shards=3 * executors, proves_death=proves_death)
+    world = supervised_world(
+        executors=executors, shards=3 * executors, proves_predecessor_dead=proves_predecessor_dead
+    )
     before, started_at = world.owners, world.now
     while world.now - started_at < 60:
-        for at, name in enumerate(sorted(world.members)):
+        for at, name in enumerate(sorted(world.executors)):
             # Each executor crashes every 3 s (30 ticks), all within the same second.
-            if world.members[name].is_alive and round(world.now * 10) % 30 == at % 10:
+            if world.executors[name].is_alive and round(world.now * 10) % 30 == at % 10:
                 crash(world, name)
         world.tick()
     assert deaths(world) >= 10 * executors
     assert parked_keys(world) == []
-    settled(world)
+    world.run_until_settled()
     assert keys_with_strikes(world) == []
     assert world.owners == before
 
@@ -176,21 +182,21 @@ def test_a_deploy_that_crashes_everywhere_parks_and_moves_nothing(
 def test_a_fleet_that_dies_at_once_and_comes_back_late_parks_nothing() -> None:
     world = supervised_world(executors=6, shards=30, after_s=20.0)
     for _ in range(3):
-        for name in world.members:
+        for name in world.executors:
             crash(world, name)
-        world.run(40)
+        world.run_for(seconds=40)
     assert parked_keys(world) == []
-    settled(world)
+    world.run_until_settled()
 
 
 def test_one_crash_of_an_executor_with_five_hundred_shards_parks_and_moves_nothing() -> None:
     world = supervised_world(executors=2, shards=1000)
     since = world.now
     crash(world, "e1")
-    settled(world)
+    world.run_until_settled()
     assert parked_keys(world) == []
     assert len(keys_with_strikes(world)) == 500
-    assert world.new_owners(since) <= {"e1"}
+    assert world.new_owners_since(since) <= {"e1"}
 
 
 def test_a_second_crash_of_the_same_executor_spreads_the_suspects() -> None:
@@ -198,7 +204,7 @@ def test_a_second_crash_of_the_same_executor_spreads_the_suspects() -> None:
     owned = [key for key, owner in world.owners.items() if owner == "e1"]
     for _ in range(2):
         crash(world, "e1")
-        settled(world)
+        world.run_until_settled()
     owners = [world.owners[key] for key in owned]
     assert "e1" not in owners  # placement avoids an executor that crashed twice
     # Its ten shards are spread evenly over the three others.
@@ -209,11 +215,11 @@ def test_a_second_crash_of_the_same_executor_spreads_the_suspects() -> None:
 def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
     world = supervised_world(executors=2, shards=6)
     crash(world, "e1")
-    settled(world)
-    world.run(STRIKE_TTL_S - 30)
+    world.run_until_settled()
+    world.run_for(STRIKE_TTL_S - 30)
     # The three shards of e1.
     assert len(keys_with_strikes(world)) == 3
-    world.run(60)
+    world.run_for(seconds=60)
     assert keys_with_strikes(world) == []
 
 
@@ -255,29 +261,29 @@ def test_a_new_strike_restarts_the_forgetting_period() -> None:
 def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
     world = supervised_world(executors=2, shards=6)
     crash(world, "e1")
-    settled(world)
-    world.run(30)
+    world.run_until_settled()
+    world.run_for(seconds=30)
     assert world.controller is not None
-    tracker = world.soft.crashes
+    tracker = world.soft_state.crashes
     assert len(tracker.newest_strikes) == 3
     forget = c.ForgetStrikes(
         namespace=NS, keys=tuple(keys_with_strikes(world)), reason="undrained", at_ms=0
     )
     applied(world.state, forget)
-    world.run(30)
+    world.run_for(seconds=30)
     assert not tracker.newest_strikes
 
 
 def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> None:
     world = supervised_world(executors=6, shards=60)
     since = world.now
-    for name in sorted(world.members):
+    for name in sorted(world.executors):
         crash(world, name)
-        world.run(10)
+        world.run_for(seconds=10)
     assert parked_keys(world) == []
-    assert world.moved(since) == []
-    settled(world)
-    assert set(world.counts.values()) == {10}
+    assert world.shards_moved_since(since) == []
+    world.run_until_settled()
+    assert set(world.shard_counts.values()) == {10}
 
 
 @pytest.mark.parametrize(
@@ -293,34 +299,34 @@ def test_executors_that_always_crash_park_no_shard(
         for at in range(crashing):
             name = f"e{at + 1}"
             # Each crashes once per `every_ticks`, five ticks after the previous executor.
-            if world.members[name].is_alive and round(world.now * 10) % every_ticks == 5 * at:
+            if world.executors[name].is_alive and round(world.now * 10) % every_ticks == 5 * at:
                 crash(world, name)
         world.tick()
-    assert world.members["e1"].deaths >= 20
+    assert world.executors["e1"].deaths >= 20
     assert parked_keys(world) == []
 
 
 def test_a_leaving_executor_does_not_count_as_crashed() -> None:
-    world = settled(World(executors=3, shards=9, policy=NO_BALANCING))
+    world = World(executors=3, shards=9, policy=NO_BALANCING).run_until_settled()
     for name in ("e1", "e2"):
-        member = world.members[name]
+        member = world.executors[name]
         member.status = ExecutorStatus.LEAVING
-        member.hangs_on = set(member.running)
-        world.run(3)
+        member.hangs_stopping = set(member.running)
+        world.run_for(seconds=3)
         crash(world, name)
-        world.run(10)
-    settled(world)
+        world.run_for(seconds=10)
+    world.run_until_settled()
     assert keys_with_strikes(world) == []
 
 
 def test_two_poison_shards_are_both_found() -> None:
     world = supervised_world(executors=12, shards=120)
     poison(world, "7")
-    world.run(1)
+    world.run_for(seconds=1)
     poison(world, "7", "90")
     world.run_until(lambda w: len(parked_keys(w)) == 2, within_s=300)
     assert sorted(parked_keys(world)) == ["7", "90"]
-    settled(world)
+    world.run_until_settled()
 
 
 def test_a_new_leader_continues_from_the_stored_strikes() -> None:
@@ -328,8 +334,8 @@ def test_a_new_leader_continues_from_the_stored_strikes() -> None:
     poison(world, "7")
     world.run_until(lambda w: len(w.namespace.shards["7"].strikes) == 3, within_s=60)
     world.lose_leader()
-    world.run(1)
-    world.elect()
+    world.run_for(seconds=1)
+    world.elect_leader()
     world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     assert parked_keys(world) == ["7"]
     # The election may cost one crash.
@@ -340,17 +346,17 @@ def test_an_unparked_poison_shard_is_found_again() -> None:
     world = supervised_world(executors=5, shards=50)
     poison(world, "7")
     world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
-    settled(world)
+    world.run_until_settled()
     # While the shard is still poison, it is parked again.
     world.apply_command(unpark("7"))
     assert not world.namespace.shards["7"].strikes
     world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     # Once it is repaired, it stays unparked.
-    for member in world.members.values():
-        member.dies_of = set()
-    settled(world)
+    for member in world.executors.values():
+        member.crashes_on_start = set()
+    world.run_until_settled()
     world.apply_command(unpark("7"))
-    settled(world)
+    world.run_until_settled()
     assert parked_keys(world) == []
 
 
@@ -359,35 +365,35 @@ def test_without_a_threshold_nothing_is_counted() -> None:
         executors=3, shards=9, policy=replace(NO_BALANCING, poison_threshold=None)
     )
     poison(world, "7")
-    world.run(30)
+    world.run_for(seconds=30)
     assert parked_keys(world) == []
     assert keys_with_strikes(world) == []
 
 
 def test_a_shard_that_no_executor_can_start_is_parked() -> None:
     world = World(executors=3, shards=12, policy=NO_BALANCING)
-    for member in world.members.values():
-        member.fails_on = {"7"}
+    for member in world.executors.values():
+        member.fails_to_start = {"7"}
     world.run_until(lambda w: bool(parked_keys(w)), within_s=30)
     assert parked_keys(world) == ["7"]
     assert world.namespace.shards["7"].note.startswith("poison: present at 4 failed starts")
-    settled(world)
+    world.run_until_settled()
 
 
 def test_shards_that_all_fail_to_start_are_not_parked() -> None:
     world = World(executors=3, shards=12, policy=NO_BALANCING)
-    for member in world.members.values():
-        member.fails_on = set(map(str, range(12)))
-    world.run(60)
+    for member in world.executors.values():
+        member.fails_to_start = set(map(str, range(12)))
+    world.run_for(seconds=60)
     assert parked_keys(world) == []
-    for member in world.members.values():
-        member.fails_on = set()
-    settled(world)
+    for member in world.executors.values():
+        member.fails_to_start = set()
+    world.run_until_settled()
 
 
 def test_the_balancer_does_not_hide_poison() -> None:
     world = supervised_world(executors=5, shards=150, policy=SHORT_LEASE)
-    world.run(30)
+    world.run_for(seconds=30)
     poison(world, "7")
     world.run_until(lambda w: bool(parked_keys(w)), within_s=120)
     assert parked_keys(world) == ["7"]

@@ -11,11 +11,12 @@ shrunk.
 "1" and so on, and those in no named pool belong to the pool "default". `headroom_without` predicts
 the effect of losing some executors: its `overload` is a reason, or empty if the rest can cope.
 
-`world.memory` is the memory that each shard reports, by key, and `world.add` starts an executor and
-returns it. `settled` and `run_until` fail if their condition is not reached. `statuses` returns one
-record per pool, sorted by name, in which `waiting` counts the shards that fit nowhere. `high_mark`
-is the highest acceptable utilisation, and every shard has a load of 1 unless a test sets
-`world.load`. The hold "misplaced" means that running shards break a pool or a ceiling.
+`world.shard_memory` is the memory that each shard reports, by key, and `world.add_executor` starts
+an executor and returns it. `run_until_settled` and `run_until` fail if their condition is not
+reached. `statuses` returns one record per pool, sorted by name, in which `waiting` counts the
+shards that fit nowhere. `high_mark` is the highest acceptable utilisation, and every shard has a
+load of 1 unless a test sets `world.load_of`. The hold "misplaced" means that running shards break a
+pool or a ceiling.
 """
 
 from dataclasses import replace
@@ -37,7 +38,7 @@ from coordinator.core.queries.holds import REFUSED_JOIN_S, list_holds, remedy
 from coordinator.core.queries.pools import placement_warnings, pool_statuses, total_needed
 from coordinator.core.tracking import limits
 from tests.core import builders as b
-from tests.core.controller_world import WALL_MS, World, quick_policy, settled
+from tests.core.controller_world import WALL_MS, World, fast_balancing_policy
 from tests.core.limit_checks import checked_assignments, needless_wait
 
 EU_POOL = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
@@ -55,11 +56,14 @@ def check_every_assignment():
 def pooled_world(names, shards=8, **policy):
     """Start the executors in `names`, such as "eu1 us1". A zone is a name's first two letters."""
     world = World(
-        executors=0, shards=shards, policy=quick_policy(Policy(**policy)), kind=NamespaceKind.OPEN
+        executors=0,
+        shards=shards,
+        policy=fast_balancing_policy(Policy(**policy)),
+        kind=NamespaceKind.OPEN,
     )
     for name in names.split():
-        world.add(name).zone = name[:2]
-    return world.run(10)
+        world.add_executor(name).zone = name[:2]
+    return world.run_for(seconds=10)
 
 
 def change_policy(world, **fields):
@@ -68,14 +72,14 @@ def change_policy(world, **fields):
 
 def statuses(world):
     return pool_statuses(
-        world.namespace, world.soft, build_fleet(world.namespace, world.soft, world.now)
+        world.namespace, world.soft_state, build_fleet(world.namespace, world.soft_state, world.now)
     )
 
 
 def hold_messages(world):
     """Return the message of each hold by its reason, and assert that each has a remedy."""
-    fleet = build_fleet(world.namespace, world.soft, world.now)
-    holds = list_holds(world.namespace, world.soft, fleet, world.now, WALL_MS)
+    fleet = build_fleet(world.namespace, world.soft_state, world.now)
+    holds = list_holds(world.namespace, world.soft_state, fleet, world.now, WALL_MS)
     assert all(remedy(b.NS, hold.reason) for hold in holds)
     return {hold.reason: hold.message for hold in holds}
 
@@ -83,29 +87,29 @@ def hold_messages(world):
 def explain_shard(world, key):
     """Return the explanation of why the shard stays where it is."""
     return explain(
-        world.namespace, world.soft, world.namespace.shards[key], world.now, WALL_MS
+        world.namespace, world.soft_state, world.namespace.shards[key], world.now, WALL_MS
     ).stays
 
 
 @pytest.mark.parametrize("initial", InitialPlacement)
 def test_shards_of_lost_executors_wait_until_an_executor_with_room_joins(initial):
     world = pooled_world("e1 e2 e3", shards=9, max_shards_per_executor=3, initial_placement=initial)
-    assert world.counts == {"e1": 3, "e2": 3, "e3": 3}
+    assert world.shard_counts == {"e1": 3, "e2": 3, "e3": 3}
     # Two executors go. The third is at its ceiling, so their shards wait, and the queries say why.
-    world.members["e1"].die(world.now)
-    world.leave("e2")
-    world.elect()
-    assert world.run(15).counts == {"e3": 3}
+    world.executors["e1"].crash(world.now)
+    world.stop_and_leave("e2")
+    world.elect_leader()
+    assert world.run_for(seconds=15).shard_counts == {"e3": 3}
     (status,) = statuses(world)
     assert (status.waiting, total_needed([status])) == (6, 3)  # 9 shards at 3 per executor
     assert "at its shard ceiling" in explain_shard(world, status.example)
     assert "6 shard(s) wait" in hold_messages(world)["max_shards"]
     # A newcomer takes shards up to the lower of its own ceiling and the policy's.
-    world.add("e4").max_shards = 1
-    world.add("e5").max_shards = 9
-    assert world.run(3).counts == {"e3": 3, "e4": 1, "e5": 3}
+    world.add_executor("e4").max_shards = 1
+    world.add_executor("e5").max_shards = 9
+    assert world.run_for(seconds=3).shard_counts == {"e3": 3, "e4": 1, "e5": 3}
     change_policy(world, max_shards_per_executor=None)
-    assert settled(world).counts["e4"] == 1  # its own ceiling still applies
+    assert world.run_until_settled().shard_counts["e4"] == 1  # its own ceiling still applies
 
 
 @pytest.mark.parametrize(
@@ -118,12 +122,12 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owners
     world = pooled_world("eu1 us1 as1", pools=(pool, other))
     b.applied(world.state, b.pin("0", "eu1"))
     # Losing eu1 is an overload only if its shards cannot run elsewhere.
-    assert bool(headroom_without(world.namespace, world.soft, {"eu1"}, world.now).overload) == (
-        pool is EU_POOL
-    )
+    assert bool(
+        headroom_without(world.namespace, world.soft_state, {"eu1"}, world.now).overload
+    ) == (pool is EU_POOL)
     # Without eu1, the pool's shards wait or run in the default pool. Only waiting is a hold.
-    world.members["eu1"].die(world.now)
-    world.run(15)
+    world.executors["eu1"].crash(world.now)
+    world.run_for(seconds=15)
     assert {world.owners[key] for key in EU_POOL.keys} == expected_owners
     assert hold_messages(world).keys() & {"pool", "misplaced"} == (
         {"pool"} if pool is EU_POOL else set()
@@ -131,24 +135,26 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owners
     # Without a ceiling or a `high_mark`, no number of executors is required.
     assert total_needed(statuses(world)) is None
     # A new executor in the zone gets all four shards.
-    world.add("eu2").zone = "eu"
-    assert world.run(5).counts == {"as1": 1, "eu2": 4, "us1": 3}
+    world.add_executor("eu2").zone = "eu"
+    assert world.run_for(seconds=5).shard_counts == {"as1": 1, "eu2": 4, "us1": 3}
 
 
 def test_a_new_pool_gets_its_shards_by_handoff_once_it_has_an_executor():
     world = pooled_world("us1 us2")
-    assert world.soft.limits.index is None  # nothing is indexed without limits
+    assert world.soft_state.limits.index is None  # nothing is indexed without limits
     since = world.now
     change_policy(world, pools=(EU_POOL,), drain_in_flight=1)
     # No executor is in the pool's zone yet, so its shards keep running where they are.
-    assert not world.run(5).moved(since)
+    assert not world.run_for(seconds=5).shards_moved_since(since)
     assert "4 shard(s) run outside" in hold_messages(world)["misplaced"]
     assert "but no executor of pool 'eu' accepts shards" in explain_shard(world, "0")
     # Once us2 is in that zone, they move there, and are never unassigned on the way.
-    world.members["us2"].zone = "eu"
-    assert set(world.run(10).namespace.owned("us2")) == set(EU_POOL.keys)
-    assert None not in world.new_owners(since)
-    assert {m.cause for sent in world.sent(c.StartHandoffs) for m in sent.moves} == {Cause.LIMIT}
+    world.executors["us2"].zone = "eu"
+    assert set(world.run_for(seconds=10).namespace.owned("us2")) == set(EU_POOL.keys)
+    assert None not in world.new_owners_since(since)
+    assert {m.cause for sent in world.leader_commands(c.StartHandoffs) for m in sent.moves} == {
+        Cause.LIMIT
+    }
 
 
 def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
@@ -156,30 +162,32 @@ def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
     pinned, slow, *_ = sorted(world.namespace.owned("e1"))
     b.applied(world.state, b.pin(pinned, "e1"))
     # One stop hangs for 5 s. That must not cause additional moves.
-    world.members["e1"].hangs_on = {slow}
-    world.members["e1"].max_shards = 1
-    world.run(5).members["e1"].hangs_on = set()
-    assert list(world.run(30).namespace.owned("e1")) == [pinned]
-    assert sum(len(sent.moves) for sent in world.sent(c.StartHandoffs)) == 3  # from 4 shards to 1
+    world.executors["e1"].hangs_stopping = {slow}
+    world.executors["e1"].max_shards = 1
+    world.run_for(seconds=5).executors["e1"].hangs_stopping = set()
+    assert list(world.run_for(seconds=30).namespace.owned("e1")) == [pinned]
+    assert (
+        sum(len(sent.moves) for sent in world.leader_commands(c.StartHandoffs)) == 3
+    )  # from 4 shards to 1
 
 
 def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
     world = pooled_world("e1 e2", shards=4, max_memory_per_executor=100)
     large = [min(world.namespace.owned(name)) for name in ("e1", "e2")]
-    world.memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
-    since = world.run(5).now
-    world.memory[large[0]] = 61  # under 5 % more, so it is not replicated
-    assert not world.run(5).sent(c.RecordMemory, since)
+    world.shard_memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
+    since = world.run_for(seconds=5).now
+    world.shard_memory[large[0]] = 61  # under 5 % more, so it is not replicated
+    assert not world.run_for(seconds=5).leader_commands(c.RecordMemory, since)
     # e2 has 30 free: enough for e1's small shard, but not for its large one.
-    world.members["e1"].die(world.now)
-    world.elect()
-    assert list(world.run(15).namespace.placeable) == [large[0]]
+    world.executors["e1"].crash(world.now)
+    world.elect_leader()
+    assert list(world.run_for(seconds=15).namespace.placeable) == [large[0]]
     assert "has 60 of memory free" in explain_shard(world, large[0])
-    world.add("e3")
-    assert settled(world).owners[large[0]] == "e3"
+    world.add_executor("e3")
+    assert world.run_until_settled().owners[large[0]] == "e3"
     # When e2's large shard grows to the ceiling, its small ones move away.
-    world.memory[large[1]] = 100
-    assert list(world.run(10).namespace.owned("e2")) == [large[1]]
+    world.shard_memory[large[1]] = 100
+    assert list(world.run_for(seconds=10).namespace.owned("e2")) == [large[1]]
 
 
 def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
@@ -188,14 +196,14 @@ def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
     # These 500 shards wait, because their pool has no executor.
     world.apply_command(b.declare(*(f"eu/{n}" for n in range(500))))
     # A new leader still balances the 8 other shards.
-    world.elect()
-    world.add("us2")
-    world.run_until(lambda w: w.counts.get("us2") == 4, within_s=60)
+    world.elect_leader()
+    world.add_executor("us2")
+    world.run_until(lambda w: w.shard_counts.get("us2") == 4, within_s=60)
     # After a change to one waiting shard, the steps stay few and cheap.
     world.apply_command(b.retire("eu/0"))
-    steps = world.run(2).steps
+    steps = world.run_for(seconds=2).steps
     with patch.object(PoolMap, "of_key", autospec=True, side_effect=PoolMap.of_key) as of_key:
-        world.run(5)
+        world.run_for(seconds=5)
     assert of_key.call_count < 100  # far fewer lookups than waiting shards
     assert world.steps - steps < 25
     assert statuses(world)[1].waiting == 499  # the pool "eu"
@@ -203,30 +211,37 @@ def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
 
 def test_a_drain_stops_at_the_ceiling_and_resumes():
     world = pooled_world("e1 e2", max_shards_per_executor=5)
-    assert "ceilings" in headroom_without(world.namespace, world.soft, {"e1"}, world.now).overload
+    assert (
+        "ceilings"
+        in headroom_without(world.namespace, world.soft_state, {"e1"}, world.now).overload
+    )
     world.apply_command(b.drain("e1"))
-    assert world.run(5).counts == {"e1": 3, "e2": 5}
-    world.add("e3")
-    assert world.run(5).counts["e1"] == 0
+    assert world.run_for(seconds=5).shard_counts == {"e1": 3, "e2": 5}
+    world.add_executor("e3")
+    assert world.run_for(seconds=5).shard_counts["e1"] == 0
 
 
 def test_a_pools_only_executor_is_retried_with_backoff():
     world = pooled_world("us1 us2", pools=(EU_POOL,), poison_threshold=None)
-    broken = world.add("eu1")
-    broken.zone, broken.fails_on = "eu", set(EU_POOL.keys)
+    broken = world.add_executor("eu1")
+    broken.zone, broken.fails_to_start = "eu", set(EU_POOL.keys)
     since = world.now
     # The start is retried, but not in every step.
-    assert 2 <= len(world.run(30).sent(c.AssignShards, since)) <= 8
-    broken.fails_on = set()
-    assert settled(world, within_s=40).counts["eu1"] == 4
+    assert 2 <= len(world.run_for(seconds=30).leader_commands(c.AssignShards, since)) <= 8
+    broken.fails_to_start = set()
+    assert world.run_until_settled(within_s=40).shard_counts["eu1"] == 4
 
 
 def test_crash_suspects_are_spread_within_the_limits():
     """The poison shard is found, and the fixture sees no assignment above the ceiling."""
     world = pooled_world("e1 e2 e3", max_shards_per_executor=3)
-    for member in world.members.values():
-        member.dies_of, member.restarts_after_s, member.proves_death = {"0"}, 1.0, True
-    world.members[world.owners["0"]].die(world.now)
+    for member in world.executors.values():
+        member.crashes_on_start, member.restarts_after_s, member.proves_predecessor_dead = (
+            {"0"},
+            1.0,
+            True,
+        )
+    world.executors[world.owners["0"]].crash(world.now)
     world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, within_s=300)
 
 
@@ -240,19 +255,25 @@ def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override
         c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
     )
     # "0" must run in its pool, "c" exceeds the ceiling of us2, and "d" waits for its executor.
-    assert world.run(1).owners == {"0": "eu1", "a": "us2", "b": "us2", "c": "us1", "d": None}
+    assert world.run_for(seconds=1).owners == {
+        "0": "eu1",
+        "a": "us2",
+        "b": "us2",
+        "c": "us1",
+        "d": None,
+    }
     # Once the wait for "late" is over, no shard waits although an executor has room for it.
-    assert needless_wait(world.run(6).namespace) is None
+    assert needless_wait(world.run_for(seconds=6).namespace) is None
 
 
 def test_a_full_cold_executor_trades_light_shards_for_load():
     world = pooled_world("e1 e2", shards=5, max_shards_per_executor=3)
     # e1 is full with 3 light shards, and e2 has the 2 heavy ones.
     heavy = set(world.namespace.owned("e2"))
-    world.load = lambda key: 5.0 if key in heavy else 0.1
-    since = world.run(90).now
+    world.load_of = lambda key: 5.0 if key in heavy else 0.1
+    since = world.run_for(seconds=90).now
     assert {world.owners[key] for key in heavy} == {"e1", "e2"}
-    assert not world.run(30).moved(since)
+    assert not world.run_for(seconds=30).shards_moved_since(since)
 
 
 def test_needed_executors_cover_load_per_pool_and_restarts():
@@ -264,8 +285,8 @@ def test_needed_executors_cover_load_per_pool_and_restarts():
     )
     # Each pool has a load of 4, and an executor may carry 3.
     assert [status.needed for status in statuses(world)] == [2, 2]
-    world.members["eu1"].announce_leaving(back_within_s=30.0)
-    world.run(1).leave("eu1")
+    world.executors["eu1"].announce_leaving(back_within_s=30.0)
+    world.run_for(seconds=1).stop_and_leave("eu1")
     assert [status.needed for status in statuses(world)] == [2, 2]  # reserved shards still count
 
 
@@ -273,8 +294,8 @@ def test_needed_executors_cover_load_per_pool_and_restarts():
 def test_one_more_executor_is_needed_only_if_it_would_end_a_memory_excess(sizes, needed):
     """A third executor helps three shards of 60, but not a shard above the ceiling."""
     world = pooled_world("e1 e2", shards=3, max_memory_per_executor=100)
-    world.memory = dict(zip(world.owners, sizes, strict=True))
-    (status,) = statuses(world.run(10))
+    world.shard_memory = dict(zip(world.owners, sizes, strict=True))
+    (status,) = statuses(world.run_for(seconds=10))
     assert (status.over_ceiling, status.needed) == (1, needed)
     assert hold_messages(world)["misplaced"] == "1 executor(s) exceed a ceiling."
 
@@ -284,15 +305,15 @@ def test_a_drain_is_judged_by_its_own_pool():
     world = World(
         executors=0,
         shards=8,
-        policy=quick_policy(Policy(pools=(EU_POOL,), balancer=with_high_mark)),
+        policy=fast_balancing_policy(Policy(pools=(EU_POOL,), balancer=with_high_mark)),
         kind=NamespaceKind.OPEN,
     )
-    world.load = lambda key: 9.0 if key in EU_POOL.keys else 0.1
+    world.load_of = lambda key: 9.0 if key in EU_POOL.keys else 0.1
     for name in ("eu1", "us1", "us2"):
-        world.add(name).zone = name[:2]
-    world.run(10)
+        world.add_executor(name).zone = name[:2]
+    world.run_for(seconds=10)
     headrooms = [
-        headroom_without(world.namespace, world.soft, {n}, world.now) for n in ("us1", "eu1")
+        headroom_without(world.namespace, world.soft_state, {n}, world.now) for n in ("us1", "eu1")
     ]
     # Losing us1 is harmless, although the pool "eu" is far above the mark.
     assert [headroom.overload for headroom in headrooms] == [
@@ -305,20 +326,20 @@ def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
     """An executor that crashed twice is backed off: placement avoids it for a while."""
     world = pooled_world("e1 e2", shards=0, max_shards_per_executor=3)
     for incarnation in ("a", "b"):
-        world.soft.backoff.record_crash("e2", incarnation, world.now)
+        world.soft_state.backoff.record_crash("e2", incarnation, world.now)
     world.apply_command(b.declare(*"abcd"))
-    assert world.run(1).counts == {"e1": 3, "e2": 1}
+    assert world.run_for(seconds=1).shard_counts == {"e1": 3, "e2": 1}
 
 
 def test_suspects_skip_full_executors():
     """Suspects are shards that were present at a crash. Only e2 has room, and only for one."""
     world = pooled_world("e1 e2", shards=2, max_shards_per_executor=2)
-    world.members["e1"].max_shards = 1
-    world.run(3).apply_command(b.declare("a", "b"))
-    fleet = build_fleet(world.namespace, world.soft, world.now)
+    world.executors["e1"].max_shards = 1
+    world.run_for(seconds=3).apply_command(b.declare("a", "b"))
+    fleet = build_fleet(world.namespace, world.soft_state, world.now)
     suspects = [world.namespace.shards[key] for key in "ab"]
     with patch.object(type(world.namespace.strikes), "with_crashes", return_value=["a", "b"]):
-        placed = place_suspects(world.namespace, world.soft, fleet, suspects, world.now)
+        placed = place_suspects(world.namespace, world.soft_state, fleet, suspects, world.now)
     assert [(choice.key, choice.executor) for choice in placed] == [("a", "e2")]
 
 
@@ -328,40 +349,40 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     world = pooled_world("e1 e2", max_shards_per_executor=4)
     change_policy(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
     world.apply_command(b.drain("e1"))
-    world.run(0.1).add("e3")
+    world.run_for(seconds=0.1).add_executor("e3")
     # e3 has room, but the shards move only at the next search.
-    assert world.run(2).counts["e1"] > 0
+    assert world.run_for(seconds=2).shard_counts["e1"] > 0
     assert "so the shard will be moved" in explain_shard(world, min(world.namespace.owned("e1")))
-    assert world.run(4).counts["e1"] == 0
+    assert world.run_for(seconds=4).shard_counts["e1"] == 0
 
 
 @pytest.mark.parametrize("mode", ["restart", "replace"])
 def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
     world = pooled_world("e1", shards=2, max_memory_per_executor=100)
-    world.memory = {"0": 150, "1": 10}
-    assert "misplaced" in hold_messages(world.run(5))
-    world.memory = {"0": 5, "1": 10}
+    world.shard_memory = {"0": 150, "1": 10}
+    assert "misplaced" in hold_messages(world.run_for(seconds=5))
+    world.shard_memory = {"0": 5, "1": 10}
     if mode == "restart":
-        world.members["e1"].restart(is_proven_dead=True)
+        world.executors["e1"].restart(is_proven_dead=True)
     else:
-        world.leave("e1")
-        world.add("e2")
-    assert world.run(10).runs("0")
-    assert world.namespace.memory.by_key == world.memory
+        world.stop_and_leave("e1")
+        world.add_executor("e2")
+    assert world.run_for(seconds=10).executors_running("0")
+    assert world.namespace.memory.by_key == world.shard_memory
     assert not hold_messages(world).keys() & {"max_memory", "misplaced"}
 
 
 def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interval():
     world = pooled_world("large", shards=2, max_memory_per_executor=1000, mass_failure_ratio=1.0)
-    world.memory = {"0": 400, "1": 400}
-    world.run(5).members["large"].die(world.now)
+    world.shard_memory = {"0": 400, "1": 400}
+    world.run_for(seconds=5).executors["large"].crash(world.now)
     change_policy(world, max_memory_per_executor=100)
-    world.add("small")
-    assert world.run(RESET_INTERVAL_S - 10).counts == {"small": 0}
+    world.add_executor("small")
+    assert world.run_for(RESET_INTERVAL_S - 10).shard_counts == {"small": 0}
     # The shards have shrunk, which the leader learns only by starting them.
-    world.memory = {"0": 5, "1": 5}
-    assert world.run(60).counts == {"small": 1}
-    assert world.run(RESET_INTERVAL_S).counts == {"small": 2}
+    world.shard_memory = {"0": 5, "1": 5}
+    assert world.run_for(seconds=60).shard_counts == {"small": 1}
+    assert world.run_for(RESET_INTERVAL_S).shard_counts == {"small": 2}
 
 
 def world_waiting_for_free_memory():
@@ -369,41 +390,41 @@ def world_waiting_for_free_memory():
     world = pooled_world("e1 e2", shards=3, max_memory_per_executor=100, mass_failure_ratio=1.0)
     for key, executor in {"0": "e1", "1": "e2", "2": "e2"}.items():
         world.apply_command(b.pin(key, executor))
-    world.run(5).memory = {"0": 70, "1": 40, "2": 40}
-    world.run(5).apply_command(b.unpin("1"))
+    world.run_for(seconds=5).shard_memory = {"0": 70, "1": 40, "2": 40}
+    world.run_for(seconds=5).apply_command(b.unpin("1"))
     world.apply_command(b.unpin("2"))
-    world.members["e2"].die(world.now)
-    assert world.run(RESET_INTERVAL_S - 10).counts == {"e1": 1}
+    world.executors["e2"].crash(world.now)
+    assert world.run_for(RESET_INTERVAL_S - 10).shard_counts == {"e1": 1}
     return world
 
 
 def test_shards_whose_last_report_exceeds_the_free_memory_are_tried_slowly():
     world = world_waiting_for_free_memory()
-    world.memory |= {"1": 5, "2": 5}
-    assert world.run(60).counts == {"e1": 2}
-    assert world.run(RESET_INTERVAL_S).counts == {"e1": 3}
+    world.shard_memory |= {"1": 5, "2": 5}
+    assert world.run_for(seconds=60).shard_counts == {"e1": 2}
+    assert world.run_for(RESET_INTERVAL_S).shard_counts == {"e1": 3}
 
 
 def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
     # The first shard that is tried still needs 40, so the second keeps waiting.
-    assert world_waiting_for_free_memory().run(3 * RESET_INTERVAL_S).counts == {"e1": 2}
+    assert world_waiting_for_free_memory().run_for(3 * RESET_INTERVAL_S).shard_counts == {"e1": 2}
 
 
 def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
     world = pooled_world("e1", shards=1, max_memory_per_executor=100)
-    world.memory = {"0": 50}
+    world.shard_memory = {"0": 50}
     # A reset forgets the recorded memory of its shards. "0" is running, and "deleted" is unknown.
-    world.run(5).apply_command(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
+    world.run_for(seconds=5).apply_command(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
     assert world.namespace.memory.by_key == {"0": 50}
 
 
 def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
     world = pooled_world("e1")
-    rollout, full = world.soft.rollout, c.Refused(c.Reason.QUOTA_EXCEEDED, "too many")
+    rollout, full = world.soft_state.rollout, c.Refused(c.Reason.QUOTA_EXCEEDED, "too many")
     rollout.record_join("e2", full, world.now)
     rollout.record_join("e1", c.Applied(), world.now)
     assert hold_messages(world)["join_refused"] == "Executor e2 cannot join: too many."
-    assert "join_refused" not in hold_messages(world.run(REFUSED_JOIN_S + 1))
+    assert "join_refused" not in hold_messages(world.run_for(REFUSED_JOIN_S + 1))
     rollout.record_join("e2", full, world.now)
     rollout.record_join("e2", c.Applied(), world.now)
     assert "join_refused" not in hold_messages(world)
@@ -411,10 +432,10 @@ def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
 
 def test_a_drained_executor_has_no_load_left():
     world = pooled_world("e1 e2", shards=12)
-    world.load = lambda key: 0.1 / (int(key) + 3)
-    world.run(30).apply_command(b.drain("e1"))
+    world.load_of = lambda key: 0.1 / (int(key) + 3)
+    world.run_for(seconds=30).apply_command(b.drain("e1"))
     for _ in range(20):
-        fleet = build_fleet(world.namespace, world.run(0.5).soft, world.now)
+        fleet = build_fleet(world.namespace, world.run_for(seconds=0.5).soft_state, world.now)
         # Once e1 is empty, its total is exactly zero, without a rounding residue.
         assert fleet.counts["e1"] or fleet.loads["e1"] == 0.0
     assert load_distribution(fleet).loads.keys() == {"e2"}

@@ -12,7 +12,7 @@ from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import NamespaceKind
 from tests.core import builders as b
 from tests.core.ceiling_cases import lower_bound, skewed_case
-from tests.core.controller_world import World, quick_policy
+from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.limit_checks import checked_assignments
 
 
@@ -29,36 +29,41 @@ def fragmented_world(large, small, *, ceiling=100, mode=BalancerMode.OFF, **poli
     """
     limits = Policy(max_memory_per_executor=ceiling, **policy)
     world = World(
-        executors=0, shards=0, policy=quick_policy(limits, mode=mode), kind=NamespaceKind.OPEN
+        executors=0,
+        shards=0,
+        policy=fast_balancing_policy(limits, mode=mode),
+        kind=NamespaceKind.OPEN,
     )
-    world.memory = {"large": large} | {str(number): size for number, size in enumerate(small)}
-    world.add("e1")
-    world.add("e2")
-    world.run(10).apply_command(b.declare(*map(str, range(len(small)))))
-    world.run(3).add("e3")
-    world.run(0.1).apply_command(b.declare("large"))
+    world.shard_memory = {"large": large} | {str(number): size for number, size in enumerate(small)}
+    world.add_executor("e1")
+    world.add_executor("e2")
+    world.run_for(seconds=10).apply_command(b.declare(*map(str, range(len(small)))))
+    world.run_for(seconds=3).add_executor("e3")
+    world.run_for(seconds=0.1).apply_command(b.declare("large"))
     world.apply_command(b.pin("large", "e3"))
-    world.run(3).members["e3"].die(world.now)
+    world.run_for(seconds=3).executors["e3"].crash(world.now)
     return world
 
 
 def repacked_keys(world):
-    starts = (move for sent in world.sent(c.StartHandoffs) for move in sent.moves)
+    starts = (move for sent in world.leader_commands(c.StartHandoffs) for move in sent.moves)
     return [move.key for move in starts if "makes room" in move.note]
 
 
 @pytest.mark.parametrize("drain_in_flight", [1, 64])
 def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
-    world = fragmented_world(large=80, small=[10] * 8, drain_in_flight=drain_in_flight).run(30)
+    world = fragmented_world(large=80, small=[10] * 8, drain_in_flight=drain_in_flight).run_for(
+        seconds=30
+    )
     assert None not in world.owners.values()
     # Each had 40 of 100 in use, so two shards of 10 move to make room for 80.
-    assert sorted(world.counts.values()) == [3, 6]
+    assert sorted(world.shard_counts.values()) == [3, 6]
     assert len(repacked_keys(world)) == 2
 
 
 @pytest.mark.parametrize("small", [[40] * 4, [55, 55]], ids=["too full", "nothing fits"])
 def test_nothing_moves_if_that_would_not_be_enough(small):
-    world = fragmented_world(large=80, small=small).run(30)
+    world = fragmented_world(large=80, small=small).run_for(seconds=30)
     assert list(world.namespace.placeable) == ["large"]
     assert repacked_keys(world) == []
 
@@ -67,11 +72,13 @@ def test_pinned_shards_stay():
     world = fragmented_world(large=80, small=[10] * 8)
     for key in sorted(world.namespace.owned("e1")):
         world.apply_command(b.pin(key, "e1"))
-    assert world.run(30).owners["large"] == "e2"
+    assert world.run_for(seconds=30).owners["large"] == "e2"
 
 
 def test_a_fleet_at_its_shard_count_ceiling_is_not_repacked():
-    world = fragmented_world(large=80, small=[10] * 8, max_shards_per_executor=4).run(30)
+    world = fragmented_world(large=80, small=[10] * 8, max_shards_per_executor=4).run_for(
+        seconds=30
+    )
     assert (list(world.namespace.placeable), repacked_keys(world)) == (["large"], [])
 
 
@@ -81,15 +88,15 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
     # Likely candidates for a move; the assertion below checks that one is chosen.
     slow = {min(world.namespace.owned(name)) for name in ("e1", "e2")} | {"9", "79", "78", "8"}
     for name in ("e1", "e2"):
-        world.members[name].hangs_on = slow
+        world.executors[name].hangs_stopping = slow
     world.run_until(repacked_keys, within_s=10)
     assert slow.intersection(repacked_keys(world))
-    since = world.run(0.1).now
+    since = world.run_for(seconds=0.1).now
     # While that stop hangs, the balancer starts no handoff that could fill the room again.
-    assert not world.run(8).sent(c.StartHandoffs, since)
+    assert not world.run_for(seconds=8).leader_commands(c.StartHandoffs, since)
     for name in ("e1", "e2"):
-        world.members[name].hangs_on = set()
-    assert world.run(3).owners["large"] is not None
+        world.executors[name].hangs_stopping = set()
+    assert world.run_for(seconds=3).owners["large"] is not None
 
 
 @pytest.mark.parametrize("seed", [0, 5])  # seed 5 needs repacking
@@ -97,14 +104,14 @@ def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     # Random loads and memory sizes, with one shard that is hard to fit under the ceiling.
     case = skewed_case(shards=53, executors=4, seed=seed)
     # The tiny gaps make the balancer act on load differences of 0.6 % of the mean.
-    policy = quick_policy(
+    policy = fast_balancing_policy(
         Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006
     )
     world = World(executors=0, shards=0, policy=policy, kind=NamespaceKind.OPEN)
-    world.load, world.memory = case.loads.__getitem__, case.memory
+    world.load_of, world.shard_memory = case.loads.__getitem__, case.memory
     for name in case.executors:
-        world.add(name)
-    world.run(10).apply_command(b.declare(*case.loads))
-    assert None not in world.run(30).owners.values()
+        world.add_executor(name)
+    world.run_for(seconds=10).apply_command(b.declare(*case.loads))
+    assert None not in world.run_for(seconds=30).owners.values()
     # The load is also balanced to within 5 % of the best possible.
     assert case.hottest_to_mean(world.owners) < 1.05 * lower_bound(case)

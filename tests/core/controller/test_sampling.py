@@ -24,7 +24,7 @@ from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
 from tests.core.builders import NS, applied, cordon, fleet, namespace_of
-from tests.core.controller_world import World, balance_status, quick_policy
+from tests.core.controller_world import World, balance_status, fast_balancing_policy
 
 
 def point(at_ms: int) -> BalancePoint:
@@ -36,9 +36,9 @@ def uneven_load(key: str) -> float:
 
 
 def build_world(shards: int = 40, **fields: object) -> World:
-    policy = quick_policy()
+    policy = fast_balancing_policy()
     changed = replace(policy, balancer=replace(policy.balancer, **fields))
-    return World(executors=4, shards=shards, policy=changed, load=uneven_load)
+    return World(executors=4, shards=shards, policy=changed, load_of=uneven_load)
 
 
 # The recent and past series.
@@ -105,13 +105,13 @@ def test_history_survives_checkpoints_without_a_point() -> None:
 
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
-    world = build_world(mode=BalancerMode.OFF).run(30.0)
-    result = world.soft.samples.recent.merged_with((), since_ms=0)
+    world = build_world(mode=BalancerMode.OFF).run_for(seconds=30.0)
+    result = world.soft_state.samples.recent.merged_with((), since_ms=0)
     assert len(result) == pytest.approx(30.0 / SAMPLE_S, abs=2)
-    world.run(SAMPLE_S)
-    newest = world.soft.samples.recent.newest
+    world.run_for(SAMPLE_S)
+    newest = world.soft_state.samples.recent.newest
     assert newest is not None
-    status = balance_status(world.namespace, world.soft, world.now, 0)
+    status = balance_status(world.namespace, world.soft_state, world.now, 0)
     assert newest.hottest == pytest.approx(status.figures.hottest_utilisation)
     assert newest.mean == pytest.approx(status.figures.mean)
     assert newest.coldest == pytest.approx(status.figures.coldest_utilisation)
@@ -122,32 +122,32 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
 
 
 def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
-    balanced = build_world().run(2 * PERIOD_S + 5)
+    balanced = build_world().run_for(2 * PERIOD_S + 5)
     past = balanced.namespace.saved_loads.past
     assert len(past) == 2
-    recent = balanced.soft.samples.recent.merged_with((), since_ms=0)
+    recent = balanced.soft_state.samples.recent.merged_with((), since_ms=0)
     assert set(past) <= set(recent)
-    balanced.elect()
-    assert balanced.soft.samples.recent.newest is None
-    assert balanced.soft.samples.recent.merged_with(
+    balanced.elect_leader()
+    assert balanced.soft_state.samples.recent.newest is None
+    assert balanced.soft_state.samples.recent.merged_with(
         balanced.namespace.saved_loads.past, since_ms=0
     ) == list(past)
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:
-    empty = World(executors=0, shards=10).run(20.0)
-    assert empty.soft.samples.recent.newest is None
+    empty = World(executors=0, shards=10).run_for(seconds=20.0)
+    assert empty.soft_state.samples.recent.newest is None
 
 
 def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """With both limits at 10, the 40 shards are too many to recount or to compute a bound for."""
     monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    world = build_world(mode=BalancerMode.OFF).run(30.0)
+    world = build_world(mode=BalancerMode.OFF).run_for(seconds=30.0)
     # Without a pass, from the totals: a load of 120 on 4 executors.
-    assert world.soft.samples.recent.newest.mean == pytest.approx(30.0)
-    balanced = build_world().run(60.0)
-    soft = balanced.soft
+    assert world.soft_state.samples.recent.newest.mean == pytest.approx(30.0)
+    balanced = build_world().run_for(seconds=60.0)
+    soft = balanced.soft_state
     assert soft.balancer.last_pass is not None
     assert soft.balancer.last_pass.plan is not None
     newest = soft.samples.recent.newest
@@ -165,17 +165,17 @@ def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
 ) -> None:
     """The 40 shards exceed `BOUND_MAX`, and with balancing off no pass supplies a bound."""
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    world = build_world(mode=BalancerMode.OFF).run(30.0)
-    newest = world.soft.samples.recent.newest
+    world = build_world(mode=BalancerMode.OFF).run_for(seconds=30.0)
+    newest = world.soft_state.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None
 
 
 def test_there_is_no_bound_without_open_executors() -> None:
-    cordoned = build_world(mode=BalancerMode.OFF).run(20.0)
+    cordoned = build_world(mode=BalancerMode.OFF).run_for(seconds=20.0)
     for name in cordoned.namespace.executors:
         cordoned.apply_command(cordon(name))
-    cordoned.run(SAMPLE_S + 1)
-    newest = cordoned.soft.samples.recent.newest
+    cordoned.run_for(SAMPLE_S + 1)
+    newest = cordoned.soft_state.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None

@@ -4,7 +4,8 @@ A voluntary move is one made only for balance, unlike the moves of a drain or fa
 is the routine kind of balancing; it starts at `tuning_from`, once enough loads have been reported.
 The leader's term begins at `NOW`.
 
-`settled` runs a simulated `World` until every shard is running, and `run` takes virtual seconds.
+`run_until_settled` runs a simulated `World` until every shard is running, and `run` takes virtual
+seconds.
 
 `soft` is the leader's soft state, and `report(s0=1.0)` reports a load of 1 for shard 0.
 `fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `balancer(...)` is the
@@ -35,8 +36,8 @@ from tests.core.builders import (
     set_policy,
     start,
 )
-from tests.core.controller_world import ReportedShard, World, balance_status, quick_policy, settled
-from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, report
+from tests.core.controller_world import ReportedShard, World, balance_status, fast_balancing_policy
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
 
 
 def skip_reason(state: ClusterState, soft: SoftState, now: float = NOW, at_ms: int = AT_MS) -> str:
@@ -66,7 +67,7 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
     soft.balancer.tuning_from = NOW
     # No load has been reported yet. One report makes the loads fresh.
     assert skip_reason(state, soft) == "stale_data"
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 1.0})))
     assert skip_reason(state, soft) == ""
     # Heartbeats are due every 2 s. The second one renews the lease but reports no load.
     stale_at = NOW + STALE_AFTER_INTERVALS * 2.0 + 0.1
@@ -77,14 +78,14 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
 
 
 def test_the_last_pass_is_recorded_with_its_skip_reason_or_its_plan() -> None:
-    world = settled(World(executors=2, shards=8, policy=quick_policy()))
-    soft = world.soft
+    world = World(executors=2, shards=8, policy=fast_balancing_policy()).run_until_settled()
+    soft = world.soft_state
     world.apply_command(c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
-    world.run(15)
+    world.run_for(seconds=15)
     assert soft.balancer.last_pass is not None
     assert (soft.balancer.last_pass.skipped, soft.balancer.last_pass.plan) == ("paused", None)
     world.apply_command(c.ResumeBalancer(namespace=NS))
-    world.run(5)
+    world.run_for(seconds=5)
     assert soft.balancer.last_pass.plan is not None
     # The pass ran, and found the load already even.
     assert soft.balancer.last_pass.plan.stop is StopReason.LEVEL

@@ -5,9 +5,10 @@ the fleet changes, at an operator's request, or when an executor has been satura
 capacity) for `SATURATED_S` or far above the others for `HOT_S`. `urgency.trigger` is set while one
 is in progress. `World` simulates the executors; `run` takes virtual seconds.
 
-`settled` runs the world until every shard is running, `elect` starts a new leader, `counts` is the
-number of shards by executor, and `moved(since)` lists the shards that changed owner. The balancer
-normally uses smoothed loads, which are long-term averages and lag behind a sudden change.
+`run_until_settled` runs the world until every shard is running, `elect` starts a new leader,
+`counts` is the number of shards by executor, and `moved(since)` lists the shards that changed
+owner. The balancer normally uses smoothed loads, which are long-term averages and lag behind a
+sudden change.
 
 `balancer(...)` is the default policy with those balancer settings. Its `by` chooses what is evened
 out: load, shard count, or (AUTO) load if any is reported. `BudgetScope.ALL` applies the move budget
@@ -20,13 +21,17 @@ from coordinator.core.model.policy import BalanceBy, BudgetScope
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.urgency import HOT_S, SATURATED_S, SHIFT_MEMORY_S, UrgencyTracker
 from tests.core.builders import balancer, cordon
-from tests.core.controller_world import World, settled
+from tests.core.controller_world import World
 
 
 def scaled_out_world(load=lambda _: 1.0, **policy):
     """e1 owns all 24 shards, and the empty executor "new" has just been started."""
-    world = settled(World(executors=1, shards=24, policy=balancer(**policy), load=load)).run(30)
-    world.add("new")
+    world = (
+        World(executors=1, shards=24, policy=balancer(**policy), load_of=load)
+        .run_until_settled()
+        .run_for(seconds=30)
+    )
+    world.add_executor("new")
     return world
 
 
@@ -48,17 +53,17 @@ def load_with_one_heavy_shard(key):
     ],
 )
 def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load, counts):
-    world = scaled_out_world(load, by=by).run(20)
-    assert sorted(world.counts.values()) == counts
+    world = scaled_out_world(load, by=by).run_for(seconds=20)
+    assert sorted(world.shard_counts.values()) == counts
     elected_at = world.now
-    world.elect()
-    assert world.run(30).moved(elected_at) == []
+    world.elect_leader()
+    assert world.run_for(seconds=30).shards_moved_since(elected_at) == []
 
 
 def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
-    world = scaled_out_world(lambda key: 1.0 if int(key) < 16 else None).run(20)
+    world = scaled_out_world(lambda key: 1.0 if int(key) < 16 else None).run_for(seconds=20)
     # Shards 16 to 23 report no load.
-    assert world.soft.loads.smoothed("23") == 0.0
+    assert world.soft_state.loads.smoothed("23") == 0.0
     # The 16 shards that do report a load are split evenly.
     assert sum(int(key) < 16 for key in world.namespace.owned("new")) == 8
 
@@ -66,15 +71,15 @@ def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
 @pytest.mark.parametrize("policy", [{"move_budget_ratio": 0.02}, {"budget_scope": BudgetScope.ALL}])
 def test_a_non_default_move_budget_also_limits_urgent_moves(policy):
     # With 24 shards, both budgets come to the minimum of two moves per minute.
-    assert scaled_out_world(**policy).run(25).counts["new"] == 2
+    assert scaled_out_world(**policy).run_for(seconds=25).shard_counts["new"] == 2
 
 
 def test_a_new_leader_finishes_a_scale_out():
     world = scaled_out_world()
     # The leader changes when the new executor has 4 of its 12 shards.
-    world.run_until(lambda w: w.counts.get("new") == 4, within_s=10)
-    world.elect()
-    assert world.run(HOT_S + 30).counts["new"] == 12
+    world.run_until(lambda w: w.shard_counts.get("new") == 4, within_s=10)
+    world.elect_leader()
+    assert world.run_for(HOT_S + 30).shard_counts["new"] == 12
 
 
 def world_after_load_shift(capacity, **policy):
@@ -84,13 +89,13 @@ def world_after_load_shift(capacity, **policy):
     """
     loads = {}
     world = World(
-        executors=2, shards=12, policy=balancer(**policy), load=lambda key: loads.get(key, 1.0)
+        executors=2, shards=12, policy=balancer(**policy), load_of=lambda key: loads.get(key, 1.0)
     )
-    for member in world.members.values():
+    for member in world.executors.values():
         member.capacity = capacity
-    settled(world).run(200)
+    world.run_until_settled().run_for(seconds=200)
     loads.update(dict.fromkeys(world.namespace.owned("e1"), 3.0))
-    world.soft.balancer.tuning_from = world.now + 3600  # leaves only urgent moves
+    world.soft_state.balancer.tuning_from = world.now + 3600  # leaves only urgent moves
     return world, loads
 
 
@@ -99,8 +104,8 @@ def world_after_load_shift(capacity, **policy):
 def test_a_lasting_overload_is_relieved_using_recent_rather_than_smoothed_loads(capacity, wait_s):
     world, _ = world_after_load_shift(capacity)
     # Nothing has moved 10 s before the wait ends. Two shards have moved 30 s after it.
-    assert world.run(wait_s - 10).counts == {"e1": 6, "e2": 6}
-    assert world.run(40).counts == {"e1": 4, "e2": 8}  # a load of 12 each
+    assert world.run_for(wait_s - 10).shard_counts == {"e1": 6, "e2": 6}
+    assert world.run_for(seconds=40).shard_counts == {"e1": 4, "e2": 8}  # a load of 12 each
 
 
 def test_short_repeated_overloads_move_nothing():
@@ -109,8 +114,8 @@ def test_short_repeated_overloads_move_nothing():
     # Four times, e1 is saturated for half of the required time, and then recovers.
     for load in [3.0, 1.0, 1.0] * 4:
         loads.update(dict.fromkeys(loads, load))
-        world.run(SATURATED_S / 2)
-    assert world.moved(started_at) == []
+        world.run_for(SATURATED_S / 2)
+    assert world.shards_moved_since(started_at) == []
 
 
 def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_rise():
@@ -118,7 +123,7 @@ def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_r
     counts = []
     for load in (3.0, 1.0, 3.0):
         loads.update(dict.fromkeys(loads, load))
-        counts.append(world.run(300).counts["e1"])
+        counts.append(world.run_for(seconds=300).shard_counts["e1"])
     # The first rise moves two shards off e1. When the load falls, only one returns, because the
     # smoothed loads include the time at high load. The second rise moves nothing.
     assert counts == [4, 5, 5]
@@ -126,37 +131,39 @@ def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_r
 
 def test_nothing_moves_when_every_executor_is_cordoned():
     world, _ = world_after_load_shift(capacity=15.0)
-    for name in world.members:
+    for name in world.executors:
         world.apply_command(cordon(name))
-    assert world.run(2 * SATURATED_S).counts == {"e1": 6, "e2": 6}
+    assert world.run_for(2 * SATURATED_S).shard_counts == {"e1": 6, "e2": 6}
 
 
 def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
-    world = settled(World(executors=1, shards=4)).run(10)
-    assert not world.soft.is_saturated(world.namespace, "e1")
+    world = World(executors=1, shards=4).run_until_settled().run_for(seconds=10)
+    assert not world.soft_state.is_saturated(world.namespace, "e1")
     # Lag counts as saturation only if several reports in a row show it.
     for _ in range(10):
-        world.soft.loads.observe_process("e1", ProcessSignals(event_loop_lag_s=1.0))
-    assert world.soft.is_saturated(world.namespace, "e1")
+        world.soft_state.loads.observe_process("e1", ProcessSignals(event_loop_lag_s=1.0))
+    assert world.soft_state.is_saturated(world.namespace, "e1")
 
 
 def test_an_operator_can_start_a_rebalance():
     world, _ = world_after_load_shift(capacity=25.0)
-    world.run(60).soft.balancer.request_rebalance(world.now)
+    world.run_for(seconds=60).soft_state.balancer.request_rebalance(world.now)
     # After 60 s the smoothed loads reflect only part of the rise, so one move evens them out.
-    assert world.run(10).counts == {"e1": 5, "e2": 7}
+    assert world.run_for(seconds=10).shard_counts == {"e1": 5, "e2": 7}
     # The rebalance has ended.
-    assert world.soft.balancer.urgency.trigger is None
+    assert world.soft_state.balancer.urgency.trigger is None
 
 
 def test_a_rebalance_ends_if_only_a_swap_would_help_and_the_handoff_limit_forbids_it():
     # e1 has 6 + 6 and e2 has 4 + 4. A swap needs two handoffs at once.
     loads = {"0": 6.0, "1": 4.0, "2": 6.0, "3": 4.0}
-    world = settled(
-        World(executors=2, shards=4, policy=balancer(max_in_flight=1), load=loads.get)
-    ).run(30)
-    world.soft.balancer.request_rebalance(world.now)
-    assert world.run(10).soft.balancer.urgency.trigger is None
+    world = (
+        World(executors=2, shards=4, policy=balancer(max_in_flight=1), load_of=loads.get)
+        .run_until_settled()
+        .run_for(seconds=30)
+    )
+    world.soft_state.balancer.request_rebalance(world.now)
+    assert world.run_for(seconds=10).soft_state.balancer.urgency.trigger is None
 
 
 @pytest.mark.parametrize("age_s", [0.0, SHIFT_MEMORY_S])

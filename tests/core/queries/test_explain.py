@@ -3,15 +3,16 @@
 In an `Explanation`, `here` says how the shard got to its owner, `stays` why it is not moving (or
 what happens next), and `elsewhere` why each other executor does not get it. `events` is the shard's
 history, newest first, and `decision` the leader's record of the pass that moved it. `World` runs a
-real controller in virtual seconds; `skewed_world` has uneven load.
+real controller in virtual seconds; `world_with_overloaded_e1` has uneven load.
 
 `settled_world` runs a fleet until every shard is running. `run_until` fails if its condition does
 not hold in time, and `elect` starts a new leader.
 
-`world.members` holds the simulated executors e1, e2, ... and `world.counts` the number of shards of
-each, so iterating over either gives their names. `world.moved(since)` lists the shards that changed
-owner. A shard's `cause` is the reason for its last move, and `previous` its former owner. In the
-messages, an executor's "weight" is its load or shard count divided by its capacity.
+`world.executors` holds the simulated executors e1, e2, ... and `world.shard_counts` the number of
+shards of each, so iterating over either gives their names. `world.shards_moved_since(since)` lists
+the shards that changed owner. A shard's `cause` is the reason for its last move, and `previous` its
+former owner. In the messages, an executor's "weight" is its load or shard count divided by its
+capacity.
 """
 
 from dataclasses import replace
@@ -27,13 +28,12 @@ from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.planner import BlockedReason, Move, MoveReason, RejectionRule, StopReason
 from coordinator.core.queries.explain import EVENTS_MAX, TARGETS_MAX, Explanation, explain
 from tests.core.builders import NS, drain, move, park, pin, retire, set_policy
-from tests.core.controller_world import World, quick_policy, settled
-from tests.core.tracking.test_decisions import skewed_world
+from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
 
 
 def explanation_of(world: World, key: str) -> Explanation:
     shard = world.namespace.shards[key]
-    return explain(world.namespace, world.soft, shard, world.now, round(world.now * 1000))
+    return explain(world.namespace, world.soft_state, shard, world.now, round(world.now * 1000))
 
 
 def owner_of(world: World, key: str) -> str:
@@ -41,7 +41,9 @@ def owner_of(world: World, key: str) -> str:
 
 
 def settled_world(executors: int = 3, shards: int = 12) -> World:
-    return settled(World(executors, shards, policy=quick_policy(Policy())))
+    return World(
+        executors=executors, shards=shards, policy=fast_balancing_policy(Policy())
+    ).run_until_settled()
 
 
 def test_every_enum_value_that_an_explanation_can_mention_has_a_message() -> None:
@@ -75,10 +77,10 @@ def test_a_plain_move_a_swap_and_the_move_of_an_idle_shard_each_have_a_descripti
 
 
 def test_every_move_of_a_balanced_fleet_is_explained_by_its_figures() -> None:
-    world = skewed_world()
+    world = world_with_overloaded_e1()
     started_at = world.now
-    world.run(60)
-    moved = set(world.moved(started_at))
+    world.run_for(seconds=60)
+    moved = set(world.shards_moved_since(started_at))
     assert moved
     for key in moved:
         shard = world.namespace.shards[key]
@@ -95,10 +97,10 @@ def test_every_move_of_a_balanced_fleet_is_explained_by_its_figures() -> None:
 
 
 def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
-    world = skewed_world().run(60)
+    world = world_with_overloaded_e1().run_for(seconds=60)
     key = next(k for k, s in world.namespace.shards.items() if s.cause is Cause.BALANCE)
-    world.elect()
-    world.run(1.0)
+    world.elect_leader()
+    world.run_for(seconds=1.0)
     explanation = explanation_of(world, key)
     # Decisions are soft state and were lost. The replicated event still has the figures.
     assert explanation.decision is None
@@ -109,20 +111,20 @@ def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
 def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
     # After a move, the balancer leaves a shard in place for a time, which is its cooldown.
     def keys_in_cooldown(w: World) -> list[str]:
-        until = w.soft.balancer.cooldown_until
+        until = w.soft_state.balancer.cooldown_until
         return [k for k, at in until.items() if at > w.now and k not in w.namespace.in_flight]
 
-    world = skewed_world()
+    world = world_with_overloaded_e1()
     world.run_until(lambda w: bool(keys_in_cooldown(w)), within_s=60.0)
     cooling = keys_in_cooldown(world)
     assert "is in cooldown for" in explanation_of(world, cooling[0]).stays
 
 
 def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
-    world = settled_world(executors=4, shards=12).run(30)
+    world = settled_world(executors=4, shards=12).run_for(seconds=30)
     explanation = explanation_of(world, "0")
     # Every executor but the owner is listed, and `words` is the sentence that rules it out.
-    assert {item.executor for item in explanation.elsewhere} == set(world.counts) - {
+    assert {item.executor for item in explanation.elsewhere} == set(world.shard_counts) - {
         world.namespace.shards["0"].executor
     }
     assert all(item.words for item in explanation.elsewhere)
@@ -131,14 +133,14 @@ def test_a_balanced_fleet_explains_why_a_shard_is_not_elsewhere() -> None:
 
 def test_the_number_of_other_executors_in_an_explanation_is_limited() -> None:
     # `elsewhere` lists at most `TARGETS_MAX` executors.
-    world = settled_world(TARGETS_MAX + 4, shards=40).run(30)
+    world = settled_world(TARGETS_MAX + 4, shards=40).run_for(seconds=30)
     assert len(explanation_of(world, "0").elsewhere) == TARGETS_MAX
 
 
 def test_a_manual_move_is_explained_with_the_reason_that_the_operator_gave() -> None:
     world = settled_world()
     source = world.namespace.shards["0"].executor
-    target = next(name for name in world.counts if name != source)
+    target = next(name for name in world.shard_counts if name != source)
     world.apply_command(replace(move("0", target), reason="it is too loud there"))
     assert explanation_of(world, "0").stays == f"it is moving to {target}, for operator"
     world.run_until(lambda w: w.namespace.shards["0"].executor == target, within_s=10.0)
@@ -159,7 +161,7 @@ def test_pins_parks_and_drains_are_explained() -> None:
     parked_key = next(key for key in world.namespace.owned(owner) if key != "0")
     world.apply_command(park(parked_key))
     assert "undrains" in explanation_of(world, parked_key).stays
-    world.run(10)
+    world.run_for(seconds=10)
     assert explanation_of(world, parked_key).here.startswith("it is parked")
     # A drain is first the reason why a shard will move, and then why it moved.
     drained_key = next(key for key in world.namespace.owned(owner) if key != "0")
@@ -168,7 +170,7 @@ def test_pins_parks_and_drains_are_explained() -> None:
         explanation_of(world, drained_key).stays
         == f"{owner} is draining or leaving, so the shard will be moved"
     )
-    world.run(20)
+    world.run_for(seconds=20)
     here, new_owner = (
         explanation_of(world, drained_key).here,
         world.namespace.shards[drained_key].executor,
@@ -181,7 +183,7 @@ def test_a_drain_explanation_includes_the_start_of_the_operators_long_reason() -
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
     world.apply_command(replace(drain(owner), reason="kernel " * 100))
-    world.run(20)
+    world.run_for(seconds=20)
     here = explanation_of(world, "0").here
     assert f"because {owner} was drained: kernel kernel" in here
     # The reason is cut to its length limit.
@@ -192,17 +194,17 @@ def test_a_drain_explanation_includes_the_start_of_the_operators_long_reason() -
 def test_a_shard_moved_to_its_pin_names_its_previous_owner() -> None:
     world = settled_world()
     source = world.namespace.shards["0"].executor or ""
-    target = next(name for name in world.counts if name != source)
+    target = next(name for name in world.shard_counts if name != source)
     world.apply_command(pin("0", target))
-    world.run(10)
+    world.run_for(seconds=10)
     assert explanation_of(world, "0").here == (
         f"it was moved to the executor that it is pinned to: it was on {source}"
     )
 
 
 def test_a_hash_placement_is_explained() -> None:
-    hash_policy = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
-    world = settled(World(executors=3, shards=12, policy=hash_policy))
+    hash_policy = replace(fast_balancing_policy(Policy()), initial_placement=InitialPlacement.HASH)
+    world = World(executors=3, shards=12, policy=hash_policy).run_until_settled()
     owner = world.namespace.shards["0"].executor
     assert explanation_of(world, "0").here == f"it had no owner, and its key hashes to {owner}"
 
@@ -210,15 +212,15 @@ def test_a_hash_placement_is_explained() -> None:
 def test_a_move_after_a_loss_is_explained() -> None:
     world = settled_world()
     owned = list(world.namespace.owned("e1"))
-    world.members["e1"].die(world.now)
-    world.run(30)
+    world.executors["e1"].crash(world.now)
+    world.run_for(seconds=30)
     assert "e1 was lost" in explanation_of(world, owned[0]).here
 
 
 def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
     world = settled_world()
     owned = sorted(world.namespace.owned("e1"))
-    world.members["e1"].die(world.now)
+    world.executors["e1"].crash(world.now)
     world.run_until(lambda w: not w.namespace.owned("e1"), within_s=30.0)
     # Each shard moves once more, and its history still shows the loss and where it went then.
     for key in owned:
@@ -245,10 +247,10 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
 def test_the_loss_of_a_former_owner_after_the_shard_left_is_not_in_the_shards_history() -> None:
     world = settled_world()
     source = owner_of(world, "0")
-    target = next(name for name in world.counts if name != source)
+    target = next(name for name in world.shard_counts if name != source)
     world.apply_command(move("0", target))
     world.run_until(lambda w: owner_of(w, "0") == target, within_s=10.0)
-    world.members[source].die(world.now)
+    world.executors[source].crash(world.now)
     world.run_until(lambda w: not w.namespace.owned(source), within_s=30.0)
     assert EventKind.EXECUTOR_LOST not in {
         event.kind for event in explanation_of(world, "0").events
@@ -256,28 +258,28 @@ def test_the_loss_of_a_former_owner_after_the_shard_left_is_not_in_the_shards_hi
 
 
 def test_a_paused_balancer_is_the_reason_why_nothing_moves() -> None:
-    world = settled_world().run(10)
+    world = settled_world().run_for(seconds=10)
     world.apply_command(c.PauseBalancer(namespace=NS, reason="exam", by="ops", at_ms=0))
     assert explanation_of(world, "0").stays == f"balancing is skipped: {messages.SKIPS['paused']}"
 
 
 def test_a_single_executor_leaves_no_alternatives() -> None:
-    world = settled_world(executors=1, shards=3).run(20)
+    world = settled_world(executors=1, shards=3).run_for(seconds=20)
     assert explanation_of(world, "0").stays == "no other executor can receive it"
 
 
 def test_an_unassigned_shard_reports_its_failed_start() -> None:
-    world = World(executors=1, shards=1, policy=quick_policy(Policy()))
-    [(name, member)] = world.members.items()
-    member.fails_on.add("0")
-    explanation = explanation_of(world.run(30), "0")
+    world = World(executors=1, shards=1, policy=fast_balancing_policy(Policy()))
+    [(name, member)] = world.executors.items()
+    member.fails_to_start.add("0")
+    explanation = explanation_of(world.run_for(seconds=30), "0")
     assert explanation.here == f"it failed to start on {name}; see that executor's log"
     assert explanation.stays == "its start is retried automatically, with backoff"
 
 
 def test_unassigned_and_reserved_shards_are_explained() -> None:
     # Without executors, a shard is unassigned.
-    world = World(executors=0, shards=2, policy=quick_policy(Policy())).run(2)
+    world = World(executors=0, shards=2, policy=fast_balancing_policy(Policy())).run_for(seconds=2)
     assert explanation_of(world, "0").here == "it is waiting to be assigned"
     assert (
         explanation_of(world, "0").stays
@@ -286,29 +288,31 @@ def test_unassigned_and_reserved_shards_are_explained() -> None:
     # After e1 leaves for an announced restart, its shards are reserved for it.
     restart_world = settled_world(executors=2, shards=4)
     owned = list(restart_world.namespace.owned("e1"))
-    restart_world.members["e1"].announce_leaving(back_within_s=20)
-    restart_world.run(1)
+    restart_world.executors["e1"].announce_leaving(back_within_s=20)
+    restart_world.run_for(seconds=1)
     assert restart_world.namespace.executors["e1"].profile.status is ExecutorStatus.LEAVING
-    restart_world.leave("e1")
+    restart_world.stop_and_leave("e1")
     assert explanation_of(restart_world, owned[0]).here.startswith(
         "e1 is restarting, and the shard is reserved"
     )
 
 
 def test_a_retiring_shard_is_explained() -> None:
-    world = settled(
-        World(executors=2, shards=4, policy=quick_policy(Policy()), kind=NamespaceKind.OPEN)
-    )
+    world = World(
+        executors=2, shards=4, policy=fast_balancing_policy(Policy()), kind=NamespaceKind.OPEN
+    ).run_until_settled()
     world.apply_command(retire("0"))
     assert explanation_of(world, "0").stays == "it will be deleted when its owner has stopped it"
 
 
 def test_an_unmeasured_shard_is_explained() -> None:
     # No shard reports a load, so balancing by load rejects a move to any other executor.
-    world = settled(
-        World(executors=2, shards=4, policy=quick_policy(Policy()), load=lambda _: None)
-    ).run(10)
-    world.apply_command(set_policy(quick_policy(by=BalanceBy.LOAD)))
+    world = (
+        World(executors=2, shards=4, policy=fast_balancing_policy(Policy()), load_of=lambda _: None)
+        .run_until_settled()
+        .run_for(seconds=10)
+    )
+    world.apply_command(set_policy(fast_balancing_policy(by=BalanceBy.LOAD)))
     assert {item.rule for item in explanation_of(world, "0").elsewhere} == {
         RejectionRule.UNMEASURED
     }
@@ -319,17 +323,17 @@ def test_an_unmeasured_shard_is_explained() -> None:
 
 def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
     """Shards are placed by hash and balanced. Then e1 is drained, e2 dies and e3 restarts."""
-    hash_policy = replace(quick_policy(Policy()), initial_placement=InitialPlacement.HASH)
-    world = settled(
-        World(executors=5, shards=60, policy=hash_policy, load=lambda key: 1.0 + int(key) % 7)
-    )
-    world.run(40)
+    hash_policy = replace(fast_balancing_policy(Policy()), initial_placement=InitialPlacement.HASH)
+    world = World(
+        executors=5, shards=60, policy=hash_policy, load_of=lambda key: 1.0 + int(key) % 7
+    ).run_until_settled()
+    world.run_for(seconds=40)
     world.apply_command(drain("e1"))
-    world.run(20)
-    world.members["e2"].die(world.now)
-    world.run(30)
-    world.members["e3"].restart(is_proven_dead=True)
-    world.run(20)
+    world.run_for(seconds=20)
+    world.executors["e2"].crash(world.now)
+    world.run_for(seconds=30)
+    world.executors["e3"].restart(is_proven_dead=True)
+    world.run_for(seconds=20)
     # A phrase of the explanation for each cause of a shard's last move.
     expected = {
         Cause.PLACED: "its key hashes to",
@@ -358,7 +362,7 @@ def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
 # lease. Of that time, 1.5 s have passed, and the rest is rounded up to whole seconds.
 @pytest.mark.parametrize(("is_recovering", "wait_s"), [(False, 4), (True, 9)])
 def test_assignment_starts_at_the_announced_time(is_recovering, wait_s):
-    world = World(executors=2, shards=4, is_recovering=is_recovering).run(1.5)
+    world = World(executors=2, shards=4, is_recovering=is_recovering).run_for(seconds=1.5)
     assert explanation_of(world, "0").stays == f"assignment starts in {wait_s} s"
     # `run_until` returns the seconds that passed until the first shard had an owner.
     assert wait_s - 1 < world.run_until(lambda _: world.namespace.has_owners, within_s=20) <= wait_s

@@ -31,7 +31,7 @@ from tests.core.builders import (
     start,
 )
 from tests.core.controller_world import ReportedShard, balance_status
-from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, report
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
 
 
 def test_executor_stats_count_moving_load_at_its_target() -> None:
@@ -58,7 +58,7 @@ def test_executor_stats_count_moving_load_at_its_target() -> None:
 def test_shard_stats_show_load_and_cooldown() -> None:
     state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=2.0)))
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 2.0})))
     soft.balancer.start_cooldown("0", seconds=30, now=NOW)
     measured, unmeasured = (shard_stats(soft, key, NOW + 10) for key in ("0", "1"))
     assert measured.load == pytest.approx(2.0)

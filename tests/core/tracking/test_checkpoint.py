@@ -3,12 +3,12 @@
 Every `PERIOD_S` the leader saves its smoothed loads in the log, one chunk per `RecordLoads`
 command. Fine tuning (balancing that is not urgent) waits until the loads rest on enough reports, so
 a restored checkpoint lets a new leader begin it sooner. `World` simulates one leader and its
-executors in virtual time, and `world.soft` is the leader's in-memory state.
+executors in virtual time, and `world.soft_state` is the leader's in-memory state.
 
-The world's executors (`members`) are e1 to e4. `world.sent(kind)` lists the leader's commands of
-that kind, `world.elect()` starts a new leader with an empty soft state, and `world.counts` has the
-number of shards per executor. The last fully written checkpoint is `saved_loads.complete` in the
-replicated state.
+The world's executors (`members`) are e1 to e4. `world.leader_commands(kind)` lists the leader's
+commands of that kind, `world.elect_leader()` starts a new leader with an empty soft state, and
+`world.shard_counts` has the number of shards per executor. The last fully written checkpoint is
+`saved_loads.complete` in the replicated state.
 """
 
 from dataclasses import replace
@@ -28,7 +28,7 @@ from coordinator.core.tracking.loads import checkpoint
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S, LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from tests.core.builders import NS, applied, balancer, empty, namespace_of
-from tests.core.controller_world import World, quick_policy
+from tests.core.controller_world import World, fast_balancing_policy
 
 HORIZON_S = 240.0
 SAMPLE_S = HORIZON_S / 2
@@ -44,24 +44,24 @@ def build_world(shards: int = 40, **policy: float) -> World:
     return World(
         executors=4,
         shards=shards,
-        policy=replace(quick_policy(), balancer=balancer(**fields).balancer),
-        load=uneven_load,
+        policy=replace(fast_balancing_policy(), balancer=balancer(**fields).balancer),
+        load_of=uneven_load,
     )
 
 
 def leader_loads(world: World) -> dict[str, float]:
-    return world.soft.loads.means()
+    return world.soft_state.loads.means()
 
 
 def test_a_checkpoint_is_written_each_minute_if_there_are_new_reports() -> None:
-    world = build_world().run(2 * PERIOD_S + 5)
-    assert len(world.sent(c.RecordLoads)) == 2
-    for member in world.members.values():
-        member.is_cut_off = True
+    world = build_world().run_for(2 * PERIOD_S + 5)
+    assert len(world.leader_commands(c.RecordLoads)) == 2
+    for member in world.executors.values():
+        member.is_partitioned = True
     cut_off_at = world.now
-    world.run(2 * PERIOD_S)
+    world.run_for(2 * PERIOD_S)
     # One more checkpoint may save the reports that arrived before the executors were cut off.
-    assert len(world.sent(c.RecordLoads, since=cut_off_at)) <= 1
+    assert len(world.leader_commands(c.RecordLoads, since=cut_off_at)) <= 1
 
 
 def test_a_large_checkpoint_completes_within_its_period() -> None:
@@ -103,41 +103,41 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
 
 
 def test_a_new_leader_restores_loads_and_tunes_early() -> None:
-    world = build_world().run(SAMPLE_S + 2 * PERIOD_S)
+    world = build_world().run_for(SAMPLE_S + 2 * PERIOD_S)
     saved_loads = leader_loads(world)
-    world.elect()
-    world.run(1.0)
+    world.elect_leader()
+    world.run_for(seconds=1.0)
     assert set(leader_loads(world)) == set(saved_loads)
     for key, load in leader_loads(world).items():
         assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
-    soft = world.soft
+    soft = world.soft_state
     # Fine tuning may begin within one lease of the election, instead of after SAMPLE_S.
     # `tuning_from` is when it may begin, and `began_at` is when this leader took over.
     assert soft.balancer.tuning_from <= soft.began_at + world.namespace.info.policy.lease_ttl_s
 
 
 def test_a_checkpoint_of_too_few_reports_does_not_start_fine_tuning_early() -> None:
-    world = build_world().run(PERIOD_S + 10)
+    world = build_world().run_for(PERIOD_S + 10)
     assert world.namespace.saved_loads.complete is not None
-    world.elect()
-    world.run(1.0)
-    soft = world.soft
+    world.elect_leader()
+    world.run_for(seconds=1.0)
+    soft = world.soft_state
     # The checkpoint covers only a minute, so the new leader measures for all of SAMPLE_S.
     assert soft.balancer.tuning_from > soft.began_at + SAMPLE_S - 1
 
 
 def test_a_new_executor_gets_a_shard_soon_after_an_election() -> None:
-    world = build_world().run(SAMPLE_S + 2 * PERIOD_S)
-    world.elect()
-    world.add("e5")
-    took_s = world.run_until(lambda w: w.counts.get("e5", 0) > 0, SAMPLE_S)
+    world = build_world().run_for(SAMPLE_S + 2 * PERIOD_S)
+    world.elect_leader()
+    world.add_executor("e5")
+    took_s = world.run_until(lambda w: w.shard_counts.get("e5", 0) > 0, SAMPLE_S)
     # Without the checkpoint, the leader would measure loads for SAMPLE_S (120 s) before tuning.
     assert took_s < 60.0
 
 
 def test_a_checkpoint_starts_over_if_the_commit_of_a_chunk_is_in_doubt() -> None:
-    world = build_world().run(20.0)
-    soft = world.soft
+    world = build_world().run_for(seconds=20.0)
+    soft = world.soft_state
     at_ms = 1
     # The first call only begins the checkpoint. The second returns its first chunk.
     assert soft.checkpoint.write(world.namespace, soft.loads, world.now + PERIOD_S, at_ms) == []
@@ -146,14 +146,14 @@ def test_a_checkpoint_starts_over_if_the_commit_of_a_chunk_is_in_doubt() -> None
     # None means that the leader does not know whether the command was committed.
     world.controller.record_outcome(command, None, world.state, world.now + PERIOD_S)
     assert soft.checkpoint.writing is None  # abandoned, and a later one completes
-    world.run(3 * PERIOD_S)
+    world.run_for(3 * PERIOD_S)
     assert world.namespace.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
     world = build_world(shards=3)
     world.namespace.saved_loads = SavedLoads(LoadCheckpoint(at_ms=1, chunks=(b"noise",)))
-    world.elect()
-    world.run(20.0)
+    world.elect_leader()
+    world.run_for(seconds=20.0)
     # The new leader did not fail on the chunk: every shard runs, and no handoff is open.
     assert world.is_settled()

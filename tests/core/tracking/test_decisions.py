@@ -3,13 +3,13 @@
 A decision is a balancing pass that planned moves. The leader's `DecisionLog` keeps recent ones,
 newest first, with the planner's inputs for replay. A decision is *pending* until its *effect*, the
 balance after its moves, has been measured and stored as `realised`. The log also keeps a `history`
-of all passes. `World` simulates one leader and its executors in virtual time, and `world.soft` is
-the leader's in-memory state.
+of all passes. `World` simulates one leader and its executors in virtual time, and
+`world.soft_state` is the leader's in-memory state.
 
 A plan's `before` and an effect's `figures` are fleet statistics, such as the spread and the total
-load. In the pass history, an `outcome` is a label for how a pass ended, such as "level". `settled`
-runs a world until every shard runs, and `world.sent(kind)` lists the leader's commands of that
-kind.
+load. In the pass history, an `outcome` is a label for how a pass ended, such as "level".
+`run_until_settled` runs a world until every shard runs, and `world.leader_commands(kind)` lists the
+leader's commands of that kind.
 """
 
 from dataclasses import replace
@@ -36,19 +36,11 @@ from coordinator.core.tracking.decisions import (
     simulate_plan,
 )
 from tests.core.builders import set_policy
-from tests.core.controller_world import World, quick_policy, settled
+from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
 from tests.core.planner.fleets import fleet
 
 # Start balancing at a load gap of 20 % of the mean, stop at 10 %, and plan at most 9 moves.
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
-
-
-def skewed_world(mode: BalancerMode = BalancerMode.ON) -> World:
-    """A fleet whose loads become uneven after placement."""
-    world = settled(World(executors=4, shards=40, policy=quick_policy(Policy(), mode=mode)))
-    heavy = set(world.namespace.owned("e1"))
-    world.load = lambda key: 3.0 if key in heavy else 1.0
-    return world
 
 
 def build_decision(number: int, input_shards: int = 0, *, is_dry: bool = False) -> Decision:
@@ -164,8 +156,8 @@ def test_the_effect_of_a_dropped_decision_is_ignored() -> None:
 
 
 def test_stored_inputs_reproduce_the_plan() -> None:
-    world = skewed_world().run(60)
-    decisions = world.soft.balancer.decisions.all()
+    world = world_with_overloaded_e1().run_for(seconds=60)
+    decisions = world.soft_state.balancer.decisions.all()
     assert decisions
     for decision in decisions:
         assert decision.inputs is not None
@@ -173,13 +165,13 @@ def test_stored_inputs_reproduce_the_plan() -> None:
 
 
 def test_the_effect_is_measured_after_the_moves_complete() -> None:
-    world = skewed_world().run(40)
-    log = world.soft.balancer.decisions
+    world = world_with_overloaded_e1().run_for(seconds=40)
+    log = world.soft_state.balancer.decisions
     first = log.all()[-1]
     assert first.effect is EffectStatus.PENDING
     # The leader waits at least AFTER_MIN_S before it measures the effect.
-    world.run(AFTER_MIN_S + 20)
-    measured = world.soft.balancer.decisions.find(first.id)
+    world.run_for(AFTER_MIN_S + 20)
+    measured = world.soft_state.balancer.decisions.find(first.id)
     assert measured is not None
     assert measured.effect is EffectStatus.MEASURED
     assert measured.realised is not None
@@ -189,8 +181,8 @@ def test_the_effect_is_measured_after_the_moves_complete() -> None:
 
 
 def test_a_move_event_names_its_prediction_and_decision() -> None:
-    world = skewed_world().run(60)
-    ids = {decision.id for decision in world.soft.balancer.decisions.all()}
+    world = world_with_overloaded_e1().run_for(seconds=60)
+    ids = {decision.id for decision in world.soft_state.balancer.decisions.all()}
     started = [e for e in world.namespace.events if e.kind is EventKind.HANDOFF_STARTED]
     assert started
     for event in started:
@@ -200,80 +192,82 @@ def test_a_move_event_names_its_prediction_and_decision() -> None:
 
 
 def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
-    world = skewed_world(BalancerMode.DRY_RUN)
+    world = world_with_overloaded_e1(BalancerMode.DRY_RUN)
     started_at = world.now
-    world.run(40 + AFTER_MIN_S)
-    assert world.sent(c.StartHandoffs, since=started_at) == []
-    assert world.moved(started_at) == []
-    oldest = world.soft.balancer.decisions.all()[-1]
+    world.run_for(40 + AFTER_MIN_S)
+    assert world.leader_commands(c.StartHandoffs, since=started_at) == []
+    assert world.shards_moved_since(started_at) == []
+    oldest = world.soft_state.balancer.decisions.all()[-1]
     assert oldest.is_dry
     assert oldest.realised is not None
     # Nothing moved, so the effect is simulated, and is more even than the actual fleet.
     actual = fleet_stats(*loads_and_capacities(world))
     assert oldest.realised.figures.spread < actual.spread
     # At least one entry of the pass history refers to a decision.
-    assert any(entry.decision is not None for entry in world.soft.balancer.decisions.history)
+    assert any(entry.decision is not None for entry in world.soft_state.balancer.decisions.history)
 
 
 def loads_and_capacities(world: World) -> tuple[dict[str, float], dict[str, float]]:
     loads = {
-        name: sum(world.load(key) or 0.0 for key in world.namespace.owned(name))
+        name: sum(world.load_of(key) or 0.0 for key in world.namespace.owned(name))
         for name in world.namespace.executors
     }
     return loads, dict.fromkeys(loads, 1.0)
 
 
 def test_a_dry_run_that_is_switched_on_makes_the_moves() -> None:
-    world = skewed_world(BalancerMode.DRY_RUN).run(40)
+    world = world_with_overloaded_e1(BalancerMode.DRY_RUN).run_for(seconds=40)
     started_at = world.now
-    world.apply_command(set_policy(quick_policy(Policy())))  # the default mode is ON
-    world.run(30)
-    assert world.sent(c.StartHandoffs, since=started_at)
+    world.apply_command(set_policy(fast_balancing_policy(Policy())))  # the default mode is ON
+    world.run_for(seconds=30)
+    assert world.leader_commands(c.StartHandoffs, since=started_at)
 
 
 def test_a_large_namespace_logs_decisions_without_inputs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coordinator.core.controller.balancing.passes.INPUT_SHARDS_MAX", 10)
-    world = skewed_world().run(40)
-    newest = world.soft.balancer.decisions.all()[0]
+    world = world_with_overloaded_e1().run_for(seconds=40)
+    newest = world.soft_state.balancer.decisions.all()[0]
     assert newest.inputs is None
     assert newest.plan.moves
 
 
 def test_the_hash_baseline_is_measured_once_a_minute() -> None:
     """The baseline is the balance that static hashing would give, by modulo and by hash ring."""
-    world = skewed_world().run(20)
-    soft = world.soft
+    world = world_with_overloaded_e1().run_for(seconds=20)
+    soft = world.soft_state
     assert soft.samples.baseline is not None
     # Both methods distribute the same total load.
     assert soft.samples.baseline.modulo.total == pytest.approx(soft.samples.baseline.ring.total)
     first_measured_at = soft.samples.baseline_at
-    world.run(30)
+    world.run_for(seconds=30)
     assert soft.samples.baseline_at == first_measured_at
-    world.run(40)
+    world.run_for(seconds=40)
     assert soft.samples.baseline_at > first_measured_at
 
 
 def test_a_large_fleet_gets_no_hash_baseline(monkeypatch):
-    world = skewed_world().run(20)
-    assert world.soft.samples.baseline is not None
+    world = world_with_overloaded_e1().run_for(seconds=20)
+    assert world.soft_state.samples.baseline is not None
     monkeypatch.setattr("coordinator.core.controller.balancing.baseline.EXECUTORS_MAX", 1)
-    assert world.run(70).soft.samples.baseline is None
+    assert world.run_for(seconds=70).soft_state.samples.baseline is None
 
 
 def test_a_decision_by_count_is_measured_by_count_after_loads_appear():
     """While no loads are reported, the balancer weighs every shard as 1 ("by count")."""
-    world = settled(World(executors=2, shards=12, policy=quick_policy(), load=lambda _: None))
-    world.add("e3")
-    decisions = world.soft.balancer.decisions
+    world = World(
+        executors=2, shards=12, policy=fast_balancing_policy(), load_of=lambda _: None
+    ).run_until_settled()
+    world.add_executor("e3")
+    decisions = world.soft_state.balancer.decisions
     world.run_until(lambda _: len(decisions), within_s=60)
-    assert world.soft.balancer.last_pass.is_by_count
-    assert world.soft.stats.is_by_count
-    world.load = lambda _: 7.0
-    world.run(70)
+    assert world.soft_state.balancer.last_pass.is_by_count
+    assert world.soft_state.stats.is_by_count
+    world.load_of = lambda _: 7.0
+    world.run_for(seconds=70)
     first = decisions.all()[-1]
     assert first.is_by_count
     assert first.realised.figures.total == 12  # the number of shards, not their load of 12 * 7
-    assert not world.soft.balancer.last_pass.is_by_count
-    assert not world.soft.stats.is_by_count
+    assert not world.soft_state.balancer.last_pass.is_by_count
+    assert not world.soft_state.stats.is_by_count

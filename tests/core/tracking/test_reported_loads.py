@@ -29,12 +29,12 @@ from tests.core.builders import (
     shard,
     start,
 )
-from tests.core.controller_world import ReportedShard, World, quick_policy, settled
+from tests.core.controller_world import ReportedShard, World, fast_balancing_policy
 from tests.core.heartbeats import (
     NOW,
     build_heartbeat,
     new_soft_state,
-    report,
+    reported_loads,
 )
 
 
@@ -42,10 +42,12 @@ def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> N
     state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0, s1=None))
+        namespace_of(state),
+        build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0, "1": None})),
     )
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=9.0), received_at=NOW + 1)
+        namespace_of(state),
+        build_heartbeat(sequence=1, shards=reported_loads({"0": 9.0}), received_at=NOW + 1),
     )
     assert soft.loads.smoothed("0") == pytest.approx(2.0)
     assert soft.loads.smoothed("1") is None
@@ -55,10 +57,12 @@ def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
     state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0, s1=2.0))
+        namespace_of(state),
+        build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0, "1": 2.0})),
     )
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=2, shards=report(s0=2.0), received_at=NOW + 2)
+        namespace_of(state),
+        build_heartbeat(sequence=2, shards=reported_loads({"0": 2.0}), received_at=NOW + 2),
     )
     assert soft.loads.smoothed("0") == pytest.approx(2.0)
     # The mean of shard "1" now combines the reported 2 with an implied 0.
@@ -68,7 +72,9 @@ def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
 def test_a_shard_that_is_stopped_for_a_handoff_keeps_its_load() -> None:
     state = fleet(executors=2, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0)))
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0}))
+    )
     start(state, "0", "e2")
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(sequence=2, shards={}, received_at=NOW + 2)
@@ -79,7 +85,9 @@ def test_a_shard_that_is_stopped_for_a_handoff_keeps_its_load() -> None:
 def test_a_newly_assigned_shard_missing_from_the_report_is_unmeasured() -> None:
     state = fleet(executors=1, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=1, shards=report(s0=2.0)))
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0}))
+    )
     assert soft.loads.smoothed("1") is None
 
 
@@ -87,7 +95,7 @@ def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
     state = fleet(executors=2, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", shards=report(s0=1.0, s1=99.0))
+        namespace_of(state), build_heartbeat("e1", shards=reported_loads({"0": 1.0, "1": 99.0}))
     )
     assert soft.loads.smoothed("1") is None
 
@@ -150,7 +158,7 @@ def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> N
 def test_resetting_an_executor_forgets_its_reported_keys() -> None:
     state = fleet(executors=1, shards=1)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(s0=1.0)))
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 1.0})))
     soft.reports.reset("e1")
     assert "e1" not in soft.reports.keys
 
@@ -159,7 +167,7 @@ def test_the_garbage_collector_does_not_track_reported_keys() -> None:
     state = fleet(executors=1, shards=3)
     soft = new_soft_state(state)
     for sequence in (1, 2):
-        shards = report(s0=1.0, s1=1.0, s2=1.0)
+        shards = reported_loads({"0": 1.0, "1": 1.0, "2": 1.0})
         soft.record_heartbeat(
             namespace_of(state),
             build_heartbeat("e1", sequence, shards=shards, received_at=NOW + sequence),
@@ -173,13 +181,15 @@ def test_the_garbage_collector_does_not_track_reported_keys() -> None:
 
 
 def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
-    world = settled(World(executors=1, shards=4, policy=quick_policy(), kind=NamespaceKind.OPEN))
-    world.run(15)
-    soft = world.soft
+    world = World(
+        executors=1, shards=4, policy=fast_balancing_policy(), kind=NamespaceKind.OPEN
+    ).run_until_settled()
+    world.run_for(seconds=15)
+    soft = world.soft_state
     assert len(soft.loads) == 4
     for key in ("0", "1"):
         world.apply_command(retire(key))
-    world.run(5)
+    world.run_for(seconds=5)
     assert sorted(soft.loads.means()) == ["2", "3"]
 
 
@@ -189,7 +199,9 @@ def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
     (own_key,) = namespace_of(state).owned("e1")
     equal_copy = "".join([*own_key])  # as decoded from a request
     assert equal_copy is not own_key
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**{equal_copy: 1.0})))
+    soft.record_heartbeat(
+        namespace_of(state), build_heartbeat(shards=reported_loads({equal_copy: 1.0}))
+    )
     last_report = soft.loads.last_report("e1")
     assert last_report is not None
     assert last_report.keys[0] is own_key

@@ -50,7 +50,7 @@ from tests.core.builders import (
     retire,
     set_policy,
 )
-from tests.core.controller_world import WALL_MS, ReportedShard, World, settled
+from tests.core.controller_world import WALL_MS, ReportedShard, World
 from tests.core.rules.test_force_new_cluster import claim
 
 RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
@@ -329,27 +329,27 @@ def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
 
 
 def test_a_stored_owner_that_is_running_stops_before_the_claimant_starts():
-    world = settled(World())
+    world = World().run_until_settled()
     key = min(world.namespace.owned("e1"))
     world.apply_command(RECOVER)
-    world.members["e2"].last_held[key] = 9_999
-    world.run(9.0)
-    world.members["e1"].is_cut_off = True  # late in the window, with a freshly renewed lease
+    world.executors["e2"].last_held[key] = 9_999
+    world.run_for(seconds=9.0)
+    world.executors["e1"].is_partitioned = True  # late in the window, with a freshly renewed lease
     # e2 claims the shard with a higher epoch, but must wait for the 10 s lease of e1 to end.
-    took_s = world.run_until(lambda w: w.runs(key) == ["e2"], within_s=12.0)
+    took_s = world.run_until(lambda w: w.executors_running(key) == ["e2"], within_s=12.0)
     assert took_s > 10.0
 
 
 def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
-    world = settled(World())
+    world = World().run_until_settled()
     world.apply_command(RECOVER)
     for _ in range(21):  # just over two leases
         # e2 claims the highest epoch that is plausible at this time, and an implausible one.
         ceiling = epoch_ceiling(WALL_MS + round(world.now * 1000))
-        world.members["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
-        world.run(1.0)
+        world.executors["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
+        world.run_for(seconds=1.0)
     # The window has closed, and the leader raised the epoch counter only once. It did so for a
     # plausible claim: the counter is nowhere near 2**53.
     assert world.namespace.info.window is None
-    assert len(world.sent(c.RaiseEpochFloor)) == 1
+    assert len(world.leader_commands(c.RaiseEpochFloor)) == 1
     assert world.state.next_epoch < ceiling + EPOCH_MARGIN

@@ -18,7 +18,7 @@ from tests.core.builders import (
     namespace_of,
     set_policy,
 )
-from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, report
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, reported_loads
 
 
 def test_a_policy_change_reaches_smoothing_and_budget() -> None:
@@ -53,8 +53,8 @@ def test_soft_state_is_freed_in_slices() -> None:
     state = fleet(executors=1, shards=shards)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    loads = {f"s{number}": 1.0 for number in range(shards)}
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=report(**loads)))
+    loads = {str(number): 1.0 for number in range(shards)}
+    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads(loads)))
     assert len(soft.loads) == shards
     # `free` is a generator that yields after each slice, so that it never blocks for long.
     left_after_slice = [len(soft.loads) for _ in controller.free()]

@@ -25,7 +25,7 @@ from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold
 from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, vacant_count
 from tests.core.builders import AT_MS, NS, ack, applied, close, drain, epoch, fleet, namespace_of
-from tests.core.controller_world import World, quick_policy, settled
+from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.planner.fleets import tune
 
 
@@ -151,26 +151,26 @@ def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off(
 
 
 def test_a_leader_times_the_handoffs_of_a_drain_and_the_vacancies_of_a_failover() -> None:
-    world = settled(World(executors=3, shards=12, policy=quick_policy()))
-    world.run(30.0)  # long enough for the balancer to trust the loads
+    world = World(executors=3, shards=12, policy=fast_balancing_policy()).run_until_settled()
+    world.run_for(seconds=30.0)  # long enough for the balancer to trust the loads
     controller = world.controller
     assert controller is not None
     stats = controller.soft_state(world.namespace, world.now).stats
     # Drain e1. Each handoff is counted, and they take less than 5 s on average.
     drained_shards = len(world.namespace.owned("e1"))
     world.apply_command(drain("e1"))
-    world.run_until(lambda w: w.status("e1") == "drained", within_s=60.0)
-    world.run(2.0)
+    world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=60.0)
+    world.run_for(seconds=2.0)
     assert stats.handoff_ends[HandoffEnd.ARRIVED] >= drained_shards > 0
     assert 0.0 < stats.handoffs.total_s < drained_shards * 5.0
     assert stats.outcomes  # balancing passes were counted too
     # Kill e2, and wait until its shards run elsewhere.
     unowned_s = stats.vacant_shard_s
     lost_shards = len(world.namespace.owned("e2"))
-    world.members["e2"].die(world.now)
+    world.executors["e2"].crash(world.now)
     world.run_until(lambda w: "e2" not in w.namespace.executors, within_s=60.0)
-    settled(world)
-    world.run(1.5)
+    world.run_until_settled()
+    world.run_for(seconds=1.5)
     assert lost_shards > 0
     # An expiry reassigns the shards in the same commit, so at most a second each is counted.
     assert stats.vacant_shard_s - unowned_s <= lost_shards * 1.0

@@ -26,9 +26,9 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.strays import STRAYS_MAX, StrayTracker
 from tests.core.builders import AT_MS, applied, fleet, move, namespace_of
-from tests.core.controller_world import World, quick_policy, settled
+from tests.core.controller_world import World, fast_balancing_policy
 
-NO_BALANCING = quick_policy(
+NO_BALANCING = fast_balancing_policy(
     Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, handoff=HandoffPolicy(release_timeout_s=2.0)),
     mode=BalancerMode.OFF,
 )
@@ -200,60 +200,60 @@ def test_each_stray_is_reported_once_in_bounded_commands() -> None:
 
 def hand_off(world: World, key: str, target: str) -> None:
     world.apply_command(move(key, target))
-    settled(world)
+    world.run_until_settled()
 
 
 def test_a_shard_that_runs_after_its_release_is_reported_once_by_each_leader() -> None:
-    world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
+    world = World(executors=3, shards=6, policy=NO_BALANCING).run_until_settled()
     owner = world.owners["0"] or ""
-    world.members[owner].keeps = {"0"}  # acknowledges the stop, but keeps running it
-    target = next(name for name in world.members if name != owner)
+    world.executors[owner].keeps_running = {"0"}  # acknowledges the stop, but keeps running it
+    target = next(name for name in world.executors if name != owner)
     hand_off(world, "0", target)
-    world.run(4)
+    world.run_for(seconds=4)
     (event,) = [
         event for event in world.namespace.events if event.kind is EventKind.SHARD_DOUBLE_OWNED
     ]
     assert (event.shard, event.executor, event.target) == ("0", owner, target)
     # While the stray persists, the same leader does not report it again.
-    world.run(10)
-    assert len(world.sent(c.NoteStrays)) == 1
+    world.run_for(seconds=10)
+    assert len(world.leader_commands(c.NoteStrays)) == 1
     # A new leader reports it again.
-    world.elect()
-    world.run(6)
-    assert len(world.sent(c.NoteStrays)) == 2
+    world.elect_leader()
+    world.run_for(seconds=6)
+    assert len(world.leader_commands(c.NoteStrays)) == 2
     # Once the executor stops the shard, the stray is gone.
-    world.members[owner].keeps = set()
-    world.run(3)
+    world.executors[owner].keeps_running = set()
+    world.run_for(seconds=3)
     assert world.controller is not None
-    assert find_strays(world.namespace, world.soft, world.now) == []
+    assert find_strays(world.namespace, world.soft_state, world.now) == []
 
 
 def test_a_stop_that_outlasts_its_lease_is_reported() -> None:
-    world = settled(World(executors=3, shards=6, policy=NO_BALANCING))
+    world = World(executors=3, shards=6, policy=NO_BALANCING).run_until_settled()
     owner = world.owners["0"] or ""
-    world.members[owner].hangs_on = {"0"}  # its stop never completes
-    world.apply_command(move("0", next(name for name in world.members if name != owner)))
-    world.run_until(lambda w: bool(w.sent(c.NoteStrays)), within_s=20)
+    world.executors[owner].hangs_stopping = {"0"}  # its stop never completes
+    world.apply_command(move("0", next(name for name in world.executors if name != owner)))
+    world.run_until(lambda w: bool(w.leader_commands(c.NoteStrays)), within_s=20)
     assert world.owners["0"] != owner
-    (command,) = world.sent(c.NoteStrays)
+    (command,) = world.leader_commands(c.NoteStrays)
     assert [(stray.key, stray.executor) for stray in command.strays] == [("0", owner)]
 
 
 def apply_harmless_event(world: World, rng: random.Random) -> None:
     """Apply a random event that must not produce a stray."""
-    member = rng.choice(list(world.members.values()))
+    member = rng.choice(list(world.executors.values()))
     key = rng.choice(sorted(world.namespace.shards))
     match rng.randrange(7):
         case 0:
             member.restart(is_proven_dead=rng.random() < 0.5)
         case 1:
-            member.is_cut_off = not member.is_cut_off
+            member.is_partitioned = not member.is_partitioned
         case 2:
-            world.elect()
+            world.elect_leader()
         case 3 if member.is_alive:
-            member.die(world.now)
+            member.crash(world.now)
         case 4:
-            member.fails_on ^= {key}
+            member.fails_to_start ^= {key}
         case _:
             world.state.apply(move(key, member.name))
 
@@ -264,11 +264,11 @@ def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(first_seed:
         rng = random.Random(seed)
         handoff = HandoffPolicy(warmup=seed % 2 == 0)
         world = World(executors=4, shards=8, policy=replace(NO_BALANCING, handoff=handoff))
-        for member in world.members.values():
+        for member in world.executors.values():
             member.restarts_after_s = rng.choice((0.3, 6.0))
-        world.run(7)
+        world.run_for(seconds=7)
         world.loss_rng = rng if seed % 3 == 0 else None  # some runs also lose commands
         for _ in range(40):
             apply_harmless_event(world, rng)
-            world.run(rng.choice((0.1, 0.3, 1.0, 2.0)))
-        assert world.sent(c.NoteStrays) == [], seed
+            world.run_for(seconds=rng.choice((0.1, 0.3, 1.0, 2.0)))
+        assert world.leader_commands(c.NoteStrays) == [], seed
