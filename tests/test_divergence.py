@@ -28,7 +28,7 @@ from coordinator.core import commands as c
 from coordinator.core.rules import expiry
 from coordinator.leader import divergence
 from coordinator.store.codec import FORMATS, Formats
-from tests.api.nodes import api_client
+from tests.api.client import api_client
 from tests.client.cli_run import run_shardctl
 from tests.store.encoding import encode_entry
 from tests.test_upgrade import ALL_COMMANDS, Fleet, have_same_state

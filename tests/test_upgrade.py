@@ -19,7 +19,8 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.node import Node
 from coordinator.store.codec import FORMAT, Formats, encode_snapshot
 from coordinator.store.store import StateMachine
-from tests.api.nodes import api_client, ready, settings_of
+from tests.api.client import api_client, wait_until_ready
+from tests.api.nodes import cluster_settings
 from tests.clock import StallFreeClock
 from tests.waiting import until
 
@@ -33,7 +34,7 @@ class Fleet:
     """Three nodes whose versions can differ."""
 
     def __init__(self):
-        self.settings = {settings.node.name: settings for settings in settings_of(count=3)}
+        self.settings = {settings.node.name: settings for settings in cluster_settings(count=3)}
         self.nodes = {}
 
     async def start(self, name, formats):
@@ -54,7 +55,7 @@ class Fleet:
     async def is_ready(self, name):
         """Wait until the node reports that it is ready."""
         async with api_client(self.nodes[name]) as caller:
-            await ready(caller)
+            await wait_until_ready(caller)
 
     async def request(self, name, method, path, body=None):
         async with api_client(self.nodes[name]) as caller:

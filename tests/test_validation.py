@@ -32,7 +32,7 @@ from coordinator.runtime.systemd import Notifier
 from coordinator.validation import validate
 from shard_coordinator import Operator, errors
 from shard_coordinator._support import token_file
-from tests.api.nodes import running
+from tests.api.nodes import running_nodes
 from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, scripted_server
 from tests.ports import free_ports
@@ -127,7 +127,7 @@ async def cluster_check(node):
 
 @contextlib.asynccontextmanager
 async def running_leader():
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         await until(lambda: node.leader.is_leading)
         yield node
 
@@ -219,7 +219,7 @@ def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
 @cases(FAULTY)
 async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(corrupt, message, caplog):
     corrupt()
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         assert message in reported_faults(node)
         assert "credentials_unusable" in caplog.text
         restore_good_files()
@@ -242,7 +242,7 @@ async def test_a_refused_reload_keeps_serving_and_shows_in_cluster_check():
 
 
 async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_the_new(caplog):
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         for is_old_trusted in (True, False):
             caplog.clear()
             copy("api.key", "api.pem", "n1.key", "n1.pem")()
@@ -256,7 +256,7 @@ async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_th
 
 async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_new_one_has_expired():
     issue("api", "proxy.example", authority.SERVER, days=1)()
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         issue("api", "proxy.example", authority.SERVER, days=30)()
         # More than a day of validity shows that the 30-day certificate is in use.
         await until(lambda: node.store.stats.api_certificate_left_s() > DAY_S)
@@ -269,7 +269,7 @@ async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_ne
 
 async def test_an_expired_certificate_can_be_replaced_together_with_its_ca():
     issue("api", "localhost", authority.SERVER, days=-1)()
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         copy("api-ca.pem", "api.key", "api.pem")()
         await until(lambda: not reported_faults(node))
 
@@ -278,7 +278,7 @@ async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private
     """A reload refuses it, as clients of the system's CAs would fail. A start accepts it."""
     monkeypatch.setenv("SSL_CERT_FILE", "clients/api-ca.pem")
     edit(CONFIG, 'api_ca = "n1/api-ca.pem"', "")
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         copy("api.key", "api.pem")()
         await until(
             lambda: "the system's CAs trust the certificate in use" in reported_faults(node)
@@ -292,7 +292,7 @@ async def test_refused_files_are_read_again_although_they_look_unchanged(monkeyp
         monkeypatch.setattr(module, "RETRY_REFUSED_S", 0.05)
         monkeypatch.setattr(module, "file_stamp", lambda _: None)
     monkeypatch.setattr(credentials, "stamps", lambda _: None)
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         for name in ("tokens.toml", "api.pem", "n1.pem"):
             write(name, "")()
         node.reload()
@@ -344,7 +344,7 @@ async def test_check_compares_the_settings_with_the_journal_of_a_running_node(ch
 
 async def test_cluster_check_says_why_a_node_gave_no_status():
     issue("api", "localhost", authority.SERVER, days=-1)()
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         # A scripted node "a" responds, and lists the real n1 as its peer.
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
         async with scripted_server(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
@@ -356,7 +356,7 @@ async def test_cluster_check_says_why_a_node_gave_no_status():
 
 
 async def test_cluster_check_names_a_node_whose_tokens_file_differs():
-    async with running(settings()) as (node,):
+    async with running_nodes(settings()) as (node,):
         before = node.store.stats.tokens_id()
         edit(NODE / "tokens.toml", "\nrouter =", "\n# router =")
         await until(lambda: node.store.stats.tokens_id() != before)

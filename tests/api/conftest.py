@@ -7,7 +7,8 @@ import pytest
 import pytest_asyncio
 
 from coordinator.node import Node
-from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.raw_http import count_fast_path
 
 
@@ -20,15 +21,15 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def node() -> AsyncIterator[Node]:
     """A node shared by the tests that do not disturb it. Each test creates its own namespaces."""
-    async with running(*settings_of()) as (only,):
-        yield only
+    async with running_nodes(*cluster_settings()) as (shared_node,):
+        yield shared_node
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def api(node: Node) -> AsyncIterator[ApiClient]:
-    async with api_client(node) as caller:
-        await ready(caller)
-        yield caller
+    async with api_client(node) as client:
+        await wait_until_ready(client)
+        yield client
 
 
 @pytest.fixture

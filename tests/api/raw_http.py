@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.api import FAST_PATH
 from coordinator.node import Node
-from tests.api.nodes import ApiResponse
+from tests.api.responses import ApiResponse
 
 VARYING_HEADERS = {"date", "x-request-id", "x-leader-contact-seconds"}
 

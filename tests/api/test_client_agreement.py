@@ -23,7 +23,7 @@ from coordinator.api.schemas.data_plane import HeartbeatRequest
 from coordinator.core.model.policy import BalancerPolicy, HandoffPolicy, Policy
 from shard_coordinator import calls, protocol, views
 from shard_coordinator.calls import Call
-from tests.api.nodes import route_of
+from tests.api.responses import find_route
 
 SHARD_EPOCH = protocol.EpochRef("a", 1)
 NS = "ns"
@@ -188,7 +188,7 @@ def test_every_request_of_the_client_is_sampled():
 
 
 def route_for(call: Call[Any]) -> Route:
-    route = route_of(call.method, call.path)
+    route = find_route(call.method, call.path)
     assert route is not None, (call.method, call.path)
     return route
 

@@ -1,11 +1,11 @@
 """The values of the Prometheus metrics, scraped from real nodes.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
-`value_of` returns None if a series is absent. `api.owner` looks up a shard and waits until it is
-assigned.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `value_of` returns None if a series is absent. `api.look_up_owner` looks up a shard and
+waits until it is assigned.
 
-`api.join` and `api.heartbeat` simulate executors, and `api.release` acknowledges their pending
-stops. `ns.rpartition("/")[2]` is the namespace's name.
+`api.join` and `api.heartbeat` simulate executors, and `api.acknowledge_releases` acknowledges their
+pending stops. `ns_path.rpartition("/")[2]` is the namespace's name.
 """
 
 import asyncio
@@ -22,7 +22,8 @@ from coordinator.metrics.definitions import PREFIX
 from coordinator.metrics.namespaces import listed_executors
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.metrics.test_alerts import PROMTOOL, promtool
 from tests.waiting import until
 
@@ -54,11 +55,11 @@ class AdvancedClock(SystemClock):
 async def test_executor_load_is_absent_when_unknown(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await api.namespace(lease_ttl_s=60)
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1", "e2", "e3")
-    await api.post(f"{ns}/executors/e3/cordon", {"reason": "it stays empty"})
-    owned = {key: await api.owner(ns, key) for key in "0123"}
+    ns_path = await api.create_namespace(lease_ttl_s=60)
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1", "e2", "e3")
+    await api.post(f"{ns_path}/executors/e3/cordon", {"reason": "it stays empty"})
+    owned = {key: await api.look_up_owner(ns_path, key) for key in "0123"}
     held = {
         key: {"epoch": owner["epoch"], "load": 2.0}
         for key, owner in owned.items()
@@ -66,7 +67,9 @@ async def test_executor_load_is_absent_when_unknown(
     }
     process = {"event_loop_lag_s": 0.125}
     await asyncio.sleep(0.05)  # a mean needs a nonzero interval
-    assert (await api.heartbeat(ns, "e1", sequence=2, shards=held, process=process)).status == 200
+    assert (
+        await api.heartbeat(ns_path, "e1", sequence=2, shards=held, process=process)
+    ).status == 200
     samples = await scrape(api)
 
     # e1 has reported a load of 2 for each of its shards.
@@ -101,12 +104,12 @@ async def test_executor_load_is_absent_when_unknown(
 
 async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
     """Drained executors are excluded, so that a drain does not look like imbalance."""
-    ns = await api.namespace(balancer={"mode": "off"})
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1", "e2", "e3")
+    ns_path = await api.create_namespace(balancer={"mode": "off"})
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1", "e2", "e3")
     held: dict[str, dict[str, Any]] = {}
     for key in "abcd":
-        owner = await api.owner(ns, key)
+        owner = await api.look_up_owner(ns_path, key)
         reported = held.setdefault(owner["executor"], {})
         reported[key] = {"epoch": owner["epoch"], "load": 0.1 * (1 + len(reported))}
     # Drain the executor that got no shard, or e3 if each got some.
@@ -115,15 +118,15 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
     for executor, shards in held.items():
         if executor != drained:
             await asyncio.sleep(0.02)
-            assert (await api.heartbeat(ns, executor, sequence=2, shards=shards)).status == 200
-    await api.post(f"{ns}/executors/{drained}/drain", {"reason": "kernel", "force": True})
+            assert (await api.heartbeat(ns_path, executor, sequence=2, shards=shards)).status == 200
+    await api.post(f"{ns_path}/executors/{drained}/drain", {"reason": "kernel", "force": True})
 
     async def is_drained() -> bool:
-        await api.release(ns, drained)
-        return (await api.get(f"{ns}/executors/{drained}")).body["status"] == "drained"
+        await api.acknowledge_releases(ns_path, drained)
+        return (await api.get(f"{ns_path}/executors/{drained}")).body["status"] == "drained"
 
     await until(is_drained)
-    balance, samples = (await api.get(f"{ns}/balance")).body, await scrape(api)
+    balance, samples = (await api.get(f"{ns_path}/balance")).body, await scrape(api)
     for metric, field in (
         ("fleet_load_max", "hottest"),
         ("fleet_load_mean", "mean"),
@@ -137,14 +140,14 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
 
 async def test_executors_needed_requires_a_high_mark(api: ApiClient):
     """`high_mark` is the highest utilisation that the fleet should be sized for."""
-    marked = await api.namespace("fixed", shards=2, balancer={"high_mark": 0.5})
-    plain = await api.namespace("fixed", shards=2)
-    for ns in (marked, plain):
-        await api.join(ns, "e1")
-        epochs = {key: (await api.owner(ns, key))["epoch"] for key in "01"}
+    marked = await api.create_namespace("fixed", shard_count=2, balancer={"high_mark": 0.5})
+    plain = await api.create_namespace("fixed", shard_count=2)
+    for ns_path in (marked, plain):
+        await api.join(ns_path, "e1")
+        epochs = {key: (await api.look_up_owner(ns_path, key))["epoch"] for key in "01"}
         await asyncio.sleep(0.02)
         shards = {key: {"epoch": epoch, "load": 0.6} for key, epoch in epochs.items()}
-        assert (await api.heartbeat(ns, "e1", sequence=2, shards=shards)).status == 200
+        assert (await api.heartbeat(ns_path, "e1", sequence=2, shards=shards)).status == 200
     samples = await scrape(api)
     # A load of 1.2 on executors of capacity 1 that are to be half full.
     assert value_of(samples, "executors_needed", namespace=marked.rpartition("/")[2]) == 3
@@ -152,7 +155,7 @@ async def test_executors_needed_requires_a_high_mark(api: ApiClient):
 
 
 async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     route = "/v1/namespaces/{namespace}/routing"
 
     async def count_timed_requests() -> float:
@@ -160,9 +163,9 @@ async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
         return value_of(samples, "http_request_seconds_count", route=route) or 0.0
 
     before = await count_timed_requests()
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     assert await count_timed_requests() == before + 1
-    assert (await api.get(f"{ns}/routing?after={cursor}&wait=0.1s")).status == 304
+    assert (await api.get(f"{ns_path}/routing?after={cursor}&wait=0.1s")).status == 304
     assert await count_timed_requests() == before + 1
     samples = await scrape(api)
     buckets = {
@@ -175,7 +178,7 @@ async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
 
 async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: ApiClient):
     before = await scrape(api)
-    await api.namespace()
+    await api.create_namespace()
     after = await scrape(api)
     commits = value_of(after, "raft_commit_seconds_count") - value_of(
         before, "raft_commit_seconds_count"
@@ -194,8 +197,8 @@ async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: A
 
 
 async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
-    ns = await api.namespace("fixed", shards=3)
-    name = ns.rpartition("/")[2]
+    ns_path = await api.create_namespace("fixed", shard_count=3)
+    name = ns_path.rpartition("/")[2]
 
     async def scrape_if_unassigned_for_a_while() -> Samples | None:
         samples = await scrape(api)
@@ -204,9 +207,9 @@ async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
 
     samples = await until(scrape_if_unassigned_for_a_while)
     assert value_of(samples, "shards_unassigned", namespace=name) == 3
-    await api.join(ns, "e1")
+    await api.join(ns_path, "e1")
     for key in "012":
-        await api.owner(ns, key)
+        await api.look_up_owner(ns_path, key)
 
     async def scrape_if_all_assigned() -> Samples | None:
         samples = await scrape(api)
@@ -222,13 +225,13 @@ async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
 
 
 async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
-    ns = await api.namespace("fixed", shards=2)
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1")
-    await api.owner(ns, "0")
-    await api.post(f"{ns}/shards/0/pin", {"executor": "e1", "reason": "r"})
-    await api.post(f"{ns}/hosts/h9/drain", {"reason": "r"})
-    await api.post(f"{ns}/balance/pause", {"reason": "r"})
+    ns_path = await api.create_namespace("fixed", shard_count=2)
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "0")
+    await api.post(f"{ns_path}/shards/0/pin", {"executor": "e1", "reason": "r"})
+    await api.post(f"{ns_path}/hosts/h9/drain", {"reason": "r"})
+    await api.post(f"{ns_path}/balance/pause", {"reason": "r"})
     samples = await scrape(api)
     for metric in ("shards_pinned", "drains", "balance_paused"):
         assert value_of(samples, metric, namespace=name) == 1, metric
@@ -237,8 +240,8 @@ async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
 async def test_namespaces_over_the_limit_are_omitted_and_counted(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await api.namespace()
-    await api.join(ns, "e1", "e2", "e3")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", "e2", "e3")
     total = len(node.store.state.namespaces)
     monkeypatch.setattr("coordinator.metrics.namespaces.NAMESPACES_MAX", 1)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_MAX", 2)
@@ -255,11 +258,11 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
     """Names chosen by clients cannot create unbounded series."""
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_MAX", 5)
     before = len((await api.get("/metrics")).raw.splitlines())
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     for number in range(20):
         long_name = f"e{number}-" + "x" * 50
-        assert (await api.heartbeat(ns, long_name)).status == 200
-        await api.get(f"{ns}/shards/{'k' * 200}{number}/owner?create=false")
+        assert (await api.heartbeat(ns_path, long_name)).status == 200
+        await api.get(f"{ns_path}/shards/{'k' * 200}{number}/owner?create=false")
         await api.get(f"/nowhere/{number}")
     text = (await api.get("/metrics")).raw.decode()
     # One namespace and at most five executors add series. The keys and paths add none.
@@ -270,9 +273,9 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
 
 @promtool
 async def test_promtool_accepts_a_scrape(api: ApiClient):
-    ns = await api.namespace("fixed", shards=2, balancer={"high_mark": 0.5})
-    await api.join(ns, "e1")
-    await api.owner(ns, "0")
+    ns_path = await api.create_namespace("fixed", shard_count=2, balancer={"high_mark": 0.5})
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "0")
     body = (await api.get("/metrics")).raw
     result = await asyncio.to_thread(
         subprocess.run, [PROMTOOL, "check", "metrics"], input=body, capture_output=True, check=False
@@ -283,9 +286,9 @@ async def test_promtool_accepts_a_scrape(api: ApiClient):
 async def test_batched_and_threaded_scrape_has_the_same_series(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await api.namespace("fixed", shards=8, lease_ttl_s=60)
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1", "e2", "e3", "e4", "e5")
+    ns_path = await api.create_namespace("fixed", shard_count=8, lease_ttl_s=60)
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1", "e2", "e3", "e4", "e5")
     samples = await scrape(api)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 2)
     monkeypatch.setattr("coordinator.metrics.collector.INLINE_SAMPLES_MAX", 1)
@@ -303,9 +306,9 @@ async def test_batched_and_threaded_scrape_has_the_same_series(
 async def test_executor_removed_during_a_scrape_has_no_series(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await api.namespace()
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1", "e2")
+    ns_path = await api.create_namespace()
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1", "e2")
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 1)
 
     # Remove e1 from the state in the middle of the scrape, and restore it afterwards.
@@ -329,12 +332,12 @@ async def test_executor_removed_during_a_scrape_has_no_series(
 
 async def test_followers_omit_leader_only_metrics():
     async with (
-        running(*settings_of(3)) as nodes,
+        running_nodes(*cluster_settings(count=3)) as nodes,
         api_client(nodes[0]) as first,
         api_client(nodes[1]) as second,
     ):
-        await ready(first)
-        await ready(second)
+        await wait_until_ready(first)
+        await wait_until_ready(second)
         response = await first.request("PUT", "/v1/namespaces/shared", {"kind": "open"})
         assert response.status == 201
 

@@ -8,12 +8,12 @@ import re
 
 import pytest
 
-from tests.api.nodes import DOCUMENT
+from tests.api.responses import OPENAPI_DOCUMENT
 
-SCHEMAS = DOCUMENT["components"]["schemas"]
+SCHEMAS = OPENAPI_DOCUMENT["components"]["schemas"]
 OPERATIONS = {
     operation["operationId"]: operation
-    for path in DOCUMENT["paths"].values()
+    for path in OPENAPI_DOCUMENT["paths"].values()
     for operation in path.values()
 }
 
@@ -94,7 +94,7 @@ def test_request_fields_have_no_default_keyword():
     ],
 )
 async def test_invalid_enum_value_lists_the_choices(api, method, path, body, choices):
-    response = await api.request(method, await api.namespace() + path, body)
+    response = await api.request(method, await api.create_namespace() + path, body)
     assert response.reason == "invalid"
     assert "'x'" in response.body["detail"]
     assert choices in response.body["detail"]

@@ -7,8 +7,8 @@ the canvas that draws each executor's shards, and `#chart` is the history of uti
 Its namespace is "flights", with executors "executor-1" to "executor-6" and shards "route-000" to
 "route-089". `fleet.get(path)` returns the API's JSON. `text(tab, selector)` reads an element, and
 `table(tab, id)` reads a table as {first cell: {heading: text}}. `screenshot` only saves a picture
-on request, and checks nothing. `Keys` writes a tokens file, and `running` starts nodes in this
-process. `axe` is the source of the accessibility checker axe-core.
+on request, and checks nothing. `write_tokens_file` writes a tokens file, and `running_nodes` starts
+nodes in this process. `axe` is the source of the accessibility checker axe-core.
 """
 
 import asyncio
@@ -22,8 +22,8 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from tests.api.keys import Keys
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import write_tokens_file
 from tests.browser.conftest import Screenshot
 from tests.browser.fleet import (
     LARGE,
@@ -349,10 +349,10 @@ async def test_empty_cluster_shows_how_to_start(
 async def test_token_is_requested_and_never_stored(
     window: OpenPage, tmp_path: Path, screenshot: Screenshot
 ):
-    keys = Keys(tmp_path)
+    keys = write_tokens_file(tmp_path)
     token = keys.add("wall", role="viewer")
-    extra = keys.settings + "\n[namespaces.flights]\nkind = 'open'\n"
-    async with running(*settings_of(extra=extra)) as (node,):
+    extra = keys.settings_toml + "\n[namespaces.flights]\nkind = 'open'\n"
+    async with running_nodes(*cluster_settings(extra_toml=extra)) as (node,):
         tab = await window(node.settings.api_url)
         await tab.page.wait_for_selector("#login[open]")
         await screenshot(tab.page, "login-light")
@@ -376,12 +376,12 @@ async def test_token_is_requested_and_never_stored(
 async def test_namespace_token_sees_the_nodes_but_no_other_namespace(
     window: OpenPage, tmp_path: Path
 ):
-    keys = Keys(tmp_path)
+    keys = write_tokens_file(tmp_path)
     token = keys.add("team", role="viewer", namespaces=["flights"])
-    extra = keys.settings + "".join(
+    extra = keys.settings_toml + "".join(
         f"\n[namespaces.{name}]\nkind = 'open'\n" for name in ("flights", "other")
     )
-    async with running(*settings_of(extra=extra)) as (node,):
+    async with running_nodes(*cluster_settings(extra_toml=extra)) as (node,):
         tab = await window(node.settings.api_url)
         await tab.page.wait_for_selector("#login[open]")
         await tab.page.fill("#token", token)

@@ -3,10 +3,10 @@
 The page asks every node for its health. The faults here are a tokens file that cannot be reloaded,
 tokens that differ between nodes, and replicas whose state has diverged.
 
-`running(*settings_of(3))` runs nodes n1 to n3 in this process, and `window(url)` opens a browser
-tab. `Keys` writes a tokens file, which nodes reload when it changes; `shared["wall"]` is the secret
-of the token named "wall". A node is *outvoted* if a majority has another state. Requests without an
-accepted token log a 401 in the console, which the tests allow.
+`running_nodes(*cluster_settings(count=3))` runs nodes n1 to n3 in this process, and `window(url)`
+opens a browser tab. `write_tokens_file` writes a tokens file, which nodes reload when it changes;
+`shared["wall"]` is the secret of the token named "wall". A node is *outvoted* if a majority has
+another state. Requests without an accepted token log a 401 in the console, which the tests allow.
 """
 
 import asyncio
@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from coordinator.core.rules import expiry
 from coordinator.leader import divergence
-from tests.api.keys import Keys
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import write_tokens_file
 from tests.browser.conftest import Screenshot, Window
 from tests.browser.page import MARKS, OpenPage, overflowing, table, text
 from tests.test_divergence import Cluster
@@ -41,13 +41,13 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
     window: OpenPage, tmp_path: Path, screenshot: Screenshot
 ):
     # n1 and n2 share a tokens file with the token "wall". n3 has its own copy.
-    shared = Keys(tmp_path, wall={"role": "viewer"})
+    shared = write_tokens_file(tmp_path, wall={"role": "viewer"})
     n3_tokens = tmp_path / "n3.toml"
     n3_tokens.write_text(shared.path.read_text())
     n3_tokens.chmod(0o600)
-    *others, third = settings_of(3, shared.settings)
+    *others, third = cluster_settings(count=3, extra_toml=shared.settings_toml)
     third = replace(third, security=replace(third.security, tokens_file=str(n3_tokens)))
-    async with running(*others, third) as nodes:
+    async with running_nodes(*others, third) as nodes:
         await until(lambda: all(node.consensus.status().leader for node in nodes), 60.0)
         tab = await window(others[0].api_url, width=390)
         await tab.page.fill("#token", shared["wall"])
@@ -100,7 +100,7 @@ async def test_divergence_is_shown(
 
 
 async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: OpenPage):
-    async with running(*settings_of(3)) as nodes:
+    async with running_nodes(*cluster_settings(count=3)) as nodes:
         # The nodes advertise 127.0.0.1. A page opened as localhost cannot ask the other nodes, and
         # names the URL to use instead.
         tab = await window(nodes[0].settings.api_url.replace("127.0.0.1", "localhost"))

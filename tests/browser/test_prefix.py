@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from shard_coordinator import Operator
-from tests.api.keys import Keys
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import write_tokens_file
 from tests.browser.page import MARKS, OpenPage, text
 from tests.ports import free_port
 from tests.system.test_proxies import make_certificate, proxy_arguments
@@ -32,10 +32,10 @@ def _is_listening(port: int) -> bool:
 
 @pytest.mark.skipif(not NGINX, reason="nginx is not installed")
 async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: Path):
-    ca, keys = make_certificate(tmp_path), Keys(tmp_path, admin={"role": "operator"})
-    settings = settings_of(
-        3,
-        f'trusted_proxies = ["127.0.0.1"]\n{keys.settings}api_ca = "{ca}"\n'
+    ca, keys = make_certificate(tmp_path), write_tokens_file(tmp_path, admin={"role": "operator"})
+    settings = cluster_settings(
+        count=3,
+        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{keys.settings_toml}api_ca = "{ca}"\n'
         f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"\n'
         "[namespaces.jobs]\nkind = 'open'\n",
     )
@@ -44,7 +44,7 @@ async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: 
     url = f"https://{address}/shards"
     tab = await window("about:blank", ignore_https_errors=True)
 
-    async with running(*settings) as nodes:
+    async with running_nodes(*settings) as nodes:
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), 60.0)
         arguments = proxy_arguments("nginx", tmp_path, address, settings)
         with subprocess.Popen([NGINX, *arguments]) as nginx:  # noqa: ASYNC220 - returns at once

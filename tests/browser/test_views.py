@@ -4,10 +4,11 @@ The tests cover labels, utilisation bars, colours, sorting, narrow screens and r
 `#map` is the canvas with one column per executor. `LOADS` gives each executor's shards and their
 loads; with a capacity of 2, the utilisation of `e1` is 0.7 / 2 = 0.35.
 
-`create_with_loads` creates a namespace with each shard pinned to its executor, and returns its API
-path. `window(url)` opens a browser tab, `table(tab, id)` reads a table as {first cell: {heading:
-text}}, and `overflowing(tab)` lists the elements that are wider than their box. `axe` is the source
-of an accessibility checker. `high_mark` is the policy's highest acceptable utilisation.
+`create_namespace_with_loads` creates a namespace with each shard pinned to its executor, and
+returns its API path. `window(url)` opens a browser tab, `table(tab, id)` reads a table as {first
+cell: {heading: text}}, and `overflowing(tab)` lists the elements that are wider than their box.
+`axe` is the source of an accessibility checker. `high_mark` is the policy's highest acceptable
+utilisation.
 """
 
 from collections.abc import AsyncIterator
@@ -16,8 +17,9 @@ import pytest
 import pytest_asyncio
 
 from shard_coordinator import Operator
-from tests.api.admin.test_charts import create_with_loads
-from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.loads import create_namespace_with_loads
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.browser.conftest import Screenshot, Window
 from tests.browser.page import (
     MARKS,
@@ -46,18 +48,18 @@ LOADS = {
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def api() -> AsyncIterator[ApiClient]:
-    async with running(*settings_of()) as (node,), api_client(node) as caller:
-        await ready(caller)
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
+        await wait_until_ready(caller)
         yield caller
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def url(api: ApiClient) -> str:
     """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
-    name = (await create_with_loads(api, LOADS, capacity=2.0)).rpartition("/")[2]
-    async with Operator(api.base) as operator:
+    name = (await create_namespace_with_loads(api, LOADS, capacity=2.0)).rpartition("/")[2]
+    async with Operator(api.base_url) as operator:
         await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
-    return f"{api.base}/#ns={name}"
+    return f"{api.base_url}/#ns={name}"
 
 
 async def open_dashboard(window: OpenPage, url: str, **options) -> Window:
@@ -117,8 +119,10 @@ async def test_bars_are_scaled_to_capacity(
     `warnings` counts the bars that are marked for exceeding `high_mark` or the capacity.
     """
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
-    name = (await create_with_loads(api, shards, capacity, high_mark=high_mark)).rpartition("/")[2]
-    tab = await open_dashboard(window, f"{api.base}/#ns={name}")
+    name = (
+        await create_namespace_with_loads(api, shards, capacity, high_mark=high_mark)
+    ).rpartition("/")[2]
+    tab = await open_dashboard(window, f"{api.base_url}/#ns={name}")
     assert await bar_widths(tab) == widths
     assert await tab.page.locator("#executors .meter.bad").count() == warnings
 
@@ -249,7 +253,7 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
 ):
     tab = await open_dashboard(window, url)
     name = url.rpartition("=")[2]
-    async with Operator(api.base) as operator:
+    async with Operator(api.base_url) as operator:
         await operator.pause_balance(name, reason=f"{HEBREW}: 3 - 4")
     await tab.page.wait_for_selector("#tile-balancer-more:has-text('3 - 4')")
     await tab.page.focus("#map")

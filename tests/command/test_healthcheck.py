@@ -3,9 +3,9 @@
 `is_alive(settings)` requests `/livez` from the local node that the settings describe. It blocks, so
 the tests call it in a thread while the node runs on their event loop.
 
-`settings_of()` returns a list with the settings of one node on free loopback ports, and `running`
-runs that node. `tls_nodes(folder)` does the same for a node that uses the certificates and the
-tokens file in that folder.
+`cluster_settings()` returns a list with the settings of one node on free loopback ports, and
+`running_nodes` runs that node. `tls_cluster_settings(folder)` does the same for a node that uses
+the certificates and the tokens file in that folder.
 """
 
 import asyncio
@@ -18,15 +18,15 @@ import pytest
 
 from coordinator.command.healthcheck import is_alive
 from coordinator.config.settings import Settings, parse_settings
-from tests.api.auth.test_tls import tls_nodes
-from tests.api.keys import Keys
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tls import tls_cluster_settings
+from tests.api.tokens_file import write_tokens_file
 from tests.rig.nodes import make_certificates
 
 
 async def test_a_running_node_passes_and_a_stopped_one_fails() -> None:
-    (settings,) = settings_of()
-    async with running(settings):
+    (settings,) = cluster_settings()
+    async with running_nodes(settings):
         assert await asyncio.to_thread(is_alive, settings)
     assert not await asyncio.to_thread(is_alive, settings)
 
@@ -34,9 +34,9 @@ async def test_a_running_node_passes_and_a_stopped_one_fails() -> None:
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_the_check_works_with_tokens_and_tls(tmp_path: Path) -> None:
     make_certificates(tmp_path, "localhost")
-    Keys(tmp_path)  # writes the tokens file
-    (settings,) = tls_nodes(tmp_path)
-    async with running(settings):
+    write_tokens_file(tmp_path)
+    (settings,) = tls_cluster_settings(tmp_path)
+    async with running_nodes(settings):
         assert await asyncio.to_thread(is_alive, settings)
 
 
@@ -57,7 +57,7 @@ def test_an_unresponsive_port_fails(unresponsive_port: Settings) -> None:
 
 
 async def test_a_wildcard_address_is_checked_on_loopback() -> None:
-    (settings,) = settings_of()
+    (settings,) = cluster_settings()
     port = settings.api_address[1]
     wildcard = parse_settings(
         f"""
@@ -72,5 +72,5 @@ async def test_a_wildcard_address_is_checked_on_loopback() -> None:
         """,
         {},
     )
-    async with running(settings):
+    async with running_nodes(settings):
         assert await asyncio.to_thread(is_alive, wildcard)

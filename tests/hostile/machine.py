@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from coordinator.core.model.types import EPOCH_MAX
-from tests.api.nodes import ApiResponse
+from tests.api.responses import ApiResponse
 from tests.hostile.model import ExecutorProcess, Model, Table
 from tests.hostile.world import NODES, World
 

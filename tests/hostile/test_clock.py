@@ -3,14 +3,15 @@
 One real node runs with such a clock. Epochs and event IDs must still increase, and heartbeats,
 operator actions and queries must still succeed.
 
-`api` is an HTTP client of that node. `api.namespace()` creates an open namespace and returns its
-path, `api.join` sends an executor's first heartbeat, and `api.owner` looks up a shard, which
-creates and assigns it. `api.release` acknowledges the stops that were asked of an executor.
+`api` is an HTTP client of that node. `api.create_namespace()` creates an open namespace and returns
+its path, `api.join` sends an executor's first heartbeat, and `api.look_up_owner` looks up a shard,
+which creates and assigns it. `api.acknowledge_releases` acknowledges the stops that were asked of
+an executor.
 """
 
-from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.nodes import _RUNNING, api_client, ready, settings_of
+from tests.api.client import api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 
 HOUR_MS = 3_600_000
 
@@ -27,32 +28,27 @@ class BackwardClock(SystemClock):
 
 
 async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries():
-    (settings,) = settings_of()
-    node = Node(settings, clock=BackwardClock())
-    await node.start()
-    _RUNNING.append(node)  # `api.namespace()` finds the node here to close its claim window
-    try:
-        async with api_client(node) as api:
-            await ready(api)
-            ns = await api.namespace()
-            await api.join(ns, "e1")
-            await api.join(ns, "e2")
-            epochs = [(await api.owner(ns, key))["epoch"] for key in "abcd"]
-            assert epochs == sorted(set(epochs))  # strictly increasing
-            for sequence in range(2, 6):
-                assert (await api.heartbeat(ns, "e1", sequence)).status == 200
-            for verb in ("drain", "undrain", "cordon", "uncordon"):
-                response = await api.post(f"{ns}/executors/e1/{verb}", {"reason": "odd"})
-                assert response.status in {200, 202}, response.raw
-            await api.release(ns, "e1")
-            for path in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):
-                assert (await api.get(ns + path)).status == 200, path
-            ids = [event["id"] for event in (await api.get(f"{ns}/events")).body["events"]]
-            assert ids == sorted(ids)
-            # The operator actions may have moved shards, but no epoch is below the first one.
-            for key in "abcd":
-                assert (await api.owner(ns, key))["epoch"] >= epochs[0]
-            assert (await api.get("/metrics")).status == 200
-    finally:
-        _RUNNING.remove(node)
-        await node.stop()
+    async with (
+        running_nodes(*cluster_settings(), clock=BackwardClock()) as (node,),
+        api_client(node) as api,
+    ):
+        await wait_until_ready(api)
+        ns_path = await api.create_namespace()
+        await api.join(ns_path, "e1")
+        await api.join(ns_path, "e2")
+        epochs = [(await api.look_up_owner(ns_path, key))["epoch"] for key in "abcd"]
+        assert epochs == sorted(set(epochs))  # strictly increasing
+        for sequence in range(2, 6):
+            assert (await api.heartbeat(ns_path, "e1", sequence)).status == 200
+        for verb in ("drain", "undrain", "cordon", "uncordon"):
+            response = await api.post(f"{ns_path}/executors/e1/{verb}", {"reason": "odd"})
+            assert response.status in {200, 202}, response.raw
+        await api.acknowledge_releases(ns_path, "e1")
+        for path in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):
+            assert (await api.get(ns_path + path)).status == 200, path
+        ids = [event["id"] for event in (await api.get(f"{ns_path}/events")).body["events"]]
+        assert ids == sorted(ids)
+        # The operator actions may have moved shards, but no epoch is below the first one.
+        for key in "abcd":
+            assert (await api.look_up_owner(ns_path, key))["epoch"] >= epochs[0]
+        assert (await api.get("/metrics")).status == 200

@@ -12,7 +12,9 @@ import time
 from collections.abc import Coroutine, Mapping
 from typing import Any, Self, TypeVar
 
-from tests.api.nodes import ApiClient, ApiResponse, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.responses import ApiResponse
 from tests.windows import close_window
 
 T = TypeVar("T")
@@ -52,11 +54,13 @@ class World:
         self._loop.close()
 
     async def _start(self) -> None:
-        self._nodes = await self._context.enter_async_context(running(*settings_of(NODES)))
+        self._nodes = await self._context.enter_async_context(
+            running_nodes(*cluster_settings(NODES))
+        )
         for node in self._nodes:
             self._callers.append(await self._context.enter_async_context(api_client(node)))
         for caller in self._callers:
-            await ready(caller)
+            await wait_until_ready(caller)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(REQUEST_TIMEOUT_S)

@@ -14,7 +14,7 @@ from coordinator.core.commands import CreateNamespace, DeclareShards, Reason
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.leader.declarations import KEYS_MAX, Declarations
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.waiting import until
 
 SHARDS_MAX = KEYS_MAX + 10
@@ -22,7 +22,7 @@ SHARDS_MAX = KEYS_MAX + 10
 
 @pytest.fixture
 async def store():
-    async with running(*settings_of()) as (node,):
+    async with running_nodes(*cluster_settings()) as (node,):
         store = node.app[APP_CONTEXT].store
         await until(lambda: store.state.cluster_id)
         policy = Policy(max_shards=SHARDS_MAX)

@@ -28,7 +28,7 @@ from coordinator.logs.rate_limit import (
     LimitedLogger,
     LogRateLimiter,
 )
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.waiting import until
 
 OWN_LOGGER = "coordinator.leader"
@@ -309,7 +309,7 @@ async def test_a_leaders_decisions_have_no_request_id(caplog: pytest.LogCaptureF
     caplog.set_level(logging.INFO, "coordinator.leader")
     in_request = REQUEST_ID.set("r-of-long-ago")
     try:
-        async with running(*settings_of(extra=NAMESPACE_SETTINGS)):
+        async with running_nodes(*cluster_settings(extra_toml=NAMESPACE_SETTINGS)):
             await until(lambda: any("decided" in record.getMessage() for record in caplog.records))
     finally:
         REQUEST_ID.reset(in_request)

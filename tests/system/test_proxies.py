@@ -26,8 +26,8 @@ import pytest
 from coordinator.api.dispatch.pipeline import Pipeline
 from coordinator.api.server.throttle import STRIKES_MAX
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
-from tests.api.keys import Keys
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import write_tokens_file
 from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 from tests.waiting import until
@@ -82,17 +82,17 @@ async def site(request, tmp_path, monkeypatch):
     program = shutil.which(request.param, path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
         pytest.skip(f"{request.param} is not installed")
-    ca, keys = make_certificate(tmp_path), Keys(tmp_path, admin={"role": "operator"})
-    settings = settings_of(
+    ca, tokens = make_certificate(tmp_path), write_tokens_file(tmp_path, admin={"role": "operator"})
+    settings = cluster_settings(
         count=3,
-        extra=f'trusted_proxies = ["127.0.0.1"]\n{keys.settings}api_ca = "{ca}"\n'
+        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{tokens.settings_toml}api_ca = "{ca}"\n'
         f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"',
     )
     address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca)
     url = f"https://{address}/shards"
     monkeypatch.setenv("SHARDCTL_ENDPOINTS", url)
     monkeypatch.setenv("SHARDCTL_CA_FILE", ca)
-    monkeypatch.setenv("SHARDCTL_TOKEN", keys["admin"])
+    monkeypatch.setenv("SHARDCTL_TOKEN", tokens["admin"])
     monkeypatch.delenv("SHARDCTL_TOKEN_FILE", raising=False)
 
     def browser(source="127.0.0.1"):
@@ -105,7 +105,7 @@ async def site(request, tmp_path, monkeypatch):
             async with browser() as session, session.get(f"{url}/readyz") as response:
                 return response.ok
 
-    async with running(*settings) as nodes:
+    async with running_nodes(*settings) as nodes:
         await until(lambda: all(node.store.state.cluster_id for node in nodes))
         arguments = proxy_arguments(request.param, tmp_path, address, settings)
         with subprocess.Popen([program, *arguments]) as process:  # noqa: ASYNC220 - returns at once

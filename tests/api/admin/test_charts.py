@@ -2,12 +2,12 @@
 
 `balance/placement` returns one column per executor. A column lists its heaviest shards as cells of
 `[key, load, hold]`, and sums up the others in `rest` and `rest_load`. `balance/series` returns
-utilisation over time. `create_uneven_fleet` gives e1 six shards, k0 to k5, and e2 and e3 one each;
-every shard has a load of 1.
+utilisation over time. `create_uneven_namespace` gives e1 six shards, k0 to k5, and e2 and e3 one
+each; every shard has a load of 1.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
-namespace. `api.join`, `api.heartbeat` and `api.release` (which acknowledges pending stops)
-simulate executors.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `api.join`, `api.heartbeat` and `api.acknowledge_releases` (which acknowledges pending
+stops) simulate executors.
 
 Other fields of the placement:
 - A cell's `hold` says why balancing may not move that shard. It is empty if the shard may move.
@@ -31,8 +31,8 @@ from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.node import Node
 from coordinator.runtime.clock import Clock
-from tests.api.admin.test_plans import create_uneven_fleet, report_loads
-from tests.api.nodes import ApiClient
+from tests.api.client import ApiClient
+from tests.api.loads import create_namespace_with_loads, create_uneven_namespace, report_unit_loads
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -57,43 +57,17 @@ FIELDS_ALSO_IN_BALANCE_STATUS = (
 )
 
 
-async def get_placement(api: ApiClient, ns: str) -> dict[str, Any]:
-    response = await api.get(f"{ns}/balance/placement")
+async def get_placement(api: ApiClient, ns_path: str) -> dict[str, Any]:
+    response = await api.get(f"{ns_path}/balance/placement")
     assert response.status == 200, response.raw
     assert "X-Revision" in response.headers
     placement: dict[str, Any] = response.body
     return placement
 
 
-async def create_with_loads(
-    api: ApiClient,
-    loads: dict[str, dict[str, float]],
-    capacity: float | None = None,
-    **balancer: Any,
-) -> str:
-    """Create a namespace with the given shards and loads pinned to each executor."""
-    ns = await api.namespace(lease_ttl_s=300, balancer={"mode": "off", **balancer})
-    fields = {} if capacity is None else {"capacity": capacity}
-    await api.join(ns, *loads, **fields)
-    rows = [{"key": key, "pin": executor} for executor, keys in loads.items() for key in keys]
-    assert (await api.post(f"{ns}/import", {"shards": rows})).status == 200
-
-    async def assigned() -> Any:
-        shards = (await api.get(f"{ns}/shards")).body["shards"]
-        return all(shard["executor"] for shard in shards) and shards
-
-    epochs = {shard["key"]: shard["epoch"] for shard in await until(assigned)}
-    for executor, keys in loads.items():
-        shards = {key: {"epoch": epochs[key], "load": load} for key, load in keys.items()}
-        assert (
-            await api.heartbeat(ns, executor, sequence=2, shards=shards, **fields)
-        ).status == 200
-    return ns
-
-
 async def test_placement_agrees_with_balance_status(api: ApiClient):
-    ns = await create_uneven_fleet(api, high_mark=5.0)
-    result, balance = await get_placement(api, ns), (await api.get(f"{ns}/balance")).body
+    ns_path = await create_uneven_namespace(api, high_mark=5.0)
+    result, balance = await get_placement(api, ns_path), (await api.get(f"{ns_path}/balance")).body
     assert {name: result[name] for name in FIELDS_ALSO_IN_BALANCE_STATUS} == {
         name: balance[name] for name in FIELDS_ALSO_IN_BALANCE_STATUS
     }
@@ -116,16 +90,16 @@ async def test_placement_agrees_with_balance_status(api: ApiClient):
 
 
 async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
-    ns = await create_uneven_fleet(api)
+    ns_path = await create_uneven_namespace(api)
 
     # k0 is pinned, k1 is moved and k2 is parked. The move of k3 stays unacknowledged.
-    await api.post(f"{ns}/shards/k0/pin", {"executor": "e1"})
-    await api.post(f"{ns}/shards/k1/move", {"to": "e2"})
-    await api.post(f"{ns}/shards/k2/drain")
-    await api.release(ns, "e1")
-    await api.post(f"{ns}/shards/k3/move", {"to": "e3"})
-    await api.post(f"{ns}/executors/e3/cordon")
-    result = await until(lambda: get_if_moving(api, ns))
+    await api.post(f"{ns_path}/shards/k0/pin", {"executor": "e1"})
+    await api.post(f"{ns_path}/shards/k1/move", {"to": "e2"})
+    await api.post(f"{ns_path}/shards/k2/drain")
+    await api.acknowledge_releases(ns_path, "e1")
+    await api.post(f"{ns_path}/shards/k3/move", {"to": "e3"})
+    await api.post(f"{ns_path}/executors/e3/cordon")
+    result = await until(lambda: get_if_moving(api, ns_path))
     columns = {item["executor"]: item for item in result["executors"]}
     holds = {key: hold for item in result["executors"] for key, _, hold in item["cells"]}
     assert (holds["k0"], holds["k3"], holds["k4"]) == ("pinned", "in_flight", "")
@@ -136,9 +110,9 @@ async def test_cells_show_holds_and_handoff_targets(api: ApiClient):
     assert (columns["e3"]["status"], columns["e3"]["may_receive"]) == ("cordoned", False)
 
 
-async def get_if_moving(api: ApiClient, ns: str) -> dict[str, Any] | None:
+async def get_if_moving(api: ApiClient, ns_path: str) -> dict[str, Any] | None:
     """Return the placement once one shard is in a handoff and one is parked."""
-    result = await get_placement(api, ns)
+    result = await get_placement(api, ns_path)
     return result if result["in_flight"] == result["parked"] == 1 else None
 
 
@@ -146,8 +120,8 @@ async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(charts, "CELLS_MAX", 6)  # two cells for each of the three executors
-    ns = await create_uneven_fleet(api)
-    columns = {item["executor"]: item for item in (await get_placement(api, ns))["executors"]}
+    ns_path = await create_uneven_namespace(api)
+    columns = {item["executor"]: item for item in (await get_placement(api, ns_path))["executors"]}
     crowded = columns["e1"]
     assert [key for key, _, _ in crowded["cells"]] == ["k0", "k1"]
     # The other four of e1's six shards are only counted and summed.
@@ -164,30 +138,31 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
     # Each shard is named after its load. With one or two cells per executor, the column of e2
     # omits k7, which must still be listed among the four heaviest shards.
     loads = {"e1": [1, 2, 3, 4, 6], "e2": [5, 7, 8, 9], "e3": [0.5]}
-    ns = await create_with_loads(
+    ns_path = await create_namespace_with_loads(
         api, {name: {f"k{n}": n for n in keys} for name, keys in loads.items()}
     )
-    assert (await get_placement(api, ns))["heaviest"] == [
+    assert (await get_placement(api, ns_path))["heaviest"] == [
         {"key": f"k{load}", "executor": executor, "load": load, "hold": "pinned"}
         for executor, load in (("e2", 9), ("e2", 8), ("e2", 7), ("e1", 6))
     ]
 
 
 async def test_a_saturated_executor_is_marked(api: ApiClient):
-    ns = await create_uneven_fleet(api)
+    ns_path = await create_uneven_namespace(api)
     # Lasting event loop lag marks an executor as saturated: it has more work than it can do.
-    # `create_uneven_fleet` has already sent heartbeats 1 and 2.
+    # `create_uneven_namespace` has already sent heartbeats 1 and 2.
     for sequence in (3, 4, 5):
-        await report_loads(api, ns, "e1", sequence, event_loop_lag_s=0.5)
+        await report_unit_loads(api, ns_path, "e1", sequence, event_loop_lag_s=0.5)
     result = {
-        item["executor"]: item["saturated"] for item in (await get_placement(api, ns))["executors"]
+        item["executor"]: item["saturated"]
+        for item in (await get_placement(api, ns_path))["executors"]
     }
     assert result == {"e1": True, "e2": False, "e3": False}
 
 
 async def test_placement_of_an_empty_namespace(api: ApiClient):
-    ns = await api.namespace()
-    result = await get_placement(api, ns)
+    ns_path = await api.create_namespace()
+    result = await get_placement(api, ns_path)
     assert (result["executors"], result["hottest"], result["skipped"]) == ([], 0.0, "no_executors")
     assert (await api.get("/v1/namespaces/nobody/balance/placement")).reason == (
         "namespace_not_found"
@@ -195,14 +170,14 @@ async def test_placement_of_an_empty_namespace(api: ApiClient):
 
 
 async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: Node):
-    ns = await create_uneven_fleet(api)
-    state = node.store.state.namespaces[ns.rpartition("/")[2]]
+    ns_path = await create_uneven_namespace(api)
+    state = node.store.state.namespaces[ns_path.rpartition("/")[2]]
     # One old point in the replicated checkpoint. The leader adds points for the present.
     old_point = BalancePoint(
         at_ms=1_000, hottest=3.0, mean=2.0, coldest=1.0, spread=0.5, executors=4
     )
     state.saved_loads = SavedLoads(past=(old_point,))
-    response = await until(lambda: get_if_two_points(api, ns))
+    response = await until(lambda: get_if_two_points(api, ns_path))
     first, last = response["points"][0], response["points"][-1]
     assert first == {
         "at": "1970-01-01T00:00:01.000Z",
@@ -214,24 +189,24 @@ async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: N
         "static_hash": None,
         "executors": 4,
     }
-    balance = (await api.get(f"{ns}/balance")).body
+    balance = (await api.get(f"{ns_path}/balance")).body
     assert (last["hottest"], last["mean"]) == (balance["hottest"], balance["mean"])
     # `since` excludes the point at that time and all earlier ones.
-    later = (await api.get(f"{ns}/balance/series?since={last['at']}")).body["points"]
+    later = (await api.get(f"{ns_path}/balance/series?since={last['at']}")).body["points"]
     assert all(item["at"] > last["at"] for item in later)
-    since = (await api.get(f"{ns}/balance/series?since={first['at']}")).body["points"]
+    since = (await api.get(f"{ns_path}/balance/series?since={first['at']}")).body["points"]
     assert since[0] != first
 
 
-async def get_if_two_points(api: ApiClient, ns: str) -> dict[str, Any] | None:
-    response: dict[str, Any] = (await api.get(f"{ns}/balance/series")).body
+async def get_if_two_points(api: ApiClient, ns_path: str) -> dict[str, Any] | None:
+    response: dict[str, Any] = (await api.get(f"{ns_path}/balance/series")).body
     return response if len(response["points"]) >= 2 else None
 
 
 @pytest.mark.parametrize("since", ["", "now", "12", "2026-13-01T00:00:00Z", "9" * 50])
 async def test_invalid_time_is_rejected(api: ApiClient, since: str):
-    ns = await api.namespace()
-    assert (await api.get(f"{ns}/balance/series?since={since}")).reason == "invalid"
+    ns_path = await api.create_namespace()
+    assert (await api.get(f"{ns_path}/balance/series?since={since}")).reason == "invalid"
 
 
 class ManualClock(Clock):

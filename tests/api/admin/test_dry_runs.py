@@ -3,10 +3,10 @@
 A preview's `room` describes the executors that would remain: their mean and highest utilisation
 before and after the action. A drain needs `force` if the mean would exceed `room.mark`, which is
 the policy's `high_mark`, or 1.0 if only capacities are known. `api` is a client of a real node that
-the tests share, and `ns` is the URL path of a new namespace.
+the tests share, and `ns_path` is the URL path of a new namespace.
 
-`create_with_loads` takes `{executor: {shard key: load}}`. Its executors have sent heartbeats 1 to
-3, so a test continues with sequence 4.
+`create_namespace_with_loads` takes `{executor: {shard key: load}}`. Its executors have sent
+heartbeats 1 to 3, so a test continues with sequence 4.
 
 `high_mark` is the highest acceptable utilisation, and *headroom* is the room left below the
 mark. In a preview, `shards` and `moved_load` are the number and the load of the shards that
@@ -17,32 +17,32 @@ from typing import Any
 
 import pytest
 
-from tests.api.nodes import ApiClient
+from tests.api.client import ApiClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def create_with_loads(
+async def create_namespace_with_loads(
     api: ApiClient, loads: dict[str, dict[str, float]], **policy: Any
 ) -> str:
     """Create executors of capacity 1 on hosts h1, h2, ... that report the given shard loads."""
-    ns = await api.namespace(balancer={"mode": "off", **policy}, lease_ttl_s=60)
+    ns_path = await api.create_namespace(balancer={"mode": "off", **policy}, lease_ttl_s=60)
     for number, (executor, shards) in enumerate(loads.items(), start=1):
-        await api.join(ns, executor, host=f"h{number}")
+        await api.join(ns_path, executor, host=f"h{number}")
         for key in shards:
-            await api.post(f"{ns}/shards", {"keys": [key]})
-            await api.post(f"{ns}/shards/{key}/move", {"to": executor})
+            await api.post(f"{ns_path}/shards", {"keys": [key]})
+            await api.post(f"{ns_path}/shards/{key}/move", {"to": executor})
     for sequence in (2, 3):
         for number, (executor, shards) in enumerate(loads.items(), start=1):
             reported_shards = {
-                key: {"epoch": (await api.owner(ns, key))["epoch"], "load": load}
+                key: {"epoch": (await api.look_up_owner(ns_path, key))["epoch"], "load": load}
                 for key, load in shards.items()
             }
             response = await api.heartbeat(
-                ns, executor, sequence, host=f"h{number}", shards=reported_shards, capacity=1.0
+                ns_path, executor, sequence, host=f"h{number}", shards=reported_shards, capacity=1.0
             )
             assert response.status == 200, response.raw
-    return ns
+    return ns_path
 
 
 # The total is 0.9: a mean of 0.3 on three executors, and of 0.45 once e1 (on host h1) is drained.
@@ -50,8 +50,8 @@ LOADS = {"e1": {"a": 0.3, "b": 0.1}, "e2": {"c": 0.2}, "e3": {"d": 0.3}}
 
 
 async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: ApiClient):
-    ns = await create_with_loads(api, LOADS)
-    preview = (await api.post(f"{ns}/hosts/h1/drain?dry_run=true")).body
+    ns_path = await create_namespace_with_loads(api, LOADS)
+    preview = (await api.post(f"{ns_path}/hosts/h1/drain?dry_run=true")).body
     room = preview["room"]
     # The two shards of e1 would move to the two remaining executors, each of capacity 1.
     assert (preview["shards"], room["executors"], room["capacity"]) == (2, 2, 2.0)
@@ -63,34 +63,34 @@ async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: 
     assert room["hottest_after"] == pytest.approx(0.5)
     assert (room["hottest_executor"], room["mark"], room["pinned"]) == ("e2", 1.0, 0)
     assert preview["would"] == ("drain host h1")
-    assert (await api.get(f"{ns}/drains")).body["drains"] == []
+    assert (await api.get(f"{ns_path}/drains")).body["drains"] == []
 
 
 async def test_overloading_drain_requires_force(api: ApiClient):
-    ns = await create_with_loads(api, LOADS, high_mark=0.4)
+    ns_path = await create_namespace_with_loads(api, LOADS, high_mark=0.4)
     for path in ("executors/e1/drain", "hosts/h1/drain", "executors/e1/drain?dry_run=true"):
-        response = await api.post(f"{ns}/{path}", {"reason": "kernel"})
+        response = await api.post(f"{ns_path}/{path}", {"reason": "kernel"})
         assert (response.status, response.reason) == (409, "would_overload")
         assert response.body["detail"] == (
             "its 2 shards would bring the 2 remaining executors from 30% to 45% of their"
             " capacity, above 40%"
         )
-    assert (await api.get(f"{ns}/drains")).body["drains"] == []
-    assert (await api.get(f"{ns}/executors/e1")).body["status"] == "active"
-    forced = await api.post(f"{ns}/executors/e1/drain", {"force": True})
+    assert (await api.get(f"{ns_path}/drains")).body["drains"] == []
+    assert (await api.get(f"{ns_path}/executors/e1")).body["status"] == "active"
+    forced = await api.post(f"{ns_path}/executors/e1/drain", {"force": True})
     assert (forced.status, forced.body["state"]) == (202, "draining")
     # Repeating an active drain is accepted.
-    assert (await api.post(f"{ns}/executors/e1/drain")).status == 202
+    assert (await api.post(f"{ns_path}/executors/e1/drain")).status == 202
 
 
 async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
-    ns = await create_with_loads(api, LOADS, high_mark=0.4)
+    ns_path = await create_namespace_with_loads(api, LOADS, high_mark=0.4)
     # Host h9 is empty at first, so its drain passes the check.
-    drain, key = f"{ns}/hosts/h9/drain", {"Idempotency-Key": f"{ns[-20:]}-once"}
+    drain, key = f"{ns_path}/hosts/h9/drain", {"Idempotency-Key": f"{ns_path[-20:]}-once"}
     assert (await api.request("POST", drain, {}, headers=key)).status in {200, 202}
-    assert (await api.post(f"{ns}/hosts/h9/undrain")).status == 200
+    assert (await api.post(f"{ns_path}/hosts/h9/undrain")).status == 200
     # e1 moves to that host.
-    assert (await api.heartbeat(ns, "e1", sequence=4, host="h9")).status == 200
+    assert (await api.heartbeat(ns_path, "e1", sequence=4, host="h9")).status == 200
 
     # A new drain would now overload the others, but a retry of the first one is not checked again.
     assert (await api.post(drain)).reason == "would_overload"
@@ -99,25 +99,25 @@ async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
 
 
 async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
-    ns = await create_with_loads(api, LOADS)
-    await api.post(f"{ns}/hosts/h9/drain")
-    await api.post(f"{ns}/hosts/h9/undrain")
+    ns_path = await create_namespace_with_loads(api, LOADS)
+    await api.post(f"{ns_path}/hosts/h9/drain")
+    await api.post(f"{ns_path}/hosts/h9/undrain")
     # e1 moves to that host.
-    assert (await api.heartbeat(ns, "e1", sequence=4, host="h9")).status == 200
+    assert (await api.heartbeat(ns_path, "e1", sequence=4, host="h9")).status == 200
 
     # The newest operator action is the undrain. Undoing it would drain h9, and so e1.
-    event = (await api.get(f"{ns}/events?orders=true")).body["events"][-1]
-    undo = f"{ns}/events/{event['id']}/undo"
+    event = (await api.get(f"{ns_path}/events?orders=true")).body["events"][-1]
+    undo = f"{ns_path}/events/{event['id']}/undo"
     preview = (await api.post(f"{undo}?dry_run=true")).body
     # Two shards would move, and two executors would remain.
     assert (preview["shards"], preview["room"]["executors"]) == (2, 2)
 
     # With the mark below the resulting mean of 0.45, the undo needs `force`.
-    await api.request("PATCH", ns, {"policy": {"balancer": {"high_mark": 0.4}}})
+    await api.request("PATCH", ns_path, {"policy": {"balancer": {"high_mark": 0.4}}})
     for path in (undo, f"{undo}?dry_run=true"):
         response = await api.post(path)
         assert (response.status, response.reason) == (409, "would_overload")
-    assert (await api.get(f"{ns}/drains")).body["drains"] == []
+    assert (await api.get(f"{ns_path}/drains")).body["drains"] == []
     assert (await api.post(undo, {"force": True})).body["kind"] == "drain_started"
     # A conflict takes precedence over an overload.
     assert (await api.post(undo)).reason == "conflict"
@@ -125,74 +125,76 @@ async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
 
 async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
     loads = {f"e{number}": {f"s{number}": 0.3} for number in (1, 2, 3, 4)}
-    ns = await create_with_loads(api, loads)
-    responses = [await api.post(f"{ns}/executors/e{number}/drain") for number in (1, 2, 3)]
+    ns_path = await create_namespace_with_loads(api, loads)
+    responses = [await api.post(f"{ns_path}/executors/e{number}/drain") for number in (1, 2, 3)]
     # The total load of 1.2 fits on three executors and on two, but not on one.
     assert [item.status for item in responses] == [202, 202, 409]
     assert responses[2].reason == "would_overload"
 
 
 async def test_draining_the_last_executor_requires_force(api: ApiClient):
-    ns = await create_with_loads(api, {"e1": {"a": 0.1}})
-    response = await api.post(f"{ns}/executors/e1/drain")
+    ns_path = await create_namespace_with_loads(api, {"e1": {"a": 0.1}})
+    response = await api.post(f"{ns_path}/executors/e1/drain")
     assert response.body["detail"] == "no other executor can take its 1 shards"
-    preview = await api.post(f"{ns}/executors/e1/drain?dry_run=true", {"force": True})
+    preview = await api.post(f"{ns_path}/executors/e1/drain?dry_run=true", {"force": True})
     assert (preview.body["room"]["executors"], preview.body["room"]["unplaced"]) == (0, 1)
     assert preview.body["room"]["hottest_executor"] is None
 
 
 async def test_an_executor_without_shards_may_always_be_drained(api: ApiClient):
-    ns = await create_with_loads(api, {"e1": {}})
-    assert (await api.post(f"{ns}/executors/e1/drain")).body["state"] == "drained"
+    ns_path = await create_namespace_with_loads(api, {"e1": {}})
+    assert (await api.post(f"{ns_path}/executors/e1/drain")).body["state"] == "drained"
 
 
 async def test_a_capacity_of_one_is_no_limit_for_far_higher_loads_without_a_high_mark(
     api: ApiClient,
 ):
     """The 0.1.0 kit sends a capacity of 1 by default, so with such loads it is not trusted."""
-    ns = await create_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}})
-    preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
+    ns_path = await create_namespace_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}})
+    preview = (await api.post(f"{ns_path}/executors/e1/drain?dry_run=true")).body
     assert (preview["room"]["mark"], preview["moved_load"]) == (None, pytest.approx(300.0))
-    marked = await create_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}}, high_mark=350.0)
+    marked = await create_namespace_with_loads(
+        api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}}, high_mark=350.0
+    )
     assert (await api.post(f"{marked}/executors/e1/drain")).reason == "would_overload"
 
 
 async def test_a_drain_preview_counts_pinned_shards(api: ApiClient):
-    ns = await create_with_loads(api, LOADS)
-    await api.post(f"{ns}/shards/a/pin", {"executor": "e1"})
-    preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
+    ns_path = await create_namespace_with_loads(api, LOADS)
+    await api.post(f"{ns_path}/shards/a/pin", {"executor": "e1"})
+    preview = (await api.post(f"{ns_path}/executors/e1/drain?dry_run=true")).body
     assert preview["room"]["pinned"] == 1
 
 
 async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient):
-    ns = await create_with_loads(api, LOADS)
+    ns_path = await create_namespace_with_loads(api, LOADS)
     # The shard "a" has a load of 0.3, and would raise the utilisation of e2 from 0.2 to 0.5.
     for path, body in (
         ("shards/a/move", {"to": "e2"}),
         ("shards/a/pin", {"executor": "e2"}),
     ):
-        preview = (await api.post(f"{ns}/{path}?dry_run=true", body)).body
+        preview = (await api.post(f"{ns_path}/{path}?dry_run=true", body)).body
         assert preview["moved_load"] == pytest.approx(0.3)
         assert preview["target_before"] == pytest.approx(0.2)
         assert preview["target_after"] == pytest.approx(0.5)
     # A pin to the current owner moves nothing.
-    pin_preview = (await api.post(f"{ns}/shards/a/pin?dry_run=true", {"executor": "e1"})).body
+    pin_preview = (await api.post(f"{ns_path}/shards/a/pin?dry_run=true", {"executor": "e1"})).body
     assert (pin_preview["moved_load"], pin_preview["target_after"]) == (
         0.0,
         pin_preview["target_before"],
     )
-    parked = (await api.post(f"{ns}/shards/a/drain?dry_run=true")).body
+    parked = (await api.post(f"{ns_path}/shards/a/drain?dry_run=true")).body
     assert (parked["moved_load"], parked["room"]) == (pytest.approx(0.3), None)
-    evicted = (await api.post(f"{ns}/executors/e1/evict?dry_run=true")).body
+    evicted = (await api.post(f"{ns_path}/executors/e1/evict?dry_run=true")).body
     assert evicted["moved_load"] == pytest.approx(0.4)
     assert evicted["room"]["mean_after"] == pytest.approx(0.45)
 
 
 async def test_closed_executor_adds_no_headroom(api: ApiClient):
-    ns = await create_with_loads(api, LOADS)
-    await api.post(f"{ns}/executors/e2/cordon")
-    preview = (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).body
+    ns_path = await create_namespace_with_loads(api, LOADS)
+    await api.post(f"{ns_path}/executors/e2/cordon")
+    preview = (await api.post(f"{ns_path}/executors/e1/drain?dry_run=true")).body
     assert preview["room"]["executors"] == 1
     assert preview["room"]["hottest_executor"] == "e3"
-    await api.post(f"{ns}/executors/e3/cordon")
-    assert (await api.post(f"{ns}/executors/e1/drain?dry_run=true")).reason == "would_overload"
+    await api.post(f"{ns_path}/executors/e3/cordon")
+    assert (await api.post(f"{ns_path}/executors/e1/drain?dry_run=true")).reason == "would_overload"

@@ -2,10 +2,10 @@
 
 A page has `more` if further events follow, and `missed` if some events after the given cursor are
 no longer retained. A cursor is `<cluster ID>:<revision>`. `api` is a client of a real node that the
-tests share, and `ns` is the URL path of a new namespace.
+tests share, and `ns_path` is the URL path of a new namespace.
 
 Executors are simulated by requests. `api.join` sends a first heartbeat as the incarnation
-`<executor>-a`, by default from the host h1. `api.owner` looks up a shard, which creates and
+`<executor>-a`, by default from the host h1. `api.look_up_owner` looks up a shard, which creates and
 assigns it if it is new. The node has no tokens, so it records the client's address, 127.0.0.1,
 as the actor (`by`).
 """
@@ -16,22 +16,22 @@ from typing import Any
 import pytest
 
 from coordinator.node import Node
-from tests.api.nodes import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, wait_for_polls
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def create_fleet(api: ApiClient) -> str:
     """Two executors, one shard on e1."""
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "a")
-    await api.join(ns, "e2", host="h2")
-    return ns
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a")
+    await api.join(ns_path, "e2", host="h2")
+    return ns_path
 
 
-async def get_events(api: ApiClient, ns: str, query: str = "") -> dict[str, Any]:
-    response = await api.get(f"{ns}/events{query}")
+async def get_events(api: ApiClient, ns_path: str, query: str = "") -> dict[str, Any]:
+    response = await api.get(f"{ns_path}/events{query}")
     assert response.status == 200, response.raw
     body: dict[str, Any] = response.body
     return body
@@ -42,9 +42,9 @@ def event_kinds(page: dict[str, Any]) -> list[str]:
 
 
 async def test_events_are_listed_oldest_first(api: ApiClient):
-    ns = await create_fleet(api)
-    await api.post(f"{ns}/shards/a/move", {"to": "e2", "reason": "hot"})
-    page = await get_events(api, ns)
+    ns_path = await create_fleet(api)
+    await api.post(f"{ns_path}/shards/a/move", {"to": "e2", "reason": "hot"})
+    page = await get_events(api, ns_path)
     assert event_kinds(page) == [
         "executor_joined",
         "shards_placed",
@@ -62,7 +62,7 @@ async def test_events_are_listed_oldest_first(api: ApiClient):
 
 
 async def test_every_action_records_actor_and_reason(api: ApiClient):
-    ns = await create_fleet(api)
+    ns_path = await create_fleet(api)
     actions: list[tuple[str, dict[str, str], str]] = [
         ("executors/e2/drain", {"reason": "r"}, "drain_started"),
         ("executors/e2/undrain", {"reason": "r"}, "drain_ended"),
@@ -81,32 +81,32 @@ async def test_every_action_records_actor_and_reason(api: ApiClient):
         ("executors/e2/evict", {"reason": "r"}, "executor_evicted"),
     ]
     for path, body, kind in actions:
-        after = (await get_events(api, ns))["cursor"]
-        assert (await api.post(f"{ns}/{path}", body)).status in {200, 202}
-        (event,) = (await get_events(api, ns, f"?after={after}&kind={kind}"))["events"]
+        after = (await get_events(api, ns_path))["cursor"]
+        assert (await api.post(f"{ns_path}/{path}", body)).status in {200, 202}
+        (event,) = (await get_events(api, ns_path, f"?after={after}&kind={kind}"))["events"]
         assert (event["by"], event["reason"]) == ("127.0.0.1", "r"), path
         assert event["at"] > "2020"
-    await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 30}})
-    changed = (await get_events(api, ns, "?kind=policy_changed"))["events"][-1]
+    await api.request("PATCH", ns_path, {"policy": {"lease_ttl_s": 30}})
+    changed = (await get_events(api, ns_path, "?kind=policy_changed"))["events"][-1]
     # Test namespaces start with a lease of 20 s.
     assert changed["detail"] == "lease_ttl_s 20.0 -> 30.0"
     assert changed["by"] == "127.0.0.1"
-    await api.request("DELETE", f"{ns}/shards/a")
-    assert (await get_events(api, ns, "?kind=shard_retired"))["events"][0]["by"] == "127.0.0.1"
+    await api.request("DELETE", f"{ns_path}/shards/a")
+    assert (await get_events(api, ns_path, "?kind=shard_retired"))["events"][0]["by"] == "127.0.0.1"
 
 
 async def test_events_filter_by_kind_shard_and_executor(api: ApiClient):
-    ns = await create_fleet(api)
-    await api.post(f"{ns}/shards/a/move", {"to": "e2"})
-    joined = await get_events(api, ns, "?kind=executor_joined")
+    ns_path = await create_fleet(api)
+    await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})
+    joined = await get_events(api, ns_path, "?kind=executor_joined")
     assert [event["executor"] for event in joined["events"]] == ["e1", "e2"]
-    both = await get_events(api, ns, "?kind=executor_joined,move_ordered")
+    both = await get_events(api, ns_path, "?kind=executor_joined,move_ordered")
     assert event_kinds(both) == ["executor_joined", "executor_joined", "move_ordered"]
-    assert event_kinds(await get_events(api, ns, "?shard=a&executor=e2")) == [
+    assert event_kinds(await get_events(api, ns_path, "?shard=a&executor=e2")) == [
         "move_ordered",
         "handoff_started",
     ]
-    assert event_kinds(await get_events(api, ns, "?executor=e9")) == []
+    assert event_kinds(await get_events(api, ns_path, "?executor=e9")) == []
 
 
 @pytest.mark.parametrize(
@@ -114,17 +114,17 @@ async def test_events_filter_by_kind_shard_and_executor(api: ApiClient):
     ["kind=odd", "shard=", "executor=a%20b", "limit=0", "limit=1001", "wait=5s", "after=x", "x=1"],
 )
 async def test_malformed_query_is_rejected(api: ApiClient, query: str):
-    ns = await api.namespace()
-    assert (await api.get(f"{ns}/events?{query}")).reason == "invalid"
+    ns_path = await api.create_namespace()
+    assert (await api.get(f"{ns_path}/events?{query}")).reason == "invalid"
 
 
 async def test_pages_join_without_gap_or_repetition(api: ApiClient):
-    ns = await api.namespace()
-    start = (await get_events(api, ns))["cursor"]
-    await api.join(ns, *(f"e{number}" for number in range(7)))
+    ns_path = await api.create_namespace()
+    start = (await get_events(api, ns_path))["cursor"]
+    await api.join(ns_path, *(f"e{number}" for number in range(7)))
     seen, cursor = [], start
     while True:
-        page = await get_events(api, ns, f"?after={cursor}&limit=3")
+        page = await get_events(api, ns_path, f"?after={cursor}&limit=3")
         assert not page["missed"]
         seen += [event["executor"] for event in page["events"]]
         cursor = page["cursor"]
@@ -132,78 +132,78 @@ async def test_pages_join_without_gap_or_repetition(api: ApiClient):
             break
     assert seen == [f"e{number}" for number in range(7)]
     # Without a cursor, a page holds the newest events.
-    newest = await get_events(api, ns, "?limit=2")
+    newest = await get_events(api, ns_path, "?limit=2")
     assert [event["executor"] for event in newest["events"]] == ["e5", "e6"]
     assert newest["cursor"] == cursor
-    assert (await api.get(f"{ns}/events?after={cursor}")).status == 304
+    assert (await api.get(f"{ns_path}/events?after={cursor}")).status == 304
 
 
 async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
-    ns = await create_fleet(api)
-    cursor = (await get_events(api, ns))["cursor"]
+    ns_path = await create_fleet(api)
+    cursor = (await get_events(api, ns_path))["cursor"]
     query = f"?after={cursor}&wait=10s&kind=drain_started"
-    waiting = asyncio.ensure_future(api.get(f"{ns}/events{query}"))
+    waiting = asyncio.ensure_future(api.get(f"{ns_path}/events{query}"))
     await wait_for_polls(api, count=1)
-    await api.post(f"{ns}/executors/e2/cordon")
+    await api.post(f"{ns_path}/executors/e2/cordon")
     await asyncio.sleep(0.1)
     assert not waiting.done()
-    await api.post(f"{ns}/executors/e2/drain", {"reason": "kernel"})
+    await api.post(f"{ns_path}/executors/e2/drain", {"reason": "kernel"})
     response = await asyncio.wait_for(waiting, 2)
     assert event_kinds(response.body) == ["drain_started"]
 
 
 async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: Node):
-    ns = await create_fleet(api)
-    cursor = (await get_events(api, ns))["cursor"]
-    waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=1s"))
+    ns_path = await create_fleet(api)
+    cursor = (await get_events(api, ns_path))["cursor"]
+    waiting = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=1s"))
     await asyncio.sleep(0.1)
-    before = node.store.state.namespaces[ns.rpartition("/")[2]].revision
+    before = node.store.state.namespaces[ns_path.rpartition("/")[2]].revision
     # A new address is a replicated change that records no event.
-    await api.heartbeat(ns, "e1", sequence=2, address="elsewhere:1")
-    assert node.store.state.namespaces[ns.rpartition("/")[2]].revision > before
+    await api.heartbeat(ns_path, "e1", sequence=2, address="elsewhere:1")
+    assert node.store.state.namespaces[ns_path.rpartition("/")[2]].revision > before
     assert (await waiting).status == 304
 
 
 async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
-    ns = await create_fleet(api)
-    cursor = (await get_events(api, ns))["cursor"]
+    ns_path = await create_fleet(api)
+    cursor = (await get_events(api, ns_path))["cursor"]
     query = "&wait=1s&kind=executor_lost"
-    waiting = asyncio.ensure_future(get_events(api, ns, f"?after={cursor}{query}"))
+    waiting = asyncio.ensure_future(get_events(api, ns_path, f"?after={cursor}{query}"))
     await wait_for_polls(api, count=1)
-    await api.post(f"{ns}/executors/e2/cordon")
+    await api.post(f"{ns_path}/executors/e2/cordon")
     page = await waiting
     assert (page["events"], page["missed"]) == ([], False)
     assert page["cursor"] != cursor
-    assert (await api.get(f"{ns}/events?after={page['cursor']}{query}")).status == 304
+    assert (await api.get(f"{ns_path}/events?after={page['cursor']}{query}")).status == 304
 
 
 async def test_expired_or_foreign_cursor_reports_missed_events(api: ApiClient, node: Node):
-    ns = await create_fleet(api)
-    page = await get_events(api, ns, "?limit=1")
-    foreign = await get_events(api, ns, "?after=elsewhere:5")
+    ns_path = await create_fleet(api)
+    page = await get_events(api, ns_path, "?limit=1")
+    foreign = await get_events(api, ns_path, "?after=elsewhere:5")
     assert foreign["missed"]
     assert len(foreign["events"]) == 3  # the whole log: two joins and one placement
-    ring = node.store.state.namespaces[ns.rpartition("/")[2]].events
-    first = (await get_events(api, ns))["events"][0]["id"]
+    ring = node.store.state.namespaces[ns_path.rpartition("/")[2]].events
+    first = (await get_events(api, ns_path))["events"][0]["id"]
     cluster_id = page["cursor"].partition(":")[0]
-    assert not (await get_events(api, ns, f"?after={cluster_id}:0"))["missed"]
+    assert not (await get_events(api, ns_path, f"?after={cluster_id}:0"))["missed"]
     ring.forgotten = first  # simulate overflow of the event log
-    assert (await get_events(api, ns, f"?after={cluster_id}:0"))["missed"]
-    assert not (await get_events(api, ns, f"?after={cluster_id}:{first}"))["missed"]
+    assert (await get_events(api, ns_path, f"?after={cluster_id}:0"))["missed"]
+    assert not (await get_events(api, ns_path, f"?after={cluster_id}:{first}"))["missed"]
     ring.forgotten = 0
 
 
 async def test_cursor_ahead_of_the_node_never_gets_older_events(api: ApiClient):
-    ns = await create_fleet(api)
-    cluster_id = (await get_events(api, ns))["cursor"].partition(":")[0]
-    response = await api.get(f"{ns}/events?after={cluster_id}:{2**52}")
+    ns_path = await create_fleet(api)
+    cluster_id = (await get_events(api, ns_path))["cursor"].partition(":")[0]
+    response = await api.get(f"{ns_path}/events?after={cluster_id}:{2**52}")
     assert (response.status, response.reason) == (503, "recovering")
 
 
 async def test_deleting_the_namespace_ends_a_poll(api: ApiClient):
-    ns = await api.namespace()
-    cursor = (await get_events(api, ns))["cursor"]
-    waiting = asyncio.ensure_future(api.get(f"{ns}/events?after={cursor}&wait=10s"))
+    ns_path = await api.create_namespace()
+    cursor = (await get_events(api, ns_path))["cursor"]
+    waiting = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=10s"))
     await wait_for_polls(api, count=1)
-    await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
+    await api.request("DELETE", f"{ns_path}?confirm={ns_path.rpartition('/')[2]}")
     assert (await asyncio.wait_for(waiting, 2)).reason == "namespace_not_found"

@@ -22,8 +22,9 @@ import pytest
 
 from coordinator.core.commands import UnparkShard
 from coordinator.store.codec import FORMATS
-from tests.api.admin.test_poison import Fleet as CrashingFleet
-from tests.api.nodes import api_client, settings_of
+from tests.api.admin.crashing_executors import CrashingExecutors
+from tests.api.client import api_client
+from tests.api.nodes import cluster_settings
 from tests.test_upgrade import OLD, Fleet
 from tests.waiting import until
 from tests.windows import close_window
@@ -38,7 +39,8 @@ class Cluster(Fleet):
     async def start_with_old_n3_stopped(self, policy="{}"):
         """Form the cluster with the namespace `jobs`, then stop the old n3. n1 is the leader."""
         self.settings = {
-            item.node.name: item for item in settings_of(3, JOBS_SETTINGS_PREFIX + policy)
+            item.node.name: item
+            for item in cluster_settings(count=3, extra_toml=JOBS_SETTINGS_PREFIX + policy)
         }
         for name in ("n1", "n2"):
             await self.start(name, FORMATS)
@@ -145,14 +147,16 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable_for
     if writable_format == 2:
         await cluster.upgrade_n3()
     async with api_client(cluster.nodes["n1"]) as api:
-        name, ns = "crashing", "/v1/namespaces/crashing"
+        name, ns_path = "crashing", "/v1/namespaces/crashing"
         policy = {"lease_ttl_s": 30, "initial_hold_s": 0.1}
-        await api.request("PUT", ns, {"kind": "fixed", "shard_count": 12, "policy": policy})
+        await api.request("PUT", ns_path, {"kind": "fixed", "shard_count": 12, "policy": policy})
         await close_window(list(cluster.nodes.values()), name)
         shards = cluster.state.namespaces[name].shards
 
         # Shard "7" crashes every executor that gets it, until the leader parks it.
-        heartbeat_task = asyncio.create_task(CrashingFleet(api, ns, poison="7").keep_heartbeating())
+        heartbeat_task = asyncio.create_task(
+            CrashingExecutors(api, ns_path, poison="7").keep_heartbeating()
+        )
         try:
             await until(lambda: shards["7"].is_auto_parked)
         finally:
@@ -169,12 +173,12 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable_for
         parks.postpone = postpone = Mock(wraps=parks.postpone)
 
         # A dry run changes nothing.
-        await api.post(f"{ns}/shards/7/drain?dry_run=true", {})
+        await api.post(f"{ns_path}/shards/7/drain?dry_run=true", {})
         assert shards["7"].is_auto_parked
         postpone.assert_not_called()
 
         # The real action makes it an operator's park, in either format.
-        parked = await api.post(f"{ns}/shards/7/drain", {"reason": "mine"})
+        parked = await api.post(f"{ns_path}/shards/7/drain", {"reason": "mine"})
         postpone.assert_called_once_with("7", ANY)
         assert (parked.body["state"], parked.body["parked"]) == ("parked", "mine")
         assert not shards["7"].is_auto_parked
@@ -185,5 +189,5 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable_for
         # This is the command with which the leader unparks a shard for a trial.
         retry = UnparkShard(namespace=name, key="7", by="coordinator")
         assert (await cluster.nodes["n1"].store.execute(retry)).count == 1
-        actions = (await api.get(f"{ns}/events?orders=true")).body["events"]
+        actions = (await api.get(f"{ns_path}/events?orders=true")).body["events"]
         assert actions[-1]["kind"] == "shard_parked"

@@ -16,7 +16,7 @@ from coordinator.core.commands import CloseWindow
 from coordinator.core.controller import membership
 from coordinator.store import store
 from tests.api.admin.test_format_gate import cluster as cluster  # noqa: PLC0414 - a fixture
-from tests.api.nodes import api_client
+from tests.api.client import api_client
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -52,8 +52,8 @@ async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, exp
     if expected_format == 2:
         await cluster.upgrade_n3()
     async with api_client(cluster.nodes["n1"]) as api:
-        ns, policy = "/v1/namespaces/large", {"initial_hold_s": 0, "lease_ttl_s": 60}
-        await api.request("PUT", ns, {"kind": "fixed", "shard_count": 3_000, "policy": policy})
+        ns_path, policy = "/v1/namespaces/large", {"initial_hold_s": 0, "lease_ttl_s": 60}
+        await api.request("PUT", ns_path, {"kind": "fixed", "shard_count": 3_000, "policy": policy})
         namespace = cluster.state.namespaces["large"]
 
         # End the claim window now, so that shards can be placed.
@@ -61,15 +61,17 @@ async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, exp
             namespace="large", created_revision=namespace.info.created_revision, at_ms=0
         )
         await cluster.nodes["n1"].store.execute(close)
-        await api.join(ns, "e1")
+        await api.join(ns_path, "e1")
         # Once e1 owns every shard, it leaves for a restart and rejoins as the incarnation e1-b.
         await until(lambda: not namespace.placeable)  # no shard is waiting for an owner
-        await api.heartbeat(ns, "e1", sequence=2, status="leaving", back_within_s=60)
-        assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
+        await api.heartbeat(ns_path, "e1", sequence=2, status="leaving", back_within_s=60)
+        assert (
+            await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
+        ).status == 204
         await until(lambda: namespace.reserved_count == 3_000)
-        joined = await api.heartbeat(ns, "e1", incarnation="e1-b")
+        joined = await api.heartbeat(ns_path, "e1", incarnation="e1-b")
         await until(lambda: len(namespace.assignments("e1", "e1-b")) == 3_000)
-        path = f"{ns}/executors/e1/assignments?incarnation=e1-b"
+        path = f"{ns_path}/executors/e1/assignments?incarnation=e1-b"
         full = (await api.get(path)).body
         assert [row["key"] for row in full["assignments"]] == sorted(namespace.shards)
         if expected_format == 2:

@@ -5,7 +5,8 @@ Moving a member gives it new Raft and API addresses. Adding one needs log format
 {})` means that nothing changed. The nodes are real and store their state on disk.
 
 `shardctl(...)` returns the command's exit `status`, its `out` and its `err`. `Operator` is the
-kit's client for operators. `running(*settings_of(1))` starts a separate single-node cluster.
+kit's client for operators. `running_nodes(*cluster_settings(count=1))` starts a separate
+single-node cluster.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from coordinator.node import Node
 from coordinator.process import Reloader, StartOptions
 from coordinator.runtime.systemd import Notifier
 from shard_coordinator import Operator, errors
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 from tests.waiting import until
@@ -184,7 +185,7 @@ async def test_cluster_check_notes_outdated_peers_until_a_reload(tmp_path, monke
 async def test_clients_do_not_mistake_a_node_of_another_cluster_for_a_member(tmp_path):
     async with (
         cluster(tmp_path, size=3) as (leader, (first, second), _),
-        running(*settings_of(1)) as (other,),
+        running_nodes(*cluster_settings(count=1)) as (other,),
         Operator(first.settings.api_url) as operator,
     ):
         await until(lambda: other.store.state.cluster_id)
@@ -197,7 +198,9 @@ async def test_clients_do_not_mistake_a_node_of_another_cluster_for_a_member(tmp
         # The operator learns all members. Then a node of another cluster takes its endpoint.
         await operator.cluster()
         await stop_member(leader, first)
-        async with running(replace(other.settings, **settings_at_address_of(first))) as (reused,):
+        async with running_nodes(replace(other.settings, **settings_at_address_of(first))) as (
+            reused,
+        ):
             await until(lambda: reused.store.state.cluster_id)
             assert (await operator.cluster()).cluster_id == leader.store.state.cluster_id
 
@@ -210,7 +213,7 @@ async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
         await operator.create_namespace("test")
         assert "restart" not in {hold.kind for hold in await operator.holds()}
     # Restart the cluster's only node from its disk, and wait until the hold has begun.
-    async with running(node.settings) as (node,):
+    async with running_nodes(node.settings) as (node,):
         await until(lambda: node.leader.is_leading and node.leader.restart.hold_ends)
         result = await asyncio.to_thread(
             run_shardctl, "--endpoints", node.settings.api_url, "status"

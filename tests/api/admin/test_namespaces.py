@@ -1,36 +1,36 @@
 """The routes that create, list, patch and delete namespaces.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
-The `path` of a validation error names the invalid field, and a namespace's ETag is its policy
-version.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. The `path` of a validation error names the invalid field, and a namespace's ETag is its
+policy version.
 """
 
 import pytest
 
-from tests.api.nodes import ApiClient
+from tests.api.client import ApiClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_a_fixed_namespace_has_its_numbered_shards(api: ApiClient):
-    ns = await api.namespace("fixed", shards=4)
-    body = (await api.get(ns)).body
+    ns_path = await api.create_namespace("fixed", shard_count=4)
+    body = (await api.get(ns_path)).body
     assert (body["kind"], body["shard_count"], body["shards"]) == ("fixed", 4, 4)
-    keys = [shard["key"] for shard in (await api.get(f"{ns}/shards")).body["shards"]]
+    keys = [shard["key"] for shard in (await api.get(f"{ns_path}/shards")).body["shards"]]
     assert keys == ["0", "1", "2", "3"]
 
 
 async def test_creating_an_existing_namespace_changes_nothing(api: ApiClient):
-    ns = await api.namespace("fixed", shards=4)
-    repeated = await api.request("PUT", ns, {"kind": "fixed", "shard_count": 4})
+    ns_path = await api.create_namespace("fixed", shard_count=4)
+    repeated = await api.request("PUT", ns_path, {"kind": "fixed", "shard_count": 4})
     assert repeated.status == 200
-    assert repeated.body["cursor"] == (await api.get(ns)).body["cursor"]
+    assert repeated.body["cursor"] == (await api.get(ns_path)).body["cursor"]
 
 
 @pytest.mark.parametrize("body", [{"kind": "open"}, {"kind": "fixed", "shard_count": 5}])
 async def test_another_kind_or_count_is_rejected(api: ApiClient, body: dict[str, object]):
-    ns = await api.namespace("fixed", shards=4)
-    response = await api.request("PUT", ns, body)
+    ns_path = await api.create_namespace("fixed", shard_count=4)
+    response = await api.request("PUT", ns_path, body)
     assert (response.status, response.reason) == (409, "namespace_exists")
 
 
@@ -65,15 +65,15 @@ async def test_invalid_namespace_reports_the_field(
 
 
 async def test_all_namespaces_are_listed_by_name(api: ApiClient):
-    created = {(await api.namespace()).rpartition("/")[2] for _ in range(2)}
+    created = {(await api.create_namespace()).rpartition("/")[2] for _ in range(2)}
     names = [view["namespace"] for view in (await api.get("/v1/namespaces")).body["namespaces"]]
     assert created <= set(names)
     assert names == sorted(names)
 
 
 async def test_a_patch_changes_only_what_it_names(api: ApiClient):
-    ns = await api.namespace(balancer={"start_gap": 0.4})
-    response = await api.request("PATCH", ns, {"policy": {"balancer": {"mode": "off"}}})
+    ns_path = await api.create_namespace(balancer={"start_gap": 0.4})
+    response = await api.request("PATCH", ns_path, {"policy": {"balancer": {"mode": "off"}}})
     assert response.status == 200
     assert response.body["policy"]["balancer"]["mode"] == "off"
     assert response.body["policy"]["balancer"]["start_gap"] == 0.4
@@ -81,53 +81,55 @@ async def test_a_patch_changes_only_what_it_names(api: ApiClient):
 
 
 async def test_patch_is_validated_against_unchanged_fields(api: ApiClient):
-    ns = await api.namespace(heartbeat_interval_s=4)
+    ns_path = await api.create_namespace(heartbeat_interval_s=4)
     # The heartbeat interval may be at most half of the lease.
-    response = await api.request("PATCH", ns, {"policy": {"lease_ttl_s": 7}})
+    response = await api.request("PATCH", ns_path, {"policy": {"lease_ttl_s": 7}})
     assert response.body["errors"][0]["path"] == "policy.heartbeat_interval_s"
 
 
 async def test_if_match_guards_a_patch(api: ApiClient):
-    ns = await api.namespace()
-    tag = (await api.get(ns)).headers["ETag"]
+    ns_path = await api.create_namespace()
+    tag = (await api.get(ns_path)).headers["ETag"]
     change = {"policy": {"drain_in_flight": 8}}
-    first = await api.request("PATCH", ns, change, headers={"If-Match": tag})
+    first = await api.request("PATCH", ns_path, change, headers={"If-Match": tag})
     assert (first.status, first.headers["ETag"]) == (200, '"2"')
-    late = await api.request("PATCH", ns, change, headers={"If-Match": tag})
+    late = await api.request("PATCH", ns_path, change, headers={"If-Match": tag})
     assert (late.status, late.reason) == (412, "precondition_failed")
-    foreign = await api.request("PATCH", ns, change, headers={"If-Match": '"abc"'})
+    foreign = await api.request("PATCH", ns_path, change, headers={"If-Match": '"abc"'})
     assert foreign.reason == "precondition_failed"
-    anything = await api.request("PATCH", ns, change, headers={"If-Match": "*"})
+    anything = await api.request("PATCH", ns_path, change, headers={"If-Match": "*"})
     assert anything.status == 200
 
 
 async def test_deletion_requires_confirmation(api: ApiClient):
-    ns = await api.namespace()
-    name = ns.rpartition("/")[2]
+    ns_path = await api.create_namespace()
+    name = ns_path.rpartition("/")[2]
     for query in ("", "?confirm=other"):
-        response = await api.request("DELETE", ns + query)
+        response = await api.request("DELETE", ns_path + query)
         assert response.body["errors"][0]["path"] == "confirm"
-    assert (await api.request("DELETE", f"{ns}?confirm={name}")).status == 204
-    assert (await api.get(ns)).reason == "namespace_not_found"
-    assert (await api.request("DELETE", f"{ns}?confirm={name}")).reason == "namespace_not_found"
+    assert (await api.request("DELETE", f"{ns_path}?confirm={name}")).status == 204
+    assert (await api.get(ns_path)).reason == "namespace_not_found"
+    assert (
+        await api.request("DELETE", f"{ns_path}?confirm={name}")
+    ).reason == "namespace_not_found"
 
 
 async def test_a_namespace_with_executors_is_deleted_by_force_only(api: ApiClient):
-    ns = await api.namespace()
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1")
-    response = await api.request("DELETE", f"{ns}?confirm={name}")
+    ns_path = await api.create_namespace()
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1")
+    response = await api.request("DELETE", f"{ns_path}?confirm={name}")
     assert (response.status, response.reason) == (409, "namespace_not_empty")
-    assert (await api.request("DELETE", f"{ns}?confirm={name}&force=true")).status == 204
+    assert (await api.request("DELETE", f"{ns_path}?confirm={name}&force=true")).status == 204
 
 
 async def test_recreated_namespace_has_higher_revisions(api: ApiClient):
-    ns = await api.namespace()
-    name = ns.rpartition("/")[2]
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    before = (await api.get(ns)).body["cursor"]
-    await api.request("DELETE", f"{ns}?confirm={name}")
-    repeated = (await api.request("PUT", ns, {"kind": "open"})).body["cursor"]
+    ns_path = await api.create_namespace()
+    name = ns_path.rpartition("/")[2]
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    before = (await api.get(ns_path)).body["cursor"]
+    await api.request("DELETE", f"{ns_path}?confirm={name}")
+    repeated = (await api.request("PUT", ns_path, {"kind": "open"})).body["cursor"]
     assert int(repeated.partition(":")[2]) > int(before.partition(":")[2])
 
 

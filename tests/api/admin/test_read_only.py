@@ -3,7 +3,7 @@
 Only the controller's step may change that state. The test turns the step off on a real node, and
 compares the serialized soft state before and after each request.
 
-`api` is a client of that `node`. `create_uneven_fleet` creates a namespace with three executors
+`api` is a client of that `node`. `create_uneven_namespace` creates a namespace with three executors
 and eight shards that report loads, and returns its URL path.
 """
 
@@ -13,7 +13,7 @@ from math import inf
 import pytest
 
 from coordinator.core.controller.controller import Controller, Step
-from tests.api.admin.test_plans import create_uneven_fleet
+from tests.api.loads import create_uneven_namespace
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -32,7 +32,7 @@ def snapshot(soft):
 
 
 async def test_reads_do_not_change_soft_state(api, node, monkeypatch):
-    path = await create_uneven_fleet(api)
+    path = await create_uneven_namespace(api)
     # A step now returns no commands and asks to run again in 1 s. Stalls extend no timers.
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)

@@ -25,8 +25,8 @@ from coordinator.api.auth.rate_limit import FailureCounter
 from coordinator.api.dispatch.route import Route
 from coordinator.api.routes import ROUTES
 from coordinator.node import Node
-from tests.api.keys import Keys
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import TokensFile, write_tokens_file
 from tests.waiting import until
 from tests.windows import close_window
 
@@ -77,9 +77,9 @@ def needs_no_token(route: Route) -> bool:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
+async def keys(tmp_path_factory: pytest.TempPathFactory) -> TokensFile:
     """For each role, a token for all namespaces and one for the namespace `mine`."""
-    keys = Keys(tmp_path_factory.mktemp("keys"))
+    keys = write_tokens_file(tmp_path_factory.mktemp("keys"))
     for role in Role:
         keys.add(f"any-{role}", role=role.value)
         if role is not Role.METRICS:
@@ -88,8 +88,10 @@ async def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(keys: Keys) -> AsyncIterator[Node]:
-    async with running(*settings_of(extra=keys.settings + NAMESPACE_SETTINGS)) as (only,):
+async def node(keys: TokensFile) -> AsyncIterator[Node]:
+    async with running_nodes(
+        *cluster_settings(extra_toml=keys.settings_toml + NAMESPACE_SETTINGS)
+    ) as (only,):
         await until(lambda: {"mine", "other"} <= only.store.state.namespaces.keys())
         yield only
 
@@ -103,7 +105,7 @@ def path_of(route: Route, namespace: str = "mine") -> str:
 class Client:
     """Sends requests with a chosen token."""
 
-    def __init__(self, node: Node, session: aiohttp.ClientSession, keys: Keys) -> None:
+    def __init__(self, node: Node, session: aiohttp.ClientSession, keys: TokensFile) -> None:
         self.base, self.session = node.settings.api_url, session
         self.valid_tokens = frozenset(keys.secrets.values())
 
@@ -128,7 +130,7 @@ class Client:
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def client(node: Node, keys: Keys) -> AsyncIterator[Client]:
+async def client(node: Node, keys: TokensFile) -> AsyncIterator[Client]:
     async with aiohttp.ClientSession() as session:
         yield Client(node, session, keys)
 
@@ -139,7 +141,7 @@ def routes_deletes_last() -> Iterator[Route]:
 
 
 async def test_unauthenticated_requests_get_the_same_error_everywhere(
-    node: Node, keys: Keys, client: Client
+    node: Node, keys: TokensFile, client: Client
 ):
     access, responses = node.app[APP_CONTEXT].access, set()
 
@@ -161,7 +163,7 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
     assert "mine" not in body
 
 
-async def test_each_role_can_use_exactly_its_routes(keys: Keys, client: Client):
+async def test_each_role_can_use_exactly_its_routes(keys: TokensFile, client: Client):
     for route in routes_deletes_last():
         for role in Role:
             status, body = await client.request(route.method, path_of(route), keys[f"any-{role}"])
@@ -173,7 +175,7 @@ async def test_each_role_can_use_exactly_its_routes(keys: Keys, client: Client):
 
 
 async def test_namespace_scope_is_enforced_without_revealing_what_exists(
-    keys: Keys, client: Client
+    keys: TokensFile, client: Client
 ):
     for route in routes_deletes_last():
         if needs_no_token(route):
@@ -201,10 +203,12 @@ async def test_namespace_scope_is_enforced_without_revealing_what_exists(
             assert (status == 403) is (role not in allowed_roles(route)), (route.path, role, body)
 
 
-async def test_namespace_lists_are_filtered_by_scope(keys: Keys, client: Client):
+async def test_namespace_lists_are_filtered_by_scope(keys: TokensFile, client: Client):
     async def shown(label: str) -> set[str]:
         headers = keys.bearer(label)
-        async with client.session.get(f"{client.base}/v1/namespaces", headers=headers) as response:
+        async with client.session.get(
+            f"{client.base_url}/v1/namespaces", headers=headers
+        ) as response:
             return {view["namespace"] for view in (await response.json())["namespaces"]}
 
     assert await shown("mine-viewer") == {"mine"}
@@ -212,17 +216,17 @@ async def test_namespace_lists_are_filtered_by_scope(keys: Keys, client: Client)
 
 
 async def test_lookup_creates_shards_for_routers_but_not_viewers(
-    node: Node, keys: Keys, client: Client
+    node: Node, keys: TokensFile, client: Client
 ):
     operator = keys.bearer("any-operator")
-    ns = f"{client.base}/v1/namespaces/open"
+    ns_path = f"{client.base_url}/v1/namespaces/open"
     definition = {"kind": "open", "policy": {"initial_hold_s": 0}}
-    async with client.session.put(ns, json=definition, headers=operator) as response:
+    async with client.session.put(ns_path, json=definition, headers=operator) as response:
         assert response.status == 201
     await close_window([node], "open")
     heartbeat_body = {"incarnation": "a", "sequence": 1, "joining": True}
     async with client.session.post(
-        f"{ns}/executors/e1/heartbeat", json=heartbeat_body, headers=operator
+        f"{ns_path}/executors/e1/heartbeat", json=heartbeat_body, headers=operator
     ) as joined:
         assert joined.status == 200
 
@@ -235,7 +239,7 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
     # A batch lookup succeeds for both roles, but only the router's creates the shard.
     for role, found in (("viewer", []), ("router", ["batched"])):
         async with client.session.post(
-            f"{ns}/owners", json={"keys": ["batched"]}, headers=keys.bearer(f"any-{role}")
+            f"{ns_path}/owners", json={"keys": ["batched"]}, headers=keys.bearer(f"any-{role}")
         ) as response:
             assert response.status == 200
             assert [*node.store.state.namespaces["open"].shards] == found

@@ -21,8 +21,10 @@ import pytest
 from coordinator.api.app import APP_CONTEXT
 from coordinator.api.auth.rate_limit import FAILURES_MAX
 from coordinator.node import Node, StartError
-from tests.api.keys import Keys
-from tests.api.nodes import ApiClient, ApiResponse, api_client, running, settings_of
+from tests.api.client import ApiClient, api_client
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.responses import ApiResponse
+from tests.api.tokens_file import TokensFile, write_tokens_file
 from tests.waiting import until
 from tests.windows import close_window
 
@@ -32,18 +34,18 @@ HEARTBEAT: dict[str, Any] = {"incarnation": "i1", "sequence": 1, "joining": True
 
 
 @pytest.fixture
-def keys(tmp_path: Path) -> Keys:
-    return Keys(tmp_path, boss={"role": "operator"}, eye={"role": "viewer"})
+def keys(tmp_path: Path) -> TokensFile:
+    return write_tokens_file(tmp_path, boss={"role": "operator"}, eye={"role": "viewer"})
 
 
 @contextlib.asynccontextmanager
 async def secured_nodes(
-    keys: Keys, count: int = 1
+    keys: TokensFile, count: int = 1
 ) -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     """Run nodes with these tokens and a ready namespace."""
-    settings = settings_of(count, extra=keys.settings + JOBS_SETTINGS)
+    settings = cluster_settings(count, extra_toml=keys.settings_toml + JOBS_SETTINGS)
     async with contextlib.AsyncExitStack() as stack:
-        nodes = await stack.enter_async_context(running(*settings))
+        nodes = await stack.enter_async_context(running_nodes(*settings))
         callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes))
         await close_window(nodes, "jobs")
@@ -57,7 +59,7 @@ async def send_action(
     return await caller.request("POST", path, {"reason": "test"}, headers=token)
 
 
-async def test_action_is_recorded_under_the_token_label(keys: Keys):
+async def test_action_is_recorded_under_the_token_label(keys: TokensFile):
     async with secured_nodes(keys) as (_, (api,)):
         # The forwarding headers claim another caller, but the token decides.
         sent = keys.bearer("boss") | {"X-Forwarded-By": "n9", "X-Forwarded-Caller": "10.9.9.9"}
@@ -69,7 +71,7 @@ async def test_action_is_recorded_under_the_token_label(keys: Keys):
 
 
 async def test_action_is_logged_with_actor_and_outcome(
-    keys: Keys, caplog: pytest.LogCaptureFixture
+    keys: TokensFile, caplog: pytest.LogCaptureFixture
 ):
     caplog.set_level(logging.INFO, "coordinator.api")
     async with secured_nodes(keys) as (_, (api,)):
@@ -87,7 +89,7 @@ async def test_action_is_logged_with_actor_and_outcome(
     ]
 
 
-async def test_leader_authorizes_and_records_a_forwarded_action(keys: Keys):
+async def test_leader_authorizes_and_records_a_forwarded_action(keys: TokensFile):
     async with secured_nodes(keys, count=3) as (nodes, callers):
         leader = next(node for node in nodes if node.leader.is_leading)
         (follower, *_) = [
@@ -107,7 +109,7 @@ async def test_leader_authorizes_and_records_a_forwarded_action(keys: Keys):
         assert response.headers["WWW-Authenticate"].startswith("Bearer")
 
 
-async def test_tokens_can_be_added_and_revoked_while_running(keys: Keys):
+async def test_tokens_can_be_added_and_revoked_while_running(keys: TokensFile):
     async with secured_nodes(keys) as ((node,), (api,)):
         keys.add("boss-2", role="operator")
         await until(lambda: "boss-2" in (node.app[APP_CONTEXT].access.tokens or set()).labels)
@@ -119,7 +121,7 @@ async def test_tokens_can_be_added_and_revoked_while_running(keys: Keys):
         assert (await send_action(api, keys.bearer("boss-2"))).status == 200
 
 
-async def test_token_revoked_during_a_long_poll_gets_no_data(keys: Keys):
+async def test_token_revoked_during_a_long_poll_gets_no_data(keys: TokensFile):
     async with secured_nodes(keys) as ((node,), (api,)):
         cursor = (await api.get(f"{NS}/events", **keys.bearer("eye"))).body["cursor"]
         path = f"{NS}/events?after={cursor}&wait=30s"
@@ -134,7 +136,9 @@ async def test_token_revoked_during_a_long_poll_gets_no_data(keys: Keys):
         assert (revoked_response.status, valid_response.status) == (401, 200)
 
 
-async def test_invalid_file_keeps_the_previous_tokens(keys: Keys, caplog: pytest.LogCaptureFixture):
+async def test_invalid_file_keeps_the_previous_tokens(
+    keys: TokensFile, caplog: pytest.LogCaptureFixture
+):
     caplog.set_level(logging.INFO)
     async with secured_nodes(keys) as ((node,), (api,)):
         for corrupt in (
@@ -155,7 +159,7 @@ async def test_invalid_file_keeps_the_previous_tokens(keys: Keys, caplog: pytest
 
 
 async def test_reload_rereads_a_file_that_looks_unchanged(
-    keys: Keys, caplog: pytest.LogCaptureFixture
+    keys: TokensFile, caplog: pytest.LogCaptureFixture
 ):
     caplog.set_level(logging.INFO)
     async with secured_nodes(keys) as ((node,), _):
@@ -163,15 +167,15 @@ async def test_reload_rereads_a_file_that_looks_unchanged(
         await until(lambda: "tokens_read" in caplog.text)
 
 
-async def test_invalid_file_prevents_startup(keys: Keys):
+async def test_invalid_file_prevents_startup(keys: TokensFile):
     keys.path.chmod(0o604)
-    (settings,) = settings_of(extra=keys.settings)
+    (settings,) = cluster_settings(extra_toml=keys.settings_toml)
     with pytest.raises(StartError, match=r"open to others .*chmod 600"):
         Node(settings)
 
 
 async def test_repeated_failures_get_429_but_valid_tokens_still_work(
-    keys: Keys, caplog: pytest.LogCaptureFixture
+    keys: TokensFile, caplog: pytest.LogCaptureFixture
 ):
     async with secured_nodes(keys) as ((node,), (api,)):
         caplog.clear()
@@ -190,7 +194,7 @@ async def test_repeated_failures_get_429_but_valid_tokens_still_work(
         assert "shc_wrong" not in caplog.text
 
 
-async def test_token_rate_limit_is_enforced(keys: Keys):
+async def test_token_rate_limit_is_enforced(keys: TokensFile):
     keys.add("slow", role="viewer", requests_per_s=0.001)
     async with secured_nodes(keys) as (_, (api,)):
         assert (await api.get(NS, **keys.bearer("slow"))).status == 200
@@ -204,12 +208,12 @@ async def test_token_rate_limit_is_enforced(keys: Keys):
 @pytest.mark.parametrize(
     "header", ["", "Bearer", "Bearer ", "Basic Zm9v", "bearer\tx", "Token x", "Bearer x y"]
 )
-async def test_other_authentication_schemes_are_rejected(keys: Keys, header: str):
+async def test_other_authentication_schemes_are_rejected(keys: TokensFile, header: str):
     async with secured_nodes(keys) as (_, (api,)):
         assert (await send_action(api, {"Authorization": header})).status == 401
 
 
-async def test_token_in_the_query_is_neither_accepted_nor_echoed(keys: Keys):
+async def test_token_in_the_query_is_neither_accepted_nor_echoed(keys: TokensFile):
     async with secured_nodes(keys) as (_, (api,)):
         path = f"{NS}?token={keys['boss']}"
         assert (await api.get(path)).status == 401
@@ -219,19 +223,25 @@ async def test_token_in_the_query_is_neither_accepted_nor_echoed(keys: Keys):
 
 
 async def test_cross_site_actions_are_forbidden():
-    async with running(*settings_of(extra=JOBS_SETTINGS)) as (node,), api_client(node) as api:
+    async with (
+        running_nodes(*cluster_settings(extra_toml=JOBS_SETTINGS)) as (node,),
+        api_client(node) as api,
+    ):
         await until(lambda: "jobs" in node.store.state.namespaces)
-        for origin in ("http://evil.example", "null", f"http://evil.example/{api.base}"):
+        for origin in ("http://evil.example", "null", f"http://evil.example/{api.base_url}"):
             response = await send_action(api, {"Origin": origin})
             assert (response.status, response.reason) == (403, "forbidden")
-        assert (await send_action(api, {"Origin": api.base})).status == 200
+        assert (await send_action(api, {"Origin": api.base_url})).status == 200
         assert (await send_action(api, {})).status == 200
 
 
 async def test_loopback_node_checks_the_host_header():
-    async with running(*settings_of(extra=JOBS_SETTINGS)) as (node,), api_client(node) as api:
+    async with (
+        running_nodes(*cluster_settings(extra_toml=JOBS_SETTINGS)) as (node,),
+        api_client(node) as api,
+    ):
         await until(lambda: "jobs" in node.store.state.namespaces)
-        port = api.base.rpartition(":")[2]
+        port = api.base_url.rpartition(":")[2]
         for host in ("evil.example", f"evil.example:{port}", "[::1", "127.0.0.1.evil.example"):
             response = await api.get("/v1/namespaces", Host=host)
             assert (response.status, response.reason) == (403, "forbidden")
@@ -240,7 +250,7 @@ async def test_loopback_node_checks_the_host_header():
         assert (await api.get("/livez", Host="anything.example")).status == 200
 
 
-async def test_executor_scope_is_enforced(keys: Keys):
+async def test_executor_scope_is_enforced(keys: TokensFile):
     keys.add("one", role="executor", namespaces=["jobs"], executors=["e-*"])
     token = keys.bearer("one")
     async with secured_nodes(keys) as (_, (api,)):
@@ -255,7 +265,7 @@ async def test_executor_scope_is_enforced(keys: Keys):
             assert (response.status, response.reason) == (403, "forbidden"), path
 
 
-async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys):
+async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: TokensFile):
     for host in ("h1", "h2"):
         keys.add(host, role="executor", namespaces=["jobs"], hosts=[host])
     h1_token, h2_token = keys.bearer("h1"), keys.bearer("h2")
@@ -287,7 +297,7 @@ async def test_host_scoped_token_cannot_take_a_name_from_another_host(keys: Keys
         assert repeated.status == 204, "deregistering is idempotent"
 
 
-async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: Keys):
+async def test_host_scoped_token_cannot_take_another_hosts_reservation(keys: TokensFile):
     for host in ("h1", "h2"):
         keys.add(host, role="executor", namespaces=["jobs"], hosts=[host])
     h1_token, h2_token = keys.bearer("h1"), keys.bearer("h2")

@@ -21,8 +21,10 @@ from coordinator.api.routes import ROUTES
 from coordinator.core.model.types import EPOCH_MAX
 from coordinator.core.tracking.strays import STRAYS_MAX
 from coordinator.node import Node
-from tests.api.keys import Keys
-from tests.api.nodes import ApiClient, ApiResponse, api_client, running, settings_of
+from tests.api.client import ApiClient, api_client
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.responses import ApiResponse
+from tests.api.tokens_file import TokensFile, write_tokens_file
 from tests.waiting import until
 from tests.windows import close_window
 
@@ -48,7 +50,7 @@ class CompromisedCluster:
 
     node: Node
     api: ApiClient
-    keys: Keys
+    keys: TokensFile
     sequence: int = 1
 
     async def request(self, label: str, method: str, path: str, body: Any = None) -> ApiResponse:
@@ -79,7 +81,7 @@ class CompromisedCluster:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
-    keys = Keys(tmp_path, boss={"role": "operator"})
+    keys = write_tokens_file(tmp_path, boss={"role": "operator"})
     for name in ("bad", "good"):
         keys.add(
             name, role="executor", namespaces=["mine"], executors=[name], hosts=[name],
@@ -87,7 +89,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
         )  # fmt: skip
     async with contextlib.AsyncExitStack() as stack:
         (node,) = await stack.enter_async_context(
-            running(*settings_of(extra=keys.settings + NAMESPACE_SETTINGS))
+            running_nodes(*cluster_settings(extra_toml=keys.settings_toml + NAMESPACE_SETTINGS))
         )
         api = await stack.enter_async_context(api_client(node))
         await until(lambda: "mine" in node.store.state.namespaces)

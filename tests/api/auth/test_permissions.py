@@ -26,7 +26,7 @@ from coordinator.api.http.problems import ApiError
 from coordinator.api.routes import ROUTES
 from coordinator.config.settings import Settings
 from coordinator.runtime.clock import SystemClock
-from tests.api.nodes import DOCUMENT
+from tests.api.responses import OPENAPI_DOCUMENT
 
 SETTINGS = Settings()
 VIEWER_ROUTE = next(route for route in ROUTES if route.path == "/v1/namespaces")
@@ -84,9 +84,9 @@ def test_executor_scope_limits_the_report_and_follow_permissions():
 
 
 def test_openapi_marks_the_open_routes():
-    assert DOCUMENT["security"] == [{"bearer": []}, {"certificate": []}]
+    assert OPENAPI_DOCUMENT["security"] == [{"bearer": []}, {"certificate": []}]
     for route in ROUTES:
-        operation = DOCUMENT["paths"][route.path][route.method.lower()]
+        operation = OPENAPI_DOCUMENT["paths"][route.path][route.method.lower()]
         is_open = route.permission is Permission.OPEN
         assert (operation.get("security") == []) is is_open, route.path
         assert ("401" in operation["responses"]) is not is_open, route.path

@@ -9,8 +9,9 @@ import pytest
 from coordinator.api.auth.proxies import TrustedProxies
 from coordinator.api.auth.rate_limit import FAILURES_MAX
 from coordinator.config.settings import SettingsError
-from tests.api.keys import Keys
-from tests.api.nodes import api_client, running, settings_of
+from tests.api.client import api_client
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import write_tokens_file
 
 
 @pytest.mark.parametrize(
@@ -30,7 +31,7 @@ def test_the_client_is_the_nearest_untrusted_address(peer, header, client):
 
 def test_a_host_name_is_rejected():
     with pytest.raises(SettingsError, match=r"api.trusted_proxies: 'nginx' is not an IP address"):
-        settings_of(extra='trusted_proxies = ["nginx"]')
+        cluster_settings(extra_toml='trusted_proxies = ["nginx"]')
 
 
 @pytest.mark.parametrize(("trusted", "status"), [("127.0.0.1", 401), ("127.0.0.2", 429)])
@@ -40,8 +41,10 @@ async def test_only_a_trusted_proxy_can_name_the_client(tmp_path, trusted, statu
     If that address is trusted, each client has failed only once (401). Otherwise all failures count
     against 127.0.0.1, which exceeds the limit (429).
     """
-    settings = settings_of(extra=f'trusted_proxies = ["{trusted}"]\n{Keys(tmp_path).settings}')
-    async with running(*settings) as (node,), api_client(node) as api:
+    settings = cluster_settings(
+        extra_toml=f'trusted_proxies = ["{trusted}"]\n{write_tokens_file(tmp_path).settings_toml}'
+    )
+    async with running_nodes(*settings) as (node,), api_client(node) as api:
         for number in range(FAILURES_MAX + 1):
             response = await api.get("/v1/cluster", **{"X-Forwarded-For": f"192.0.2.{number}"})
         assert response.status == status

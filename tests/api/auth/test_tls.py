@@ -1,12 +1,13 @@
 """TLS on the API port of real nodes: handshakes, client certificates, renewal and forwarding.
 
-`folder` holds a CA and the certificates that it signed. `Keys(folder)` writes the tokens file that
-the nodes need to start. The bytes `16 03 01` begin a TLS record, so a client that sends only those
-stalls in its handshake.
+`folder` holds a CA and the certificates that it signed. `write_tokens_file(folder)` writes the
+tokens file that the nodes need to start. The bytes `16 03 01` begin a TLS record, so a client that
+sends only those stalls in its handshake.
 
-In `Keys(folder, boss=...)`, `boss` is the label of a token, and `keys.bearer(label)` is its
-`Authorization` header. `running` starts nodes and stops them on exit. A node's `_listener.count`
-is its number of open connections, and `held_back` the number that throttling has queued.
+In `write_tokens_file(folder, boss=...)`, `boss` is the label of a token, and `keys.bearer(label)`
+is its `Authorization` header. `running_nodes` starts nodes and stops them on exit. A node's
+`_listener.count` is its number of open connections, and `held_back` the number that throttling has
+queued.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ import shutil
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -26,13 +27,12 @@ import uvloop
 from coordinator.api import read_tls
 from coordinator.api.server import throttle
 from coordinator.api.server.throttle import HANDSHAKE_GRACE_S, HANDSHAKES_MAX
-from coordinator.config.settings import Settings, parse_settings
 from coordinator.node import Node, StartError
 from shard_coordinator import Operator, errors
-from tests.api.keys import Keys
-from tests.api.nodes import running
+from tests.api.nodes import running_nodes
+from tests.api.tls import tls_cluster_settings, tls_session, wait_for_jobs_namespace
+from tests.api.tokens_file import write_tokens_file
 from tests.consensus.certs import copy_certificates
-from tests.ports import free_ports
 from tests.rig.nodes import make_certificates
 from tests.waiting import PATIENCE_S, until
 
@@ -40,34 +40,6 @@ pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs t
 
 BOTH_LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 Runner = Callable[[Any], None]
-
-
-def tls_nodes(folder: Path, count: int = 1, extra: str = "") -> list[Settings]:
-    """Nodes that are reached as https://localhost, with the tokens of `folder`."""
-    ports = free_ports(2 * count)
-    peers = ", ".join(f'n{index + 1} = "127.0.0.1:{ports[index]}"' for index in range(count))
-    return [
-        parse_settings(
-            f"""
-            [node]
-            name = "n{index + 1}"
-            peers = {{ {peers} }}
-            [api]
-            bind = "127.0.0.1:{ports[count + index]}"
-            advertised_url = "https://localhost:{ports[count + index]}"
-            [security]
-            tokens_file = "{folder}/tokens.toml"
-            api_certificate = "{folder}/localhost.pem"
-            api_key = "{folder}/localhost.key"
-            api_ca = "{folder}/ca.pem"
-            {extra}
-            [namespaces.jobs]
-            kind = "open"
-            """,
-            {},
-        )
-        for index in range(count)
-    ]
 
 
 @pytest.fixture(scope="module")
@@ -84,24 +56,9 @@ def folder(certificate_dir: Path, tmp_path: Path) -> Path:
     return copy_certificates(certificate_dir, tmp_path)
 
 
-@contextlib.asynccontextmanager
-async def tls_client(folder: Path, certificate: str = "") -> AsyncIterator[aiohttp.ClientSession]:
-    """A client that trusts the folder's CA, with an optional certificate."""
-    context = ssl.create_default_context(cafile=folder / "ca.pem")
-    if certificate:
-        context.load_cert_chain(folder / f"{certificate}.pem", folder / f"{certificate}.key")
-    connector = aiohttp.TCPConnector(ssl=context, force_close=True)
-    async with aiohttp.ClientSession(connector=connector) as session:
-        yield session
-
-
-async def wait_for_namespace(*nodes: Node) -> None:
-    await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes))
-
-
 @BOTH_LOOPS
 def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: Runner):
-    keys = Keys(folder, boss={"role": "operator"})
+    keys = write_tokens_file(folder, boss={"role": "operator"})
 
     async def get_status(node: Node, session: aiohttp.ClientSession) -> int:
         headers = keys.bearer("boss")
@@ -111,8 +68,11 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
             return response.status
 
     async def scenario() -> None:
-        async with running(*tls_nodes(folder)) as (node,), tls_client(folder) as session:
-            await wait_for_namespace(node)
+        async with (
+            running_nodes(*tls_cluster_settings(folder)) as (node,),
+            tls_session(folder) as session,
+        ):
+            await wait_for_jobs_namespace(node)
             assert await get_status(node, session) == 200
             port = node.settings.api_address[1]
             # A plaintext request gets no HTTP response.
@@ -154,10 +114,12 @@ def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: R
 
 
 def test_slow_handshake_is_aborted(folder: Path):
-    Keys(folder)
+    write_tokens_file(folder)
 
     async def scenario() -> None:
-        async with running(*tls_nodes(folder, extra="[limits]\nheader_timeout_s = 0.3")) as (node,):
+        async with running_nodes(
+            *tls_cluster_settings(folder, extra_toml="[limits]\nheader_timeout_s = 0.3")
+        ) as (node,):
             port = node.settings.api_address[1]
             for prefix in (b"", b"\x16\x03\x01"):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -174,11 +136,11 @@ def test_slow_handshake_is_aborted(folder: Path):
 def test_stalled_handshakes_count_toward_the_connection_limit_and_yield_to_a_new_client(
     folder: Path, run: Runner
 ):
-    Keys(folder)
+    write_tokens_file(folder)
 
     async def scenario() -> None:
         limits = "[limits]\nconnections = 8\nconnections_per_address = 8"
-        async with running(*tls_nodes(folder, extra=limits)) as (node,):
+        async with running_nodes(*tls_cluster_settings(folder, extra_toml=limits)) as (node,):
             port = node.settings.api_address[1]
 
             # Twenty clients compete for eight connections. Half begin a handshake, half send
@@ -208,10 +170,10 @@ def test_stalled_handshakes_count_toward_the_connection_limit_and_yield_to_a_new
 
 @BOTH_LOOPS
 def test_clients_that_send_nothing_do_not_block_handshakes(folder: Path, run: Runner):
-    Keys(folder)
+    write_tokens_file(folder)
 
     async def scenario() -> None:
-        async with running(*tls_nodes(folder)) as (node,):
+        async with running_nodes(*tls_cluster_settings(folder)) as (node,):
             port = node.settings.api_address[1]
 
             # More clients than may handshake at once connect and send nothing.
@@ -235,12 +197,12 @@ def test_failed_handshakes_throttle_the_address(
     folder: Path, run: Runner, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(throttle, "STRIKES_MAX", 3)
-    Keys(folder)
+    write_tokens_file(folder)
 
     async def scenario() -> None:
         # `suspects_per_s` is the rate at which connections of throttled addresses are accepted.
         limits = "[limits]\nsuspects_per_s = 20\nheader_timeout_s = 5"
-        async with running(*tls_nodes(folder, extra=limits)) as (node,):
+        async with running_nodes(*tls_cluster_settings(folder, extra_toml=limits)) as (node,):
             port = node.settings.api_address[1]
             # Five plaintext requests fail their handshakes, which exceeds the three strikes.
             for _ in range(5):
@@ -265,7 +227,7 @@ def test_failed_handshakes_throttle_the_address(
 
 
 def test_listed_client_certificate_needs_no_token(folder: Path):
-    keys = Keys(folder)
+    keys = write_tokens_file(folder)
     keys.path.write_text('[certificates]\n"router.example" = { role = "router" }\n')
 
     async def status(url: str, certificate: str, ca_folder: Path, method: str = "GET") -> int:
@@ -281,9 +243,9 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
             return response.status
 
     async def scenario() -> None:
-        settings = tls_nodes(folder, extra=f'api_client_ca = "{folder}/ca.pem"')
-        async with running(*settings) as (node,):
-            await wait_for_namespace(node)
+        settings = tls_cluster_settings(folder, extra_toml=f'api_client_ca = "{folder}/ca.pem"')
+        async with running_nodes(*settings) as (node,):
+            await wait_for_jobs_namespace(node)
             url = f"{node.settings.api_url}/v1/namespaces/jobs"
             routing = f"{url}/routing"
             # Authorized: the 503 only means that the namespace's claim window is still open.
@@ -299,15 +261,20 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
 
 
 def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
-    keys = Keys(folder, boss={"role": "operator"})
+    keys = write_tokens_file(folder, boss={"role": "operator"})
     keys.path.write_text(
         keys.path.read_text() + '[certificates]\n"boss.example" = { role = "operator" }\n'
     )
 
     async def scenario() -> None:
-        settings = tls_nodes(folder, count=3, extra=f'api_client_ca = "{folder}/ca.pem"')
-        async with running(*settings) as nodes, tls_client(folder, "boss.example") as session:
-            await wait_for_namespace(*nodes)
+        settings = tls_cluster_settings(
+            folder, count=3, extra_toml=f'api_client_ca = "{folder}/ca.pem"'
+        )
+        async with (
+            running_nodes(*settings) as nodes,
+            tls_session(folder, "boss.example") as session,
+        ):
+            await wait_for_jobs_namespace(*nodes)
             (leader,) = [node for node in nodes if node.leader.is_leading]
             follower = next(node for node in nodes if node is not leader)
             path = "/v1/namespaces/jobs/balance/pause"
@@ -345,8 +312,11 @@ async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
     folder: Path, caplog: pytest.LogCaptureFixture, days: int, left_days: float
 ):
     make_certificates(folder, "localhost", days=days)
-    keys = Keys(folder, eye={"role": "metrics"})
-    async with running(*tls_nodes(folder)) as (node,), tls_client(folder) as session:
+    keys = write_tokens_file(folder, eye={"role": "metrics"})
+    async with (
+        running_nodes(*tls_cluster_settings(folder)) as (node,),
+        tls_session(folder) as session,
+    ):
         url = f"{node.settings.api_url}/metrics"
         async with session.get(url, headers=keys.bearer("eye")) as response:
             text = await response.text()
@@ -363,7 +333,7 @@ async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
 
 def test_expired_certificate_is_reported(folder: Path):
     make_certificates(folder, "localhost", days=0)
-    (settings,) = tls_nodes(folder)
+    (settings,) = tls_cluster_settings(folder)
     ends_at_s = read_tls(settings).ends_at_s
     assert ends_at_s is not None
     assert ends_at_s <= time.time()
@@ -381,16 +351,16 @@ def test_expired_certificate_is_reported(folder: Path):
 async def test_errors_name_the_invalid_file(
     folder: Path, corrupt: Callable[[Path], object], expected: str
 ):
-    Keys(folder)
+    write_tokens_file(folder)
     corrupt(folder)
     with pytest.raises(StartError, match=expected):
-        Node(*tls_nodes(folder))
+        Node(*tls_cluster_settings(folder))
 
 
 async def test_kit_reports_an_untrusted_certificate(folder: Path):
     make_certificates(folder, "localhost")
-    Keys(folder, eye={"role": "viewer"})
-    async with running(*tls_nodes(folder)) as (node,):
+    write_tokens_file(folder, eye={"role": "viewer"})
+    async with running_nodes(*tls_cluster_settings(folder)) as (node,):
         async with Operator([node.settings.api_url], timeout_s=1.0) as operator:
             with pytest.raises(errors.Unavailable, match="its certificate is not trusted: "):
                 await operator.namespaces()

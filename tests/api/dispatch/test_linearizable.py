@@ -5,7 +5,8 @@ The test counts the calls of `Consensus.when_confirmed`, which requests one such
 
 import pytest
 
-from tests.api.nodes import api_client, running, settings_of
+from tests.api.client import api_client
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.waiting import until
 
 
@@ -13,13 +14,13 @@ from tests.waiting import until
 async def test_linearizable_read_confirms_leadership_once(
     path: str, monkeypatch: pytest.MonkeyPatch
 ):
-    async with running(*settings_of()) as (node,), api_client(node) as caller:
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
 
         async def is_leader() -> bool | None:
             return (await caller.get("/leader")).status == 200 or None
 
         await until(is_leader)
-        ns = await caller.namespace()
+        ns_path = await caller.create_namespace()
         calls = 0
         confirm = node.consensus.when_confirmed
 
@@ -29,7 +30,7 @@ async def test_linearizable_read_confirms_leadership_once(
             return confirm(*args, **kwargs)
 
         monkeypatch.setattr(node.consensus, "when_confirmed", count_and_confirm)
-        assert (await caller.get(f"{ns}/{path}")).status == 200
+        assert (await caller.get(f"{ns_path}/{path}")).status == 200
         assert calls == 0
-        assert (await caller.get(f"{ns}/{path}?consistency=linearizable")).status == 200
+        assert (await caller.get(f"{ns_path}/{path}?consistency=linearizable")).status == 200
         assert calls == 1

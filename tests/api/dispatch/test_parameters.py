@@ -1,7 +1,7 @@
 """Every route validates its parameters as the OpenAPI document describes them.
 
-`ROUTES` is the node's route table, and `DOCUMENT` is the OpenAPI document generated from it.
-`Parameter.error_for` returns an empty string for a valid value.
+`ROUTES` is the node's route table, and `OPENAPI_DOCUMENT` is the OpenAPI document generated from
+it. `Parameter.error_for` returns an empty string for a valid value.
 """
 
 import re
@@ -11,7 +11,8 @@ import pytest
 from coordinator.api.dispatch.parameters import CURSOR_PATTERN
 from coordinator.api.dispatch.route import KEY_IN_QUERY, Parameter, Route
 from coordinator.api.routes import ROUTES
-from tests.api.nodes import DOCUMENT, ApiClient
+from tests.api.client import ApiClient
+from tests.api.responses import OPENAPI_DOCUMENT
 
 PATH_VARIABLES = {
     "namespace": "n",
@@ -63,7 +64,7 @@ async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
 
 @pytest.mark.parametrize(("route", "parameter"), PARAMETERS)
 def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parameter: Parameter):
-    operation = DOCUMENT["paths"][route.path][route.method.lower()]
+    operation = OPENAPI_DOCUMENT["paths"][route.path][route.method.lower()]
     (schema,) = (
         described["schema"]
         for described in operation["parameters"]
@@ -94,12 +95,12 @@ def test_every_link_supplies_its_targets_parameters():
         operation["operationId"]: {
             described["name"] for described in operation["parameters"] if described["in"] == "path"
         }
-        for operations in DOCUMENT["paths"].values()
+        for operations in OPENAPI_DOCUMENT["paths"].values()
         for operation in operations.values()
     }
     links = [
         link
-        for operations in DOCUMENT["paths"].values()
+        for operations in OPENAPI_DOCUMENT["paths"].values()
         for operation in operations.values()
         for response in operation["responses"].values()
         for link in response.get("links", {}).values()

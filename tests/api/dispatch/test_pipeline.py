@@ -1,11 +1,11 @@
 """Request handling that all routes share: headers, media types, limits, errors and shutdown.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
-`limited_api` is a client of a separate node that allows two long polls and waits 0.3 s for a header
-or a body. An error response is a problem document, whose `reason` names the error.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `limited_api` is a client of a separate node that allows two long polls and waits 0.3 s
+for a header or a body. An error response is a problem document, whose `reason` names the error.
 
-`running(*settings_of(extra=...))` starts a separate node with additional TOML settings.
-`wait_for_polls` waits until a node has exactly that many waiting requests.
+`running_nodes(*cluster_settings(extra_toml=...))` starts a separate node with additional TOML
+settings. `wait_for_polls` waits until a node has exactly that many waiting requests.
 """
 
 import asyncio
@@ -30,15 +30,9 @@ from coordinator.consensus import (
     TooLarge,
 )
 from coordinator.node import Node, StartError
-from tests.api.nodes import (
-    ApiClient,
-    ApiResponse,
-    api_client,
-    ready,
-    running,
-    settings_of,
-    wait_for_polls,
-)
+from tests.api.client import ApiClient, api_client, wait_for_polls, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.responses import ApiResponse
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -47,12 +41,12 @@ HEARTBEAT_PREFIX = b'{"incarnation":"a","sequence":1,"joining":true'
 
 
 async def test_responses_have_request_id_and_cluster_headers(api: ApiClient):
-    ns = await api.namespace()
-    for path in (ns, "/livez", "/nowhere"):
+    ns_path = await api.create_namespace()
+    for path in (ns_path, "/livez", "/nowhere"):
         response = await api.get(path)
         assert response.headers["X-Request-Id"]
         assert response.headers["X-Cluster-Id"]
-        assert response.headers["X-Leader"] == api.base
+        assert response.headers["X-Leader"] == api.base_url
 
 
 async def test_valid_client_request_id_is_kept_and_an_invalid_one_is_replaced(api: ApiClient):
@@ -77,8 +71,8 @@ async def test_wrong_method_lists_the_allowed_ones(api: ApiClient):
 
 @pytest.mark.parametrize("query", ["?x=1", "?consistency=local&consistency=local", "?=1"])
 async def test_unknown_or_repeated_parameter_is_rejected(api: ApiClient, query: str):
-    ns = await api.namespace()
-    assert (await api.get(ns + query)).reason == "invalid"
+    ns_path = await api.create_namespace()
+    assert (await api.get(ns_path + query)).reason == "invalid"
 
 
 @pytest.mark.parametrize(
@@ -93,9 +87,9 @@ async def test_unknown_or_repeated_parameter_is_rejected(api: ApiClient, query: 
     ],
 )
 async def test_non_json_bodies_are_rejected(api: ApiClient, media: str):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     response = await api.request(
-        "POST", f"{ns}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}
+        "POST", f"{ns_path}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}
     )
     assert (response.status, response.reason) == (415, "unsupported_media")
 
@@ -105,24 +99,24 @@ async def test_non_json_bodies_are_rejected(api: ApiClient, media: str):
     ["application/json", "application/json; charset=utf-8", 'Application/JSON;charset="UTF-8"'],
 )
 async def test_json_accepts_a_utf8_charset(api: ApiClient, media: str):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     response = await api.request(
-        "POST", f"{ns}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}
+        "POST", f"{ns_path}/shards", data=b'{"keys":["a"]}', headers={"Content-Type": media}
     )
     assert response.status == 201
 
 
 async def test_msgpack_is_for_heartbeats_only_and_must_be_well_formed(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     response = await api.request(
-        "POST", f"{ns}/shards", data=b"\x80", headers={"Content-Type": "application/msgpack"}
+        "POST", f"{ns_path}/shards", data=b"\x80", headers={"Content-Type": "application/msgpack"}
     )
     assert response.reason == "unsupported_media"
     # No data, an empty map, a reserved byte, deep nesting, and a map with a false length.
     for data in (b"", b"\x80", b"\xc1", b"\x91" * 100_000, b"\xdf\xff\xff\xff\xff"):
         reply = await api.request(
             "POST",
-            f"{ns}/executors/e1/heartbeat",
+            f"{ns_path}/executors/e1/heartbeat",
             data=data,
             headers={"Content-Type": "application/msgpack"},
         )
@@ -130,9 +124,9 @@ async def test_msgpack_is_for_heartbeats_only_and_must_be_well_formed(api: ApiCl
 
 
 async def test_compressed_bodies_are_refused(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     response = await api.request(
-        "POST", f"{ns}/shards", data=b"\x1f\x8b", headers={"Content-Encoding": "gzip"}
+        "POST", f"{ns_path}/shards", data=b"\x1f\x8b", headers={"Content-Encoding": "gzip"}
     )
     assert (response.status, response.reason) == (415, "unsupported_media")
 
@@ -154,14 +148,14 @@ def padded(data: bytes, size: int) -> bytes:
 async def test_body_size_limit_is_exact(
     api: ApiClient, path: str, data: bytes, limit: int, framing: str
 ):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
 
     async def send(size: int) -> ApiResponse:
         content = padded(data, size)
         body: Any = chunks(content) if framing == "chunked" else io.BytesIO(content)
         async with api.session.post(
-            api.base + ns + path, data=body, headers={"Content-Type": "application/json"}
+            api.base_url + ns_path + path, data=body, headers={"Content-Type": "application/json"}
         ) as response:
             return ApiResponse(response.status, response.headers, await response.read())
 
@@ -253,13 +247,16 @@ async def limited_api() -> AsyncIterator[ApiClient]:
     body_timeout_s = 0.3
     shutdown_timeout_s = 1
     """
-    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
-        await ready(caller)
+    async with (
+        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
+        api_client(node) as caller,
+    ):
+        await wait_until_ready(caller)
         yield caller
 
 
 async def test_slow_first_header_is_aborted(limited_api: ApiClient):
-    raw = RawClient(limited_api.base)
+    raw = RawClient(limited_api.base_url)
     started_at = time.monotonic()
     # The node closes without a response after half a header, and after no data at all.
     assert await raw.exchange(b"GET /livez HT") == b""
@@ -274,19 +271,19 @@ async def test_unknown_expect_header_is_rejected_without_logging(
     limited_api: ApiClient, caplog: pytest.LogCaptureFixture, expect: bytes, status: int
 ):
     sent = b"GET /no HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: %s\r\n\r\n" % expect
-    assert int((await RawClient(limited_api.base).exchange(sent)).split()[1]) == status
+    assert int((await RawClient(limited_api.base_url).exchange(sent)).split()[1]) == status
     assert not any(record.exc_info for record in caplog.records)
 
 
 async def test_a_header_may_come_in_pieces(limited_api: ApiClient):
-    response = await RawClient(limited_api.base).exchange(
+    response = await RawClient(limited_api.base_url).exchange(
         b"GET /livez HT", b"TP/1.1\r\nHost: x\r\n", b"Connection: close\r\n\r\n", pause_s=0.05
     )
     assert response.startswith(b"HTTP/1.1 200 OK")
 
 
 async def test_slow_body_is_rejected(limited_api: ApiClient):
-    response = await RawClient(limited_api.base).exchange(
+    response = await RawClient(limited_api.base_url).exchange(
         b"POST /v1/namespaces/n/shards HTTP/1.1\r\nHost: localhost\r\n"
         b"Content-Type: application/json\r\n"
         b"Content-Length: 20\r\n\r\n{"
@@ -302,14 +299,17 @@ async def test_total_size_of_incoming_bodies_is_limited():
         b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n"
     )
     limits = "[limits]\nbody_bytes = 16777216"
-    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
-        await ready(caller)
-        ns = await caller.namespace()
-        name = ns.rpartition("/")[2].encode()
+    async with (
+        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
+        api_client(node) as caller,
+    ):
+        await wait_until_ready(caller)
+        ns_path = await caller.create_namespace()
+        name = ns_path.rpartition("/")[2].encode()
         async with contextlib.AsyncExitStack() as stack:
             readers = []
             for _ in range(4):
-                port = int(caller.base.rpartition(":")[2])
+                port = int(caller.base_url.rpartition(":")[2])
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 stack.callback(writer.close)
                 # Each 5 MiB body lacks its last byte, so the node has to keep it in memory.
@@ -320,7 +320,7 @@ async def test_total_size_of_incoming_bodies_is_limited():
             done, others = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             assert [item.result().split()[1] for item in done] == [b"429"]
             assert (
-                await caller.heartbeat(ns, "e1")
+                await caller.heartbeat(ns_path, "e1")
             ).status == 200  # small bodies arrive in one read
             for item in others:
                 item.cancel()
@@ -330,7 +330,7 @@ async def test_total_size_of_incoming_bodies_is_limited():
         body = b'{"incarnation":"e1-1","sequence":2}' + b" " * (15 << 20)
 
         async def is_accepted() -> bool:
-            path = f"{caller.base}{ns}/executors/e1/heartbeat"
+            path = f"{caller.base_url}{ns_path}/executors/e1/heartbeat"
             async with caller.session.post(
                 path, data=io.BytesIO(body), headers=json_headers
             ) as response:
@@ -350,14 +350,14 @@ async def test_total_size_of_incoming_bodies_is_limited():
     ],
 )
 async def test_malformed_http_gets_400_and_is_closed(limited_api: ApiClient, raw_request: bytes):
-    response = await RawClient(limited_api.base).exchange(raw_request)
+    response = await RawClient(limited_api.base_url).exchange(raw_request)
     assert response.startswith((b"HTTP/1.1 400", b"HTTP/1.0 400"))
 
 
 async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiClient):
-    ns = await limited_api.namespace()
-    cursor = (await limited_api.get(f"{ns}/routing")).body["cursor"]
-    path = f"{ns}/routing?after={cursor}&wait=20s"
+    ns_path = await limited_api.create_namespace()
+    cursor = (await limited_api.get(f"{ns_path}/routing")).body["cursor"]
+    path = f"{ns_path}/routing?after={cursor}&wait=20s"
     polls = [asyncio.ensure_future(limited_api.get(path)) for _ in range(2)]
     await wait_for_polls(limited_api, count=2)
     response = await limited_api.get(path)
@@ -369,27 +369,29 @@ async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiC
     third = asyncio.ensure_future(limited_api.get(path))
     await wait_for_polls(limited_api, count=2)
     assert not third.done()
-    await limited_api.join(ns, "e1")
+    await limited_api.join(ns_path, "e1")
     assert {reply.status for reply in await asyncio.gather(polls[1], third)} == {200}
 
 
 async def test_waiting_lookups_use_long_poll_slots(limited_api: ApiClient):
-    ns = await limited_api.namespace()
+    ns_path = await limited_api.create_namespace()
     # There is no executor yet, so these two lookups wait for an owner and take both slots.
-    waiting = [asyncio.ensure_future(limited_api.get(f"{ns}/shards/{key}/owner")) for key in "ab"]
+    waiting = [
+        asyncio.ensure_future(limited_api.get(f"{ns_path}/shards/{key}/owner")) for key in "ab"
+    ]
     await wait_for_polls(limited_api, count=2)
-    assert (await limited_api.get(f"{ns}/shards/c/owner")).reason == "too_many_waiters"
-    await limited_api.join(ns, "e1")
+    assert (await limited_api.get(f"{ns_path}/shards/c/owner")).reason == "too_many_waiters"
+    await limited_api.join(ns_path, "e1")
     assert {response.status for response in await asyncio.gather(*waiting)} == {200}
 
 
 async def test_a_stopping_node_releases_its_long_polls_at_once():
-    async with running(*settings_of()) as (node,), api_client(node) as caller:
-        await ready(caller)
-        ns = await caller.namespace()
-        cursor = (await caller.get(f"{ns}/routing")).body["cursor"]
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
+        await wait_until_ready(caller)
+        ns_path = await caller.create_namespace()
+        cursor = (await caller.get(f"{ns_path}/routing")).body["cursor"]
         polls = [
-            asyncio.ensure_future(caller.get(f"{ns}/routing?after={cursor}&wait=60s"))
+            asyncio.ensure_future(caller.get(f"{ns_path}/routing?after={cursor}&wait=60s"))
             for _ in range(20)
         ]
         await until(lambda: node.app[APP_CONTEXT].polls.count == len(polls))
@@ -403,9 +405,9 @@ async def test_a_stopping_node_releases_its_long_polls_at_once():
 
 
 async def test_shutdown_closes_silent_connections():
-    async with running(*settings_of()) as (node,), api_client(node) as caller:
-        await ready(caller)
-        idle = asyncio.ensure_future(RawClient(caller.base).exchange())
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
+        await wait_until_ready(caller)
+        idle = asyncio.ensure_future(RawClient(caller.base_url).exchange())
         await asyncio.sleep(0.05)
         started_at = time.monotonic()
         await node.stop()
@@ -414,7 +416,7 @@ async def test_shutdown_closes_silent_connections():
 
 
 async def test_port_in_use_is_reported(api: ApiClient):
-    (settings,) = settings_of(api_port=int(api.base.rpartition(":")[2]))
+    (settings,) = cluster_settings(api_port=int(api.base_url.rpartition(":")[2]))
     with pytest.raises(StartError, match="cannot start"):
-        async with running(settings):
+        async with running_nodes(settings):
             pass

@@ -2,7 +2,7 @@
 
 The page may read from every node of its cluster. So the API URLs of those nodes, and no others, are
 allowed as CORS origins and in the page's content security policy. `api` is a client of a real node
-that the tests share, and `api.base` is that node's URL.
+that the tests share, and `api.base_url` is that node's URL.
 """
 
 import re
@@ -16,7 +16,8 @@ from coordinator.api.http.cors import cluster_origins, content_security_policy
 from coordinator.consensus import PeerStatus, Status
 from coordinator.dashboard import assets
 from coordinator.node import Node
-from tests.api.nodes import ApiClient, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.waiting import until
 
 in_session = pytest.mark.asyncio(loop_scope="session")
@@ -143,18 +144,18 @@ def test_only_valid_origins_appear_in_headers():
 
 async def preflight(api: ApiClient, path: str, origin: str, method: str = "GET") -> Any:
     headers = {"Origin": origin, "Access-Control-Request-Method": method}
-    async with api.session.options(api.base + path, headers=headers) as response:
+    async with api.session.options(api.base_url + path, headers=headers) as response:
         return response.status, response.headers
 
 
 @in_session
 async def test_only_cluster_origins_may_read(api: ApiClient):
-    ns = await api.namespace()
-    for path in (ns, "/v1/namespaces/absent", "/nowhere"):
-        reply = await api.get(path, Origin=api.base)
-        assert reply.headers["Access-Control-Allow-Origin"] == api.base
+    ns_path = await api.create_namespace()
+    for path in (ns_path, "/v1/namespaces/absent", "/nowhere"):
+        reply = await api.get(path, Origin=api.base_url)
+        assert reply.headers["Access-Control-Allow-Origin"] == api.base_url
         assert "X-Leader-Contact-Seconds" in reply.headers["Access-Control-Expose-Headers"]
-        for origin in ("http://evil.example", "null", api.base + "0", f"{api.base}/"):
+        for origin in ("http://evil.example", "null", api.base_url + "0", f"{api.base_url}/"):
             response = await api.get(path, Origin=origin)
             assert "Access-Control-Allow-Origin" not in response.headers
             assert response.headers["Vary"] == "Origin"
@@ -163,23 +164,23 @@ async def test_only_cluster_origins_may_read(api: ApiClient):
 
 @in_session
 async def test_preflight_allows_only_get_with_a_token(api: ApiClient):
-    ns = await api.namespace()
-    status_code, headers = await preflight(api, ns, api.base)
+    ns_path = await api.create_namespace()
+    status_code, headers = await preflight(api, ns_path, api.base_url)
     assert (status_code, headers["Access-Control-Allow-Methods"]) == (204, "GET")
     assert headers["Access-Control-Allow-Headers"] == "Authorization"
-    assert headers["Access-Control-Allow-Origin"] == api.base
+    assert headers["Access-Control-Allow-Origin"] == api.base_url
     assert "Access-Control-Allow-Credentials" not in headers
-    for origin, method in ((api.base, "DELETE"), ("http://evil.example", "GET")):
-        status_code, headers = await preflight(api, ns, origin, method)
+    for origin, method in ((api.base_url, "DELETE"), ("http://evil.example", "GET")):
+        status_code, headers = await preflight(api, ns_path, origin, method)
         assert status_code == 405
         assert "Access-Control-Allow-Methods" not in headers
 
 
 @in_session
 async def test_every_node_allows_every_cluster_origin():
-    async with running(*settings_of(3)) as nodes:
+    async with running_nodes(*cluster_settings(count=3)) as nodes:
         async with api_client(nodes[0]) as first:
-            await ready(first)
+            await wait_until_ready(first)
             urls = [node.settings.api_url for node in nodes]
             for node in nodes:
                 await until(lambda node=node: lists_all_nodes(node, urls))

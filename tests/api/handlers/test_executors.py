@@ -1,12 +1,13 @@
 """The executor routes: heartbeats, assignments, acknowledgements and deregistration.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
-`api.heartbeat(ns, executor, sequence)` uses the incarnation `<executor>-a` by default. Sequence 1
-joins, as `api.join` does. An incarnation is *closed* once it has ended, and the error's `cause`
-says how. The `path` of a validation error names the invalid field.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `api.heartbeat(ns_path, executor, sequence)` uses the incarnation `<executor>-a` by
+default. Sequence 1 joins, as `api.join` does. An incarnation is *closed* once it has ended, and the
+error's `cause` says how. The `path` of a validation error names the invalid field.
 
-`api.owner` looks up a shard and waits for its owner. `api.release` acknowledges the stops that
-an executor was asked for. Status 304 means that a poll ended without a change.
+`api.look_up_owner` looks up a shard and waits for its owner. `api.acknowledge_releases`
+acknowledges the stops that an executor was asked for. Status 304 means that a poll ended without a
+change.
 """
 
 import asyncio
@@ -16,19 +17,24 @@ import time
 import msgspec
 import pytest
 
-from tests.api.nodes import ApiClient, ApiResponse, wait_for_polls
+from tests.api.client import ApiClient, wait_for_polls
+from tests.api.responses import ApiResponse
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def get_assignments(api: ApiClient, ns: str, executor: str, query: str = "") -> ApiResponse:
-    return await api.get(f"{ns}/executors/{executor}/assignments?incarnation={executor}-a{query}")
+async def get_assignments(
+    api: ApiClient, ns_path: str, executor: str, query: str = ""
+) -> ApiResponse:
+    return await api.get(
+        f"{ns_path}/executors/{executor}/assignments?incarnation={executor}-a{query}"
+    )
 
 
 async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
-    ns = await api.namespace(lease_ttl_s=7, heartbeat_interval_s=1)
-    response = await api.heartbeat(ns, "e1")
+    ns_path = await api.create_namespace(lease_ttl_s=7, heartbeat_interval_s=1)
+    response = await api.heartbeat(ns_path, "e1")
     assert response.status == 200
     cluster = response.headers["X-Cluster-Id"]
     assert response.body["cursor"].startswith(f"{cluster}:")
@@ -50,18 +56,18 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
 
 
 async def test_heartbeat_returns_the_lease_loss_policy(api: ApiClient):
-    ns = await api.namespace(on_lease_loss="continue")
-    assert (await api.heartbeat(ns, "e1")).body["on_lease_loss"] == "continue"
-    await api.request("PATCH", ns, {"policy": {"on_lease_loss": "stop"}})
-    assert (await api.heartbeat(ns, "e1", sequence=2)).body["on_lease_loss"] == "stop"
+    ns_path = await api.create_namespace(on_lease_loss="continue")
+    assert (await api.heartbeat(ns_path, "e1")).body["on_lease_loss"] == "continue"
+    await api.request("PATCH", ns_path, {"policy": {"on_lease_loss": "stop"}})
+    assert (await api.heartbeat(ns_path, "e1", sequence=2)).body["on_lease_loss"] == "stop"
 
 
 async def test_heartbeat_supports_msgpack(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     body = {"incarnation": "i", "sequence": 1, "joining": True, "shards": {"a": {"epoch": 1}}}
     response = await api.request(
         "POST",
-        f"{ns}/executors/e1/heartbeat",
+        f"{ns_path}/executors/e1/heartbeat",
         data=msgspec.msgpack.encode(body),
         headers={"Content-Type": "application/msgpack", "Accept": "application/msgpack"},
     )
@@ -72,12 +78,12 @@ async def test_heartbeat_supports_msgpack(api: ApiClient):
 
 @pytest.mark.parametrize("load", [math.nan, math.inf, -math.inf, -1.0, 1e13, True, "1"])
 async def test_msgpack_load_must_be_a_number_within_range(api: ApiClient, load: object):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     shards = {"a": {"epoch": 1, "load": load}}
     body = {"incarnation": "i", "sequence": 1, "joining": True, "shards": shards}
     response = await api.request(
         "POST",
-        f"{ns}/executors/e1/heartbeat",
+        f"{ns_path}/executors/e1/heartbeat",
         data=msgspec.msgpack.encode(body),
         headers={"Content-Type": "application/msgpack"},
     )
@@ -85,28 +91,28 @@ async def test_msgpack_load_must_be_a_number_within_range(api: ApiClient, load: 
 
 
 async def test_unknown_incarnation_without_joining_is_closed(api: ApiClient):
-    ns = await api.namespace()
-    response = await api.heartbeat(ns, "e1", joining=False)
+    ns_path = await api.create_namespace()
+    response = await api.heartbeat(ns_path, "e1", joining=False)
     assert (response.status, response.reason) == (409, "incarnation_closed")
     assert response.body["cause"] == "expired"
 
 
 async def test_a_new_incarnation_closes_the_old_one(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
-    old = await api.heartbeat(ns, "e1", sequence=2)
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    assert (await api.heartbeat(ns_path, "e1", incarnation="e1-b")).status == 200
+    old = await api.heartbeat(ns_path, "e1", sequence=2)
     assert (old.reason, old.body["cause"]) == ("incarnation_closed", "superseded")
-    poll = await get_assignments(api, ns, "e1")
+    poll = await get_assignments(api, ns_path, "e1")
     assert (poll.reason, poll.body["cause"]) == ("incarnation_closed", "superseded")
 
 
 async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    assert (await api.heartbeat(ns, "e1", sequence=5)).status == 200
-    assert (await api.heartbeat(ns, "e1", sequence=5)).status == 200
-    stale = await api.heartbeat(ns, "e1", sequence=4)
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    assert (await api.heartbeat(ns_path, "e1", sequence=5)).status == 200
+    assert (await api.heartbeat(ns_path, "e1", sequence=5)).status == 200
+    stale = await api.heartbeat(ns_path, "e1", sequence=4)
     assert (stale.status, stale.reason) == (409, "stale_sequence")
 
 
@@ -150,17 +156,17 @@ async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: ApiClient
 async def test_invalid_heartbeat_names_the_field(
     api: ApiClient, fields: dict[str, object], path: str
 ):
-    ns = await api.namespace()
-    response = await api.heartbeat(ns, "e1", **fields)
+    ns_path = await api.create_namespace()
+    response = await api.heartbeat(ns_path, "e1", **fields)
     assert (response.status, response.reason) == (422, "invalid"), response.raw
     assert response.body["errors"][0]["path"] == path
-    assert (await api.get(f"{ns}/executors")).body["executors"] == []
+    assert (await api.get(f"{ns_path}/executors")).body["executors"] == []
 
 
 async def test_heartbeat_at_every_limit_is_accepted(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     response = await api.heartbeat(
-        ns,
+        ns_path,
         "e" * 128,
         incarnation="a" * 64,
         sequence=2**53 - 1,
@@ -173,7 +179,7 @@ async def test_heartbeat_at_every_limit_is_accepted(api: ApiClient):
         process={"cpu_cores": 0, "event_loop_lag_s": 0.5, "backlog": 3},
     )
     assert response.status == 200, response.raw
-    (executor,) = (await api.get(f"{ns}/executors")).body["executors"]
+    (executor,) = (await api.get(f"{ns_path}/executors")).body["executors"]
     assert len(executor["labels"]) == 32
     assert executor["process"] == {"event_loop_lag_s": 0.5, "backlog": 3.0, "cpu_cores": 0.0}
 
@@ -198,36 +204,36 @@ async def test_heartbeat_at_every_limit_is_accepted(api: ApiClient):
     ],
 )
 async def test_malformed_heartbeat_is_a_client_error(api: ApiClient, data: bytes):
-    ns = await api.namespace()
-    response = await api.request("POST", f"{ns}/executors/e1/heartbeat", data=data)
+    ns_path = await api.create_namespace()
+    response = await api.request("POST", f"{ns_path}/executors/e1/heartbeat", data=data)
     assert (response.status, response.reason) == (422, "invalid"), response.raw
 
 
 async def test_last_duplicate_key_in_a_heartbeat_wins(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     data = b'{"incarnation":"a","sequence":1,"joining":true,"zone":"x","zone":"y"}'
-    response = await api.request("POST", f"{ns}/executors/e1/heartbeat", data=data)
+    response = await api.request("POST", f"{ns_path}/executors/e1/heartbeat", data=data)
     assert response.status == 200
-    assert (await api.get(f"{ns}/executors/e1")).body["zone"] == "y"
+    assert (await api.get(f"{ns_path}/executors/e1")).body["zone"] == "y"
 
 
 @pytest.mark.parametrize("executor", ["-x", "a%20b", "a%2Fb", "%0d%0aX", "e" * 129])
 async def test_invalid_name_cannot_join(api: ApiClient, executor: str):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     body = {"incarnation": "a", "sequence": 1, "joining": True}
-    response = await api.post(f"{ns}/executors/{executor}/heartbeat", body)
+    response = await api.post(f"{ns_path}/executors/{executor}/heartbeat", body)
     assert response.body["errors"][0]["path"] == "executor"
 
 
 async def test_assignments_are_always_the_full_set(api: ApiClient):
-    ns = await api.namespace("fixed", shards=4)
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace("fixed", shard_count=4)
+    await api.join(ns_path, "e1")
 
     async def has_all_shards() -> bool:
-        return len((await get_assignments(api, ns, "e1")).body["assignments"]) == 4
+        return len((await get_assignments(api, ns_path, "e1")).body["assignments"]) == 4
 
     await until(has_all_shards)
-    response = await get_assignments(api, ns, "e1")
+    response = await get_assignments(api, ns_path, "e1")
     assert [line["key"] for line in response.body["assignments"]] == ["0", "1", "2", "3"]
     assert {line["state"] for line in response.body["assignments"]} == {"run"}
     assert len({line["epoch"] for line in response.body["assignments"]}) == 4
@@ -236,44 +242,44 @@ async def test_assignments_are_always_the_full_set(api: ApiClient):
 
 
 async def test_assignments_come_in_msgpack_when_asked_for(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
     response = await api.get(
-        f"{ns}/executors/e1/assignments?incarnation=e1-a", Accept="application/msgpack"
+        f"{ns_path}/executors/e1/assignments?incarnation=e1-a", Accept="application/msgpack"
     )
     assert response.body["assignments"] == []
 
 
 async def test_an_assignment_poll_ends_when_its_assignments_change(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
-    poll = asyncio.ensure_future(get_assignments(api, ns, "e1", f"&after={cursor}&wait=20s"))
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    cursor = (await get_assignments(api, ns_path, "e1")).body["cursor"]
+    poll = asyncio.ensure_future(get_assignments(api, ns_path, "e1", f"&after={cursor}&wait=20s"))
     await wait_for_polls(api, count=1)
     assert not poll.done()
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     response = await poll
     assert [line["key"] for line in response.body["assignments"]] == ["a"]
 
 
 async def test_an_assignment_poll_ignores_other_executors(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.join(ns, "e2")
-    await api.post(f"{ns}/executors/e1/cordon")
-    cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
-    poll = asyncio.ensure_future(get_assignments(api, ns, "e1", f"&after={cursor}&wait=600ms"))
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    assert (await api.owner(ns, "a"))["executor"] == "e2"
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.join(ns_path, "e2")
+    await api.post(f"{ns_path}/executors/e1/cordon")
+    cursor = (await get_assignments(api, ns_path, "e1")).body["cursor"]
+    poll = asyncio.ensure_future(get_assignments(api, ns_path, "e1", f"&after={cursor}&wait=600ms"))
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
     assert (await poll).status == 304
 
 
 async def test_poll_without_changes_times_out_with_no_body(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    cursor = (await get_assignments(api, ns, "e1")).body["cursor"]
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    cursor = (await get_assignments(api, ns_path, "e1")).body["cursor"]
     started_at = time.monotonic()
-    response = await get_assignments(api, ns, "e1", f"&after={cursor}&wait=400ms")
+    response = await get_assignments(api, ns_path, "e1", f"&after={cursor}&wait=400ms")
     assert (response.status, response.raw) == (304, b"")
     assert float(response.headers["X-Leader-Contact-Seconds"]) < 5
     # Jitter may end a wait up to 1/16 early. The 0.02 s allows for timer precision.
@@ -281,99 +287,101 @@ async def test_poll_without_changes_times_out_with_no_body(api: ApiClient):
 
 
 async def test_assignments_require_a_known_incarnation(api: ApiClient):
-    ns = await api.namespace()
-    missing = await api.get(f"{ns}/executors/e1/assignments")
+    ns_path = await api.create_namespace()
+    missing = await api.get(f"{ns_path}/executors/e1/assignments")
     assert missing.body["errors"][0]["path"] == "incarnation"
-    assert (await get_assignments(api, ns, "e1")).reason == "executor_not_found"
+    assert (await get_assignments(api, ns_path, "e1")).reason == "executor_not_found"
 
 
 async def test_acknowledging_a_release_hands_the_shard_over(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    before = await api.owner(ns, "a")
-    await api.join(ns, "e2")
-    moved = await api.post(f"{ns}/shards/a/move", {"to": "e2"})
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    before = await api.look_up_owner(ns_path, "a")
+    await api.join(ns_path, "e2")
+    moved = await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})
     assert (moved.status, moved.body["state"], moved.body["next"]) == (202, "releasing", "e2")
     ack = {"incarnation": "e1-a", "released": [{"key": "a", "epoch": before["epoch"]}]}
     for _ in range(2):  # repeated acknowledgements are harmless
-        response = await api.post(f"{ns}/executors/e1/acks", ack)
+        response = await api.post(f"{ns_path}/executors/e1/acks", ack)
         assert response.status == 200
-    after = await api.owner(ns, "a")
+    after = await api.look_up_owner(ns_path, "a")
     assert (after["executor"], after["epoch"] > before["epoch"]) == ("e2", True)
     assert response.body["cursor"] == after["cursor"]
 
 
 async def test_a_failed_start_places_the_shard_elsewhere(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1", "e2")
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    first = await api.owner(ns, "a")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", "e2")
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    first = await api.look_up_owner(ns_path, "a")
     failed = [{"key": "a", "epoch": first["epoch"], "error": "disk full"}]
     response = await api.post(
-        f"{ns}/executors/{first['executor']}/acks",
+        f"{ns_path}/executors/{first['executor']}/acks",
         {"incarnation": f"{first['executor']}-a", "failed": failed},
     )
     assert response.status == 200
-    second = await api.owner(ns, "a")
+    second = await api.look_up_owner(ns_path, "a")
     assert second["executor"] != first["executor"]
 
 
 async def test_acknowledgements_of_a_closed_incarnation_are_refused(api: ApiClient):
-    ns = await api.namespace()
-    response = await api.post(f"{ns}/executors/e1/acks", {"incarnation": "x"})
+    ns_path = await api.create_namespace()
+    response = await api.post(f"{ns_path}/executors/e1/acks", {"incarnation": "x"})
     assert (response.reason, response.body["cause"]) == ("incarnation_closed", "expired")
 
 
 async def test_invalid_acknowledgement_names_the_field(api: ApiClient):
-    ns = await api.namespace()
+    ns_path = await api.create_namespace()
     body = {"incarnation": "x", "released": [{"key": "", "epoch": 1}]}
-    response = await api.post(f"{ns}/executors/e1/acks", body)
+    response = await api.post(f"{ns_path}/executors/e1/acks", body)
     assert response.body["errors"][0]["path"] == "released[0].key"
 
 
 async def test_deregistering_reassigns_shards_at_once(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    await api.join(ns, "e2")
-    assert (await api.owner(ns, "a"))["executor"] == "e1"
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    await api.join(ns_path, "e2")
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e1"
     for _ in range(2):  # deregistering is idempotent
-        assert (await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")).status == 204
-    assert (await api.owner(ns, "a"))["executor"] == "e2"
-    late = await api.heartbeat(ns, "e1", sequence=2)
+        assert (
+            await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
+        ).status == 204
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
+    late = await api.heartbeat(ns_path, "e1", sequence=2)
     assert (late.reason, late.body["cause"]) == ("incarnation_closed", "left")
 
 
-async def leave_for_restart(api: ApiClient, ns: str, back_within_s: float = 20) -> None:
+async def leave_for_restart(api: ApiClient, ns_path: str, back_within_s: float = 20) -> None:
     """Let e1, which owns shard a, leave for a restart while e2 stays."""
-    await api.join(ns, "e1", version="v1")
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    assert (await api.owner(ns, "a"))["executor"] == "e1"
-    await api.join(ns, "e2")
+    await api.join(ns_path, "e1", version="v1")
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e1"
+    await api.join(ns_path, "e2")
     leaving = await api.heartbeat(
-        ns, "e1", sequence=2, status="leaving", back_within_s=back_within_s, version="v1"
+        ns_path, "e1", sequence=2, status="leaving", back_within_s=back_within_s, version="v1"
     )
     # Because it will return, it is not drained: it keeps its shard until it deregisters.
     assert leaving.body["status"] == "cordoned"
-    assert (await get_assignments(api, ns, "e1")).body["assignments"][0]["state"] == "run"
-    left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
+    assert (await get_assignments(api, ns_path, "e1")).body["assignments"][0]["state"] == "run"
+    left = await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
     assert left.status == 204
 
 
 async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
-    ns = await api.namespace()
-    await leave_for_restart(api, ns)
+    ns_path = await api.create_namespace()
+    await leave_for_restart(api, ns_path)
     sent_at = time.monotonic()
-    response = await api.get(f"{ns}/shards/a/owner")
+    response = await api.get(f"{ns_path}/shards/a/owner")
     assert (response.status, response.reason) == (503, "shard_unassigned")
     assert time.monotonic() - sent_at < 1  # a lookup does not wait for the restart
     assert "e1" in response.body["detail"]
 
     # Operators see the reservation on the shard and in the list of returning executors.
-    shard = (await api.get(f"{ns}/shards/a")).body
+    shard = (await api.get(f"{ns_path}/shards/a")).body
     assert (shard["state"], shard["reserved"], shard["executor"]) == ("vacant", "e1", None)
-    returning = (await api.get(f"{ns}/executors")).body["returning"]
+    returning = (await api.get(f"{ns_path}/executors")).body["returning"]
     assert [(item["executor"], item["shards"], item["window_s"]) for item in returning] == [
         ("e1", 1, 20.0)
     ]
@@ -381,98 +389,100 @@ async def test_shards_are_reserved_for_a_restarting_executor(api: ApiClient):
 
     # The new incarnation gets the shard back with a higher epoch.
     epoch = shard["epoch"]
-    rejoined = await api.heartbeat(ns, "e1", incarnation="e1-b")
+    rejoined = await api.heartbeat(ns_path, "e1", incarnation="e1-b")
     assert rejoined.status == 200
-    owner = await api.owner(ns, "a")
+    owner = await api.look_up_owner(ns_path, "a")
     assert owner["executor"] == "e1"
     assert owner["epoch"] > epoch
-    assert (await api.get(f"{ns}/executors")).body["returning"] == []
+    assert (await api.get(f"{ns_path}/executors")).body["returning"] == []
 
 
 async def test_expired_reservation_reassigns_the_shards(api: ApiClient):
     # The policy limits the reservation to 0.3 s, although e1 asks for 20 s.
-    ns = await api.namespace(return_window_s=0.3)
-    await leave_for_restart(api, ns)
+    ns_path = await api.create_namespace(return_window_s=0.3)
+    await leave_for_restart(api, ns_path)
 
     async def moved() -> bool:
-        return (await api.get(f"{ns}/shards/a")).body["executor"] == "e2"
+        return (await api.get(f"{ns_path}/shards/a")).body["executor"] == "e2"
 
     await until(moved)
 
 
 async def test_eviction_ends_a_reservation(api: ApiClient):
-    ns = await api.namespace()
-    await leave_for_restart(api, ns)
-    response = await api.post(f"{ns}/executors/e1/evict", {"reason": "gone for good"})
+    ns_path = await api.create_namespace()
+    await leave_for_restart(api, ns_path)
+    response = await api.post(f"{ns_path}/executors/e1/evict", {"reason": "gone for good"})
     assert response.status == 200
     assert (response.body["executor"], response.body["evicted"]) == ("e1", True)
-    assert (await api.owner(ns, "a"))["executor"] == "e2"
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
 
 
 async def test_drain_ends_a_reservation(api: ApiClient):
-    ns = await api.namespace()
-    await leave_for_restart(api, ns)
-    assert (await api.post(f"{ns}/executors/e1/drain", {"reason": "gone"})).status == 200
-    assert (await api.owner(ns, "a"))["executor"] == "e2"
+    ns_path = await api.create_namespace()
+    await leave_for_restart(api, ns_path)
+    assert (await api.post(f"{ns_path}/executors/e1/drain", {"reason": "gone"})).status == 200
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
 
 
 async def test_back_within_is_ignored_unless_leaving(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1", back_within_s=9)
-    assert (await api.get(f"{ns}/executors/e1")).body["back_within_s"] is None
-    await api.heartbeat(ns, "e1", sequence=2, status="leaving", back_within_s=9)
-    body = (await api.get(f"{ns}/executors/e1")).body
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", back_within_s=9)
+    assert (await api.get(f"{ns_path}/executors/e1")).body["back_within_s"] is None
+    await api.heartbeat(ns_path, "e1", sequence=2, status="leaving", back_within_s=9)
+    body = (await api.get(f"{ns_path}/executors/e1")).body
     assert (body["leaving"], body["back_within_s"]) == (True, 9.0)
     assert (
-        await api.heartbeat(ns, "e1", sequence=3, status="leaving", back_within_s=-1)
+        await api.heartbeat(ns_path, "e1", sequence=3, status="leaving", back_within_s=-1)
     ).status == 422
 
 
 async def test_balance_reports_mixed_versions(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1", version="v1")
-    await api.join(ns, "e2", version="v2")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", version="v1")
+    await api.join(ns_path, "e2", version="v2")
     # `skipped` says why balancing is suspended.
-    assert (await api.get(f"{ns}/balance")).body["skipped"] == "mixed_versions"
+    assert (await api.get(f"{ns_path}/balance")).body["skipped"] == "mixed_versions"
 
 
 async def test_deregistering_another_incarnation_is_rejected(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    other = await api.request("DELETE", f"{ns}/executors/e1?incarnation=other")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    other = await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=other")
     assert (other.reason, other.body["cause"]) == ("incarnation_closed", "expired")
-    assert (await api.request("DELETE", f"{ns}/executors/e9?incarnation=x")).reason == (
+    assert (await api.request("DELETE", f"{ns_path}/executors/e9?incarnation=x")).reason == (
         "executor_not_found"
     )
-    assert (await api.request("DELETE", f"{ns}/executors/e1")).body["errors"][0]["path"] == (
+    assert (await api.request("DELETE", f"{ns_path}/executors/e1")).body["errors"][0]["path"] == (
         "incarnation"
     )
 
 
 async def test_a_leaving_executor_is_drained_by_handoff(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    await api.owner(ns, "a")
-    await api.join(ns, "e2")
-    leaving = await api.heartbeat(ns, "e1", sequence=2, status="leaving")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    await api.look_up_owner(ns_path, "a")
+    await api.join(ns_path, "e2")
+    leaving = await api.heartbeat(ns_path, "e1", sequence=2, status="leaving")
     assert leaving.body["status"] == "draining"
-    await until(lambda: api.release(ns, "e1"))
-    assert (await api.owner(ns, "a"))["executor"] == "e2"
-    assert (await api.heartbeat(ns, "e1", sequence=3, status="leaving")).body["status"] == "drained"
+    await until(lambda: api.acknowledge_releases(ns_path, "e1"))
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
+    assert (await api.heartbeat(ns_path, "e1", sequence=3, status="leaving")).body[
+        "status"
+    ] == "drained"
 
 
 async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiClient):
-    ns = await api.namespace(lease_ttl_s=300)
-    await api.join(ns, "e1")
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    before = await api.owner(ns, "a")
-    assert (await api.heartbeat(ns, "e1", incarnation="e1-b")).status == 200
-    successor_path = f"{ns}/executors/e1/assignments?incarnation=e1-b"
+    ns_path = await api.create_namespace(lease_ttl_s=300)
+    await api.join(ns_path, "e1")
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    before = await api.look_up_owner(ns_path, "a")
+    assert (await api.heartbeat(ns_path, "e1", incarnation="e1-b")).status == 200
+    successor_path = f"{ns_path}/executors/e1/assignments?incarnation=e1-b"
 
     # The old incarnation may still run the shard, so the new one gets nothing yet.
     assert (await api.get(successor_path)).body["assignments"] == []
-    left = await api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a")
+    left = await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
     assert left.status == 204
     (row,) = (await api.get(successor_path)).body["assignments"]
     assert (row["key"], row["state"]) == ("a", "run")
@@ -480,19 +490,19 @@ async def test_superseded_incarnation_hands_over_when_it_deregisters(api: ApiCli
 
 
 async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
-    ns = await api.namespace("fixed", shards=100)
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace("fixed", shard_count=100)
+    await api.join(ns_path, "e1")
 
     async def has_all_shards() -> bool:
-        return len((await get_assignments(api, ns, "e1")).body["assignments"]) == 100
+        return len((await get_assignments(api, ns_path, "e1")).body["assignments"]) == 100
 
     await until(has_all_shards)
     held = {
         line["key"]: {"epoch": line["epoch"], "load": 0.01}
-        for line in (await get_assignments(api, ns, "e1")).body["assignments"]
+        for line in (await get_assignments(api, ns_path, "e1")).body["assignments"]
     }
-    assert (await api.heartbeat(ns, "e1", sequence=2, shards=held)).status == 200
-    body = (await api.get(f"{ns}/executors/e1")).body
+    assert (await api.heartbeat(ns_path, "e1", sequence=2, shards=held)).status == 200
+    body = (await api.get(f"{ns_path}/executors/e1")).body
     assert body["load"] == pytest.approx(1.0)
     assert body["shards"] == 100
 
@@ -502,19 +512,19 @@ async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
 async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
     api: ApiClient, _try: int
 ):
-    ns = await api.namespace("fixed", shards=2)
-    await api.join(ns, "e1")
-    await until(lambda: _has_assignment_count(api, ns, "e1-a", count=2))
+    ns_path = await api.create_namespace("fixed", shard_count=2)
+    await api.join(ns_path, "e1")
+    await until(lambda: _has_assignment_count(api, ns_path, "e1-a", count=2))
     # Both requests are validated before either is committed.
     await asyncio.gather(
-        api.heartbeat(ns, "e1", incarnation="e1-b"),
-        api.request("DELETE", f"{ns}/executors/e1?incarnation=e1-a"),
+        api.heartbeat(ns_path, "e1", incarnation="e1-b"),
+        api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a"),
     )
-    await until(lambda: _has_assignment_count(api, ns, "e1-b", count=2), within_s=3.0)
+    await until(lambda: _has_assignment_count(api, ns_path, "e1-b", count=2), within_s=3.0)
 
 
-async def _has_assignment_count(api: ApiClient, ns: str, incarnation: str, count: int) -> bool:
-    response = await api.get(f"{ns}/executors/e1/assignments?incarnation={incarnation}")
+async def _has_assignment_count(api: ApiClient, ns_path: str, incarnation: str, count: int) -> bool:
+    response = await api.get(f"{ns_path}/executors/e1/assignments?incarnation={incarnation}")
     return response.status == 200 and len(response.body["assignments"]) == count
 
 
@@ -533,17 +543,17 @@ async def _has_assignment_count(api: ApiClient, ns: str, incarnation: str, count
 async def test_invalid_key_is_rejected_and_named_in_every_field(
     api: ApiClient, key: str, failure: str, field: str
 ):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
     keys = ["good", key]
     if field in {"shards", "last_held"}:
         held: dict[str, object] = dict.fromkeys(keys, 1)
         if field == "shards":
             held = {name: {"epoch": 1} for name in keys}
-        response = await api.heartbeat(ns, "e1", sequence=9, **{field: held})
+        response = await api.heartbeat(ns_path, "e1", sequence=9, **{field: held})
     else:
         body = {"incarnation": "e1-a", field: [{"key": name, "epoch": 1} for name in keys]}
-        response = await api.request("POST", f"{ns}/executors/e1/acks", body)
+        response = await api.request("POST", f"{ns_path}/executors/e1/acks", body)
     assert (response.status, response.reason) == (422, "invalid")
     (error,) = response.body["errors"]
     # Outside `shards`, the schema rejects an empty key or one over 256 characters first, with a
@@ -552,12 +562,14 @@ async def test_invalid_key_is_rejected_and_named_in_every_field(
     if not is_rejected_by_schema:
         assert error == {"path": field, "message": f"the key {key[:64]!r} {failure}"}
     # The lease survives: the same heartbeat without the key is accepted.
-    assert (await api.heartbeat(ns, "e1", sequence=10, shards={"good": {"epoch": 1}})).status == 200
+    assert (
+        await api.heartbeat(ns_path, "e1", sequence=10, shards={"good": {"epoch": 1}})
+    ).status == 200
 
 
 async def test_unicode_keys_up_to_the_limit_are_accepted(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
     keys = ["ä" * 128, "k" * 256, "a/b", "..", "a\u202eb", " ", "🐘"]
     held = {key: {"epoch": 1} for key in keys}
-    assert (await api.heartbeat(ns, "e1", sequence=9, shards=held)).status == 200
+    assert (await api.heartbeat(ns_path, "e1", sequence=9, shards=held)).status == 200

@@ -2,7 +2,7 @@
 
 A restarted node becomes ready only when it is connected to every member that its peers can reach.
 Otherwise, stopping the next node could break the quorum. Once ready, it stays ready if a link
-breaks. `ready(client)` waits for readiness and fails on a timeout.
+breaks. `wait_until_ready(client)` waits for readiness and fails on a timeout.
 """
 
 import asyncio
@@ -11,7 +11,8 @@ import contextlib
 import pytest
 
 from coordinator.config.settings import parse_settings
-from tests.api.nodes import api_client, ready, running
+from tests.api.client import api_client, wait_until_ready
+from tests.api.nodes import running_nodes
 from tests.dns import StubDns
 from tests.ports import free_ports
 from tests.waiting import until
@@ -44,7 +45,7 @@ class Pods:
             """,
             {},
         )
-        (self.nodes[number],) = await stack.enter_async_context(running(settings))
+        (self.nodes[number],) = await stack.enter_async_context(running_nodes(settings))
         self.callers[number] = await stack.enter_async_context(api_client(self.nodes[number]))
         return self.callers[number]
 
@@ -57,7 +58,7 @@ async def pods(tmp_path, monkeypatch):
             created.dns.records[f"n{number}.test"] = "127.0.0.1"
             await created.replace(number, "127.0.0.1")
         for caller in created.callers.values():
-            await ready(caller)
+            await wait_until_ready(caller)
         yield created
     finally:
         for stack in created.stacks:
@@ -72,7 +73,7 @@ async def failing_checks(caller):
 
 async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
     # n2 moves and becomes ready. Then n1 moves, while DNS still has both old addresses.
-    await ready(await pods.replace(number=2, ip="127.0.0.2"))
+    await wait_until_ready(await pods.replace(number=2, ip="127.0.0.2"))
     n1 = await pods.replace(number=1, ip="127.0.0.2")
     await until(lambda: pods.nodes[1].consensus.status().has_quorum)
     for _ in range(5):  # n1 and n2 cannot resolve each other, so n0 must not stop yet
@@ -81,19 +82,19 @@ async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
 
     # Once DNS has the new address of n2, n1 becomes ready and n0 can be replaced.
     pods.dns.records["n2.test"] = "127.0.0.2"
-    await ready(n1)
+    await wait_until_ready(n1)
 
     await pods.stacks[0].aclose()  # stops n0
-    await ready(n1)
+    await wait_until_ready(n1)
     await n1.namespace()  # a write commits, so n1 and n2 form a quorum
     n0 = await pods.replace(number=0, ip="127.0.0.2")
     pods.dns.records["n1.test"] = "127.0.0.2"
-    await ready(n0)
+    await wait_until_ready(n0)
 
 
 async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
     await pods.stacks[2].aclose()  # stops n2
-    await ready(await pods.replace(number=1, ip="127.0.0.1"))
+    await wait_until_ready(await pods.replace(number=1, ip="127.0.0.1"))
 
 
 async def test_a_broken_link_between_followers_does_not_end_readiness(pods):
@@ -101,5 +102,5 @@ async def test_a_broken_link_between_followers_does_not_end_readiness(pods):
     # Point every name at an unused address, so that the aborted link cannot reconnect.
     pods.dns.records.update(dict.fromkeys(pods.dns.records, "127.0.0.2"))
     pods.nodes[first].consensus._links.up[f"n{second}"].abort()
-    await ready(pods.callers[first])
+    await wait_until_ready(pods.callers[first])
     assert pods.nodes[first].consensus.status().missing_links == (f"n{second}",)

@@ -5,7 +5,7 @@ executor claims its running shards in a heartbeat's `shards`, and those that it 
 in `last_held`. The leader *adopts* a claim by assigning the shard to it with a higher epoch.
 `not_renewed` lists the shards that the executor's lease no longer covers.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace. `api.heartbeat` and `api.join` simulate an executor, whose incarnation is
 `<executor>-a` by default.
 """
@@ -14,7 +14,7 @@ import asyncio
 
 import pytest
 
-from tests.api.nodes import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -25,26 +25,26 @@ LONG_LEASE = {"lease_ttl_s": 30}
 
 
 async def survivor_heartbeat(
-    api: ApiClient, ns: str, executor: str, sequence: int = 1, **fields: object
+    api: ApiClient, ns_path: str, executor: str, sequence: int = 1, **fields: object
 ):
     """A heartbeat from an executor that outlived the previous cluster."""
-    return await api.heartbeat(ns, executor, sequence, joining=False, **fields)
+    return await api.heartbeat(ns_path, executor, sequence, joining=False, **fields)
 
 
-async def lengthen_lease(api: ApiClient, ns: str) -> None:
+async def lengthen_lease(api: ApiClient, ns_path: str) -> None:
     """Give e1 a lease that outlasts the test. The window stays as short as it was."""
-    assert (await api.request("PATCH", ns, {"policy": LONG_LEASE})).status == 200
-    assert (await survivor_heartbeat(api, ns, "e1", sequence=2, shards=None)).status == 200
+    assert (await api.request("PATCH", ns_path, {"policy": LONG_LEASE})).status == 200
+    assert (await survivor_heartbeat(api, ns_path, "e1", sequence=2, shards=None)).status == 200
 
 
-async def is_window_open(api: ApiClient, ns: str) -> bool:
-    recovering: bool = (await api.get(ns)).body["recovering"]
+async def is_window_open(api: ApiClient, ns_path: str) -> bool:
+    recovering: bool = (await api.get(ns_path)).body["recovering"]
     return recovering
 
 
-async def wait_until_window_closes(api: ApiClient, ns: str) -> None:
+async def wait_until_window_closes(api: ApiClient, ns_path: str) -> None:
     async def is_closed() -> bool:
-        return not await is_window_open(api, ns)
+        return not await is_window_open(api, ns_path)
 
     await until(is_closed)
 
@@ -60,101 +60,105 @@ async def wait_until_window_closes(api: ApiClient, ns: str) -> None:
     ],
 )
 async def test_reads_are_rejected_during_the_claim_window(api: ApiClient, path: str):
-    ns = await api.namespace(is_recovering=True)
-    await api.join(ns, "e1")
-    response = await api.get(ns + path)
+    ns_path = await api.create_namespace(is_recovering=True)
+    await api.join(ns_path, "e1")
+    response = await api.get(ns_path + path)
     assert (response.status, response.reason) == (503, "recovering")
     assert response.headers["Retry-After"] == "1"
-    assert (await api.get(f"{ns}/shards")).body["shards"] == []
+    assert (await api.get(f"{ns_path}/shards")).body["shards"] == []
 
 
 async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClient):
-    ns = await api.namespace()
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    poll = asyncio.create_task(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
+    ns_path = await api.create_namespace()
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    poll = asyncio.create_task(api.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
     await wait_for_polls(api, count=1)
-    name = ns.rpartition("/")[2]
-    assert (await api.request("DELETE", f"{ns}?confirm={name}")).status == 204
-    assert (await api.request("PUT", ns, {"kind": "open"})).status == 201
+    name = ns_path.rpartition("/")[2]
+    assert (await api.request("DELETE", f"{ns_path}?confirm={name}")).status == 204
+    assert (await api.request("PUT", ns_path, {"kind": "open"})).status == 201
     assert (await poll).reason in {"recovering", "namespace_not_found"}
 
 
 async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
-    ns = await api.namespace(is_recovering=True, **SHORT_LEASE)
+    ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
     assert (
-        await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
+        await survivor_heartbeat(api, ns_path, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
     ).status == 200
-    rows = (await api.get(f"{ns}/shards")).body["shards"]
+    rows = (await api.get(f"{ns_path}/shards")).body["shards"]
     assert [(row["key"], row["executor"], row["state"]) for row in rows] == [
         ("a", "e1", "owned"),
         ("b", "e1", "owned"),
     ]
     assert all(row["epoch"] > 8 for row in rows)
-    await lengthen_lease(api, ns)
-    await wait_until_window_closes(api, ns)
-    assert (await api.owner(ns, "a"))["executor"] == "e1"
-    assignments = await api.get(f"{ns}/executors/e1/assignments?incarnation=e1-a")
+    await lengthen_lease(api, ns_path)
+    await wait_until_window_closes(api, ns_path)
+    assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e1"
+    assignments = await api.get(f"{ns_path}/executors/e1/assignments?incarnation=e1-a")
     assert [line["key"] for line in assignments.body["assignments"]] == ["a", "b"]
-    kinds = [event["kind"] for event in (await api.get(f"{ns}/events")).body["events"]]
+    kinds = [event["kind"] for event in (await api.get(f"{ns_path}/events")).body["events"]]
     assert {"claims_adopted", "claims_closed"} <= set(kinds)
 
 
 async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
-    ns = await api.namespace(is_recovering=True, **SHORT_LEASE)
-    assert (await survivor_heartbeat(api, ns, "e1", shards={}, last_held={"a": 7})).status == 200
-    await lengthen_lease(api, ns)
-    assert (await api.get(f"{ns}/shards")).body["shards"] == []
-    await wait_until_window_closes(api, ns)
-    owner = await api.owner(ns, "a")
+    ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
+    assert (
+        await survivor_heartbeat(api, ns_path, "e1", shards={}, last_held={"a": 7})
+    ).status == 200
+    await lengthen_lease(api, ns_path)
+    assert (await api.get(f"{ns_path}/shards")).body["shards"] == []
+    await wait_until_window_closes(api, ns_path)
+    owner = await api.look_up_owner(ns_path, "a")
     assert owner["executor"] == "e1"
     assert owner["epoch"] > 7
 
 
 async def test_a_large_report_is_adopted_in_several_commits(api: ApiClient):
-    ns = await api.namespace(is_recovering=True)
+    ns_path = await api.create_namespace(is_recovering=True)
     shards = {f"shard-{number:05}": {"epoch": 7} for number in range(3_000)}
-    assert (await survivor_heartbeat(api, ns, "e1", shards=shards)).status == 200
-    assert (await api.get(ns)).body["shards"] == 3_000
+    assert (await survivor_heartbeat(api, ns_path, "e1", shards=shards)).status == 200
+    assert (await api.get(ns_path)).body["shards"] == 3_000
     metrics = (await api.get("/metrics")).raw.decode()
-    name = ns.rpartition("/")[2]
+    name = ns_path.rpartition("/")[2]
     assert f'claims_total{{namespace="{name}",outcome="adopted"}} 3000.0' in metrics
     assert f'claims_open{{namespace="{name}"}} 1.0' in metrics
 
 
 async def test_impossible_epoch_is_rejected(api: ApiClient):
-    ns = await api.namespace(is_recovering=True)
-    response = await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 2**53 - 1}})
+    ns_path = await api.create_namespace(is_recovering=True)
+    response = await survivor_heartbeat(api, ns_path, "e1", shards={"a": {"epoch": 2**53 - 1}})
     assert (response.status, response.reason) == (422, "invalid")
-    assert (await api.get(f"{ns}/executors")).body["executors"] == []
+    assert (await api.get(f"{ns_path}/executors")).body["executors"] == []
 
 
 async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
-    ns = await api.namespace(is_recovering=True)
-    first = await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}})
+    ns_path = await api.create_namespace(is_recovering=True)
+    first = await survivor_heartbeat(
+        api, ns_path, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}}
+    )
     assert first.body["not_renewed"] == []
-    newer = await survivor_heartbeat(api, ns, "e2", shards={"a": {"epoch": 8}})
+    newer = await survivor_heartbeat(api, ns_path, "e2", shards={"a": {"epoch": 8}})
     assert newer.body["not_renewed"] == []
     repeated = await survivor_heartbeat(
-        api, ns, "e1", sequence=2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}}
+        api, ns_path, "e1", sequence=2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}}
     )
     assert repeated.body["not_renewed"] == ["a"]
-    conflicts = (await api.get(f"{ns}/events?kind=claim_conflict")).body["events"]
+    conflicts = (await api.get(f"{ns_path}/events?kind=claim_conflict")).body["events"]
     # A conflict event names the loser in `executor` and the winner in `target`.
     pairs = {(item["executor"], item["target"], item["shard"]) for item in conflicts}
     assert pairs == {("e1", "e2", "a")}
 
 
 async def test_unknown_executor_that_neither_joins_nor_claims_is_told_it_expired(api: ApiClient):
-    ns = await api.namespace(is_recovering=True)
-    response = await survivor_heartbeat(api, ns, "e1")
+    ns_path = await api.create_namespace(is_recovering=True)
+    response = await survivor_heartbeat(api, ns_path, "e1")
     assert (response.status, response.body["cause"]) == (409, "expired")
 
 
 async def test_manual_moves_are_rejected_during_the_claim_window(api: ApiClient):
-    ns = await api.namespace(is_recovering=True)
-    await survivor_heartbeat(api, ns, "e1", shards={"a": {"epoch": 7}})
-    await api.join(ns, "e2")
-    response = await api.post(f"{ns}/shards/a/move", {"to": "e2"})
+    ns_path = await api.create_namespace(is_recovering=True)
+    await survivor_heartbeat(api, ns_path, "e1", shards={"a": {"epoch": 7}})
+    await api.join(ns_path, "e2")
+    response = await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})
     assert (response.status, response.reason) == (503, "recovering")
 
 
@@ -163,15 +167,15 @@ async def test_a_second_surviving_incarnation_is_adopted_after_one_with_many_cla
 
     The response to the second must wait until it is active and its own claim is adopted.
     """
-    ns = await api.namespace(is_recovering=True, **LONG_LEASE)
+    ns_path = await api.create_namespace(is_recovering=True, **LONG_LEASE)
     first_claims = {f"k{number}": {"epoch": 7} for number in range(700)}
-    assert (await survivor_heartbeat(api, ns, "e1", shards=first_claims)).status == 200
+    assert (await survivor_heartbeat(api, ns_path, "e1", shards=first_claims)).status == 200
     successor = await survivor_heartbeat(
-        api, ns, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}}
+        api, ns_path, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}}
     )
     assert (successor.status, successor.body["status"], successor.body["not_renewed"]) == (
         200,
         "active",
         [],
     )
-    assert (await api.get(f"{ns}/shards/other")).body["executor"] == "e1"
+    assert (await api.get(f"{ns_path}/shards/other")).body["executor"] == "e1"

@@ -1,9 +1,9 @@
 """The routes that routers use: owner lookups and the routing table.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new namespace.
-The table comes as a full `snapshot`, or as a `delta` since the cursor in `after`, which has the
-form `<cluster ID>:<revision>`. `api.owner` performs a lookup, and `api.release` acknowledges an
-executor's pending stops.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. The table comes as a full `snapshot`, or as a `delta` since the cursor in `after`, which
+has the form `<cluster ID>:<revision>`. `api.look_up_owner` performs a lookup, and
+`api.acknowledge_releases` acknowledges an executor's pending stops.
 
 `api.join` simulates an executor on the host h1, with the address `<executor>:1` and the
 incarnation `<executor>-a`. In a table, `owners` maps each key to `[executor, epoch]`, and
@@ -16,28 +16,28 @@ import gzip
 import msgspec
 import pytest
 
-from tests.api.nodes import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_a_lookup_creates_the_shard_of_an_open_namespace_once(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1", "e2")
-    responses = await asyncio.gather(*(api.owner(ns, "new") for _ in range(20)))
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", "e2")
+    responses = await asyncio.gather(*(api.look_up_owner(ns_path, "new") for _ in range(20)))
     assert len({(response["executor"], response["epoch"]) for response in responses}) == 1
-    assert (await api.get(f"{ns}/shards")).body["total"] == 1
+    assert (await api.get(f"{ns_path}/shards")).body["total"] == 1
 
 
 async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    owner = await api.owner(ns, "a")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    owner = await api.look_up_owner(ns_path, "a")
     assert owner.pop("epoch") > 2**20  # epochs start at the cluster's creation time << 20
     cursor = owner.pop("cursor")
     assert owner == {
-        "namespace": ns.rpartition("/")[2],
+        "namespace": ns_path.rpartition("/")[2],
         "key": "a",
         "executor": "e1",
         "address": "e1:1",
@@ -45,7 +45,7 @@ async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
         "state": "owned",
         "next": None,
     }
-    assert cursor == (await api.get(ns)).body["cursor"]
+    assert cursor == (await api.get(ns_path)).body["cursor"]
 
 
 @pytest.mark.parametrize(
@@ -64,91 +64,91 @@ async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
     ],
 )
 async def test_a_key_in_a_path_is_percent_decoded_once(api: ApiClient, sent: str, key: str):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    assert (await api.owner(ns, sent))["key"] == key
-    assert (await api.get(f"{ns}/shards/{sent}")).body["key"] == key
-    assert (await api.get(f"{ns}/shards")).body["shards"][0]["key"] == key
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    assert (await api.look_up_owner(ns_path, sent))["key"] == key
+    assert (await api.get(f"{ns_path}/shards/{sent}")).body["key"] == key
+    assert (await api.get(f"{ns_path}/shards")).body["shards"][0]["key"] == key
 
 
 @pytest.mark.parametrize("sent", ["%00", "%0A", "%ff", "%7F", "%zz", "k" * 257])
 async def test_invalid_key_creates_no_shard(api: ApiClient, sent: str):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    response = await api.get(f"{ns}/shards/{sent}/owner")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    response = await api.get(f"{ns_path}/shards/{sent}/owner")
     assert response.body["errors"][0]["path"] == "key"
-    assert (await api.get(f"{ns}/shards")).body["total"] == 0
+    assert (await api.get(f"{ns_path}/shards")).body["total"] == 0
 
 
 async def test_without_create_an_unknown_key_stays_unknown(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    response = await api.get(f"{ns}/shards/a/owner?create=false")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    response = await api.get(f"{ns_path}/shards/a/owner?create=false")
     assert (response.status, response.reason) == (404, "shard_not_found")
-    assert (await api.get(f"{ns}/shards/a")).reason == "shard_not_found"
-    assert (await api.get(f"{ns}/shards")).body["total"] == 0
+    assert (await api.get(f"{ns_path}/shards/a")).reason == "shard_not_found"
+    assert (await api.get(f"{ns_path}/shards")).body["total"] == 0
 
 
 async def test_a_fixed_namespace_has_only_its_numbered_shards(api: ApiClient):
-    ns = await api.namespace("fixed", shards=2)
-    await api.join(ns, "e1")
-    assert (await api.owner(ns, "1"))["executor"] == "e1"
+    ns_path = await api.create_namespace("fixed", shard_count=2)
+    await api.join(ns_path, "e1")
+    assert (await api.look_up_owner(ns_path, "1"))["executor"] == "e1"
     for query in ("", "?create=true"):
-        assert (await api.get(f"{ns}/shards/2/owner{query}")).reason == "shard_not_found"
+        assert (await api.get(f"{ns_path}/shards/2/owner{query}")).reason == "shard_not_found"
 
 
 async def test_without_an_executor_a_shard_is_unassigned(api: ApiClient):
-    ns = await api.namespace()
-    response = await api.get(f"{ns}/shards/a/owner")
+    ns_path = await api.create_namespace()
+    response = await api.get(f"{ns_path}/shards/a/owner")
     assert (response.status, response.reason) == (503, "shard_unassigned")
     assert response.headers["Retry-After"] == "1"
 
 
 async def test_a_lookup_waits_for_the_first_executor(api: ApiClient):
-    ns = await api.namespace()
-    lookup = asyncio.ensure_future(api.get(f"{ns}/shards/a/owner"))
+    ns_path = await api.create_namespace()
+    lookup = asyncio.ensure_future(api.get(f"{ns_path}/shards/a/owner"))
     await asyncio.sleep(0.1)
-    await api.join(ns, "e1")
+    await api.join(ns_path, "e1")
     assert (await lookup).body["executor"] == "e1"
 
 
 async def test_lookup_reports_a_parked_shard(api: ApiClient):
-    ns = await api.namespace()
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
-    await api.post(f"{ns}/shards/a/drain", {"reason": "poison"})
-    response = await api.get(f"{ns}/shards/a/owner")
+    ns_path = await api.create_namespace()
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    await api.post(f"{ns_path}/shards/a/drain", {"reason": "poison"})
+    response = await api.get(f"{ns_path}/shards/a/owner")
     assert (response.status, response.reason) == (409, "shard_parked")
     assert "poison" in response.body["detail"]
 
 
 async def test_lookup_during_a_handoff_returns_both_owners(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "a")
-    await api.join(ns, "e2")
-    await api.post(f"{ns}/shards/a/move", {"to": "e2"})
-    owner = await api.owner(ns, "a")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a")
+    await api.join(ns_path, "e2")
+    await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})
+    owner = await api.look_up_owner(ns_path, "a")
     assert (owner["executor"], owner["state"]) == ("e1", "releasing")
     assert owner["next"] == {"executor": "e2", "address": "e2:1"}
-    table = (await api.get(f"{ns}/routing")).body
+    table = (await api.get(f"{ns_path}/routing")).body
     assert table["moving"] == {"a": "e2"}
     assert set(table["executors"]) == {"e1", "e2"}
 
 
 async def test_a_lookup_accepts_linearizable_consistency_and_rejects_unknown_levels(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    response = await api.get(f"{ns}/shards/a/owner?consistency=linearizable")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    response = await api.get(f"{ns_path}/shards/a/owner?consistency=linearizable")
     assert response.body["executor"] == "e1"
-    reply = await api.get(f"{ns}/shards/a/owner?consistency=eventual")
+    reply = await api.get(f"{ns_path}/shards/a/owner?consistency=eventual")
     assert reply.body["errors"][0]["path"] == "consistency"
 
 
 async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    epoch = (await api.owner(ns, "a"))["epoch"]
-    table = (await api.get(f"{ns}/routing")).body
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    epoch = (await api.look_up_owner(ns_path, "a"))["epoch"]
+    table = (await api.get(f"{ns_path}/routing")).body
     assert table["kind"] == "snapshot"
     assert table["owners"] == {"a": ["e1", epoch]}
     assert table["executors"] == {
@@ -157,22 +157,24 @@ async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):
 
 
 async def test_a_delta_holds_only_what_changed_since(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "a")
-    await api.owner(ns, "gone")
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    await api.owner(ns, "b")
-    await api.post(f"{ns}/shards", {"keys": ["p"]})
-    await api.owner(ns, "p")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a")
+    await api.look_up_owner(ns_path, "gone")
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    await api.look_up_owner(ns_path, "b")
+    await api.post(f"{ns_path}/shards", {"keys": ["p"]})
+    await api.look_up_owner(ns_path, "p")
     # Park "p" and retire "gone". Each takes effect when e1 acknowledges the stop.
     for key in ("p", "gone"):
         request = (
-            ("POST", f"{ns}/shards/p/drain") if key == "p" else ("DELETE", f"{ns}/shards/gone")
+            ("POST", f"{ns_path}/shards/p/drain")
+            if key == "p"
+            else ("DELETE", f"{ns_path}/shards/gone")
         )
         await api.request(*request)
-        await api.release(ns, "e1")
-    delta = (await api.get(f"{ns}/routing?after={cursor}")).body
+        await api.acknowledge_releases(ns_path, "e1")
+    delta = (await api.get(f"{ns_path}/routing?after={cursor}")).body
     assert delta["kind"] == "delta"
     assert set(delta["owners"]) == {"b"}
     assert (delta["parked"], delta["removed"]) == (["p"], ["gone"])
@@ -180,104 +182,105 @@ async def test_a_delta_holds_only_what_changed_since(api: ApiClient):
 
 
 async def test_a_routing_poll_returns_on_a_change(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "a")
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a")
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     polls = [
-        asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s")) for _ in range(5)
+        asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
+        for _ in range(5)
     ]
     await wait_for_polls(api, count=5)
-    await api.post(f"{ns}/executors/e1/cordon")
+    await api.post(f"{ns_path}/executors/e1/cordon")
     responses = await asyncio.gather(*polls)
     assert len({response.raw for response in responses}) == 1
     assert responses[0].body["executors"]["e1"]["status"] == "cordoned"
 
 
 async def test_current_cursor_without_wait_gets_304(api: ApiClient):
-    ns = await api.namespace()
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    response = await api.get(f"{ns}/routing?after={cursor}")
+    ns_path = await api.create_namespace()
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    response = await api.get(f"{ns_path}/routing?after={cursor}")
     assert (response.status, response.raw) == (304, b"")
     # A 304 is only as fresh as the node's contact with the leader.
     assert float(response.headers["X-Leader-Contact-Seconds"]) < 5
 
 
 async def test_a_cursor_of_another_cluster_gets_a_snapshot_at_once(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    response = await api.get(f"{ns}/routing?after=elsewhere:99999999&wait=20s")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    response = await api.get(f"{ns_path}/routing?after=elsewhere:99999999&wait=20s")
     assert response.body["kind"] == "snapshot"
     poll = await api.get(
-        f"{ns}/executors/e1/assignments?incarnation=e1-a&after=elsewhere:999&wait=20s"
+        f"{ns_path}/executors/e1/assignments?incarnation=e1-a&after=elsewhere:999&wait=20s"
     )
     assert poll.status == 200
 
 
 async def test_a_cursor_from_before_the_namespace_gets_a_snapshot(api: ApiClient):
-    ns = await api.namespace()
-    cluster = (await api.get(ns)).headers["X-Cluster-Id"]
-    assert (await api.get(f"{ns}/routing?after={cluster}:0")).body["kind"] == "snapshot"
+    ns_path = await api.create_namespace()
+    cluster = (await api.get(ns_path)).headers["X-Cluster-Id"]
+    assert (await api.get(f"{ns_path}/routing?after={cluster}:0")).body["kind"] == "snapshot"
 
 
 @pytest.mark.parametrize("path", ["routing?", "executors/e1/assignments?incarnation=e1-a&"])
 async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: ApiClient, path: str):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    cluster = (await api.get(ns)).headers["X-Cluster-Id"]
-    response = await api.get(f"{ns}/{path}after={cluster}:{2**52}&wait=10s")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    cluster = (await api.get(ns_path)).headers["X-Cluster-Id"]
+    response = await api.get(f"{ns_path}/{path}after={cluster}:{2**52}&wait=10s")
     assert (response.status, response.reason) == (503, "recovering")
 
 
 async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(api: ApiClient):
-    ns = await api.namespace()
-    cluster, _, revision = (await api.get(ns)).body["cursor"].partition(":")
-    ahead = asyncio.ensure_future(api.get(f"{ns}/routing?after={cluster}:{int(revision) + 1}"))
+    ns_path = await api.create_namespace()
+    cluster, _, revision = (await api.get(ns_path)).body["cursor"].partition(":")
+    ahead = asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cluster}:{int(revision) + 1}"))
     await asyncio.sleep(0.05)
     assert not ahead.done()
-    await api.join(ns, "e1")
+    await api.join(ns_path, "e1")
     assert (await ahead).status in {200, 304}
 
 
 @pytest.mark.parametrize("cursor", ["x", "x:", ":5", "x:-1", "x:1e3", "a" * 200 + ":1"])
 async def test_malformed_cursor_is_rejected(api: ApiClient, cursor: str):
-    ns = await api.namespace()
-    response = await api.get(f"{ns}/routing?after={cursor}")
+    ns_path = await api.create_namespace()
+    response = await api.get(f"{ns_path}/routing?after={cursor}")
     assert response.body["errors"][0]["path"] == "after"
 
 
 async def test_a_wait_requires_a_cursor_and_a_bounded_duration(api: ApiClient):
-    ns = await api.namespace()
-    assert (await api.get(f"{ns}/routing?wait=1s")).body["errors"][0]["path"] == "wait"
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
+    ns_path = await api.create_namespace()
+    assert (await api.get(f"{ns_path}/routing?wait=1s")).body["errors"][0]["path"] == "wait"
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     for wait in ("301s", "6m", "-1", "soon"):
-        response = await api.get(f"{ns}/routing?after={cursor}&wait={wait}")
+        response = await api.get(f"{ns_path}/routing?after={cursor}&wait={wait}")
         assert response.body["errors"][0]["path"] == "wait"
 
 
 async def test_the_table_comes_in_msgpack_when_asked_for(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "a")
-    plain = await api.get(f"{ns}/routing")
-    packed = await api.get(f"{ns}/routing", Accept="application/msgpack")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a")
+    plain = await api.get(f"{ns_path}/routing")
+    packed = await api.get(f"{ns_path}/routing", Accept="application/msgpack")
     assert packed.body == plain.body
     assert packed.raw == msgspec.msgpack.encode(plain.body) or len(packed.raw) < len(plain.raw)
 
 
 @pytest.mark.parametrize("shards", [200, 5000])
 async def test_a_table_over_a_kibibyte_is_compressed_when_asked_for(api: ApiClient, shards: int):
-    ns = await api.namespace("fixed", shards)
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace("fixed", shard_count=shards)
+    await api.join(ns_path, "e1")
 
     async def placed() -> bool:
-        return len((await api.get(f"{ns}/routing")).body["owners"]) == shards
+        return len((await api.get(f"{ns_path}/routing")).body["owners"]) == shards
 
     await until(placed)
-    plain = await api.get(f"{ns}/routing")
+    plain = await api.get(f"{ns_path}/routing")
     assert "Content-Encoding" not in plain.headers
     async with api.session.get(
-        f"{api.base}{ns}/routing", headers={"Accept-Encoding": "gzip"}
+        f"{api.base_url}{ns_path}/routing", headers={"Accept-Encoding": "gzip"}
     ) as response:
         assert response.headers["Content-Encoding"] == "gzip"
         packed = await response.read()
@@ -286,8 +289,8 @@ async def test_a_table_over_a_kibibyte_is_compressed_when_asked_for(api: ApiClie
 
 
 async def test_a_small_table_is_not_compressed(api: ApiClient):
-    ns = await api.namespace()
-    response = await api.get(f"{ns}/routing", **{"Accept-Encoding": "gzip"})
+    ns_path = await api.create_namespace()
+    response = await api.get(f"{ns_path}/routing", **{"Accept-Encoding": "gzip"})
     assert "Content-Encoding" not in response.headers
     assert response.body["owners"] == {}
 
@@ -299,11 +302,11 @@ async def test_missing_namespace_has_no_table(api: ApiClient):
 
 
 async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
-    ns = await api.namespace()
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    poll = asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
+    ns_path = await api.create_namespace()
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    poll = asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
     await wait_for_polls(api, count=1)
-    await api.request("DELETE", f"{ns}?confirm={ns.rpartition('/')[2]}")
+    await api.request("DELETE", f"{ns_path}?confirm={ns_path.rpartition('/')[2]}")
     assert (await poll).reason == "namespace_not_found"
 
 
@@ -318,11 +321,11 @@ async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
     ids=str,
 )
 async def test_cross_site_lookup_cannot_create_a_shard(api: ApiClient, header: dict[str, str]):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    look_up = f"{ns}/shards/born/owner"
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    look_up = f"{ns_path}/shards/born/owner"
     response = await api.get(look_up, **header)
     assert (response.status, response.reason) == (403, "forbidden")
-    assert (await api.get(f"{ns}/shards/born")).status == 404
+    assert (await api.get(f"{ns_path}/shards/born")).status == 404
     assert (await api.get(look_up, **{"Sec-Fetch-Site": "same-origin"})).status == 200
     assert (await api.get(look_up, **header)).status == 200  # the shard exists now

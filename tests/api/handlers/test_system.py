@@ -1,7 +1,7 @@
 """The health, documentation, metrics and cluster routes.
 
-`api` is a client of a real single-node cluster that keeps its state in memory. `DOCUMENT` is the
-OpenAPI document, `ROUTES` the route table, and `PROBLEMS` the table of error reasons.
+`api` is a client of a real single-node cluster that keeps its state in memory. `OPENAPI_DOCUMENT`
+is the OpenAPI document, `ROUTES` the route table, and `PROBLEMS` the table of error reasons.
 """
 
 import asyncio
@@ -14,7 +14,8 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
 from coordinator.metrics.definitions import METRICS, PREFIX
-from tests.api.nodes import DOCUMENT, ApiClient, wait_for_polls
+from tests.api.client import ApiClient, wait_for_polls
+from tests.api.responses import OPENAPI_DOCUMENT
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -42,25 +43,25 @@ async def test_an_unknown_problem_has_no_page(api: ApiClient):
 
 async def test_the_document_is_valid_openapi(api: ApiClient):
     served = (await api.get("/openapi.json")).body
-    assert served == DOCUMENT
+    assert served == OPENAPI_DOCUMENT
     OpenAPIV31SpecValidator(served).validate()
 
 
 async def test_the_document_lists_every_route_with_a_unique_operation_id():
     documented = {
         (method.upper(), path)
-        for path, operations in DOCUMENT["paths"].items()
+        for path, operations in OPENAPI_DOCUMENT["paths"].items()
         for method in operations
     }
     assert documented == {(route.method, route.path) for route in ROUTES}
-    names = [op["operationId"] for ops in DOCUMENT["paths"].values() for op in ops.values()]
+    names = [op["operationId"] for ops in OPENAPI_DOCUMENT["paths"].values() for op in ops.values()]
     assert len(names) == len(set(names))
 
 
 async def test_every_route_specific_reason_is_documented():
     documented = " ".join(
         response["description"]
-        for operations in DOCUMENT["paths"].values()
+        for operations in OPENAPI_DOCUMENT["paths"].values()
         for operation in operations.values()
         for response in operation["responses"].values()
     )
@@ -88,22 +89,23 @@ async def scrape_metrics(api: ApiClient) -> dict[tuple[str, tuple[str, ...]], fl
 
 
 async def test_metrics_reflect_the_state(api: ApiClient):
-    ns = await api.namespace("fixed", shards=4)
-    name = ns.rpartition("/")[2]
-    await api.join(ns, "e1")
+    ns_path = await api.create_namespace("fixed", shard_count=4)
+    name = ns_path.rpartition("/")[2]
+    await api.join(ns_path, "e1")
     for key in "0123":
-        await api.owner(ns, key)
-    # Park the shard "0". It is "releasing" until `api.release` acknowledges its stop for e1.
-    await api.post(f"{ns}/shards/0/drain")
+        await api.look_up_owner(ns_path, key)
+    # Park the shard "0". It is "releasing" until `api.acknowledge_releases` acknowledges its stop
+    # for e1.
+    await api.post(f"{ns_path}/shards/0/drain")
     before = await scrape_metrics(api)
     assert before["raft_is_leader", ()] == before["raft_has_quorum", ()] == 1
     assert before["executors", (name, "active")] == 1
     assert before["shards", (name, "owned")] == 3
     assert before["shards", (name, "releasing")] == 1
     assert before["shards_unassigned", (name,)] == 0
-    await api.release(ns, "e1")
-    await api.post(f"{ns}/executors/e1/cordon")
-    await api.heartbeat(ns, "e1", sequence=2)
+    await api.acknowledge_releases(ns_path, "e1")
+    await api.post(f"{ns_path}/executors/e1/cordon")
+    await api.heartbeat(ns_path, "e1", sequence=2)
     after = await scrape_metrics(api)
     assert after["shards", (name, "parked")] == 1
     assert after["executors", (name, "cordoned")] == 1
@@ -117,9 +119,9 @@ async def test_metrics_reflect_the_state(api: ApiClient):
 
 
 async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: ApiClient):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "a-very-unusual-key")
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a-very-unusual-key")
     text = (await api.get("/metrics")).raw.decode()
     assert "a-very-unusual-key" not in text
     families = {family.name: family for family in parse_text(text)}
@@ -134,12 +136,12 @@ async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: Ap
 
 
 async def test_open_long_polls_are_counted(api: ApiClient):
-    ns = await api.namespace()
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    poll = asyncio.ensure_future(api.get(f"{ns}/routing?after={cursor}&wait=20s"))
+    ns_path = await api.create_namespace()
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    poll = asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
     await wait_for_polls(api, count=1)
     assert (await scrape_metrics(api))["watch_waiters", ()] == 1
-    await api.join(ns, "e1")
+    await api.join(ns_path, "e1")
     assert (await poll).status == 200
     assert (await scrape_metrics(api))["watch_waiters", ()] == 0
 
@@ -149,8 +151,8 @@ async def test_cluster_status_is_served(api: ApiClient):
     assert (body["node"], body["leader"], body["storage"]) == ("n1", "n1", "memory")
     assert body["cluster_id"] == (await api.get("/livez")).headers["X-Cluster-Id"]
     (node,) = body["nodes"]
-    assert (node["role"], node["api"]) == ("leader", api.base)
-    assert body["leader_api"] == api.base
+    assert (node["role"], node["api"]) == ("leader", api.base_url)
+    assert body["leader_api"] == api.base_url
     assert body["applied_index"] >= 1
 
 

@@ -4,10 +4,10 @@ Most tests share a cluster of three real nodes; a *caller* is an HTTP client of 
 forwarded request carries `HOP_HEADER`, and a request with that header is never forwarded again. The
 last tests run a `Forwarder` against a fake leader that fails.
 
-`caller.namespace()` creates a namespace and returns its URL path. `join` and `heartbeat`
+`caller.create_namespace()` creates a namespace and returns its URL path. `join` and `heartbeat`
 simulate an executor with the incarnation `<executor>-a`, and `owner` looks up a shard, which
-creates it if it is new. `caller.base` is the node's URL. `/leader` responds with 200 only on the
-leader.
+creates it if it is new. `caller.base_url` is the node's URL. `/leader` responds with 200 only on
+the leader.
 """
 
 import asyncio
@@ -27,7 +27,9 @@ from yarl import URL
 from coordinator.api.http.forward import HOP_HEADER, Forwarder
 from coordinator.api.http.problems import ApiError
 from coordinator.node import Node
-from tests.api.nodes import ApiClient, ApiResponse, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.responses import ApiResponse
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -52,10 +54,10 @@ async def cluster() -> AsyncIterator[Cluster]:
 @contextlib.asynccontextmanager
 async def three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     async with contextlib.AsyncExitStack() as stack:
-        nodes = await stack.enter_async_context(running(*settings_of(3)))
+        nodes = await stack.enter_async_context(running_nodes(*cluster_settings(count=3)))
         callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
         for caller in callers:
-            await ready(caller)
+            await wait_until_ready(caller)
         yield nodes, callers
 
 
@@ -67,9 +69,9 @@ async def leader_of(*callers: ApiClient) -> ApiClient | None:
 
 async def test_every_node_names_the_leader(cluster: Cluster):
     for caller in (cluster.leader, *cluster.followers):
-        assert (await caller.get("/livez")).headers["X-Leader"] == cluster.leader.base
+        assert (await caller.get("/livez")).headers["X-Leader"] == cluster.leader.base_url
         body = (await caller.get("/v1/cluster")).body
-        assert body["leader_api"] == cluster.leader.base
+        assert body["leader_api"] == cluster.leader.base_url
         assert {node["node"] for node in body["nodes"]} == {"n1", "n2", "n3"}
         assert [node["role"] for node in body["nodes"]].count("leader") == 1
     assert [(await caller.get("/leader")).status for caller in cluster.followers] == [503, 503]
@@ -77,15 +79,15 @@ async def test_every_node_names_the_leader(cluster: Cluster):
 
 async def test_any_node_accepts_leader_requests(cluster: Cluster):
     follower, other = cluster.followers
-    ns = await follower.namespace()
-    assert (await follower.heartbeat(ns, "e1")).status == 200
-    assert (await other.heartbeat(ns, "e1", sequence=2)).status == 200
-    assert (await other.get(f"{ns}/balance")).status == 200
-    (executor,) = (await other.get(f"{ns}/executors")).body["executors"]
+    ns_path = await follower.create_namespace()
+    assert (await follower.heartbeat(ns_path, "e1")).status == 200
+    assert (await other.heartbeat(ns_path, "e1", sequence=2)).status == 200
+    assert (await other.get(f"{ns_path}/balance")).status == 200
+    (executor,) = (await other.get(f"{ns_path}/executors")).body["executors"]
     assert executor["heartbeat_age_s"] is not None
-    drain = await follower.post(f"{ns}/executors/e1/drain", {"reason": "x"})
+    drain = await follower.post(f"{ns_path}/executors/e1/drain", {"reason": "x"})
     assert (drain.status, drain.body["by"]) == (200, "127.0.0.1")
-    closed = await follower.heartbeat(ns, "e1", sequence=3, incarnation="other", joining=False)
+    closed = await follower.heartbeat(ns_path, "e1", sequence=3, incarnation="other", joining=False)
     assert (closed.reason, closed.body["cause"]) == ("incarnation_closed", "expired")
 
 
@@ -93,33 +95,33 @@ async def test_a_forwarded_request_keeps_its_request_id_idempotency_key_and_if_m
     cluster: Cluster,
 ):
     follower = cluster.followers[0]
-    ns = await follower.namespace()
-    response = await follower.post(f"{ns}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
+    ns_path = await follower.create_namespace()
+    response = await follower.post(f"{ns_path}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
     assert response.headers["X-Request-Id"] == "kept-1"
-    key = {"Idempotency-Key": f"forwarded {ns}"}
-    first = await follower.post(f"{ns}/hosts/h2/drain", **key)
-    repeated = await cluster.leader.post(f"{ns}/hosts/h2/drain", **key)
+    key = {"Idempotency-Key": f"forwarded {ns_path}"}
+    first = await follower.post(f"{ns_path}/hosts/h2/drain", **key)
+    repeated = await cluster.leader.post(f"{ns_path}/hosts/h2/drain", **key)
     assert first.body["id"] == repeated.body["id"]
 
     # The ETag is the policy version, which is 1 here and 2 after the next change.
     late = await follower.request(
-        "PATCH", ns, {"policy": {"drain_in_flight": 9}}, headers={"If-Match": '"7"'}
+        "PATCH", ns_path, {"policy": {"drain_in_flight": 9}}, headers={"If-Match": '"7"'}
     )
     assert late.reason == "precondition_failed"
-    tagged = await follower.request("PATCH", ns, {"policy": {"drain_in_flight": 9}})
+    tagged = await follower.request("PATCH", ns_path, {"policy": {"drain_in_flight": 9}})
     assert tagged.headers["ETag"] == '"2"'
 
 
 async def test_a_follower_serves_lookups_from_its_own_state(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await follower.namespace()
-    await follower.join(ns, "e1")
-    created = await follower.owner(ns, "a%2Fb")
+    ns_path = await follower.create_namespace()
+    await follower.join(ns_path, "e1")
+    created = await follower.look_up_owner(ns_path, "a%2Fb")
     assert (created["key"], created["executor"]) == ("a/b", "e1")
 
     async def is_served_locally() -> bool:
         """Look up with the hop header, so that only the follower's own state can respond."""
-        response = await follower.get(f"{ns}/shards/a%2Fb/owner", **{HOP_HEADER: "n9"})
+        response = await follower.get(f"{ns_path}/shards/a%2Fb/owner", **{HOP_HEADER: "n9"})
         return response.status == 200 and float(response.headers["X-Leader-Contact-Seconds"]) < 5
 
     await until(is_served_locally)
@@ -127,11 +129,11 @@ async def test_a_follower_serves_lookups_from_its_own_state(cluster: Cluster):
 
 async def test_absolute_url_request_is_forwarded(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await follower.namespace()
-    url = URL(follower.base)
+    ns_path = await follower.create_namespace()
+    url = URL(follower.base_url)
     reader, writer = await asyncio.open_connection(url.host, url.port)
     writer.write(
-        f"GET {follower.base}{ns}/balance HTTP/1.1\r\nHost: {url.authority}\r\n"
+        f"GET {follower.base_url}{ns_path}/balance HTTP/1.1\r\nHost: {url.authority}\r\n"
         "Connection: close\r\n\r\n".encode()
     )
     async with asyncio.timeout(10):
@@ -142,12 +144,12 @@ async def test_absolute_url_request_is_forwarded(cluster: Cluster):
 
 async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await cluster.leader.namespace()
-    await cluster.leader.join(ns, "e1")
+    ns_path = await cluster.leader.create_namespace()
+    await cluster.leader.join(ns_path, "e1")
     for number in range(20):
         key = f"k{number}"
-        cursor = (await cluster.leader.owner(ns, key))["cursor"]
-        path = f"{ns}/executors/e1/assignments?incarnation=e1-a&after={cursor}"
+        cursor = (await cluster.leader.look_up_owner(ns_path, key))["cursor"]
+        path = f"{ns_path}/executors/e1/assignments?incarnation=e1-a&after={cursor}"
         response = await follower.get(path)
         assert response.status in {200, 304}
         if response.status == 200:
@@ -157,25 +159,27 @@ async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluste
 
 async def test_a_follower_forwards_a_poll_far_ahead_of_its_state(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await cluster.leader.namespace()
-    cluster_id = (await cluster.leader.get(ns)).headers["X-Cluster-Id"]
-    response = await follower.get(f"{ns}/routing?after={cluster_id}:{2**50}")
+    ns_path = await cluster.leader.create_namespace()
+    cluster_id = (await cluster.leader.get(ns_path)).headers["X-Cluster-Id"]
+    response = await follower.get(f"{ns_path}/routing?after={cluster_id}:{2**50}")
     # This is the leader's response to a cursor that is ahead of its own state.
     assert (response.status, response.reason) == (503, "recovering")
 
 
 async def test_a_follower_poll_sees_the_leaders_commits(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await cluster.leader.namespace()
-    await cluster.leader.join(ns, "e1")
-    cursor = (await follower.get(f"{ns}/routing?consistency=linearizable")).body["cursor"]
-    poll = asyncio.ensure_future(follower.get(f"{ns}/routing?after={cursor}&wait=20s"))
-    owner = await cluster.leader.owner(ns, "a")
+    ns_path = await cluster.leader.create_namespace()
+    await cluster.leader.join(ns_path, "e1")
+    cursor = (await follower.get(f"{ns_path}/routing?consistency=linearizable")).body["cursor"]
+    poll = asyncio.ensure_future(follower.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
+    owner = await cluster.leader.look_up_owner(ns_path, "a")
     seen: dict[str, object] = {}
     while "a" not in seen:
         delta = (await poll).body
         seen |= delta["owners"]
-        poll = asyncio.ensure_future(follower.get(f"{ns}/routing?after={delta['cursor']}&wait=20s"))
+        poll = asyncio.ensure_future(
+            follower.get(f"{ns_path}/routing?after={delta['cursor']}&wait=20s")
+        )
     poll.cancel()
     await asyncio.gather(poll, return_exceptions=True)
     assert seen["a"] == ["e1", owner["epoch"]]
@@ -185,66 +189,66 @@ async def test_events_are_the_same_on_every_node_and_a_follower_wakes_its_watche
     cluster: Cluster,
 ):
     follower = cluster.followers[0]
-    ns = await cluster.leader.namespace()
-    await cluster.leader.join(ns, "e1", "e2")
+    ns_path = await cluster.leader.create_namespace()
+    await cluster.leader.join(ns_path, "e1", "e2")
     pages = [
-        (await caller.get(f"{ns}/events?consistency=linearizable")).body
+        (await caller.get(f"{ns_path}/events?consistency=linearizable")).body
         for caller in (cluster.leader, *cluster.followers)
     ]
     assert pages[0] == pages[1] == pages[2]
     cursor = pages[0]["cursor"]
-    poll = asyncio.ensure_future(follower.get(f"{ns}/events?after={cursor}&wait=20s"))
+    poll = asyncio.ensure_future(follower.get(f"{ns_path}/events?after={cursor}&wait=20s"))
     await asyncio.sleep(0.1)
-    response = await follower.post(f"{ns}/executors/e1/cordon", {"reason": "noisy"})
+    response = await follower.post(f"{ns_path}/executors/e1/cordon", {"reason": "noisy"})
     assert response.status == 200
     (event,) = (await asyncio.wait_for(poll, 5)).body["events"]
     assert (event["kind"], event["executor"], event["by"]) == ("cordon_started", "e1", "127.0.0.1")
 
 
 async def test_a_request_is_forwarded_once_only(cluster: Cluster):
-    ns = await cluster.leader.namespace()
-    response = await cluster.followers[0].post(f"{ns}/hosts/h/drain", **{HOP_HEADER: "n9"})
+    ns_path = await cluster.leader.create_namespace()
+    response = await cluster.followers[0].post(f"{ns_path}/hosts/h/drain", **{HOP_HEADER: "n9"})
     assert (response.status, response.reason) == (503, "no_leader")
-    assert response.body["leader"] == cluster.leader.base
+    assert response.body["leader"] == cluster.leader.base_url
 
 
 async def test_a_large_response_is_forwarded_intact(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await cluster.leader.namespace()
-    await cluster.leader.join(ns, "e1")
+    ns_path = await cluster.leader.create_namespace()
+    await cluster.leader.join(ns_path, "e1")
     keys = [f"{number:0200d}" for number in range(3000)]
-    assert (await follower.post(f"{ns}/shards", {"keys": keys})).status == 201
+    assert (await follower.post(f"{ns_path}/shards", {"keys": keys})).status == 201
 
     async def is_placed() -> bool:
-        table = await cluster.leader.get(f"{ns}/routing")
+        table = await cluster.leader.get(f"{ns_path}/routing")
         return len(table.body["owners"]) == 3000
 
     await until(is_placed)
-    direct = await cluster.leader.get(f"{ns}/routing?consistency=linearizable")
-    forwarded = await follower.get(f"{ns}/routing?consistency=linearizable")
+    direct = await cluster.leader.get(f"{ns_path}/routing?consistency=linearizable")
+    forwarded = await follower.get(f"{ns_path}/routing?consistency=linearizable")
     # 3,000 keys of 200 bytes each.
     assert len(direct.raw) > 600_000
     assert forwarded.raw == direct.raw
-    assert forwarded.headers["X-Leader"] == cluster.leader.base
+    assert forwarded.headers["X-Leader"] == cluster.leader.base_url
 
 
 async def test_a_large_request_body_is_forwarded_intact(cluster: Cluster):
     follower = cluster.followers[0]
-    ns = await cluster.leader.namespace()
+    ns_path = await cluster.leader.create_namespace()
     body = b'{"incarnation":"a","sequence":1,"joining":true,"zone":"z"' + b" " * (4 << 20) + b"}"
     async with follower.session.post(
-        f"{follower.base}{ns}/executors/e1/heartbeat",
+        f"{follower.base_url}{ns_path}/executors/e1/heartbeat",
         data=io.BytesIO(body),
         headers={"Content-Type": "application/json"},
     ) as response:
         assert response.status == 200, await response.read()
-    assert (await follower.get(f"{ns}/executors/e1")).body["zone"] == "z"
+    assert (await follower.get(f"{ns_path}/executors/e1")).body["zone"] == "z"
 
 
 async def test_leadership_is_handed_over_and_back(cluster: Cluster):
-    ns = await cluster.leader.namespace()
-    await cluster.leader.join(ns, "e1")
-    owner = await cluster.leader.owner(ns, "a")
+    ns_path = await cluster.leader.create_namespace()
+    await cluster.leader.join(ns_path, "e1")
+    owner = await cluster.leader.look_up_owner(ns_path, "a")
     old = (await cluster.leader.get("/v1/cluster")).body["node"]
     follower = cluster.followers[0]
     target = (await follower.get("/v1/cluster")).body["node"]
@@ -254,8 +258,8 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     assert moved.status == 200, moved.raw
     assert moved.body["leader"] == target
     await until(lambda: leader_of(follower))
-    assert (await follower.owner(ns, "a"))["epoch"] == owner["epoch"]
-    assert (await cluster.leader.heartbeat(ns, "e1", sequence=2)).status == 200
+    assert (await follower.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
+    assert (await cluster.leader.heartbeat(ns_path, "e1", sequence=2)).status == 200
     await follower.post("/v1/cluster/transfer-leadership", {"to": old})
     await until(lambda: leader_of(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})
@@ -263,12 +267,12 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
 
 
 async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_members():
-    settings = settings_of(3)
-    async with running(*settings) as (node, _, stopped), api_client(node) as caller:
-        await ready(caller)
+    settings = cluster_settings(count=3)
+    async with running_nodes(*settings) as (node, _, stopped), api_client(node) as caller:
+        await wait_until_ready(caller)
         await stopped.stop()
         await asyncio.sleep(0.1)
-        await ready(caller)
+        await wait_until_ready(caller)
 
         # n3 may not take the Raft address of n2.
         duplicate = {
@@ -302,8 +306,8 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
 
 
 async def test_leader_requests_fail_without_a_quorum():
-    (first, *_) = settings_of(3)
-    async with running(first) as (node,), api_client(node) as caller:
+    (first, *_) = cluster_settings(count=3)
+    async with running_nodes(first) as (node,), api_client(node) as caller:
         assert (await caller.get("/livez")).status == 200
         readiness = await caller.get("/readyz?verbose")
         assert readiness.status == 503
@@ -332,27 +336,27 @@ async def test_leader_requests_fail_without_a_quorum():
 async def test_remaining_nodes_serve_after_the_leader_is_lost():
     async with three_nodes() as (nodes, callers):
         leader = await until(lambda: leader_of(*callers))
-        ns = await leader.namespace()
-        await leader.join(ns, "e1")
-        owner = await leader.owner(ns, "a")
+        ns_path = await leader.create_namespace()
+        await leader.join(ns_path, "e1")
+        owner = await leader.look_up_owner(ns_path, "a")
         survivors = [caller for caller in callers if caller is not leader]
         stopping = asyncio.ensure_future(nodes[callers.index(leader)].stop())
         while (new := await leader_of(*survivors)) is None:
             # During the election, the remaining nodes serve reads from their own state.
             for caller in survivors:
-                (executor,) = (await caller.get(f"{ns}/executors")).body["executors"]
+                (executor,) = (await caller.get(f"{ns_path}/executors")).body["executors"]
                 assert executor["shards"] == 1
-                assert (await caller.get(f"{ns}/shards/a")).body["executor"] == "e1"
-                assert (await caller.get(f"{ns}/shards/b")).reason == "shard_not_found"
+                assert (await caller.get(f"{ns_path}/shards/a")).body["executor"] == "e1"
+                assert (await caller.get(f"{ns_path}/shards/b")).reason == "shard_not_found"
         await stopping
         for caller in survivors:
-            assert (await caller.owner(ns, "a"))["epoch"] == owner["epoch"]
-            response = await until(partial(heartbeat_if_accepted, caller, ns))
-            assert response.headers["X-Leader"] == new.base
+            assert (await caller.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
+            response = await until(partial(heartbeat_if_accepted, caller, ns_path))
+            assert response.headers["X-Leader"] == new.base_url
 
 
-async def heartbeat_if_accepted(caller: ApiClient, ns: str) -> ApiResponse | None:
-    response = await caller.heartbeat(ns, "e1", sequence=2, incarnation="e1-a")
+async def heartbeat_if_accepted(caller: ApiClient, ns_path: str) -> ApiResponse | None:
+    response = await caller.heartbeat(ns_path, "e1", sequence=2, incarnation="e1-a")
     return response if response.status == 200 else None
 
 

@@ -1,7 +1,7 @@
 """A follower forwards API requests over its Raft link, so it does not need the leader's API port.
 
 In the `api_partition` fixture, that port is closed. Its `operator` (with the token `boss`) and its
-`executor` are both clients of a follower, and e1 has joined the namespace at the path `ns`.
+`executor` are both clients of a follower, and e1 has joined the namespace at the path `ns_path`.
 
 The fixture also has the `leader` and `follower` nodes. A node's `consensus._links` holds its
 Raft connections (`up`) and a handler for each kind of message; forwarded requests arrive as
@@ -18,9 +18,10 @@ from msgspec.structs import replace
 from coordinator.api import APP_CONTEXT
 from coordinator.api.auth.tokens import TokenStore
 from coordinator.api.http.forward import HOP_HEADER, Forwarder
-from tests.api.auth.test_tls import tls_client, tls_nodes, wait_for_namespace
-from tests.api.keys import Keys
-from tests.api.nodes import api_client, ready, running, settings_of
+from tests.api.client import api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tls import tls_cluster_settings, tls_session, wait_for_jobs_namespace
+from tests.api.tokens_file import write_tokens_file
 from tests.rig.nodes import make_certificates
 from tests.waiting import until
 
@@ -28,23 +29,23 @@ from tests.waiting import until
 @pytest.fixture
 async def api_partition(tmp_path):
     """Three nodes whose leader accepts no new API connections, and a client of a follower."""
-    keys = Keys(tmp_path, boss={"role": "operator"}, executor={"role": "executor"})
-    async with running(*settings_of(3, keys.settings)) as nodes:
+    keys = write_tokens_file(tmp_path, boss={"role": "operator"}, executor={"role": "executor"})
+    async with running_nodes(*cluster_settings(count=3, extra_toml=keys.settings_toml)) as nodes:
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])
         leader._listener._acceptor.close()
         follower = next(node for node in nodes if node is not leader)
         async with api_client(follower) as operator, api_client(follower) as executor:
             operator.session.headers.update(keys.bearer("boss"))
             executor.session.headers.update(keys.bearer("executor"))
-            await ready(operator)
-            ns = await operator.namespace()
-            await executor.join(ns, "e1")
+            await wait_until_ready(operator)
+            ns_path = await operator.create_namespace()
+            await executor.join(ns_path, "e1")
             yield SimpleNamespace(
                 leader=leader,
                 follower=follower,
                 operator=operator,
                 executor=executor,
-                ns=ns,
+                ns_path=ns_path,
                 keys=keys,
             )
 
@@ -58,18 +59,18 @@ def forbid_ordinary_forwarding(api_partition):
 
 @pytest.mark.long
 async def test_no_lease_expires_during_an_api_partition(api_partition):
-    ns = await api_partition.operator.namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
-    await api_partition.executor.join(ns, "e1")
-    epoch = (await api_partition.operator.owner(ns, "a"))["epoch"]
+    ns_path = await api_partition.operator.create_namespace(lease_ttl_s=3, heartbeat_interval_s=0.5)
+    await api_partition.executor.join(ns_path, "e1")
+    epoch = (await api_partition.operator.look_up_owner(ns_path, "a"))["epoch"]
     # Sixteen heartbeats take at least 4 s, which is longer than the lease.
     for sequence in range(2, 18):
-        assert (await api_partition.executor.heartbeat(ns, "e1", sequence)).status == 200
+        assert (await api_partition.executor.heartbeat(ns_path, "e1", sequence)).status == 200
         await asyncio.sleep(0.25)
-    assert (await api_partition.operator.owner(ns, "a"))["epoch"] == epoch
+    assert (await api_partition.operator.look_up_owner(ns_path, "a"))["epoch"] == epoch
 
 
 async def test_an_action_is_authorized_and_audited_as_its_caller(api_partition):
-    path = f"{api_partition.ns}/hosts/h/drain"
+    path = f"{api_partition.ns_path}/hosts/h/drain"
     assert (await api_partition.executor.post(path)).reason == "forbidden"
     assert (await api_partition.operator.post(path)).body["by"] == "boss"
 
@@ -81,19 +82,19 @@ async def test_the_leader_checks_the_token_of_a_heartbeat_itself(api_partition, 
         TokenStore, "find_token", lambda self, *args: None if self is tokens else find(self, *args)
     )
     assert (
-        await api_partition.executor.heartbeat(api_partition.ns, "e1", sequence=2)
+        await api_partition.executor.heartbeat(api_partition.ns_path, "e1", sequence=2)
     ).reason == "unauthenticated"
 
 
 async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(api_partition):
     names = [f"w{number}" for number in range(40)]
-    await api_partition.executor.join(api_partition.ns, *names)
-    owner = await api_partition.operator.owner(api_partition.ns, "a")
+    await api_partition.executor.join(api_partition.ns_path, *names)
+    owner = await api_partition.operator.look_up_owner(api_partition.ns_path, "a")
     forbid_ordinary_forwarding(api_partition)
 
     async def beat(name):
         body = {"incarnation": f"{name}-a", "sequence": 2, "host": "h1", "address": f"{name}:1"}
-        path = f"{api_partition.ns}/executors/{name}/heartbeat"
+        path = f"{api_partition.ns_path}/executors/{name}/heartbeat"
         response = await api_partition.executor.post(path, body, **{"X-Request-Id": name})
         return response.status, response.headers["X-Request-Id"]
 
@@ -102,20 +103,20 @@ async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(api_par
     # "%61" is "a" escaped. It takes the ordinary path, which must not forward the lookup either.
     for key in ("a", "%61"):
         reply = await api_partition.operator.get(
-            f"{api_partition.ns}/shards/{key}/owner?consistency=linearizable"
+            f"{api_partition.ns_path}/shards/{key}/owner?consistency=linearizable"
         )
         assert reply.body["epoch"] == owner["epoch"]
 
 
 async def test_a_heartbeat_that_the_fast_path_declines_gets_its_response(api_partition):
-    path = f"{api_partition.ns}/executors/e1/heartbeat"
+    path = f"{api_partition.ns_path}/executors/e1/heartbeat"
     # Three such heartbeats: a malformed one, one already forwarded, and one that needs a commit.
     assert (await api_partition.executor.request("POST", path, data=b"{")).reason == "invalid"
     assert (await api_partition.executor.post(path, **{HOP_HEADER: "n9"})).reason == "no_leader"
     assert (
-        await api_partition.executor.heartbeat(api_partition.ns, "e1", sequence=2, zone="new")
+        await api_partition.executor.heartbeat(api_partition.ns_path, "e1", sequence=2, zone="new")
     ).status == 200
-    response = await api_partition.operator.get(f"{api_partition.ns}/executors/e1")
+    response = await api_partition.operator.get(f"{api_partition.ns_path}/executors/e1")
     assert response.body["zone"] == "new"
 
 
@@ -142,7 +143,7 @@ async def test_a_link_that_breaks_after_sending_leaves_only_a_writes_outcome_unk
 
     links.handlers["streams"] = break_link
     response = await api_partition.operator.request(
-        method, f"{api_partition.ns}/{path}", {} if method == "POST" else None
+        method, f"{api_partition.ns_path}/{path}", {} if method == "POST" else None
     )
     assert response.reason == reason
 
@@ -151,7 +152,7 @@ async def test_a_link_that_breaks_after_sending_leaves_only_a_writes_outcome_unk
 
     async def is_renewed():
         return (
-            await api_partition.executor.heartbeat(api_partition.ns, "e1", sequence=2)
+            await api_partition.executor.heartbeat(api_partition.ns_path, "e1", sequence=2)
         ).status == 200
 
     await until(is_renewed)
@@ -162,19 +163,21 @@ async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(api_parti
     # the client that nothing was written.
     api_partition.leader.consensus.services.clear()
     assert (
-        await api_partition.operator.post(f"{api_partition.ns}/hosts/h/drain")
+        await api_partition.operator.post(f"{api_partition.ns_path}/hosts/h/drain")
     ).reason == "no_leader"
 
 
 async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(api_partition):
     keys = [f"{number:0200d}" for number in range(3000)]
     assert (
-        await api_partition.operator.post(f"{api_partition.ns}/shards", {"keys": keys})
+        await api_partition.operator.post(f"{api_partition.ns_path}/shards", {"keys": keys})
     ).status == 201
-    await api_partition.operator.owner(api_partition.ns, keys[-1])
+    await api_partition.operator.look_up_owner(api_partition.ns_path, keys[-1])
     # Drop the leader's confirmations, so that the follower cannot serve a linearizable read.
     api_partition.follower.consensus._links.handlers["read_index_ack"] = lambda *_: None
-    url = f"{api_partition.operator.base}{api_partition.ns}/routing?consistency=linearizable"
+    url = (
+        f"{api_partition.operator.base_url}{api_partition.ns_path}/routing?consistency=linearizable"
+    )
 
     async def is_complete():
         async with api_partition.operator.session.get(url) as response:
@@ -186,7 +189,7 @@ async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(
 
 
 async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(api_partition):
-    path = f"{api_partition.ns}/events?consistency=linearizable"
+    path = f"{api_partition.ns_path}/events?consistency=linearizable"
     cursor = (await api_partition.operator.get(path)).body["cursor"]
     poll = asyncio.ensure_future(api_partition.operator.get(f"{path}&after={cursor}&wait=50s"))
     polls = api_partition.leader.app[APP_CONTEXT].polls
@@ -204,7 +207,7 @@ async def test_a_tls_request_is_not_sent_over_a_plaintext_link(api_partition):
 @pytest.mark.long
 async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
     make_certificates(tmp_path, "localhost", "n1", "n2", "n3")
-    keys = Keys(tmp_path, boss={"role": "operator"})
+    keys = write_tokens_file(tmp_path, boss={"role": "operator"})
 
     def with_peer_tls(settings):
         stem = tmp_path / settings.node.name
@@ -212,9 +215,9 @@ async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
         security = replace(settings.security, peer_ca=f"{tmp_path}/ca.pem", **files)
         return replace(settings, security=security)
 
-    settings = map(with_peer_tls, tls_nodes(tmp_path, 3))
-    async with running(*settings) as nodes, tls_client(tmp_path) as session:
-        await wait_for_namespace(*nodes)
+    settings = map(with_peer_tls, tls_cluster_settings(tmp_path, count=3))
+    async with running_nodes(*settings) as nodes, tls_session(tmp_path) as session:
+        await wait_for_jobs_namespace(*nodes)
         follower, _, leader = sorted(nodes, key=lambda node: node.leader.is_leading)
         leader._listener._acceptor.close()
         url = f"{follower.settings.api_url}/v1/namespaces/jobs/hosts/h/drain"

@@ -20,7 +20,8 @@ from packaging.specifiers import SpecifierSet
 import coordinator.api
 from coordinator.api.server.aiohttp_internals import HANDLER_NAMES, TESTED_RELEASES, FastConnection
 from coordinator.logs.fields import parse_record
-from tests.api.nodes import api_client, ready, running, settings_of
+from tests.api.client import api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.raw_http import count_fast_path
 from tests.supply.lock import project_requirements
 
@@ -76,13 +77,13 @@ async def serve_an_executor(monkeypatch) -> Counter[bool]:
     Return how many requests the fast path accepted (True) and declined (False). The result is empty
     if the fast path is off.
     """
-    async with running(*settings_of()) as (node,), api_client(node) as api:
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
         fast_path_counts = count_fast_path(node, monkeypatch)
-        await ready(api)
-        ns = await api.namespace()
-        await api.join(ns, "e1")
-        assert (await api.owner(ns, "7"))["executor"] == "e1"
-        assert (await api.get(f"{ns}/shards/7/owner")).status == 200
+        await wait_until_ready(api)
+        ns_path = await api.create_namespace()
+        await api.join(ns_path, "e1")
+        assert (await api.look_up_owner(ns_path, "7"))["executor"] == "e1"
+        assert (await api.get(f"{ns_path}/shards/7/owner")).status == 200
         assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(fast_path_counts[True])
     return fast_path_counts
 

@@ -5,7 +5,7 @@ fast path accepts only a `Host` header that the ordinary path has already checke
 id)` builds a request with that request ID, and `wait_for_polls(api, n)` waits until the node has
 exactly n open polls.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace. `comparable` reduces a response to its status, body and stable headers.
 `read_request_ids` reads responses from a raw connection, asserts that each is a 200, and returns
 their request IDs.
@@ -23,8 +23,8 @@ from coordinator.api import APP_CONTEXT, FAST_PATH
 from coordinator.api.server import connection
 from coordinator.api.server.fast_path import PendingRequest
 from coordinator.node import Node
-from tests.api.keys import Keys
-from tests.api.nodes import ApiClient, api_client, ready, running, settings_of, wait_for_polls
+from tests.api.client import ApiClient, api_client, wait_for_polls, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.raw_http import (
     comparable,
     count_fast_path,
@@ -33,18 +33,19 @@ from tests.api.raw_http import (
     raw_get,
     read_request_ids,
 )
+from tests.api.tokens_file import write_tokens_file
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def prepare_polls(api: ApiClient) -> tuple[str, str, str]:
     """Create a namespace and an executor. Return its path and both poll URLs with cursors."""
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    assignments_url = f"{ns}/executors/e1/assignments?incarnation=e1-a"
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    assignments_url = f"{ns_path}/executors/e1/assignments?incarnation=e1-a"
     cursor = (await api.get(assignments_url)).body["cursor"]
-    routing_cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-    return ns, f"{assignments_url}&after={cursor}", f"{ns}/routing?after={routing_cursor}"
+    routing_cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    return ns_path, f"{assignments_url}&after={cursor}", f"{ns_path}/routing?after={routing_cursor}"
 
 
 def via_ordinary_path(path: str) -> str:
@@ -79,7 +80,7 @@ async def test_both_paths_send_the_same_304(
 async def test_change_ends_the_poll_with_a_full_response(
     api: ApiClient, node: Node, fast_path_counts: Counter[bool]
 ):
-    ns, assignments_url, routing_url = await prepare_polls(api)
+    ns_path, assignments_url, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
     polls = [
         asyncio.ensure_future(api.get(f"{path}&wait=60s"))
@@ -87,7 +88,7 @@ async def test_change_ends_the_poll_with_a_full_response(
     ]
     await wait_for_polls(api, count=2)
     assert fast_path_counts == {True: 2}
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     assignments, routing = await asyncio.gather(*polls)
     assert [line["key"] for line in assignments.body["assignments"]] == ["a"]
     assert routing.status == 200
@@ -122,8 +123,8 @@ async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
 async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
     api: ApiClient, fast_path_counts: Counter[bool]
 ):
-    ns, assignments_url, _ = await prepare_polls(api)
-    await api.heartbeat(ns, "e1", incarnation="e1-b", joining=True)
+    ns_path, assignments_url, _ = await prepare_polls(api)
+    await api.heartbeat(ns_path, "e1", incarnation="e1-b", joining=True)
     fast_path_counts.clear()
     assert (await api.get(f"{assignments_url}&wait=50ms")).reason == "incarnation_closed"
     unknown = assignments_url.replace("e1-a", "e1-c")
@@ -136,17 +137,17 @@ async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
 async def test_fast_path_bug_is_logged_and_falls_back(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    ns, _, _ = await prepare_polls(api)
-    await api.owner(ns, "7")
+    ns_path, _, _ = await prepare_polls(api)
+    await api.look_up_owner(ns_path, "7")
 
     def broken(*_: object) -> bytes:
         raise RuntimeError("a defect")
 
-    cursor = (await api.get(f"{ns}/routing")).body["cursor"]
+    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     for name in ("_render_ok", "_render_not_modified"):
         monkeypatch.setattr(node.app[FAST_PATH], name, broken)
-    assert (await api.get(f"{ns}/routing?after={cursor}&wait=50ms")).status == 304
-    assert (await api.get(f"{ns}/shards/7/owner", **{"X-Request-Id": "mine"})).status == 200
+    assert (await api.get(f"{ns_path}/routing?after={cursor}&wait=50ms")).status == 304
+    assert (await api.get(f"{ns_path}/shards/7/owner", **{"X-Request-Id": "mine"})).status == 200
     # `express_failed` is the log event for a fast path bug. Only the second request had this ID.
     records = [item for item in caplog.records if "express_failed" in item.getMessage()]
     assert ["request_id=mine" in item.getMessage() for item in records] == [False, True]
@@ -169,8 +170,8 @@ async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
 async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
     api: ApiClient, node: Node, fast_path_counts: Counter[bool]
 ):
-    ns, _, routing_url = await prepare_polls(api)
-    await api.get(f"{ns}/routing", Host="127.0.0.1")  # the fast path needs a known Host
+    ns_path, _, routing_url = await prepare_polls(api)
+    await api.get(f"{ns_path}/routing", Host="127.0.0.1")  # the fast path needs a known Host
     fast_path_counts.clear()
     async with raw_connection(node) as (reader, writer):
         # A request behind an open poll moves that poll to the ordinary path, and is answered
@@ -178,19 +179,19 @@ async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
         writer.write(raw_get(f"{routing_url}&wait=60s", "a"))
         await wait_for_polls(api, count=1)
         assert fast_path_counts == {True: 1}
-        writer.write(raw_get(f"{ns}/routing", "b"))
+        writer.write(raw_get(f"{ns_path}/routing", "b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await wait_for_polls(api, count=1)  # now on the ordinary path
-        await api.post(f"{ns}/shards", {"keys": ["a"]})
+        await api.post(f"{ns_path}/shards", {"keys": ["a"]})
         assert await read_request_ids(reader, count=2) == ["a", "b"]
 
         # A disconnect frees the poll even if another request is queued behind it.
-        await api.owner(ns, "a")  # or its assignment would end the next poll
-        cursor = (await api.get(f"{ns}/routing")).body["cursor"]
-        writer.write(raw_get(f"{ns}/routing?after={cursor}&wait=60s", "c"))
+        await api.look_up_owner(ns_path, "a")  # or its assignment would end the next poll
+        cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+        writer.write(raw_get(f"{ns_path}/routing?after={cursor}&wait=60s", "c"))
         await wait_for_polls(api, count=1)
-        writer.write(raw_get(f"{ns}/routing", "d"))
+        writer.write(raw_get(f"{ns_path}/routing", "d"))
         await writer.drain()
     await wait_for_polls(api, count=0)
 
@@ -199,8 +200,8 @@ async def test_a_poll_may_wait_for_longer_than_a_connection_may_be_idle(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(connection, "KEEPALIVE_S", 0.15)
-    async with running(*settings_of()) as (node,), api_client(node) as api:
-        await ready(api)
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
+        await wait_until_ready(api)
         _, _, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
@@ -221,8 +222,11 @@ def host_of(node: Node) -> bytes:
 
 async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
     limits = "[limits]\nwatch_waiters = 1"
-    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as api:
-        await ready(api)
+    async with (
+        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
+        api_client(node) as api,
+    ):
+        await wait_until_ready(api)
         _, assignments_url, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
         poll = asyncio.ensure_future(api.get(f"{assignments_url}&wait=60s"))
@@ -236,11 +240,14 @@ async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
 async def test_revoked_token_gets_401_when_the_poll_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    keys = Keys(tmp_path, router={"role": "router"}, boss={"role": "operator"})
-    async with running(*settings_of(extra=keys.settings)) as (node,), api_client(node) as api:
+    keys = write_tokens_file(tmp_path, router={"role": "router"}, boss={"role": "operator"})
+    async with (
+        running_nodes(*cluster_settings(extra_toml=keys.settings_toml)) as (node,),
+        api_client(node) as api,
+    ):
         api.session.headers.update(keys.bearer("boss"))
-        await ready(api)
-        ns, _, routing_url = await prepare_polls(api)
+        await wait_until_ready(api)
+        ns_path, _, routing_url = await prepare_polls(api)
         fast_path_counts = count_fast_path(node, monkeypatch)
         poll_that_times_out = asyncio.ensure_future(
             api.get(f"{routing_url}&wait=2s", **keys.bearer("router"))
@@ -253,13 +260,13 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
         keys.revoke("router")
         node.reload()
         assert (await poll_that_times_out).status == 401
-        await api.post(f"{ns}/shards", {"keys": ["a"]})
+        await api.post(f"{ns_path}/shards", {"keys": ["a"]})
         assert (await poll_for_change).status == 401
 
 
 async def test_shutdown_ends_polls_with_503():
-    async with running(*settings_of()) as (node,), api_client(node) as api:
-        await ready(api)
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
+        await wait_until_ready(api)
         _, assignments_url, routing_url = await prepare_polls(api)
         polls = [
             asyncio.ensure_future(api.get(f"{path}&wait=60s"))
@@ -278,10 +285,10 @@ async def test_shutdown_ends_polls_with_503():
 async def test_both_paths_send_the_same_changes(
     api: ApiClient, fast_path_counts: Counter[bool], accept: str, coding: str
 ):
-    ns, assignments_url, routing_url = await prepare_polls(api)
+    ns_path, assignments_url, routing_url = await prepare_polls(api)
     keys = [f"shard-{number}" for number in range(100)]
-    await api.post(f"{ns}/shards", {"keys": keys})
-    await api.owner(ns, keys[-1])
+    await api.post(f"{ns_path}/shards", {"keys": keys})
+    await api.look_up_owner(ns_path, keys[-1])
     headers = {"Accept": accept, "Accept-Encoding": coding}
     for path in (assignments_url, routing_url):
         fast_path_counts.clear()
@@ -295,12 +302,12 @@ async def test_both_paths_send_the_same_changes(
 async def test_pending_requests_are_freed_without_garbage_collection(
     api: ApiClient, fast_path_counts: Counter[bool]
 ):
-    ns, _, routing_url = await prepare_polls(api)
+    ns_path, _, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
     gc.collect()
     gc.disable()
     try:
-        await api.heartbeat(ns, "e1")
+        await api.heartbeat(ns_path, "e1")
         await api.get(f"{routing_url}&wait=10ms")
         assert fast_path_counts == {True: 2}
         # A `PendingRequest` is the fast path's record of a waiting request. With the collector
@@ -311,8 +318,8 @@ async def test_pending_requests_are_freed_without_garbage_collection(
 
 
 async def test_idle_connection_does_not_keep_its_last_response(api: ApiClient):
-    ns = await api.namespace()
-    raw = (await api.get(ns)).raw
+    ns_path = await api.create_namespace()
+    raw = (await api.get(ns_path)).raw
     assert not [
         item for item in gc.get_objects() if type(item) is web.Response and item.body == raw
     ]
@@ -323,7 +330,7 @@ async def test_all_routers_are_answered_before_any_polls_again(
 ):
     """Polls are woken in batches, here of one. A router that polls again must not overtake them."""
     monkeypatch.setattr("coordinator.store.watches.WOKEN_MAX", 1)
-    ns, _, routing_url = await prepare_polls(api)
+    ns_path, _, routing_url = await prepare_polls(api)
     order: list[str] = []
 
     async def router(*, polls_again: bool) -> None:
@@ -337,6 +344,6 @@ async def test_all_routers_are_answered_before_any_polls_again(
     # One router disconnects after its first response. The other five poll again.
     routers = asyncio.gather(*[router(polls_again=number > 0) for number in range(6)])
     await wait_for_polls(api, count=6)
-    await api.post(f"{ns}/shards", {"keys": ["a"]})
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     await routers
     assert order == ["first"] * 6 + ["again"] * 5

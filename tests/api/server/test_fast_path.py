@@ -5,7 +5,7 @@ accepted request can still fall back later, for example to commit a change. `esc
 the ordinary path. A heartbeat is answered only after a quorum has confirmed the leader, which
 `DelayedConfirmations` lets a test postpone.
 
-`api` is a client of a real node that the tests share, and `ns` is the URL path of a new
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace. Helpers for comparing and ordering responses:
 - `comparable` reduces a response to its status, body and the headers that do not vary.
 - `raw_get(path, id)` returns the bytes of a GET request with that request ID.
@@ -26,8 +26,8 @@ from coordinator.api import APP_CONTEXT
 from coordinator.api.handlers import executors
 from coordinator.consensus import Confirmation
 from coordinator.node import Node
-from tests.api.keys import Keys
-from tests.api.nodes import ApiClient, ApiResponse, api_client, ready, running, settings_of
+from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.raw_http import (
     comparable,
     count_fast_path,
@@ -36,6 +36,8 @@ from tests.api.raw_http import (
     raw_get,
     read_request_ids,
 )
+from tests.api.responses import ApiResponse
+from tests.api.tokens_file import write_tokens_file
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -43,26 +45,26 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 async def create_owned_shard(api: ApiClient) -> str:
     """Create a namespace in which e1 owns the shard "7", and return its URL path."""
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await until(lambda: _is_owned(api, ns))
-    await api.get(ns, Host="127.0.0.1")  # raw requests use this Host, which must be known
-    return ns
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await until(lambda: _is_owned(api, ns_path))
+    await api.get(ns_path, Host="127.0.0.1")  # raw requests use this Host, which must be known
+    return ns_path
 
 
-async def _is_owned(api: ApiClient, ns: str) -> bool:
-    return (await api.get(f"{ns}/shards/7/owner")).status == 200
+async def _is_owned(api: ApiClient, ns_path: str) -> bool:
+    return (await api.get(f"{ns_path}/shards/7/owner")).status == 200
 
 
 @pytest.mark.parametrize("query", ["", "?consistency=local", "?consistency=linearizable"])
 async def test_both_paths_return_the_same_owner(
     api: ApiClient, fast_path_counts: Counter[bool], query: str
 ):
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     fast_path_counts.clear()
-    fast = await api.get(f"{ns}/shards/7/owner{query}")
+    fast = await api.get(f"{ns_path}/shards/7/owner{query}")
     assert fast_path_counts == {True: 1}
-    ordinary = await api.get(f"{escaped(f'{ns}/shards/7/owner')}{query}")
+    ordinary = await api.get(f"{escaped(f'{ns_path}/shards/7/owner')}{query}")
     assert fast_path_counts == {True: 1, False: 1}
     assert comparable(fast) == comparable(ordinary)
     assert set(fast.headers) == set(ordinary.headers)
@@ -72,11 +74,11 @@ async def test_both_paths_return_the_same_owner(
 async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     api: ApiClient, node: Node, fast_path_counts: Counter[bool], media: str
 ):
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     encode = msgspec.json.encode if media == "application/json" else msgspec.msgpack.encode
-    path = f"{ns}/executors/e1/heartbeat"
+    path = f"{ns_path}/executors/e1/heartbeat"
     headers = {"Content-Type": media, "Accept": media, "X-Request-Id": "mine"}
-    epoch = (await api.owner(ns, "7"))["epoch"]
+    epoch = (await api.look_up_owner(ns_path, "7"))["epoch"]
 
     async def send_heartbeat(sequence: int, path: str) -> ApiResponse:
         body = {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": "e1:1"}
@@ -94,7 +96,7 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     assert fast_path_counts == {True: 1, False: 1}
     assert comparable(fast) == comparable(ordinary)
     assert fast.headers["X-Request-Id"] == ordinary.headers["X-Request-Id"] == "mine"
-    view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
+    view = node.app[APP_CONTEXT].leader.view(ns_path.rpartition("/")[2])
     assert view is not None
     _, soft_state = view
     # The reported load has reached the leader's soft state.
@@ -104,24 +106,24 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
 async def test_commits_and_errors_fall_back_with_their_body(
     api: ApiClient, fast_path_counts: Counter[bool]
 ):
-    ns = await api.namespace()
-    joined = await api.heartbeat(ns, "e1")
+    ns_path = await api.create_namespace()
+    joined = await api.heartbeat(ns_path, "e1")
     assert (joined.status, fast_path_counts[True]) == (200, 0), (
         "a join skips the fast path, which would cost it a second confirmation"
     )
-    moved = await api.heartbeat(ns, "e1", sequence=2, joining=False, address="elsewhere:1")
+    moved = await api.heartbeat(ns_path, "e1", sequence=2, joining=False, address="elsewhere:1")
     assert (moved.status, fast_path_counts[True]) == (200, 1), "accepted, then fell back to commit"
-    response = await api.get(f"{ns}/executors/e1")
+    response = await api.get(f"{ns_path}/executors/e1")
     assert response.body["address"] == "elsewhere:1"
 
     # Invalid requests get the errors of the ordinary path.
-    assert (await api.heartbeat(ns, "e1", sequence=1)).reason == "stale_sequence"
-    assert (await api.heartbeat(ns, "e1", sequence=3, capacity=-1)).reason == "invalid"
+    assert (await api.heartbeat(ns_path, "e1", sequence=1)).reason == "stale_sequence"
+    assert (await api.heartbeat(ns_path, "e1", sequence=3, capacity=-1)).reason == "invalid"
     assert (
-        await api.heartbeat(ns, "e1", sequence=3, incarnation="other", joining=False)
+        await api.heartbeat(ns_path, "e1", sequence=3, incarnation="other", joining=False)
     ).status == 409
-    assert (await api.get(f"{ns}/shards/%00/owner")).reason == "invalid"
-    assert (await api.get(f"{ns}/shards/7/owner?creat=true")).reason == "invalid"
+    assert (await api.get(f"{ns_path}/shards/%00/owner")).reason == "invalid"
+    assert (await api.get(f"{ns_path}/shards/7/owner?creat=true")).reason == "invalid"
     assert (await api.get("/v1/namespaces/nowhere/shards/7/owner")).status == 404
 
 
@@ -137,22 +139,22 @@ async def test_commits_and_errors_fall_back_with_their_body(
 async def test_unsupported_headers_use_the_ordinary_path(
     api: ApiClient, fast_path_counts: Counter[bool], header: dict[str, str]
 ):
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     fast_path_counts.clear()
-    await api.get(f"{ns}/shards/7/owner", **header)
+    await api.get(f"{ns_path}/shards/7/owner", **header)
     assert fast_path_counts == {False: 1}
 
 
 # Ordering on one connection
 
 
-def raw_heartbeat(ns: str, sequence: int, request_id: str) -> bytes:
+def raw_heartbeat(ns_path: str, sequence: int, request_id: str) -> bytes:
     """Return the bytes of a heartbeat of e1."""
     body = json.dumps(
         {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": "e1:1"}
     )
     return (
-        f"POST {ns}/executors/e1/heartbeat HTTP/1.1\r\nHost: 127.0.0.1\r\n"
+        f"POST {ns_path}/executors/e1/heartbeat HTTP/1.1\r\nHost: 127.0.0.1\r\n"
         f"X-Request-Id: {request_id}\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\n\r\n{body}"
     ).encode()
@@ -195,22 +197,22 @@ class DelayedConfirmations:
 
 
 async def test_pipelined_responses_keep_their_order(api: ApiClient, node: Node):
-    ns = await create_owned_shard(api)
-    fast_url, ordinary_url = f"{ns}/shards/7/owner", escaped(f"{ns}/shards/7/owner")
+    ns_path = await create_owned_shard(api)
+    fast_url, ordinary_url = f"{ns_path}/shards/7/owner", escaped(f"{ns_path}/shards/7/owner")
     async with raw_connection(node) as (reader, writer):
         # Four requests in one write.
         writer.write(
-            raw_heartbeat(ns, sequence=2, request_id="a")
+            raw_heartbeat(ns_path, sequence=2, request_id="a")
             + raw_get(fast_url, "b")
             + raw_get(ordinary_url, "c")
-            + raw_heartbeat(ns, sequence=3, request_id="d")
+            + raw_heartbeat(ns_path, sequence=3, request_id="d")
         )
         assert await read_request_ids(reader, count=4) == ["a", "b", "c", "d"]
 
         # Three separate writes. The node gets to run before the last one.
         for number, sent in enumerate(
             (
-                raw_heartbeat(ns, sequence=4, request_id="e"),
+                raw_heartbeat(ns_path, sequence=4, request_id="e"),
                 raw_get(ordinary_url, "f"),
                 raw_get(fast_url, "g"),
             )
@@ -220,7 +222,7 @@ async def test_pipelined_responses_keep_their_order(api: ApiClient, node: Node):
             if number == 1:
                 await asyncio.sleep(0)
         assert await read_request_ids(reader, count=3) == ["e", "f", "g"]
-        content = raw_heartbeat(ns, sequence=5, request_id="h") + raw_get(fast_url, "i")
+        content = raw_heartbeat(ns_path, sequence=5, request_id="h") + raw_get(fast_url, "i")
         for at in range(0, len(content), 50):  # headers and bodies in pieces
             writer.write(content[at : at + 50])
             await asyncio.sleep(0)
@@ -234,14 +236,14 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(
 
     Each round changes the address, which needs a commit and so the ordinary path.
     """
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     async with raw_connection(node) as (reader, writer):
         for number in range(40):  # more than aiohttp's limit of queued requests
             for sequence in (2, 3):  # the first needs a commit, the second fills the cache
-                sent = raw_heartbeat(ns, 1_000 * number + sequence, "same")
+                sent = raw_heartbeat(ns_path, 1_000 * number + sequence, "same")
                 writer.write(sent.replace(b"e1:1", b"e:%02d" % number))
                 assert await read_request_ids(reader, count=1) == ["same"]
-            assert (await api.get(f"{ns}/executors/e1")).body["address"] == f"e:{number:02}"
+            assert (await api.get(f"{ns_path}/executors/e1")).body["address"] == f"e:{number:02}"
 
 
 @pytest.mark.parametrize(
@@ -262,23 +264,23 @@ async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
     The fleet has one executor, so it is large if `large_from` is 1. A small fleet waits 0.02 s; a
     large one waits 1/32 of the heartbeat interval, up to 0.064 s.
     """
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     policy = {"lease_ttl_s": 60.0, "heartbeat_interval_s": interval_s}
-    assert (await api.request("PATCH", ns, {"policy": policy})).status == 200
+    assert (await api.request("PATCH", ns_path, {"policy": policy})).status == 200
     monkeypatch.setattr(executors, "LARGE_FLEET", large_from)
-    path = {"namespace": ns.rpartition("/")[2], "executor": "e1"}
+    path = {"namespace": ns_path.rpartition("/")[2], "executor": "e1"}
     assert executors.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(delay_s)
 
 
 async def test_request_behind_a_pending_one_waits_its_turn(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     confirmations = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (reader, writer):
-        writer.write(raw_heartbeat(ns, sequence=2, request_id="a"))
+        writer.write(raw_heartbeat(ns_path, sequence=2, request_id="a"))
         await until(confirmations.has_pending)
-        writer.write(raw_get(f"{ns}/shards/7/owner", "b"))
+        writer.write(raw_get(f"{ns_path}/shards/7/owner", "b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await confirmations.release()
@@ -288,15 +290,15 @@ async def test_request_behind_a_pending_one_waits_its_turn(
 async def test_lease_is_not_renewed_before_leadership_is_confirmed(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await create_owned_shard(api)
-    view = node.app[APP_CONTEXT].leader.view(ns.rpartition("/")[2])
+    ns_path = await create_owned_shard(api)
+    view = node.app[APP_CONTEXT].leader.view(ns_path.rpartition("/")[2])
     assert view is not None
     _, soft_state = view
     confirmations = DelayedConfirmations(node, monkeypatch)
     # A heartbeat's sequence number is recorded when it renews the lease.
     sequences = dict(soft_state.reports.sequences)
     async with raw_connection(node) as (reader, writer):
-        writer.write(raw_heartbeat(ns, sequence=2, request_id="a"))
+        writer.write(raw_heartbeat(ns_path, sequence=2, request_id="a"))
         await until(confirmations.has_pending)
         assert dict(soft_state.reports.sequences) == sequences
         await confirmations.release()
@@ -307,10 +309,10 @@ async def test_lease_is_not_renewed_before_leadership_is_confirmed(
 async def test_disconnect_cancels_the_pending_confirmation(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await create_owned_shard(api)
+    ns_path = await create_owned_shard(api)
     confirmations = DelayedConfirmations(node, monkeypatch)
     async with raw_connection(node) as (_, writer):
-        writer.write(raw_heartbeat(ns, sequence=2, request_id="a"))
+        writer.write(raw_heartbeat(ns_path, sequence=2, request_id="a"))
         await until(confirmations.has_pending)
 
     async def is_cancelled() -> bool:
@@ -323,15 +325,22 @@ async def test_disconnect_cancels_the_pending_confirmation(
 @pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["same address", "new address to commit"])
 async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyPatch, address: str):
     limits = "[limits]\nshutdown_timeout_s = 60"  # longer than the read timeout
-    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
-        await ready(caller)
-        ns = await create_owned_shard(caller)
+    async with (
+        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
+        api_client(node) as caller,
+    ):
+        await wait_until_ready(caller)
+        ns_path = await create_owned_shard(caller)
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
-            writer.write(raw_get(f"{ns}/shards/7/owner", "first"))  # its Host is known from then on
+            writer.write(
+                raw_get(f"{ns_path}/shards/7/owner", "first")
+            )  # its Host is known from then on
             assert await read_request_ids(reader, count=1) == ["first"]
             writer.write(
-                raw_heartbeat(ns, sequence=2, request_id="a").replace(b"e1:1", address.encode())
+                raw_heartbeat(ns_path, sequence=2, request_id="a").replace(
+                    b"e1:1", address.encode()
+                )
             )
             await until(confirmations.has_pending)
             stopping = asyncio.create_task(node._listener.stop())
@@ -346,18 +355,21 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
     monkeypatch: pytest.MonkeyPatch,
 ):
     limits = "[limits]\nshutdown_timeout_s = 60"
-    async with running(*settings_of(extra=limits)) as (node,), api_client(node) as caller:
-        await ready(caller)
-        ns = await create_owned_shard(caller)
+    async with (
+        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
+        api_client(node) as caller,
+    ):
+        await wait_until_ready(caller)
+        ns_path = await create_owned_shard(caller)
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
-            writer.write(raw_get(f"{ns}/shards/7/owner", "first"))
+            writer.write(raw_get(f"{ns_path}/shards/7/owner", "first"))
             assert await read_request_ids(reader, count=1) == ["first"]
 
             # The incomplete second request must get no response.
             writer.write(
-                raw_heartbeat(ns, sequence=2, request_id="a")
-                + raw_heartbeat(ns, sequence=3, request_id="b")[:20]
+                raw_heartbeat(ns_path, sequence=2, request_id="a")
+                + raw_heartbeat(ns_path, sequence=3, request_id="b")[:20]
             )
             await until(confirmations.has_pending)
             stopping = asyncio.create_task(node.stop())
@@ -375,18 +387,21 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
 async def test_only_authorized_requests_are_taken_and_denials_count_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    keys = Keys(
+    keys = write_tokens_file(
         tmp_path,
         router={"role": "router"},
         slow={"role": "router", "requests_per_s": 1000},
         narrow={"role": "router", "namespaces": ["other"]},
         boss={"role": "operator"},
     )
-    async with running(*settings_of(extra=keys.settings)) as (node,), api_client(node) as caller:
+    async with (
+        running_nodes(*cluster_settings(extra_toml=keys.settings_toml)) as (node,),
+        api_client(node) as caller,
+    ):
         caller.session.headers.update(keys.bearer("boss"))
-        await ready(caller)
-        ns = await create_owned_shard(caller)
-        path = f"{ns}/shards/7/owner"
+        await wait_until_ready(caller)
+        ns_path = await create_owned_shard(caller)
+        path = f"{ns_path}/shards/7/owner"
         fast_path_counts = count_fast_path(node, monkeypatch)
         rejections = node.store.stats.rejected
 
@@ -418,9 +433,9 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
 async def test_many_assignments_fall_back_with_the_same_response(
     api: ApiClient, fast_path_counts: Counter[bool], monkeypatch: pytest.MonkeyPatch
 ):
-    ns = await create_owned_shard(api)
-    await api.owner(ns, "8")
-    path = f"{ns}/executors/e1/assignments?incarnation=e1-a"
+    ns_path = await create_owned_shard(api)
+    await api.look_up_owner(ns_path, "8")
+    path = f"{ns_path}/executors/e1/assignments?incarnation=e1-a"
     fast_path_counts.clear()
     fast = await api.get(path)
     # e1 has two shards, which is now more than the fast path will list.

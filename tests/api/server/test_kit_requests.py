@@ -18,7 +18,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 @pytest.mark.fast_path
 async def test_routing_and_assignment_polls_take_the_fast_path(api, node, monkeypatch):
-    path = await api.namespace()
+    path = await api.create_namespace()
     await api.join(path, "e1")
     name = path.rpartition("/")[2]
     options = {"after": (await api.get(f"{path}/routing")).body["cursor"], "wait_s": 0.05}

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from coordinator.config.settings import StorageSettings
 from shard_coordinator import Executor, Operator, errors
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, scripted_server
 from tests.ports import free_port
@@ -27,10 +27,10 @@ async def check(url):
 async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
     settings = [
         replace(node_settings, storage=StorageSettings(dir=str(tmp_path / node_settings.node.name)))
-        for node_settings in settings_of(3)
+        for node_settings in cluster_settings(count=3)
     ]
     urls = [node_settings.api_url for node_settings in settings]
-    async with running(*settings) as nodes, Operator(urls) as operator:
+    async with running_nodes(*settings) as nodes, Operator(urls) as operator:
         await operator.create_namespace("before")
         faulty = next(node for node in nodes if node.leader.is_leading == is_leader)
         # Make the SQLite journal, which stores this node's Raft log, reject writes.
@@ -46,13 +46,13 @@ async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
 
 @pytest.mark.long
 async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog):
-    settings = settings_of(3)
+    settings = cluster_settings(count=3)
     urls = [node_settings.api_url for node_settings in settings]
-    async with running(*settings), Operator(urls) as operator:
+    async with running_nodes(*settings), Operator(urls) as operator:
         await operator.create_namespace("jobs")
     # Without `storage.dir`, each node warns that a restart loses its state.
     assert caplog.text.count("state_in_memory") == 3
-    async with running(*settings), Operator(urls) as operator:
+    async with running_nodes(*settings), Operator(urls) as operator:
         with pytest.raises(errors.NotFound):
             async with Executor(urls, namespace="jobs", name="e", on_start=print, on_stop=print):
                 pass

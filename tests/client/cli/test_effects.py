@@ -22,7 +22,7 @@ import pytest
 from shard_coordinator import Operator, errors
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.transfer import operations
-from tests.api.nodes import running, settings_of
+from tests.api.nodes import cluster_settings, running_nodes
 from tests.client import cli_run
 from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import FakeTerminal
@@ -293,9 +293,9 @@ async def test_an_interrupted_import_says_how_many_rows_were_applied(
 
 @pytest.mark.long
 async def test_a_warning_arrives_intact_through_the_leader_and_through_followers():
-    settings = settings_of(3)
+    settings = cluster_settings(count=3)
     async with (
-        running(*settings),
+        running_nodes(*settings),
         Operator([node_settings.api_url for node_settings in settings]) as operator,
     ):
         await operator.create_namespace("jobs")

@@ -27,7 +27,7 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Fate
 from shard_coordinator import Operator
 from shard_coordinator.errors import IncarnationClosed
-from tests.api.nodes import running
+from tests.api.nodes import running_nodes
 from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import run_shardctl
 from tests.client.sessions.commands import KEYS, NAMESPACES, POLICY_VALUES, SERVED, ZONES
@@ -113,7 +113,7 @@ class SessionCluster:
         tls = ssl.create_default_context(cafile="cluster/clients/api-ca.pem")
         async with contextlib.AsyncExitStack() as stack:
             settings = (self.settings_loader(name)() for name in ("n1", "n2", "n3"))
-            self.nodes += await stack.enter_async_context(running(*settings))
+            self.nodes += await stack.enter_async_context(running_nodes(*settings))
             await until(lambda: self.leader)
             token = "cluster/clients/operator.token"
             async with Operator(self.endpoints, tls=tls, token_file=token) as operator:

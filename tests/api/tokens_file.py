@@ -10,19 +10,13 @@ from typing import Any
 from coordinator.api.auth.tokens import generate_token, hash_token
 
 
-class Keys:
-    """A tokens file that is rewritten after each change. `keys[label]` is the secret token.
+class TokensFile:
+    """A tokens file that is rewritten after each change. `tokens[label]` is the secret token."""
 
-    For example, `Keys(folder, boss={"role": "operator"})` creates one token labelled `boss`.
-    """
-
-    def __init__(self, folder: Path, **lines: Mapping[str, Any]) -> None:
-        self.path = folder / "tokens.toml"
+    def __init__(self, path: Path) -> None:
+        self.path = path
         self.secrets: dict[str, str] = {}
         self._lines: dict[str, str] = {}
-        self.write()
-        for label, fields in lines.items():
-            self.add(label, **fields)
 
     def __getitem__(self, label: str) -> str:
         return self.secrets[label]
@@ -31,7 +25,7 @@ class Keys:
         secret = generate_token()
         self.secrets[label] = secret
         entry = {"sha256": hash_token(secret).hex(), **fields}
-        self._lines[label] = ", ".join(f"{key} = {toml(value)}" for key, value in entry.items())
+        self._lines[label] = ", ".join(f"{key} = {_to_toml(value)}" for key, value in entry.items())
         self.write()
         return secret
 
@@ -45,7 +39,7 @@ class Keys:
         self.path.chmod(0o600)
 
     @property
-    def settings(self) -> str:
+    def settings_toml(self) -> str:
         """The TOML that makes a node use this file."""
         return f'[security]\ntokens_file = "{self.path}"\n'
 
@@ -53,7 +47,16 @@ class Keys:
         return {"Authorization": f"Bearer {self[label]}"}
 
 
-def toml(value: Any) -> str:
+def write_tokens_file(folder: Path, **entries: Mapping[str, Any]) -> TokensFile:
+    """Write `tokens.toml` with a token per keyword, such as `boss={"role": "operator"}`."""
+    tokens = TokensFile(folder / "tokens.toml")
+    tokens.write()
+    for label, fields in entries.items():
+        tokens.add(label, **fields)
+    return tokens
+
+
+def _to_toml(value: Any) -> str:
     if isinstance(value, list):
-        return f"[{', '.join(map(toml, value))}]"
+        return f"[{', '.join(map(_to_toml, value))}]"
     return f'"{value}"' if isinstance(value, str) else str(value)

@@ -1,0 +1,168 @@
+"""An HTTP client of a node in the test's event loop. It can act as an executor or an operator.
+
+It checks every response against the OpenAPI document. `ns_path` is the URL path of a namespace,
+`/v1/namespaces/<name>`.
+"""
+
+import asyncio
+import contextlib
+import json
+import time
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import aiohttp
+from yarl import URL
+
+from coordinator.api import APP_CONTEXT
+from coordinator.node import Node
+from tests.api.nodes import RUNNING_NODES
+from tests.api.responses import ApiResponse, check_response
+from tests.waiting import until
+from tests.windows import close_window
+
+TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
+"""Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
+NAMESPACES_KEPT = 50
+"""A client deletes its oldest namespace beyond this, so that the metrics list all of them."""
+
+
+@dataclass(slots=True)
+class ApiClient:
+    """A client of one node that validates every response against the OpenAPI document."""
+
+    base_url: str
+    session: aiohttp.ClientSession
+    _namespace_count: int = field(default=0)
+    _namespace_paths: list[str] = field(default_factory=list)
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        data: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> ApiResponse:
+        sent = dict(headers or {})
+        if body is not None:
+            data = json.dumps(body).encode()
+        if data is not None:
+            sent.setdefault("Content-Type", "application/json")
+        async with self.session.request(
+            method, URL(self.base_url + path, encoded=True), data=data, headers=sent
+        ) as response:
+            reply = ApiResponse(response.status, response.headers, await response.read())
+        # The nodes share this loop, so a slow schema check could cause an election.
+        await asyncio.to_thread(check_response, method, path, reply)
+        return reply
+
+    async def get(self, path: str, **headers: str) -> ApiResponse:
+        return await self.request("GET", path, headers=headers)
+
+    async def post(self, path: str, body: Any = None, **headers: str) -> ApiResponse:
+        return await self.request("POST", path, {} if body is None else body, headers=headers)
+
+    async def create_namespace(
+        self,
+        kind: str = "open",
+        *,
+        shard_count: int | None = None,
+        is_recovering: bool = False,
+        **policy: Any,
+    ) -> str:
+        """Create a namespace and return its path. Close its claim window unless `is_recovering`."""
+        self._namespace_count += 1
+        name = f"t{time.monotonic_ns()}-{self._namespace_count}"
+        body: dict[str, Any] = {"kind": kind, "policy": {**TEST_POLICY, **policy}}
+        if shard_count is not None:
+            body["shard_count"] = shard_count
+        response = await self.request("PUT", f"/v1/namespaces/{name}", body)
+        assert response.status == 201, response.raw
+        if not is_recovering:
+            await close_window(RUNNING_NODES, name)
+        await self._delete_oldest()
+        self._namespace_paths.append(f"/v1/namespaces/{name}")
+        return self._namespace_paths[-1]
+
+    async def _delete_oldest(self) -> None:
+        """Delete the oldest namespace, so that the shared node does not fill up."""
+        if len(self._namespace_paths) >= NAMESPACES_KEPT:
+            path = self._namespace_paths.pop(0)
+            name = path.rpartition("/")[2]
+            response = await self.request("DELETE", f"{path}?confirm={name}&force=true")
+            assert response.status in {204, 404}, response.raw
+
+    async def heartbeat(
+        self, ns_path: str, executor: str, sequence: int = 1, **fields: Any
+    ) -> ApiResponse:
+        """Send a heartbeat as the incarnation `<executor>-a`. Sequence 1 joins by default."""
+        body = {
+            "incarnation": f"{executor}-a",
+            "sequence": sequence,
+            "joining": sequence == 1,
+            "host": "h1",
+            "address": f"{executor}:1",
+            **fields,
+        }
+        return await self.post(f"{ns_path}/executors/{executor}/heartbeat", body)
+
+    async def join(self, ns_path: str, *executors: str, **fields: Any) -> None:
+        for executor in executors:
+            response = await self.heartbeat(ns_path, executor, **fields)
+            assert response.status == 200, response.raw
+
+    async def look_up_owner(self, ns_path: str, key: str) -> dict[str, Any]:
+        """Look up a shard's owner. In an open namespace, this creates the shard if needed."""
+        response = await self.get(f"{ns_path}/shards/{key}/owner")
+        assert response.status == 200, response.raw
+        owner: dict[str, Any] = response.body
+        return owner
+
+    async def acknowledge_releases(self, ns_path: str, executor: str) -> int:
+        """Acknowledge the executor's pending releases and return their number."""
+        response = await self.get(
+            f"{ns_path}/executors/{executor}/assignments?incarnation={executor}-a"
+        )
+        released = [
+            {"key": assignment["key"], "epoch": assignment["epoch"]}
+            for assignment in response.body["assignments"]
+            if assignment["state"] == "release"
+        ]
+        acked = await self.post(
+            f"{ns_path}/executors/{executor}/acks",
+            {"incarnation": f"{executor}-a", "released": released},
+        )
+        assert acked.status == 200, acked.raw
+        return len(released)
+
+
+@contextlib.asynccontextmanager
+async def api_client(node: Node) -> AsyncIterator[ApiClient]:
+    async with aiohttp.ClientSession(
+        auto_decompress=False, skip_auto_headers=("Accept-Encoding",)
+    ) as session:
+        yield ApiClient(node.settings.api_url, session)
+
+
+async def wait_for_polls(client: ApiClient, count: int) -> None:
+    """Wait until exactly `count` requests are waiting in the client's node."""
+    (node,) = (item for item in RUNNING_NODES if item.settings.api_url == client.base_url)
+    await until(lambda: node.app[APP_CONTEXT].polls.count == count)
+
+
+async def wait_until_ready(client: ApiClient) -> None:
+    """Wait until the node is ready and can reach a leader."""
+
+    async def is_ready() -> bool:
+        return (await client.get("/readyz")).status == 200
+
+    await until(is_ready)
+    await until(lambda: _can_read_linearizably(client))
+
+
+async def _can_read_linearizably(client: ApiClient) -> bool:
+    response = await client.get("/v1/namespaces?consistency=linearizable")
+    return response.status == 200
