@@ -98,7 +98,7 @@ async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_o
     nodes = Nodes(servers.folder, servers.processes)
     servers.endpoints = ",".join(nodes.urls)
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(nodes.close)
+        stack.push_async_callback(nodes.close_connections)
         operator = await stack.enter_async_context(Operator(nodes.urls, timeout_s=60))
         await nodes.start_all()
         await create_app_and_namespace(servers, operator)

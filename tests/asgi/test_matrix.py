@@ -287,5 +287,5 @@ async def test_saved_counts_equal_acknowledged_counts(service, server, steps):
 
     # Both workers deregistered, and gunicorn did not have to kill one.
     assert await service.operator.executors(NAMESPACE) == []
-    for log in map(service.servers.log, service.servers.urls):
+    for log in map(service.servers.read_log, service.servers.urls):
         assert "WORKER TIMEOUT" not in log

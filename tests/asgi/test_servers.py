@@ -135,7 +135,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
         traffic.targets.append(servers.urls[name])
 
     async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(nodes.close)
+        stack.push_async_callback(nodes.close_connections)
         operator = await stack.enter_async_context(Operator(nodes.urls))
         await nodes.start_all()
         servers.endpoints = ",".join(nodes.urls)

@@ -100,7 +100,7 @@ async def cluster(folder: Path) -> AsyncIterator[Fleet]:
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)
         async with contextlib.AsyncExitStack() as stack:
-            stack.push_async_callback(nodes.close)
+            stack.push_async_callback(nodes.close_connections)
             await nodes.start_all()
             yield Fleet(nodes, await stack.enter_async_context(Operator(nodes.urls)))
 

@@ -38,7 +38,7 @@ async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, se
     rng, logs = random.Random(seed), {name: tmp_path / f"{name}.events" for name in NAMES}
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, processes)
-        stack.push_async_callback(nodes.close)
+        stack.push_async_callback(nodes.close_connections)
         operator = await stack.enter_async_context(Operator(nodes.urls))
 
         async def start(name):

@@ -105,7 +105,7 @@ async def test_socketio_loses_sessions_without_the_middleware(service):
     with pytest.raises(socketio.exceptions.SocketIOError):
         async with socketio_counter(service, ["polling"]) as count:
             await count()
-    assert "Invalid session" in "".join(map(service.servers.log, service.ports))
+    assert "Invalid session" in "".join(map(service.servers.read_log, service.ports))
 
 
 @contextlib.asynccontextmanager
@@ -267,7 +267,7 @@ async def test_a_polled_job_is_not_found_without_the_middleware(service):
 
 def reporting_pids(service):
     """The process ID of the worker for each run of the scheduled job so far."""
-    return re.findall(r"report from (\d+)", "".join(map(service.servers.log, service.ports)))
+    return re.findall(r"report from (\d+)", "".join(map(service.servers.read_log, service.ports)))
 
 
 async def test_apscheduler_runs_in_one_worker_at_a_time(service):

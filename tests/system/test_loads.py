@@ -36,7 +36,7 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
     reported = {"heavy": HEAVY, "light": LIGHT}
     async with contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, await stack.enter_async_context(Processes(tmp_path)))
-        stack.push_async_callback(nodes.close)
+        stack.push_async_callback(nodes.close_connections)
         await nodes.start_all()
         operator = await stack.enter_async_context(Operator(nodes.urls))
         await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)

@@ -81,7 +81,7 @@ async def declare_until(operator, stop):
 async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, processes, size=5, has_journal=True)
-        stack.push_async_callback(nodes.close)
+        stack.push_async_callback(nodes.close_connections)
         spare_addresses = {name: nodes.raft_addresses.pop(name) for name in nodes.names[1:]}
         await nodes.start("n1")
         await nodes.wait_until_ready(["n1"])
@@ -119,7 +119,7 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
 async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses_no_epoch(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = Nodes(tmp_path, processes)
-        stack.push_async_callback(nodes.close)
+        stack.push_async_callback(nodes.close_connections)
         await nodes.start_all()
         operator, running_epochs = await stack.enter_async_context(serving(nodes))
         former_id, leader = (await operator.cluster()).cluster_id, await nodes.wait_for_leader()

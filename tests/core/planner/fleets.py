@@ -50,7 +50,7 @@ class Fleet:
         return {spec.name: load_of(self.shards, spec.name) for spec in self.executors}
 
 
-def tune(
+def plan_fine_tuning(
     executors: Sequence[PlanExecutor], shards: Mapping[str, Sequence[PlanShard]], **options: Any
 ) -> Plan:
     """Plan fine tuning."""
@@ -75,10 +75,10 @@ def load_of(shards: Mapping[str, Sequence[PlanShard]], executor: str) -> float:
     return fsum(shard.load for shard in shards.get(executor, ()))
 
 
-def fleet(**loads: Sequence[float]) -> Fleet:
+def fleet_with_loads(**loads: Sequence[float]) -> Fleet:
     """Build open executors of capacity 1 from the loads of their shards.
 
-    `fleet(a=[3, 2], b=[])` gives executor a the shards `a0` and `a1`, and b none.
+    `fleet_with_loads(a=[3, 2], b=[])` gives executor a the shards `a0` and `a1`, and b none.
     """
     return Fleet(
         tuple(PlanExecutor(executor) for executor in loads),

@@ -2,7 +2,7 @@
 
 `place(shards, executors, loads, counts, ramps)` chooses owners for unassigned shards, given each
 executor's present load and shard count. A ramp limits what a newly joined executor may receive.
-`fleet(a=[3, 2], b=[])` builds executors from the loads of their shards.
+`fleet_with_loads(a=[3, 2], b=[])` builds executors from the loads of their shards.
 
 An open executor may receive shards; a closed one may not. A shard's `banned` names the executors
 that it may not go to, and its hold is a reason why balancing may not move it.
@@ -24,7 +24,7 @@ from coordinator.core.planner import (
     place,
 )
 from coordinator.core.planner.limits import RampUse
-from tests.core.planner.fleets import Fleet, apply_moves, fleet, level_idle, waterfill
+from tests.core.planner.fleets import Fleet, apply_moves, fleet_with_loads, level_idle, waterfill
 
 
 def unassigned(*loads: float, banned: frozenset[str] = frozenset()) -> list[PlanShard]:
@@ -209,7 +209,7 @@ def counts_after_levelling(layout: Fleet, **options: object) -> list[int]:
 
 
 def test_excess_idle_shards_are_reduced_to_the_band() -> None:
-    unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    unbalanced = fleet_with_loads(a=[0.0] * 60, b=[1.0], c=[1.0])
     assert max(counts_after_levelling(unbalanced)) == 26  # 1.25 * 62 / 3 + 1 = 26.8
     # With a budget of three moves, a keeps 57 of its 60 shards.
     assert counts_after_levelling(unbalanced, budget=3)[0] == 57
@@ -217,16 +217,18 @@ def test_excess_idle_shards_are_reduced_to_the_band() -> None:
 
 @pytest.mark.parametrize("shard_counts", [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
 def test_counts_within_the_band_are_left_alone(shard_counts: tuple[int, int, int]) -> None:
-    layout = fleet(**{name: [0.0] * count for name, count in zip("abc", shard_counts, strict=True)})
+    layout = fleet_with_loads(
+        **{name: [0.0] * count for name, count in zip("abc", shard_counts, strict=True)}
+    )
     assert counts_after_levelling(layout) == list(shard_counts)
 
 
 def test_loaded_shards_are_not_levelled_by_count() -> None:
-    assert counts_after_levelling(fleet(a=[1.0] * 50, b=[50.0])) == [50, 1]
+    assert counts_after_levelling(fleet_with_loads(a=[1.0] * 50, b=[50.0])) == [50, 1]
 
 
 def test_held_and_banned_idle_shards_stay() -> None:
-    executors = fleet(a=[], b=[]).executors
+    executors = fleet_with_loads(a=[], b=[]).executors
     held = [PlanShard(f"h{at}", 0.0, ShardHold.PINNED) for at in range(20)]
     assert counts_after_levelling(Fleet(executors, {"a": held, "b": []})) == [20, 0]
     banned = [PlanShard(f"h{at}", 0.0, banned=frozenset("b")) for at in range(20)]
@@ -234,13 +236,13 @@ def test_held_and_banned_idle_shards_stay() -> None:
 
 
 def test_an_executor_that_may_not_give_up_shards_keeps_its_idle_ones() -> None:
-    layout = fleet(a=[0.0] * 20, b=[])
+    layout = fleet_with_loads(a=[0.0] * 20, b=[])
     fixed = Fleet((PlanExecutor("a", is_source=False), PlanExecutor("b")), layout.shards)
     assert counts_after_levelling(fixed) == [20, 0]
 
 
 def test_idle_levelling_obeys_the_handoff_limit() -> None:
-    unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    unbalanced = fleet_with_loads(a=[0.0] * 60, b=[1.0], c=[1.0])
     # `per_executor` limits the concurrent handoffs of each executor, here those of a.
     assert counts_after_levelling(unbalanced, per_executor=3)[0] == 57
     # Both targets already have their one allowed handoff in flight.
@@ -252,7 +254,7 @@ def test_idle_levelling_obeys_the_handoff_limit() -> None:
 
 
 def test_idle_levelling_fills_a_newcomer_no_faster_than_its_ramp() -> None:
-    unbalanced = fleet(a=[0.0] * 60, b=[1.0], c=[1.0])
+    unbalanced = fleet_with_loads(a=[0.0] * 60, b=[1.0], c=[1.0])
     slow = counts_after_levelling(
         unbalanced, ramps={"b": RampAllowance(count=3), "c": RampAllowance(count=2)}
     )
@@ -263,7 +265,7 @@ def test_idle_levelling_fills_a_newcomer_no_faster_than_its_ramp() -> None:
 def test_idle_levelling_never_lifts_an_executor_above_the_hottest() -> None:
     # b and c are the hottest executors, so even this load would raise the maximum.
     light = 1e-5
-    layout = fleet(a=[light] * 60, b=[1.0], c=[1.0])
+    layout = fleet_with_loads(a=[light] * 60, b=[1.0], c=[1.0])
     assert counts_after_levelling(layout) == [60, 1, 1]
 
 
@@ -273,7 +275,7 @@ def test_without_open_executors_nothing_is_levelled() -> None:
 
 
 def test_a_larger_executor_may_hold_more_idle_shards() -> None:
-    layout = fleet(a=[0.0] * 20, b=[0.0] * 5)
+    layout = fleet_with_loads(a=[0.0] * 20, b=[0.0] * 5)
     assert counts_after_levelling(
         Fleet((PlanExecutor("a", capacity=4.0), PlanExecutor("b", capacity=1.0)), layout.shards)
     ) == [20, 5]

@@ -1,9 +1,9 @@
 """Properties of the planner's moves and placements on arbitrary fleets.
 
-`tune` plans routine balancing. It starts if a step (a move, or a swap of two shards) closes a load
-gap of `start_gap`, and continues down to `stop_gap`; both are fractions of the mean load. The
-potential is the measure of imbalance that it lowers, and a move's gain is that decrease. A source
-is an executor that may give up shards, and the bound is the best possible balance.
+`plan_fine_tuning` plans routine balancing. It starts if a step (a move, or a swap of two shards)
+closes a load gap of `start_gap`, and continues down to `stop_gap`; both are fractions of the mean
+load. The potential is the measure of imbalance that it lowers, and a move's gain is that decrease.
+A source is an executor that may give up shards, and the bound is the best possible balance.
 
 An open executor may receive shards. A shard with a hold may not move, and a banned executor may not
 receive it. A ramp limits what a newly joined executor may receive. `level_idle` evens out shard
@@ -26,13 +26,13 @@ from coordinator.core.planner import (
 from tests.core.planner.fleets import (
     Fleet,
     apply_moves,
-    fleet,
+    fleet_with_loads,
     fleets,
     level_idle,
     load_of,
+    plan_fine_tuning,
     potential,
     steps_of,
-    tune,
     utilisations,
 )
 
@@ -54,7 +54,7 @@ def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_
 ) -> None:
     executors, shards = any_fleet.executors, any_fleet.shards
     start_gap, stop_gap = gaps
-    plan = tune(
+    plan = plan_fine_tuning(
         executors,
         shards,
         start_gap=start_gap,
@@ -90,7 +90,7 @@ def test_every_step_lowers_the_potential_and_keeps_hottest_and_coldest_in_their_
 def test_moves_obey_executor_flags_holds_bans_budget_and_limits(
     any_fleet: Fleet, gaps: tuple[float, float], budget: int, limit: int | None
 ) -> None:
-    plan = tune(
+    plan = plan_fine_tuning(
         any_fleet.executors,
         any_fleet.shards,
         start_gap=gaps[0],
@@ -136,8 +136,8 @@ def test_equal_inputs_in_any_order_give_equal_plans(
     for listed in shards.values():
         shuffle(listed)
     options = {"start_gap": gaps[0], "stop_gap": gaps[1], "budget": budget, "per_executor": limit}
-    first = tune(any_fleet.executors, any_fleet.shards, **options)
-    assert tune(executors, shards, **options) == first
+    first = plan_fine_tuning(any_fleet.executors, any_fleet.shards, **options)
+    assert plan_fine_tuning(executors, shards, **options) == first
     assert level_idle(executors, shards, stop_gap=gaps[1], budget=budget) == level_idle(
         any_fleet.executors, any_fleet.shards, stop_gap=gaps[1], budget=budget
     )
@@ -149,10 +149,10 @@ def test_a_second_pass_with_the_moved_shards_in_cooldown_moves_nothing(
     any_fleet: Fleet, gaps: tuple[float, float]
 ) -> None:
     options = {"start_gap": gaps[0], "stop_gap": gaps[1], "budget": 1000}
-    first = tune(any_fleet.executors, any_fleet.shards, **options)
+    first = plan_fine_tuning(any_fleet.executors, any_fleet.shards, **options)
     assume(first.moves)
     shards = apply_moves(any_fleet.shards, first.moves, with_cooldown=True)
-    assert tune(any_fleet.executors, shards, **options).moves == ()
+    assert plan_fine_tuning(any_fleet.executors, shards, **options).moves == ()
 
 
 @HYPOTHESIS_SETTINGS
@@ -162,7 +162,9 @@ def test_passes_without_cooldown_converge(
 ) -> None:
     shards = any_fleet.shards
     for _ in range(40):
-        plan = tune(any_fleet.executors, shards, start_gap=gaps[0], stop_gap=gaps[1], budget=budget)
+        plan = plan_fine_tuning(
+            any_fleet.executors, shards, start_gap=gaps[0], stop_gap=gaps[1], budget=budget
+        )
         if not plan.moves:
             break
         shards = apply_moves(shards, plan.moves)
@@ -183,12 +185,14 @@ _TINY_LOADS = st.lists(st.sampled_from([0.0, 2e-5, 5e-5, 9e-5, 2e-4]), max_size=
 def test_levelling_by_load_and_by_count_converge_together(
     executors: list[tuple[float, list[float]]], gap: float
 ) -> None:
-    layout = fleet(
+    layout = fleet_with_loads(
         **{f"e{at}": [heavy, *tiny_loads] for at, (heavy, tiny_loads) in enumerate(executors)}
     )
     shards = layout.shards
     for _ in range(60):
-        moves = tune(layout.executors, shards, start_gap=gap, stop_gap=gap, budget=50).moves
+        moves = plan_fine_tuning(
+            layout.executors, shards, start_gap=gap, stop_gap=gap, budget=50
+        ).moves
         moves = moves or level_idle(layout.executors, shards, stop_gap=gap, budget=50)
         if not moves:
             break
@@ -203,7 +207,7 @@ def test_figures_and_gains_agree_with_the_moves(
     any_fleet: Fleet, gaps: tuple[float, float], limit: int | None
 ) -> None:
     executors, shards = any_fleet.executors, any_fleet.shards
-    plan = tune(
+    plan = plan_fine_tuning(
         executors, shards, start_gap=gaps[0], stop_gap=gaps[1], budget=100, per_executor=limit
     )
     after = apply_moves(shards, plan.moves)
@@ -234,7 +238,7 @@ def test_figures_and_gains_agree_with_the_moves(
 @HYPOTHESIS_SETTINGS
 @given(fleets(), GAPS)
 def test_no_placement_beats_the_bound(any_fleet: Fleet, gaps: tuple[float, float]) -> None:
-    plan = tune(
+    plan = plan_fine_tuning(
         any_fleet.executors, any_fleet.shards, start_gap=gaps[0], stop_gap=gaps[1], budget=100
     )
     for figures in (plan.before, plan.after):
@@ -320,7 +324,7 @@ def test_placing_on_empty_executors_keeps_the_hottest_within_four_thirds_of_the_
 
 @HYPOTHESIS_SETTINGS
 @given(fleets(), st.integers(0, 30), LIMITS)
-@example(fleet(a=[0.0] * 9, b=[1.0], c=[]), 3, None)
+@example(fleet_with_loads(a=[0.0] * 9, b=[1.0], c=[]), 3, None)
 def test_levelling_idle_shards_moves_only_idle_ones_and_never_lifts_the_hottest(
     any_fleet: Fleet, budget: int, limit: int | None
 ) -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold, hash_place
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.demo.workload import SERIES
-from tests.core.planner.fleets import tune, waterfill
+from tests.core.planner.fleets import plan_fine_tuning, waterfill
 
 pytestmark = pytest.mark.long
 
@@ -78,7 +78,7 @@ def replay_flights(horizon_h: float, *, is_balanced: bool) -> tuple[float, int]:
             if not tracker.is_settled(key, WINDOW):
                 hold = ShardHold.UNMEASURED
             shards[owner_of[key]].append(PlanShard(key, load, hold))
-        plan = tune(executors, shards, start_gap=0.2, stop_gap=0.1, budget=3)
+        plan = plan_fine_tuning(executors, shards, start_gap=0.2, stop_gap=0.1, budget=3)
         for move in plan.moves:
             owner_of[move.key] = move.target
             moved_at[move.key] = hour
@@ -135,7 +135,7 @@ def test_oscillating_loads_are_balanced_once_and_then_left_alone(
                 PlanShard(key, load, ShardHold.COOLDOWN if has_cooldown else None)
             )
         if step >= 2 * period:  # like a new leader, collect loads before moving anything
-            plan = tune(
+            plan = plan_fine_tuning(
                 [PlanExecutor(n) for n in names], shards, start_gap=0.2, stop_gap=0.1, budget=4
             )
             for move in plan.moves:

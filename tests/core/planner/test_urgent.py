@@ -1,9 +1,10 @@
 """Urgent plans: properties on any fleet, and examples of each kind of step.
 
 The planner's urgent mode quickly fills an empty executor or relieves an overloaded one. A step is a
-move, a swap of two shards, or moves that make room for a heavy shard. `fleet(a=[1, 1], b=[])`
-builds executors from the loads of their shards. Gaps are imbalances as fractions of the mean load,
-a source is an executor that may give up shards, and one at or below the `quiet_mark` keeps them.
+move, a swap of two shards, or moves that make room for a heavy shard. `fleet_with_loads(a=[1, 1],
+b=[])` builds executors from the loads of their shards. Gaps are imbalances as fractions of the mean
+load, a source is an executor that may give up shards, and one at or below the `quiet_mark` keeps
+them.
 
 An open executor may receive shards; a closed one may not. A shard with a hold may not move, and
 `banned` names executors that it may not move to. A ramp limits what an executor may receive.
@@ -29,7 +30,14 @@ from coordinator.core.planner import (
     StopReason,
     plan_pass,
 )
-from tests.core.planner.fleets import Fleet, apply_moves, fleet, fleets, steps_of, utilisations
+from tests.core.planner.fleets import (
+    Fleet,
+    apply_moves,
+    fleet_with_loads,
+    fleets,
+    steps_of,
+    utilisations,
+)
 
 HYPOTHESIS_SETTINGS = settings(max_examples=100, deadline=None)
 GAPS = st.sampled_from([0.0, 0.1])
@@ -108,7 +116,7 @@ def test_repeated_plans_converge(start, gap, budget, limit):
 @HYPOTHESIS_SETTINGS
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=6), LIMITS)
 def test_equal_shards_end_within_one_of_each_other(counts, limit):
-    start = fleet(**{f"e{at}-": [1] * count for at, count in enumerate(counts)})
+    start = fleet_with_loads(**{f"e{at}-": [1] * count for at, count in enumerate(counts)})
     loads = fleet_after_all_plans(start, stop_gap=0.0, per_executor=limit).loads.values()
     assert max(loads) - min(loads) <= 1
 
@@ -116,14 +124,20 @@ def test_equal_shards_end_within_one_of_each_other(counts, limit):
 @pytest.mark.parametrize(
     "start",
     [
-        pytest.param(fleet(), id="no executors"),
-        pytest.param(fleet(a=[], b=[]), id="no shards"),
-        pytest.param(fleet(a=[0, 0], b=[]), id="no load"),
-        pytest.param(fleet(a=[1] * 11, b=[1] * 9), id="below the start gap"),
-        pytest.param(fleet(a=[100, 0.01], b=[1], c=[1]), id="dominant shard"),
-        pytest.param(with_executors(fleet(a=[1, 1], b=[]), "ab", is_open=False), id="all closed"),
-        pytest.param(with_executors(fleet(a=[1, 1], b=[]), "ab", is_source=False), id="no source"),
-        pytest.param(with_shards(fleet(a=[1, 1], b=[]), "a", hold=ShardHold.PINNED), id="pinned"),
+        pytest.param(fleet_with_loads(), id="no executors"),
+        pytest.param(fleet_with_loads(a=[], b=[]), id="no shards"),
+        pytest.param(fleet_with_loads(a=[0, 0], b=[]), id="no load"),
+        pytest.param(fleet_with_loads(a=[1] * 11, b=[1] * 9), id="below the start gap"),
+        pytest.param(fleet_with_loads(a=[100, 0.01], b=[1], c=[1]), id="dominant shard"),
+        pytest.param(
+            with_executors(fleet_with_loads(a=[1, 1], b=[]), "ab", is_open=False), id="all closed"
+        ),
+        pytest.param(
+            with_executors(fleet_with_loads(a=[1, 1], b=[]), "ab", is_source=False), id="no source"
+        ),
+        pytest.param(
+            with_shards(fleet_with_loads(a=[1, 1], b=[]), "a", hold=ShardHold.PINNED), id="pinned"
+        ),
     ],
 )
 def test_an_unimprovable_fleet_gets_no_moves(start):
@@ -133,37 +147,40 @@ def test_an_unimprovable_fleet_gets_no_moves(start):
 
 @pytest.mark.parametrize("load", [5e-324, 1e-310, 1e-170, 1e15])
 def test_extreme_loads_move_at_most_half_of_the_shards(load):
-    assert len(plan(fleet(a=[load] * 4, b=[])).moves) <= 2
+    assert len(plan(fleet_with_loads(a=[load] * 4, b=[])).moves) <= 2
 
 
 def test_many_light_shards_move_together():
     # One plan moves about half of the 200 shards.
-    assert 95 <= len(plan(fleet(a=[1] * 200, b=[])).moves) <= 100
+    assert 95 <= len(plan(fleet_with_loads(a=[1] * 200, b=[])).moves) <= 100
 
 
 def test_load_follows_capacity():
-    start = with_executors(fleet(a=[1] * 12, b=[]), "b", capacity=3.0)
+    start = with_executors(fleet_with_loads(a=[1] * 12, b=[]), "b", capacity=3.0)
     assert fleet_after_all_plans(start).loads == {"a": 3, "b": 9}
 
 
 def test_a_closed_executor_gives_up_load_and_an_empty_closed_one_gets_none():
-    start = with_executors(fleet(a=[1] * 6, b=[], c=[]), "ac", is_open=False)
+    start = with_executors(fleet_with_loads(a=[1] * 6, b=[], c=[]), "ac", is_open=False)
     assert fleet_after_all_plans(start).loads == {"a": 3, "b": 3, "c": 0}
 
 
 def test_relief_ends_at_the_quiet_mark():
-    assert fleet_after_all_plans(fleet(a=[1] * 10, b=[]), quiet_mark=8.0).loads == {"a": 8, "b": 2}
+    assert fleet_after_all_plans(fleet_with_loads(a=[1] * 10, b=[]), quiet_mark=8.0).loads == {
+        "a": 8,
+        "b": 2,
+    }
 
 
 def test_a_busy_target_does_not_delay_the_others():
-    start = with_executors(fleet(a=[1] * 11, b=[], c=[1]), "b", in_flight=4)
+    start = with_executors(fleet_with_loads(a=[1] * 11, b=[], c=[1]), "b", in_flight=4)
     result = plan(start, per_executor=4)
     # b is at its handoff limit. c is filled to the mean load of 4, and the rest waits for b.
     assert ([move.target for move in result.moves], result.stop) == (["c"] * 3, StopReason.BUDGET)
 
 
 def test_shards_are_swapped_if_two_handoffs_are_allowed():
-    start = fleet(a=[6, 6], b=[4, 4])
+    start = fleet_with_loads(a=[6, 6], b=[4, 4])
     assert fleet_after_all_plans(start).loads == {"a": 10, "b": 10}
     # With one handoff at a time, the planner finds nothing to do.
     assert plan(start, start_gap=0.0, per_executor=1).stop is StopReason.LEVEL
@@ -171,7 +188,7 @@ def test_shards_are_swapped_if_two_handoffs_are_allowed():
 
 # A shard of 10 helps nowhere until light shards have left its target. The total load is 53, so the
 # hottest of the four executors has at least 14.
-CROWDED = fleet(a=[10, 10], b=[1] * 11, c=[1] * 11, d=[1] * 11)
+CROWDED = fleet_with_loads(a=[10, 10], b=[1] * 11, c=[1] * 11, d=[1] * 11)
 
 
 @pytest.mark.parametrize(("budget", "limit"), [(1, 1), (2, 4), (100, 4), (100, None)])
@@ -189,5 +206,5 @@ def test_making_room_respects_bans(name, banned):
 
 def test_no_room_is_made_for_a_move_that_unequal_capacities_forbid():
     # b has a utilisation of 31 / 4. The heavy shard stays on a.
-    start = with_executors(fleet(a=[12], b=[7] + [1] * 24, c=[5]), "b", capacity=4.0)
+    start = with_executors(fleet_with_loads(a=[12], b=[7] + [1] * 24, c=[5]), "b", capacity=4.0)
     assert fleet_after_all_plans(start, per_executor=1).loads["a"] == 12

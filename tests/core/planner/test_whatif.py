@@ -3,7 +3,7 @@
 A `Scenario` is a hypothetical fleet that can be resized and balanced. A rejection names the rule
 that kept a move out of a plan; its `worth` is above 1 if the move's gain justifies its cost. The
 hash baseline is the balance that static hashing would give, by modulo or on a consistent-hash ring.
-`fleet(a=[3, 1], b=[2])` builds executors from the loads of their shards.
+`fleet_with_loads(a=[3, 1], b=[2])` builds executors from the loads of their shards.
 
 An open executor may receive shards, and a source may give them up. A shard's hold is a reason why
 it may not move. An executor at or below the `quiet_mark` utilisation keeps its shards.
@@ -47,7 +47,7 @@ from coordinator.core.planner.whatif import (
     without_limits,
     without_temporary_holds,
 )
-from tests.core.planner.fleets import Fleet, fleet, fleets, hashed, snapshot, waterfill
+from tests.core.planner.fleets import Fleet, fleet_with_loads, fleets, hashed, snapshot, waterfill
 
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=100)
 
@@ -78,7 +78,7 @@ def test_resizing_a_fleet_neither_loses_nor_duplicates_shards(
 
 
 def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> None:
-    changed = without_executors(scenario_of(fleet(a=[3, 1], b=[2], c=[9])), {"a"})
+    changed = without_executors(scenario_of(fleet_with_loads(a=[3, 1], b=[2], c=[9])), {"a"})
     assert {name: owned.total for name, owned in changed.holdings.by_executor.items()} == {
         "b": 6.0,
         "c": 9.0,
@@ -90,7 +90,7 @@ def test_executors_that_are_gone_leave_their_shards_to_the_least_loaded() -> Non
 
 
 def test_shrinking_removes_closed_and_then_least_loaded_executors() -> None:
-    layout = fleet(a=[5], b=[1], c=[4], d=[9])
+    layout = fleet_with_loads(a=[5], b=[1], c=[4], d=[9])
     closed = tuple(
         PlanExecutor("d", is_open=False) if s.name == "d" else s for s in layout.executors
     )
@@ -164,7 +164,7 @@ def test_the_needed_executor_count_is_minimal(loads: list[float], high_mark: flo
 
 
 def test_a_scenario_result_is_the_planners_own_plan() -> None:
-    scenario = scenario_of(fleet(a=[3, 2, 2], b=[1]))
+    scenario = scenario_of(fleet_with_loads(a=[3, 2, 2], b=[1]))
     # `without_limits` lifts the rate limits, so that one plan shows the result of many passes.
     result = simulate_scenario(scenario, without_limits(OPTIONS, scenario.shards))
     assert result.plan == plan_pass(
@@ -294,7 +294,7 @@ def test_a_closed_fleet_has_no_rejections_and_an_unloaded_one_has_one_of_zero_wo
 
 
 def test_a_fleet_of_one_executor_has_no_rejections() -> None:
-    layout = fleet(a=[3, 1])
+    layout = fleet_with_loads(a=[3, 1])
     holdings = Holdings.of(layout.shards)
     assert (
         list_rejections(
@@ -321,7 +321,7 @@ def test_rejections_are_bounded_and_exclude_moved_shards(layout: Fleet) -> None:
 
 
 def test_deferred_moves_are_reported_as_limited() -> None:
-    layout = fleet(a=[3, 3, 3, 3], b=[], c=[])
+    layout = fleet_with_loads(a=[3, 3, 3, 3], b=[], c=[])
     holdings = Holdings.of(layout.shards)
     options = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=9, per_executor=1)
     plan = plan_pass(layout.executors, holdings, options)

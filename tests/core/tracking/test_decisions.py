@@ -37,7 +37,7 @@ from coordinator.core.tracking.decisions import (
 )
 from tests.core.builders import set_policy
 from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
-from tests.core.planner.fleets import fleet
+from tests.core.planner.fleets import fleet_with_loads
 
 # Start balancing at a load gap of 20 % of the mean, stop at 10 %, and plan at most 9 moves.
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
@@ -45,7 +45,7 @@ OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
 
 def build_decision(number: int, input_shards: int = 0, *, is_dry: bool = False) -> Decision:
     """A decision to move shards from "a" to "b", storing inputs of this many shards, if any."""
-    layout = fleet(a=[3, 2, 2], b=[])  # the loads of each executor's shards
+    layout = fleet_with_loads(a=[3, 2, 2], b=[])  # the loads of each executor's shards
     holdings = Holdings.of(layout.shards)
     inputs = None
     if input_shards:

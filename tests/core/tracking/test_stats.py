@@ -26,7 +26,7 @@ from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold
 from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, vacant_count
 from tests.core.builders import AT_MS, NS, ack, applied, close, drain, epoch, fleet, namespace_of
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.planner.fleets import tune
+from tests.core.planner.fleets import plan_fine_tuning
 
 
 def test_bucket_bounds_are_inclusive_and_the_last_bucket_is_unbounded() -> None:
@@ -107,12 +107,12 @@ def test_unowned_seconds_are_summed_over_shards() -> None:
     assert stats.vacant_since == 100.0
 
 
-# `tune` plans one balancing pass. Here, neither executor has a shard.
-BALANCED_PLAN = tune(
+# `plan_fine_tuning` plans one balancing pass. Here, neither executor has a shard.
+BALANCED_PLAN = plan_fine_tuning(
     (PlanExecutor("a"), PlanExecutor("b")), {}, start_gap=0.1, stop_gap=0.1, budget=9
 )
 # "a" has all the load, but its shards are pinned.
-BLOCKED_PLAN = tune(
+BLOCKED_PLAN = plan_fine_tuning(
     (PlanExecutor("a"), PlanExecutor("b")),
     {"a": [PlanShard(f"a{number}", 1.0, ShardHold.PINNED) for number in range(3)]},
     start_gap=0.1,
