@@ -26,7 +26,7 @@ LEASE_S = 2.0
 async def outage(api: ApiClient) -> AsyncIterator[str]:
     """The path of a namespace with an alarm: of four executors, only e4 sends heartbeats."""
     ns_path = await api.create_namespace(
-        "fixed", shards=8, lease_ttl_s=LEASE_S, heartbeat_interval_s=0.2, initial_hold_s=0.2
+        "fixed", shard_count=8, lease_ttl_s=LEASE_S, heartbeat_interval_s=0.2, initial_hold_s=0.2
     )
     # Together, so that no lease expires before the other two executors count as silent.
     await asyncio.gather(*(api.join(ns_path, name) for name in ("e1", "e2", "e3", "e4")))

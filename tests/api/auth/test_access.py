@@ -106,7 +106,7 @@ class Client:
     """Sends requests with a chosen token."""
 
     def __init__(self, node: Node, session: aiohttp.ClientSession, keys: TokensFile) -> None:
-        self.base, self.session = node.settings.api_url, session
+        self.base_url, self.session = node.settings.api_url, session
         self.valid_tokens = frozenset(keys.secrets.values())
 
     async def request(
@@ -115,7 +115,7 @@ class Client:
         """Return the status and the problem, without per-request fields."""
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         async with self.session.request(
-            method, URL(self.base + path, encoded=True), headers=headers
+            method, URL(self.base_url + path, encoded=True), headers=headers
         ) as response:
             raw = await response.read()
             body = json.loads(raw) if response.content_type == "application/problem+json" else {}
