@@ -13,13 +13,15 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 @pytest.mark.parametrize("key", [".", "..", "a/b &+é"])
 async def test_a_key_may_be_in_the_query(api, key):
-    ns = await api.namespace()
-    await api.join(ns, "e1")
-    await api.owner(ns, "-")  # a real shard named "-" must not be returned instead
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "-")  # a real shard named "-" must not be returned instead
     for route in ("-/owner", "-/owner", "-"):  # the second lookup can take the fast path
-        assert (await api.get(f"{ns}/shards/{route}?shard={quote(key)}")).body["key"] == key
+        assert (await api.get(f"{ns_path}/shards/{route}?shard={quote(key)}")).body["key"] == key
     # A key in both the path and the query is rejected.
-    assert (await api.get(f"{ns}/shards/a/owner?shard={quote(key)}")).body["reason"] == "invalid"
+    assert (await api.get(f"{ns_path}/shards/a/owner?shard={quote(key)}")).body[
+        "reason"
+    ] == "invalid"
 
 
 @pytest.mark.parametrize(
@@ -27,15 +29,15 @@ async def test_a_key_may_be_in_the_query(api, key):
     [("/owner", "key is empty"), ("-/owner?shard=", "must be 1 to"), ("-?shard=%ff", "not UTF-8")],
 )
 async def test_an_invalid_key_is_explained(api, route, message):
-    ns = await api.namespace()
-    assert message in (await api.get(f"{ns}/shards/{route}")).body["detail"]
+    ns_path = await api.create_namespace()
+    assert message in (await api.get(f"{ns_path}/shards/{route}")).body["detail"]
 
 
 async def test_fixed_shards_are_paged_in_numeric_order(api):
-    ns = await api.namespace(kind="fixed", shards=12)
+    ns_path = await api.create_namespace(kind="fixed", shard_count=12)
     keys, page = [], ""
     while page is not None:
-        body = (await api.get(f"{ns}/shards?limit=5&page={page}")).body
+        body = (await api.get(f"{ns_path}/shards?limit=5&page={page}")).body
         keys += [shard["key"] for shard in body["shards"]]
         page = body["next_page"]
     assert keys == [str(number) for number in range(12)]

@@ -86,7 +86,7 @@ async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
 
     await pods.stacks[0].aclose()  # stops n0
     await wait_until_ready(n1)
-    await n1.namespace()  # a write commits, so n1 and n2 form a quorum
+    await n1.create_namespace()  # a write commits, so n1 and n2 form a quorum
     n0 = await pods.replace(number=0, ip="127.0.0.2")
     pods.dns.records["n1.test"] = "127.0.0.2"
     await wait_until_ready(n0)
