@@ -1,6 +1,7 @@
 """A fencing store on SQLite, shared by any number of test executor processes.
 
-It records accepted and rejected writes in commit order, so that tests can check who wrote when.
+The store refuses a write whose epoch is lower than one that it has already accepted for that shard.
+It records accepted and refused writes in commit order, so that tests can check who wrote when.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ from typing import Self
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.fencing import Owned, SqlFence
 
-_BUSY_S = 10.0  # lock wait for other writers; the disk may be slow
+_LOCK_TIMEOUT_S = 10.0  # lock wait for other writers; the disk may be slow
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS writes (
     number INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -45,7 +46,7 @@ class FencingStore:
 
     def __init__(self, path: Path) -> None:
         self._fence = SqlFence(sqlite3.paramstyle)
-        self._database = sqlite3.connect(path, timeout=_BUSY_S, isolation_level=None)
+        self._database = sqlite3.connect(path, timeout=_LOCK_TIMEOUT_S, isolation_level=None)
         self._database.execute("PRAGMA journal_mode = WAL")
         self._database.execute("PRAGMA synchronous = OFF")  # tests kill processes, not machines
         self._database.execute(self._fence.schema)
@@ -63,10 +64,10 @@ class FencingStore:
         try:
             with self._transaction() as cursor:
                 self._fence.admit(cursor, owned)
-                self._note(cursor, row, None)
+                self._record_attempt(cursor, row, None)
         except FencedOut as refused:
             with self._transaction() as cursor:
-                self._note(cursor, row, refused.highest)
+                self._record_attempt(cursor, row, refused.highest)
             raise
 
     def writes(self) -> list[Write]:
@@ -74,19 +75,19 @@ class FencingStore:
         rows = self._database.execute("SELECT * FROM writes ORDER BY number")
         return [Write(*row) for row in rows]
 
-    def accepted(self) -> list[Write]:
+    def accepted_writes(self) -> list[Write]:
         """Return the accepted writes."""
         return [write for write in self.writes() if not write.is_refused]
 
-    def refused(self) -> list[Write]:
+    def refused_writes(self) -> list[Write]:
         """Return the writes rejected for a stale epoch."""
         return [write for write in self.writes() if write.is_refused]
 
-    def faults(self) -> list[str]:
+    def violations(self) -> list[str]:
         """List the violations: a decreasing epoch, or two writers at one epoch."""
         violations: list[str] = []
         by_shard = sorted(
-            self.accepted(), key=lambda write: (write.namespace, write.shard, write.number)
+            self.accepted_writes(), key=lambda write: (write.namespace, write.shard, write.number)
         )
         for before, after in itertools.pairwise(by_shard):
             if (before.namespace, before.shard) != (after.namespace, after.shard):
@@ -109,7 +110,7 @@ class FencingStore:
         cursor.execute("COMMIT")
 
     @staticmethod
-    def _note(
+    def _record_attempt(
         cursor: sqlite3.Cursor, row: tuple[str, str, int, str, str], highest: int | None
     ) -> None:
         cursor.execute(

@@ -19,8 +19,8 @@ from coordinator.api import APP_CONTEXT
 from coordinator.node import Node
 from tests.api.nodes import RUNNING_NODES
 from tests.api.responses import ApiResponse, check_response
+from tests.claim_window import close_claim_window
 from tests.waiting import until
-from tests.windows import close_window
 
 TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
 """Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
@@ -82,7 +82,7 @@ class ApiClient:
         response = await self.request("PUT", f"/v1/namespaces/{name}", body)
         assert response.status == 201, response.raw
         if not is_recovering:
-            await close_window(RUNNING_NODES, name)
+            await close_claim_window(RUNNING_NODES, name)
         await self._delete_oldest()
         self._namespace_paths.append(f"/v1/namespaces/{name}")
         return self._namespace_paths[-1]

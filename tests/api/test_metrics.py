@@ -24,7 +24,7 @@ from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
 from tests.api.client import ApiClient, api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
-from tests.metrics.test_alerts import PROMTOOL, promtool
+from tests.metrics.promtool import PROMTOOL, needs_promtool
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -271,7 +271,7 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
     assert "nowhere" not in text
 
 
-@promtool
+@needs_promtool
 async def test_promtool_accepts_a_scrape(api: ApiClient):
     ns_path = await api.create_namespace("fixed", shard_count=2, balancer={"high_mark": 0.5})
     await api.join(ns_path, "e1")

@@ -9,7 +9,6 @@ opens a browser tab. `write_tokens_file` writes a tokens file, which nodes reloa
 another state. Requests without an accepted token log a 401 in the console, which the tests allow.
 """
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -21,7 +20,7 @@ from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
 from tests.browser.conftest import Screenshot, Window
 from tests.browser.page import MARKS, OpenPage, overflowing, table, text
-from tests.test_divergence import Cluster
+from tests.diverging_cluster import DivergingCluster
 from tests.waiting import until
 
 pytestmark = MARKS
@@ -85,18 +84,18 @@ async def test_divergence_is_shown(
     # One log entry expires only 4 of the 8 pins that are due below. With the bug, a node that
     # restarted from a snapshot picks other pins than the rest.
     monkeypatch.setattr(expiry, "EXPIRED_MAX", 4)
-    cluster = Cluster(tmp_path)
+    cluster = DivergingCluster(tmp_path)
     try:
-        await cluster.begin()
+        await cluster.start_with_two_executors()
         # Reproduce a bug of an earlier release, after which n3's state differs from the others'.
-        await cluster.expire_as_released("n3")
+        await cluster.diverge_by_expiring_pins(restarted=["n3"])
         await until(lambda: cluster.comparison("n3").is_outvoted, 60.0)
         tab = await window(cluster.settings["n1"].api_url)
         await wait_for_health(tab, "state than n3", "state than n3", "is outvoted")
         await tab.page.wait_for_selector("#status.bad")
         await screenshot(tab.page, "diverged-light")
     finally:
-        await asyncio.gather(*(node.stop() for node in cluster.nodes.values()))
+        await cluster.stop_all()
 
 
 async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(window: OpenPage):

@@ -17,7 +17,7 @@ from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
 from tests.browser.page import MARKS, OpenPage, text
 from tests.ports import free_port
-from tests.system.test_proxies import make_certificate, proxy_arguments
+from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
 
 pytestmark = MARKS
@@ -46,7 +46,7 @@ async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: 
 
     async with running_nodes(*settings) as nodes:
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), 60.0)
-        arguments = proxy_arguments("nginx", tmp_path, address, settings)
+        arguments = configure_proxy("nginx", tmp_path, address, settings)
         with subprocess.Popen([NGINX, *arguments]) as nginx:  # noqa: ASYNC220 - returns at once
             try:
                 requested: list[str] = []

@@ -10,9 +10,9 @@ from coordinator.config.settings import ApiSettings, NodeSettings, Settings
 from coordinator.node import Node
 from shard_coordinator import Operator
 from shard_coordinator.errors import ShardCoordinatorError
+from tests.claim_window import close_claim_window
 from tests.clock import StallFreeClock
 from tests.ports import free_port
-from tests.windows import close_window
 
 NAMESPACE = "jobs"
 # Short enough to expire within a test, and long enough for a busy machine.
@@ -60,7 +60,7 @@ class InProcessCluster:
 
     async def close_claim_window(self, namespace: str) -> None:
         """Skip the claim window, because a test namespace has no previous owners."""
-        await close_window(self.nodes.values(), namespace)
+        await close_claim_window(self.nodes.values(), namespace)
 
     async def stop(self, *names: str) -> None:
         """Stop the named nodes, or all of them."""

@@ -30,7 +30,7 @@ from tests.rig.releases import (
     python_args_for_release,
     unpack_release,
 )
-from tests.system.cluster import agree
+from tests.system.cluster import replicas_are_equal
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -209,19 +209,23 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             assert (await operator.cluster()).cluster_id == cluster_id
 
         # All nodes reach the same state.
-        await until(lambda: agree(nodes))
+        await until(lambda: replicas_are_equal(nodes))
         # Outlast the 10 s lease: only renewals by upgraded nodes can keep the shards running.
         await asyncio.sleep(11)
         # Every shard is still being written to, and each was started exactly once.
-        written = len(store.accepted())
-        await until(lambda: {write.shard for write in store.accepted()[written:]} == clients.keys)
+        written = len(store.accepted_writes())
+        await until(
+            lambda: {write.shard for write in store.accepted_writes()[written:]} == clients.keys
+        )
         assert clients.events("stop") == []
         assert sorted(clients.events("start")) == sorted(clients.keys)
-        assert store.refused() == []
+        assert store.refused_writes() == []
         async with Router(nodes.urls, namespace="jobs") as router:
             await router.ready(timeout_s=20)
             owners = {
                 (owner.key, owner.executor, owner.epoch) for owner in router.owners().values()
             }
         # Every write came from the final owner at its final epoch, so no shard ever moved.
-        assert {(write.shard, write.writer, write.epoch) for write in store.accepted()} == owners
+        assert {
+            (write.shard, write.writer, write.epoch) for write in store.accepted_writes()
+        } == owners

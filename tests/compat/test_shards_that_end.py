@@ -95,7 +95,7 @@ async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, proces
                 await operator.change_policy(NAMESPACE, policy)
                 await processes.start("old", worker)
                 owner = await router.lookup("room", timeout_s=60)
-                await until(store.accepted, 60)  # the first write shows that the shard runs
+                await until(store.accepted_writes, 60)  # the first write shows that the shard runs
                 await asyncio.sleep(2)  # four times the idle timeout
                 assert (await operator.shard(NAMESPACE, "room")).epoch == owner.epoch
     finally:

@@ -16,7 +16,7 @@ import pytest
 from shard_coordinator import Operator
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.system.worker import Task
+from tests.system.worker import WorkerSettings
 from tests.waiting import until
 
 NAMESPACE = "work"
@@ -44,7 +44,7 @@ async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, se
         async def start(name):
             logs[name].write_text("")
             store = str(tmp_path / f"{name}.db")  # a paused process may hold its lock
-            task = Task(name, nodes.urls, NAMESPACE, store, str(logs[name]), pause_s=2.0)
+            task = WorkerSettings(name, nodes.urls, NAMESPACE, store, str(logs[name]), pause_s=2.0)
             body = msgspec.json.encode(task).decode()
             await processes.start(name, [sys.executable, "-m", "tests.system.worker", body])
 

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 from tests.api.client import ApiClient, api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
-from tests.windows import close_window
+from tests.claim_window import close_claim_window
 
 T = TypeVar("T")
 NODES = 3
@@ -97,7 +97,7 @@ class World:
         path = f"/v1/namespaces/{name}"
         response = self.request(0, "PUT", path, {"kind": "open", "policy": POLICY})
         assert response.status == 201, response.raw
-        self.run(close_window(self._nodes, name))
+        self.run(close_claim_window(self._nodes, name))
         return path
 
     def forget(self, path: str) -> None:

@@ -5,50 +5,20 @@ rules` evaluates them. In its notation, "1x9" is the value 1 followed by nine mo
 5 per sample, and "stale" ends a series.
 """
 
-import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from coordinator.core.commands import Reason
 from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.holds import HoldKind
-from coordinator.metrics.definitions import COUNTERS, HISTOGRAMS, METRICS, PREFIX
+from coordinator.metrics.definitions import PREFIX
+from tests.metrics.configs import ALERT_PREFIX, ALERTS_FILE, CONFIGS, RULES, RUNBOOK, served_names
+from tests.metrics.promtool import PROMTOOL, assert_rule_tests_pass, needs_promtool
 from tests.metrics.scenarios import SCENARIOS, Scenario
-
-CONFIGS = Path(__file__).parents[2] / "configs"
-ALERTS = CONFIGS / "prometheus" / "alerts.yml"
-RUNBOOK = (CONFIGS.parent / "docs" / "runbook.md").read_text()
-NAME = "ShardCoordinator"
-"""The prefix of every alert name."""
-RULES: dict[str, dict[str, Any]] = {
-    rule["alert"].removeprefix(NAME): rule
-    for group in yaml.safe_load(ALERTS.read_text())["groups"]
-    for rule in group["rules"]
-}
-
-PROMTOOL = shutil.which("promtool") or ""
-promtool = pytest.mark.skipif(not PROMTOOL, reason="promtool is not installed (Debian: prometheus)")
-
-
-def served_names() -> set[str]:
-    """The names of all series that a node serves."""
-    return {
-        PREFIX + name + end
-        for name in METRICS
-        for end in (
-            ("_total",)
-            if name in COUNTERS
-            else ("_bucket", "_sum", "_count")
-            if name in HISTOGRAMS
-            else ("",)
-        )
-    }
 
 
 @pytest.mark.parametrize("path", ["prometheus/alerts.yml", "grafana/shard-coordinator.json"])
@@ -75,13 +45,16 @@ def test_referenced_label_values_exist() -> None:
 
 
 def test_runbook_has_one_section_per_alert() -> None:
-    documented = re.findall(rf"^### {NAME}(\w+)$", RUNBOOK, re.MULTILINE)
+    documented = re.findall(rf"^### {ALERT_PREFIX}(\w+)$", RUNBOOK, re.MULTILINE)
     assert documented == list(RULES)
-    paragraphs = re.split(rf"^### {NAME}\w+$", RUNBOOK, flags=re.MULTILINE)[1:]
+    paragraphs = re.split(rf"^### {ALERT_PREFIX}\w+$", RUNBOOK, flags=re.MULTILINE)[1:]
     for alert, paragraph in zip(documented, paragraphs, strict=True):
         assert len(paragraph) > 150, alert  # more than a stub
         assert "**Fix:**" in paragraph, alert
-        assert RULES[alert]["annotations"]["runbook"] == f"docs/runbook.md#{NAME}{alert}".lower()
+        assert (
+            RULES[alert]["annotations"]["runbook"]
+            == f"docs/runbook.md#{ALERT_PREFIX}{alert}".lower()
+        )
 
 
 def test_every_alert_has_a_severity_and_summary() -> None:
@@ -94,10 +67,10 @@ def test_every_alert_has_a_scenario() -> None:
     assert list(SCENARIOS) == list(RULES)
 
 
-@promtool
+@needs_promtool
 def test_promtool_accepts_the_rules_and_configuration() -> None:
     for arguments in (
-        ["rules", str(ALERTS)],
+        ["rules", str(ALERTS_FILE)],
         ["config", str(CONFIGS / "prometheus" / "prometheus.yml")],
     ):
         result = subprocess.run(
@@ -125,24 +98,24 @@ def input_series(scenario: Scenario) -> list[dict[str, str]]:
 def expectations(alert: str, scenario: Scenario) -> list[dict[str, Any]]:
     """promtool checks that the alert fires on time, and not one evaluation earlier."""
     labels = {
-        "alertname": NAME + alert,
+        "alertname": ALERT_PREFIX + alert,
         "alertstate": "firing",
         "severity": RULES[alert]["labels"]["severity"],
         **scenario.labels,
     }
     text = ",".join(f'{key}="{value}"' for key, value in labels.items())
     fires = {"labels": f"ALERTS{{{text}}}", "value": 1}
-    query = f'ALERTS{{alertname="{NAME}{alert}",alertstate="firing"}}'
+    query = f'ALERTS{{alertname="{ALERT_PREFIX}{alert}",alertstate="firing"}}'
     at, step = scenario.minutes, step_minutes(scenario)
     quiet = [{"expr": query, "eval_time": f"{at - step}m", "exp_samples": []}] if at else []
     return [*quiet, {"expr": query, "eval_time": f"{at}m", "exp_samples": [fires]}]
 
 
-@promtool
+@needs_promtool
 @pytest.mark.parametrize("step", [1, 10])
 def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
     suite = {
-        "rule_files": [str(ALERTS)],
+        "rule_files": [str(ALERTS_FILE)],
         "evaluation_interval": f"{step}m",
         "tests": [
             {
@@ -155,7 +128,7 @@ def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
             if step_minutes(scenario) == step
         ],
     }
-    run_suite(tmp_path, suite)
+    assert_rule_tests_pass(tmp_path, suite)
 
 
 def test_no_rule_aggregates_over_clusters() -> None:
@@ -165,7 +138,7 @@ def test_no_rule_aggregates_over_clusters() -> None:
         assert not re.search(pattern, rule["expr"]), alert
 
 
-@promtool
+@needs_promtool
 @pytest.mark.parametrize("label", ["job", "cluster"])
 def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> None:
     # A target that is down but is not a coordinator node must raise no alert.
@@ -185,19 +158,10 @@ def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> 
         "expr": f'count by (alertname, {label}) (ALERTS{{alertstate="firing"}})',
         "eval_time": "9m",
         "exp_samples": [
-            {"labels": f'{{alertname="{NAME}{alert}",{label}="{name}"}}', "value": 1}
+            {"labels": f'{{alertname="{ALERT_PREFIX}{alert}",{label}="{name}"}}', "value": 1}
             for alert, name in firing
         ],
     }
     inputs = [{"series": name, "values": values} for name, values in series.items()]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [expected]}
-    run_suite(tmp_path, {"rule_files": [str(ALERTS)], "tests": [test]})
-
-
-def run_suite(tmp_path: Path, suite: dict[str, Any]) -> None:
-    path = tmp_path / "alerts_test.yml"
-    path.write_text(json.dumps(suite))  # JSON is YAML
-    result = subprocess.run(
-        [PROMTOOL, "test", "rules", str(path)], capture_output=True, text=True, check=False
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})

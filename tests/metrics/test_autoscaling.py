@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.metrics.test_alerts import CONFIGS, PROMTOOL, promtool, served_names
+from tests.metrics.configs import CONFIGS, served_names
+from tests.metrics.promtool import PROMTOOL, needs_promtool
 
 SPEC = yaml.safe_load((CONFIGS / "kubernetes" / "scaled-object.yaml").read_text())["spec"]
 (TRIGGER,) = SPEC["triggers"]
@@ -53,7 +54,7 @@ def test_the_manual_shows_the_query_of_the_example() -> None:
     assert TRIGGER["metadata"]["query"] == QUERY
 
 
-@promtool
+@needs_promtool
 @pytest.mark.parametrize(
     ("query", "metric", "labels", "others"),
     [

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.metrics.definitions import METRICS, PREFIX
-from tests.metrics.test_alerts import CONFIGS, PROMTOOL, RUNBOOK, promtool
+from tests.metrics.configs import CONFIGS, RUNBOOK
+from tests.metrics.promtool import PROMTOOL, needs_promtool
 
 TEXT = (CONFIGS / "grafana" / "shard-coordinator.json").read_text()
 DASHBOARD: dict[str, Any] = json.loads(TEXT)
@@ -66,7 +67,7 @@ def test_every_metric_has_a_panel_unless_it_is_listed_as_an_exception() -> None:
     }  # fmt: skip
 
 
-@promtool
+@needs_promtool
 def test_promtool_accepts_every_query(tmp_path: Path) -> None:
     rules = [
         {
@@ -90,7 +91,7 @@ def test_panels_named_in_the_runbook_exist() -> None:
     assert referenced <= {panel["title"] for panel in PANELS}
 
 
-@promtool
+@needs_promtool
 def test_replication_lag_has_a_value_per_node(tmp_path: Path) -> None:
     (query,) = [query for query in QUERIES if "raft_applied_index" in query]
     series = [

@@ -13,7 +13,7 @@ async def term_of(nodes, name):
     return view.term
 
 
-async def agree(nodes):
+async def replicas_are_equal(nodes):
     """Return whether all nodes have applied the same log index and hash to the same state."""
     views = await asyncio.gather(
         *[nodes.cluster_view(name, "?digest=true") for name in nodes.names]

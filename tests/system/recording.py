@@ -10,7 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families as parse_met
 from coordinator.api.app import APP_CONTEXT
 from coordinator.metrics.definitions import PREFIX
 from shard_coordinator.testing import LocalCluster
-from tests.metrics.test_alerts import ALERTS, NAME, PROMTOOL
+from tests.metrics.configs import ALERT_PREFIX, ALERTS_FILE
+from tests.metrics.promtool import PROMTOOL
 
 
 class Recording:
@@ -50,7 +51,8 @@ class Recording:
         """
         minutes = (self._scrapes - 1) * self._step
         expected = [
-            {"labels": f'{{alertname="{NAME}{alert}"}}', "value": 1} for alert in sorted(alerts)
+            {"labels": f'{{alertname="{ALERT_PREFIX}{alert}"}}', "value": 1}
+            for alert in sorted(alerts)
         ]
         query = 'group by (alertname) (ALERTS{alertstate="firing"})'
         test = {
@@ -67,7 +69,7 @@ class Recording:
         path.write_text(
             json.dumps(
                 {
-                    "rule_files": [str(ALERTS)],
+                    "rule_files": [str(ALERTS_FILE)],
                     "evaluation_interval": f"{self._step}m",
                     "tests": [test],
                 }

@@ -20,10 +20,10 @@ from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
-from tests.metrics.test_alerts import promtool
+from tests.metrics.promtool import needs_promtool
 from tests.system.recording import Recording
 
-pytestmark = [promtool, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [needs_promtool, pytest.mark.slow, pytest.mark.timeout(300)]
 
 LONG_LEASE: dict[str, object] = {"lease_ttl_s": 60, "heartbeat_interval_s": 20}
 

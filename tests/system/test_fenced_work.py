@@ -1,9 +1,9 @@
 """An executor that is paused or partitioned mid-write cannot interfere with its successor.
 
 Two worker processes, "one" and "two", are executors whose shards write continuously to a shared
-store. The store refuses a write with an outdated epoch, and `store.faults()` lists accepted writes
-that broke that rule. Each worker logs events such as "start KEY", "stop KEY", "lease lost" and
-"fenced KEY", which means that a write was refused.
+store. The store refuses a write with an outdated epoch, and `store.violations()` lists accepted
+writes that broke that rule. Each worker logs events such as "start KEY", "stop KEY", "lease lost"
+and "fenced KEY", which means that a write was refused.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from tests.fencing_store import FencingStore
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
-from tests.system.worker import Task
+from tests.system.worker import WorkerSettings
 from tests.waiting import until
 
 NAMESPACE = "work"
@@ -46,7 +46,7 @@ class Workers:
         self.operator = Operator(nodes.urls)
 
     async def start(self, name, within=()):
-        task = Task(
+        task = WorkerSettings(
             name=name,
             urls=self.nodes.urls,
             namespace=NAMESPACE,
@@ -63,7 +63,7 @@ class Workers:
 
     def shards_of(self, name):
         """Return the shards whose latest write came from this worker."""
-        last = {write.shard: write.writer for write in self.store.accepted()}
+        last = {write.shard: write.writer for write in self.store.accepted_writes()}
         return sorted(key for key, writer in last.items() if writer == name)
 
 
@@ -121,7 +121,7 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
         late = [write for write in workers.store.writes()[writes_before:] if write.writer == "one"]
         assert sorted(write.shard for write in late) == lost
         assert all(write.is_refused for write in late)
-        assert workers.store.faults() == []
+        assert workers.store.violations() == []
         assert workers.shards_of("two") == KEYS
 
 
@@ -151,10 +151,10 @@ async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
                 for key in lost:
                     assert ended_at[f"stop {key}"] < started_at[f"start {key}"]
                 # The worker could still write, so no rejections means that it stopped itself.
-                assert workers.store.refused() == []
+                assert workers.store.refused_writes() == []
                 network.heal()
                 await asyncio.sleep(2.0)
-                assert workers.store.refused() == []
-                assert workers.store.faults() == []
+                assert workers.store.refused_writes() == []
+                assert workers.store.violations() == []
         finally:
             await network.close()

@@ -6,9 +6,9 @@ must not be. A tenure is one executor's run of one shard, from start to stop, as
 recorded it.
 
 `running` starts three nodes with journals, and the executor processes. `--force-new-cluster` makes
-a node continue from its own journal under a new cluster ID. `agree` tells whether the replicas are
-equal, and `can_be_looked_up` whether the recovery is over. `overlaps` and `epoch_faults` list
-double owners and epochs that did not grow.
+a node continue from its own journal under a new cluster ID. `replicas_are_equal` tells whether the
+replicas are equal, and `can_be_looked_up` whether the recovery is over. `overlaps` and
+`epoch_faults` list double owners and epochs that did not grow.
 """
 
 import shutil
@@ -18,7 +18,7 @@ import pytest
 
 from coordinator.demo.ownership import epoch_faults, overlaps
 from shard_coordinator._support.clock import lease_now_s
-from tests.system.cluster import agree
+from tests.system.cluster import replicas_are_equal
 from tests.system.running import running
 from tests.system.test_survivor import can_be_looked_up, running_shards
 from tests.waiting import until
@@ -70,7 +70,7 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
 
         # n3 records that the successor has joined, and is killed before any shard is assigned.
         await until(has_restarted, WITHIN_S)
-        await until(lambda: agree(nodes), WITHIN_S)
+        await until(lambda: replicas_are_equal(nodes), WITHIN_S)
         await nodes.kill("n3")
         assert not shards_of_successor(), "n3 must know the successor only as waiting"
         await until(shards_of_successor, WITHIN_S)

@@ -21,7 +21,7 @@ import pytest
 from tests.rig.elections import election_conflicts
 from tests.rig.processes import Processes
 from tests.rig.registers import DEFINITE_REFUSALS, Registers
-from tests.system.cluster import HeartbeatSender, agree, term_of
+from tests.system.cluster import HeartbeatSender, replicas_are_equal, term_of
 from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
 from tests.waiting import until
 
@@ -63,7 +63,7 @@ async def wait_until_stable(nodes, registers, timeout_s=RECOVERY_S):
     await nodes.wait_until_ready(nodes.names, timeout_s)
     assert await registers.find_consistency_errors() == []
     await registers.stop()
-    await until(lambda: agree(nodes), timeout_s)
+    await until(lambda: replicas_are_equal(nodes), timeout_s)
 
 
 def acknowledged_by(registers, node, since):

@@ -21,7 +21,7 @@ from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.registers import DEFINITE_REFUSALS, Registers
-from tests.system.cluster import HeartbeatSender, agree
+from tests.system.cluster import HeartbeatSender, replicas_are_equal
 from tests.waiting import until
 
 ELECTED_S = 3.0
@@ -44,7 +44,7 @@ async def cluster_under_writes(folder):
                 await nodes.wait_until_ready(nodes.names)
                 assert await registers.find_consistency_errors() == []
                 await registers.stop()
-                await until(lambda: agree(nodes), within_s=10.0)
+                await until(lambda: replicas_are_equal(nodes), within_s=10.0)
         finally:
             await nodes.close_connections()
     assert election_conflicts(folder, nodes.names) == []

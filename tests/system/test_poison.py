@@ -16,7 +16,7 @@ from shard_coordinator import Operator
 from shard_coordinator.errors import ShardCoordinatorError
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.system.worker import Task
+from tests.system.worker import WorkerSettings
 from tests.waiting import until
 
 NAMESPACE = "work"
@@ -48,7 +48,7 @@ class Supervisor:
         (self._folder / "poison").write_text(" ".join(keys))
 
     async def start(self, name):
-        task = Task(
+        task = WorkerSettings(
             name=name,
             urls=self._urls,
             namespace=NAMESPACE,

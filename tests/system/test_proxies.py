@@ -16,7 +16,6 @@ import shutil
 import ssl
 import subprocess
 from contextlib import suppress
-from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import urljoin
 
@@ -28,52 +27,17 @@ from coordinator.api.server.throttle import STRIKES_MAX
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
+from tests.claim_window import close_claim_window
 from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
+from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
-from tests.windows import close_window
 
 pytestmark = pytest.mark.long
 
-EXAMPLES = Path(__file__).parents[2] / "configs" / "proxy"
 POLICY = {"lease_ttl_s": 4, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
 # The builtin `id` serves as a callback that does nothing.
 EXECUTOR = {"namespace": "jobs", "name": "e", "on_start": id, "on_stop": id, "leave_timeout_s": 0.2}
-
-
-def make_certificate(folder):
-    """One self-signed certificate serves the proxy and the nodes, and is their CA."""
-    command = (
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test"
-        " -keyout proxy.pem.key -out proxy.pem -addext keyUsage=keyCertSign,digitalSignature"
-        " -addext subjectAltName=IP:127.0.0.1,DNS:n1.example,DNS:n2.example,DNS:n3.example"
-    )
-    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
-    return str(shutil.copy(folder / "proxy.pem", folder / "api-ca.pem"))
-
-
-def proxy_arguments(name, folder, address, settings):
-    """Write the example's configuration for these nodes, and return the proxy's arguments."""
-    (example,) = EXAMPLES.glob(f"{name}.*")
-    text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
-    addresses = {
-        f"{node_settings.node.name}.example:7070": node_settings.api.bind
-        for node_settings in settings
-    }
-    for old, new in (addresses | {"*:443": address}).items():
-        assert old in text
-        text = text.replace(old, new)
-    path = folder / example.name
-    path.write_text(text)
-    if name == "haproxy":
-        return ["-db", "-n", "200", "-f", path]
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    temporary = "".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
-    (folder / "main.conf").write_text(
-        f"daemon off; master_process off; pid {folder}/pid; events {{}}"
-        f" http {{ access_log off; {temporary} include {path}; }}"
-    )
-    return ["-e", "stderr", "-c", folder / "main.conf"]
 
 
 @pytest.fixture(params=["nginx", "haproxy"])
@@ -107,7 +71,7 @@ async def site(request, tmp_path, monkeypatch):
 
     async with running_nodes(*settings) as nodes:
         await until(lambda: all(node.store.state.cluster_id for node in nodes))
-        arguments = proxy_arguments(request.param, tmp_path, address, settings)
+        arguments = configure_proxy(request.param, tmp_path, address, settings)
         with subprocess.Popen([program, *arguments]) as process:  # noqa: ASYNC220 - returns at once
             try:
                 await until(is_ready)
@@ -115,7 +79,7 @@ async def site(request, tmp_path, monkeypatch):
                     await operator.create_namespace(
                         "jobs", policy=POLICY | {"on_lease_loss": "continue"}
                     )
-                await close_window(nodes, "jobs")
+                await close_claim_window(nodes, "jobs")
                 yield SimpleNamespace(url=url, nodes=nodes, browser=browser)
             finally:
                 process.kill()

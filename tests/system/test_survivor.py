@@ -4,8 +4,8 @@
 and the two empty nodes then join it. A tenure is one executor's run of one shard, from start to
 stop, as that executor recorded it.
 
-`nodes.create_namespace_with_retries(name)` creates a namespace of that name, and `agree` tells
-whether all replicas are equal.
+`nodes.create_namespace_with_retries(name)` creates a namespace of that name, and
+`replicas_are_equal` tells whether all replicas are equal.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import shutil
 
 import pytest
 
-from tests.system.cluster import agree
+from tests.system.cluster import replicas_are_equal
 from tests.system.running import running
 from tests.waiting import until
 
@@ -51,7 +51,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         old_cluster_id = (await nodes.cluster_view("n1")).cluster_id
         before = running_shards(fleet)
         assert len(before) == 30
-        await until(lambda: agree(nodes), within_s=10.0)
+        await until(lambda: replicas_are_equal(nodes), within_s=10.0)
         for name in nodes.names:
             await nodes.kill(name)
         shutil.copytree(nodes.journal_dir("n2"), tmp_path / "old-n2")
@@ -80,7 +80,7 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         assert views[0].cluster_id != old_cluster_id
         _, body = await nodes.request("GET", f"{nodes.api_urls['n3']}/v1/namespaces", timeout_s=2)
         assert b'"kept"' in body
-        await until(lambda: agree(nodes), within_s=10.0)
+        await until(lambda: replicas_are_equal(nodes), within_s=10.0)
 
         # The new cluster assigns nothing until the old one's leases could have expired.
         await until(lambda: can_be_looked_up(fleet), 2 * LEASE_S)

@@ -19,11 +19,11 @@ from coordinator.config.settings import ApiSettings, NamespaceSettings, NodeSett
 from coordinator.node import Node
 from shard_coordinator import LeaseState, Operator
 from shard_coordinator.errors import ShardCoordinatorError
+from tests.claim_window import close_claim_window
 from tests.client.callback_log import CallbackLog
 from tests.client.cluster import SHORT_LEASE_POLICY
 from tests.ports import free_port
 from tests.waiting import until
-from tests.windows import close_window
 
 KEYS = [f"k{number}" for number in range(6)]
 
@@ -88,7 +88,7 @@ async def cluster():
 async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, outage_s):
     cluster.lease_s = lease_s
     await cluster.start()
-    await close_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
+    await close_claim_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
 
     def executor(name):
         return recorder.new_executor(cluster.endpoints, "jobs", name)
@@ -130,7 +130,7 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
     seeded = NamespaceSettings(kind="open", policy=msgspec.convert(policy, PolicyFields))
     cluster = RestartableCluster(namespaces={"jobs": seeded})
     await cluster.start()
-    await close_window([cluster.node], "jobs")
+    await close_claim_window([cluster.node], "jobs")
     async with recorder.new_executor(cluster.endpoints, "jobs", "e1") as e1:
         await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(e1.running()) == len(KEYS), within_s=10)

@@ -1,6 +1,6 @@
 """An executor whose shards write continuously to a fencing store.
 
-Run `python -m tests.system.worker JSON` with the fields of `Task`. As in real work, time
+Run `python -m tests.system.worker JSON` with the fields of `WorkerSettings`. As in real work, time
 (`pause_s`) passes between the `may_act` check and the write, so a process paused there resumes with
 a stale write. Events are logged to the file `events_file`, one per line.
 """
@@ -18,7 +18,7 @@ from shard_coordinator.errors import FencedOut
 from tests.fencing_store import FencingStore
 
 
-class Task(msgspec.Struct, frozen=True):
+class WorkerSettings(msgspec.Struct, frozen=True):
     """The settings of a worker process."""
 
     name: str
@@ -35,7 +35,7 @@ class Task(msgspec.Struct, frozen=True):
 class Writers:
     """This process's shards, each with a writer task."""
 
-    def __init__(self, task: Task, store: FencingStore) -> None:
+    def __init__(self, task: WorkerSettings, store: FencingStore) -> None:
         self._task = task
         self._store = store
         self._working: dict[str, asyncio.Task[None]] = {}
@@ -70,7 +70,7 @@ class Writers:
                     self.log(f"fenced {shard.key}")
 
 
-async def run(task: Task) -> None:
+async def run(task: WorkerSettings) -> None:
     with FencingStore(Path(task.store)) as store:
         writers = Writers(task, store)
         async with Executor(
@@ -87,4 +87,4 @@ async def run(task: Task) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=Task)))
+    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=WorkerSettings)))

@@ -3,13 +3,13 @@
 The leader writes an entry in a newer format only once every member can read it, and this raises the
 cluster's `state.format`. Until then, it rejects the request, defers the setting or writes an older
 equivalent. The policy values `budget_scope` and `mass_failure_hold_s = "forever"` need format 2.
-`OLD` makes a node read format 1 only, and `led_by` transfers leadership.
+`OLD_VERSION` makes a node read format 1 only, and `transfer_leadership_to` transfers leadership.
 
 `budget_scope` says which moves the move budget limits: "tuning" exempts urgent moves, and "all"
 does not. `budget_caps_all` is the resulting behaviour. Despite its name, `is_ready` waits for
 readiness.
 
-`Cluster` extends the `Fleet` of the upgrade tests, which runs three real nodes. `start(name,
+`Cluster` extends `MixedVersionCluster`, which runs three real nodes. `start(name,
 FORMATS)` starts one that reads all current formats, and `request(name, ...)` sends it an HTTP
 request. `format_for_all` is the newest format that every member is known to read. The *move
 budget* limits how much the balancer moves in a period.
@@ -25,15 +25,15 @@ from coordinator.store.codec import FORMATS
 from tests.api.admin.crashing_executors import CrashingExecutors
 from tests.api.client import api_client
 from tests.api.nodes import cluster_settings
-from tests.test_upgrade import OLD, Fleet
+from tests.claim_window import close_claim_window
+from tests.mixed_versions import OLD_VERSION, MixedVersionCluster
 from tests.waiting import until
-from tests.windows import close_window
 
 JOBS = "/v1/namespaces/jobs"
 JOBS_SETTINGS_PREFIX = '[namespaces.jobs]\nkind = "open"\npolicy = '
 
 
-class Cluster(Fleet):
+class Cluster(MixedVersionCluster):
     """Three nodes, of which n3 begins on an old version."""
 
     async def start_with_old_n3_stopped(self, policy="{}"):
@@ -43,17 +43,17 @@ class Cluster(Fleet):
             for item in cluster_settings(count=3, extra_toml=JOBS_SETTINGS_PREFIX + policy)
         }
         for name in ("n1", "n2"):
-            await self.start(name, FORMATS)
-        await self.start("n3", OLD)  # a new cluster needs every member once
+            await self.start_node(name, FORMATS)
+        await self.start_node("n3", OLD_VERSION)  # a new cluster needs every member once
         await until(lambda: "jobs" in self.state.namespaces)
         for name in self.nodes:
-            await self.is_ready(name)
-        await self.led_by("n1")
-        await self.stop("n3")
+            await self.wait_until_ready(name)
+        await self.transfer_leadership_to("n1")
+        await self.stop_node("n3")
 
     async def upgrade_n3(self):
         """Start n3 on the current version, and wait until the newest format may be written."""
-        await self.start("n3", FORMATS)
+        await self.start_node("n3", FORMATS)
         await until(lambda: self.nodes["n1"].consensus.format_for_all == FORMATS.newest)
 
     async def patch_policy(self, **policy):
@@ -73,7 +73,7 @@ class Cluster(Fleet):
 async def cluster():
     created = Cluster()
     yield created
-    await asyncio.gather(*(node.stop() for node in created.nodes.values()))
+    await created.stop_all()
 
 
 async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster):
@@ -106,8 +106,8 @@ async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster):
 
 async def test_a_connected_old_member_holds_back_a_new_field(cluster):
     await cluster.start_with_old_n3_stopped()
-    await cluster.start("n3", OLD)
-    await cluster.is_ready("n3")
+    await cluster.start_node("n3", OLD_VERSION)
+    await cluster.wait_until_ready("n3")
     assert (await cluster.patch_policy(balancer={"budget_scope": "all"})).status == 409
     assert cluster.state.format == 1
 
@@ -122,21 +122,21 @@ async def test_a_deferred_setting_is_applied_after_the_upgrade_despite_an_edit_a
 
     # After the upgrade, a new leader applies the deferred value and keeps the operator's edit.
     await cluster.patch_policy(lease_ttl_s=30)
-    await cluster.led_by("n2")
+    await cluster.transfer_leadership_to("n2")
     await cluster.upgrade_n3()
     await until(lambda: cluster.policy.mass_failure_hold_s is None)
     assert cluster.policy.lease_ttl_s == 30
     # The configured value is applied only once: a later edit survives the next election.
     await cluster.patch_policy(mass_failure_hold_s=60)
-    await cluster.led_by("n1")
+    await cluster.transfer_leadership_to("n1")
     assert (await cluster.patch_policy(lease_ttl_s=40)).body["policy"]["mass_failure_hold_s"] == 60
 
 
 async def test_unchanged_settings_do_not_raise_the_format_of_an_existing_namespace(cluster):
     await cluster.start_with_old_n3_stopped("{ balancer = { budget_window_s = 60 } }")
-    await cluster.led_by("n2")
+    await cluster.transfer_leadership_to("n2")
     await cluster.upgrade_n3()
-    await cluster.led_by("n1")
+    await cluster.transfer_leadership_to("n1")
     assert (await cluster.patch_policy(lease_ttl_s=40)).status == 200
     assert cluster.state.format == 1
 
@@ -150,7 +150,7 @@ async def test_an_operators_park_replaces_an_automatic_one(cluster, writable_for
         name, ns_path = "crashing", "/v1/namespaces/crashing"
         policy = {"lease_ttl_s": 30, "initial_hold_s": 0.1}
         await api.request("PUT", ns_path, {"kind": "fixed", "shard_count": 12, "policy": policy})
-        await close_window(list(cluster.nodes.values()), name)
+        await close_claim_window(list(cluster.nodes.values()), name)
         shards = cluster.state.namespaces[name].shards
 
         # Shard "7" crashes every executor that gets it, until the leader parks it.

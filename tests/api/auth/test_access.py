@@ -27,8 +27,8 @@ from coordinator.api.routes import ROUTES
 from coordinator.node import Node
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import TokensFile, write_tokens_file
+from tests.claim_window import close_claim_window
 from tests.waiting import until
-from tests.windows import close_window
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -223,7 +223,7 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
     definition = {"kind": "open", "policy": {"initial_hold_s": 0}}
     async with client.session.put(ns_path, json=definition, headers=operator) as response:
         assert response.status == 201
-    await close_window([node], "open")
+    await close_claim_window([node], "open")
     heartbeat_body = {"incarnation": "a", "sequence": 1, "joining": True}
     async with client.session.post(
         f"{ns_path}/executors/e1/heartbeat", json=heartbeat_body, headers=operator

@@ -6,7 +6,8 @@ Nodes without tokens must still reject requests that a foreign web page makes.
 
 `keys` manages the tokens file: `add` and `revoke` rewrite it, and `bearer(label)` returns a
 token's `Authorization` header. `node.app[APP_CONTEXT].access.tokens` holds the tokens that a
-node has loaded. `close_window` ends a namespace's claim window, so that shards can be assigned.
+node has loaded. `close_claim_window` ends a namespace's claim window, so that shards can be
+assigned.
 """
 
 import asyncio
@@ -25,8 +26,8 @@ from tests.api.client import ApiClient, api_client
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
 from tests.api.tokens_file import TokensFile, write_tokens_file
+from tests.claim_window import close_claim_window
 from tests.waiting import until
-from tests.windows import close_window
 
 JOBS_SETTINGS = '[namespaces.jobs]\nkind = "open"\npolicy = { initial_hold_s = 0.0 }\n'
 NS = "/v1/namespaces/jobs"
@@ -48,7 +49,7 @@ async def secured_nodes(
         nodes = await stack.enter_async_context(running_nodes(*settings))
         callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes))
-        await close_window(nodes, "jobs")
+        await close_claim_window(nodes, "jobs")
         yield nodes, callers
 
 

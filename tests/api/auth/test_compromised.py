@@ -25,8 +25,8 @@ from tests.api.client import ApiClient, api_client
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
 from tests.api.tokens_file import TokensFile, write_tokens_file
+from tests.claim_window import close_claim_window
 from tests.waiting import until
-from tests.windows import close_window
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.long]
 
@@ -93,7 +93,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
         )
         api = await stack.enter_async_context(api_client(node))
         await until(lambda: "mine" in node.store.state.namespaces)
-        await close_window([node], "mine")
+        await close_claim_window([node], "mine")
         created = CompromisedCluster(node, api, keys)
         for name in ("bad", "good"):
             assert (await created.heartbeat(name, joining=True)).status == 200

@@ -121,9 +121,9 @@ def test_concurrent_writers_never_lower_the_epoch(tmp_path):
             thread.start()
         for thread in threads:
             thread.join(30)
-        assert store.faults() == []
-        assert store.accepted()[-1].epoch == 6
-        assert all(write.highest > write.epoch for write in store.refused())
+        assert store.violations() == []
+        assert store.accepted_writes()[-1].epoch == 6
+        assert all(write.highest > write.epoch for write in store.refused_writes())
 
 
 def test_the_test_store_detects_unfenced_writes(tmp_path):
@@ -132,7 +132,7 @@ def test_the_test_store_detects_unfenced_writes(tmp_path):
         for epoch, writer in ((5, "x"), (7, "y"), (6, "x"), (6, "y")):
             store.write(token(epoch), writer)
         # Epoch 6 is written after epoch 7, and then by a second writer.
-        kinds = [fault.split(":")[0] for fault in store.faults()]
+        kinds = [fault.split(":")[0] for fault in store.violations()]
         assert kinds == ["epoch falls", "two writers"]
 
 

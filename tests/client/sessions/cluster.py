@@ -28,12 +28,12 @@ from coordinator.core.model.shard import Fate
 from shard_coordinator import Operator
 from shard_coordinator.errors import IncarnationClosed
 from tests.api.nodes import running_nodes
+from tests.claim_window import close_claim_window
 from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import run_shardctl
 from tests.client.sessions.commands import KEYS, NAMESPACES, POLICY_VALUES, SERVED, ZONES
 from tests.ports import free_ports
 from tests.waiting import until
-from tests.windows import close_window
 
 # No lease ends during a session, so only a command can stop a shard.
 POLICY = {
@@ -119,7 +119,7 @@ class SessionCluster:
             async with Operator(self.endpoints, tls=tls, token_file=token) as operator:
                 for name in NAMESPACES:
                     await operator.create_namespace(name, policy=POLICY)
-                    await close_window(self.nodes, name)
+                    await close_claim_window(self.nodes, name)
                 for name in ZONES:
                     task = asyncio.create_task(self._supervise(name, tls))
                     stack.push_async_callback(asyncio.wait, [task])
@@ -211,7 +211,7 @@ class SessionCluster:
             return False
         served = self.state.namespaces[SERVED]
         if served.info.window is not None and not served.info.is_restoring:
-            await close_window(self.nodes, SERVED)
+            await close_claim_window(self.nodes, SERVED)
             return False
         applied_indexes = {node.consensus.status().applied_index for node in self.nodes}
         # Do not count an evicted executor, or one that waits for its previous incarnation to end.

@@ -14,7 +14,7 @@ from coordinator.node import Node
 TIMEOUT_S = 10.0
 
 
-async def close_window(nodes: Iterable[Node], name: str) -> None:
+async def close_claim_window(nodes: Iterable[Node], name: str) -> None:
     """Close the window now. The leader would do so one lease after creating the namespace."""
     deadline = time.monotonic() + TIMEOUT_S
     while not await _try_to_close(nodes, name):

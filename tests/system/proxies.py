@@ -1,0 +1,42 @@
+"""Adapts the example configurations in configs/proxy, to run nginx or HAProxy on loopback."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+EXAMPLES = Path(__file__).parents[2] / "configs" / "proxy"
+
+
+def make_certificate(folder):
+    """One self-signed certificate serves the proxy and the nodes, and is their CA."""
+    command = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test"
+        " -keyout proxy.pem.key -out proxy.pem -addext keyUsage=keyCertSign,digitalSignature"
+        " -addext subjectAltName=IP:127.0.0.1,DNS:n1.example,DNS:n2.example,DNS:n3.example"
+    )
+    subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+    return str(shutil.copy(folder / "proxy.pem", folder / "api-ca.pem"))
+
+
+def configure_proxy(name, folder, address, settings):
+    """Write the example's configuration for these nodes, and return the proxy's arguments."""
+    (example,) = EXAMPLES.glob(f"{name}.*")
+    text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
+    addresses = {
+        f"{node_settings.node.name}.example:7070": node_settings.api.bind
+        for node_settings in settings
+    }
+    for old, new in (addresses | {"*:443": address}).items():
+        assert old in text
+        text = text.replace(old, new)
+    path = folder / example.name
+    path.write_text(text)
+    if name == "haproxy":
+        return ["-db", "-n", "200", "-f", path]
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    temporary = "".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
+    (folder / "main.conf").write_text(
+        f"daemon off; master_process off; pid {folder}/pid; events {{}}"
+        f" http {{ access_log off; {temporary} include {path}; }}"
+    )
+    return ["-e", "stderr", "-c", folder / "main.conf"]
