@@ -23,17 +23,17 @@ def burn(cpu_s):
         pass
 
 
-def build_app(name, events, gate):
+def build_app(name, events, slow_requests_may_end):
     """Build the application of the worker `name`.
 
     Handlers append what they do to the list `events`. The `slow` route responds once the
-    `asyncio.Event` `gate` is set.
+    `asyncio.Event` `slow_requests_may_end` is set.
     """
 
     @contextlib.asynccontextmanager
     async def lifespan(_app):
         yield {"pool": name}
-        events.append("shutdown")
+        events.append("app shut down")
 
     app = FastAPI(lifespan=lifespan, title=name)
 
@@ -70,11 +70,11 @@ def build_app(name, events, gate):
 
     @app.get("/k/{key}/slow")
     async def slow():
-        events.append("begun")
+        events.append("slow request began")
         try:
-            await gate.wait()
+            await slow_requests_may_end.wait()
         finally:
-            events.append("ended")
+            events.append("slow request ended")
         return name
 
     @app.get("/k/{key}/loop")
@@ -105,6 +105,6 @@ def build_app(name, events, gate):
             while True:
                 await socket.send_bytes(f"{name}:{await socket.receive_text()}".encode())
         except WebSocketDisconnect as closed:
-            events.append(closed.code)
+            events.append(f"WebSocket closed with {closed.code}")
 
     return app

@@ -3,14 +3,6 @@
 Two workers run the same FastAPI or Litestar application. Worker a owns the key "x", so it serves
 requests for it locally, and worker b forwards them to a. The main test compares the two, for each
 way of installing the middleware. Applications record what they do in `events`.
-
-The `fleet` fixture runs a real coordinator node, and the workers under uvicorn in this process:
-- `fleet.serve("a", app)` starts worker a, which joins as the executor "a-0".
-- `fleet.json(worker, path)` sends a GET to a worker, asserts a 200 and returns the JSON body.
-- `fleet.state` is the generator that the middleware runs for each shard. It records "start" in
-  `fleet.events`, yields "state of <key>", and records "stop" after the `yield`, where a real
-  application would save its state. Handlers get the yielded value as
-  `request.state.shard_state`.
 """
 
 # ruff: noqa: FAST003 - the middleware reads the key
@@ -29,6 +21,7 @@ from starlette.background import BackgroundTask
 
 from shard_coordinator import Misdirected
 from shard_coordinator.asgi import ShardMiddleware
+from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
@@ -163,7 +156,7 @@ def litestar_app(events, **options):
     @contextlib.asynccontextmanager
     async def pool(_app):
         yield
-        events.append("shutdown")
+        events.append("app shut down")
 
     @litestar.get("/k/{key:str}")
     async def describe(request: litestar.Request) -> list[str]:
@@ -249,13 +242,22 @@ LITESTAR_CASES = [
 ]
 
 
-async def start_pair(fleet, install, prefix=""):
+def state_generator(events):
+    async def state(shard):
+        events.append("shard started")
+        yield f"state of {shard.key}"
+        events.append("shard stopped")
+
+    return state
+
+
+async def start_pair(workers: WebWorkers, install, prefix=""):
     """Start two workers, of which "a" owns the key "x"."""
     for name in "ab":
-        options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": name}
-        options |= {"key": "/k/{key}", "state": fleet.state}
-        await fleet.serve(name, install(fleet.events, options))
-        await fleet.json(name, f"{prefix}/k/x")
+        options = {"namespace": NAMESPACE, "endpoints": workers.endpoints, "name": name}
+        options |= {"key": "/k/{key}", "state": state_generator(workers.events)}
+        await workers.serve(name, install(workers.events, options))
+        await workers.get_json(f"{prefix}/k/x", via=name)
 
 
 @pytest.mark.parametrize(
@@ -269,16 +271,18 @@ async def start_pair(fleet, install, prefix=""):
         (around_litestar, "", LITESTAR_CASES),
     ],
 )
-async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix, cases):
-    await start_pair(fleet, install, prefix)
+async def test_forwarded_requests_behave_like_local_ones(
+    workers: WebWorkers, install, prefix, cases
+):
+    await start_pair(workers, install, prefix)
     for path, client, status, text, last_event in cases:
         results = []
         for via in "ab":
-            fleet.events.clear()
-            response = await client(fleet.http, fleet.url(via, f"{prefix}/k/x{path}"))
-            await until(lambda event=last_event: event is None or event in fleet.events)
+            workers.events.clear()
+            response = await client(workers.http, workers.url(f"{prefix}/k/x{path}", via=via))
+            await until(lambda event=last_event: event is None or event in workers.events)
             # A broken response reaches the exception handlers of both workers, so ignore repeats.
-            events = set(fleet.events) if path == "/broken" else [*fleet.events]
+            events = set(workers.events) if path == "/broken" else [*workers.events]
             results.append((response, events))
         local, forwarded = results
         assert forwarded == local, path
@@ -286,13 +290,13 @@ async def test_forwarded_requests_behave_like_local_ones(fleet, install, prefix,
         assert local_status == status, path
         assert text in local_body, path
     # Each application has joined exactly once, however the middleware was installed.
-    assert [executor.executor for executor in await fleet.operator.executors(NAMESPACE)] == [
+    assert [executor.executor for executor in await workers.operator.executors(NAMESPACE)] == [
         "a-0",
         "b-0",
     ]
 
 
-async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(fleet):
+async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(workers: WebWorkers):
     def install(events, options):
         app = with_add_middleware(events, options)
         app.exception_handlers[Exception] = lambda request, _: JSONResponse(
@@ -300,19 +304,21 @@ async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(fleet)
         )
         return app
 
-    await start_pair(fleet, install)
-    assert await fleet.json("b", "/k/x/quota") == "state of x"
+    await start_pair(workers, install)
+    assert await workers.get_json("/k/x/quota", via="b") == "state of x"
 
 
-async def test_shards_stop_before_the_shutdown_of_a_litestar_application(fleet):
-    await start_pair(fleet, in_litestar)
-    await fleet.stop("a")
-    # "stop" is where a shard saves its state, and "shutdown" is the end of the application's
-    # lifespan. In this order, a save can still use resources such as a database pool.
-    assert [event for event in fleet.events if event != "start"] == ["stop", "shutdown"]
+async def test_shards_stop_before_the_shutdown_of_a_litestar_application(workers: WebWorkers):
+    await start_pair(workers, in_litestar)
+    await workers.stop("a")
+    # In this order, a shard can still use resources such as a database pool to save its state.
+    assert [event for event in workers.events if event != "shard started"] == [
+        "shard stopped",
+        "app shut down",
+    ]
 
 
-async def test_requests_that_share_a_state_dict_get_their_own_shard(fleet):
+async def test_requests_that_share_a_state_dict_get_their_own_shard(workers: WebWorkers):
     """Hypercorn 0.17 gives one dict to all HTTP/2 requests of a connection."""
     shared, arrived = {"pool": 1}, asyncio.Barrier(2)
 
@@ -328,10 +334,10 @@ async def test_requests_that_share_a_state_dict_get_their_own_shard(fleet):
 
         return lambda scope, receive, send: app(scope | {"state": shared}, receive, send)
 
-    options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "key": "/k/{key}"}
-    options |= {"state": fleet.state, "name": "a"}
-    await fleet.serve("a", install(options), interface="asgi3")
+    options = {"namespace": NAMESPACE, "endpoints": workers.endpoints, "key": "/k/{key}"}
+    options |= {"state": state_generator(workers.events), "name": "a"}
+    await workers.serve("a", install(options), interface="asgi3")
     # The barrier keeps both requests open at once. Each must see the state of its own shard, and
     # the middleware must not write to the shared dict.
-    states = await asyncio.gather(*(fleet.json("a", f"/k/{key}?wait=1") for key in "xy"))
+    states = await asyncio.gather(*(workers.get_json(f"/k/{key}?wait=1", via="a") for key in "xy"))
     assert (states, shared) == (["state of x", "state of y"], {"pool": 1})

@@ -5,7 +5,7 @@ and saves it when the shard stops. At the end, the saved counts must equal the i
 clients were told of. A step names the `Service` method that ends the workers or their incarnations;
 with "busy", streams, WebSockets, polls and background tasks are still open.
 
-The `servers` fixture runs the web servers as processes, and `fleet` supplies only a coordinator
+The `servers` fixture runs the web servers as processes, and `workers` supplies only a coordinator
 node and its `operator` client. The *journal* is the file in which the application records each
 load and save of a counter, and each arrival of a poll.
 """
@@ -256,12 +256,12 @@ class Service:
 
 
 @pytest.fixture
-async def service(fleet, servers):
-    servers.endpoints = fleet.endpoints[0]
+async def service(workers, servers):
+    servers.endpoints = workers.endpoints[0]
     # A new connection for each request, so that both workers get some.
     connector = aiohttp.TCPConnector(force_close=True)
     async with aiohttp.ClientSession(connector=connector, raise_for_status=True) as http:
-        yield Service(servers, fleet.operator, http)
+        yield Service(servers, workers.operator, http)
 
 
 @pytest.mark.parametrize(("server", "steps"), CASES)

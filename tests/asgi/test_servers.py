@@ -49,22 +49,6 @@ def saved_counts(folder):
         return dict(database.execute("SELECT * FROM counts"))
 
 
-@pytest.fixture
-async def operator(servers):
-    """Start a development node for the servers, and yield an operator client for it."""
-    ports = free_ports(4)  # the node needs two adjacent ones
-    await servers.start_dev_node(next(port for port in ports if port + 1 in ports))
-    async with Operator(servers.endpoints, timeout_s=60) as operator:
-        yield operator
-
-
-@pytest.fixture
-async def http():
-    # A new connection for each request, so that every worker of a port gets some.
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
-        yield session
-
-
 class Traffic:
     """Two clients for each key, which never retry. `targets` is a load balancer's rotation."""
 
@@ -185,7 +169,7 @@ async def test_a_fleet_changes_under_traffic_without_a_failed_request(servers, h
     assert "Traceback" not in servers.read_log("a") + servers.read_log("b")
 
 
-@pytest.mark.usefixtures("operator")
+@pytest.mark.usefixtures("dev_node")
 async def test_django_forwards_to_the_owner_and_takes_over_when_it_exits(servers, http):
     save_examples("docs/web.md", servers.folder)
     (servers.folder / "settings.py").write_text(
@@ -208,7 +192,7 @@ async def test_django_forwards_to_the_owner_and_takes_over_when_it_exits(servers
 
 
 async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_exit(
-    servers, operator, http
+    servers, dev_node, http
 ):
     port = free_port()
     settings = "python:shard_coordinator.examples.flask_counters"
@@ -223,7 +207,7 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
             return int(number), owner
 
     async def executors():
-        return {view.executor for view in await operator.executors("counters")}
+        return {view.executor for view in await dev_node.executors("counters")}
 
     async def has_two_workers():
         return len(await executors()) == 2
@@ -234,12 +218,12 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
     names = await executors()
     # Pin a key to each worker, named after it. All requests for the key must run there.
     for name in names:
-        await operator.declare_shards("counters", [name])
-        await operator.pin_shard("counters", name, name, reason="test")
-        await until(functools.partial(has_moved, operator, name))
+        await dev_node.declare_shards("counters", [name])
+        await dev_node.pin_shard("counters", name, name, reason="test")
+        await until(functools.partial(has_moved, dev_node, name))
         results = await asyncio.gather(*(count(name) for _ in range(40)))
         assert sorted(results) == [(number, name) for number in range(1, 41)]
-        await operator.unpin_shard("counters", name)
+        await dev_node.unpin_shard("counters", name)
 
     servers.processes.send_signal("web", signal.SIGTTOU)  # one worker exits
     await until(lambda: "Worker exiting" in servers.read_log("web"), within_s=60)
@@ -252,9 +236,9 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
     assert "Traceback" not in servers.read_log("web")
 
 
-async def has_moved(operator, name):
+async def has_moved(dev_node, name):
     """Whether the shard `name` has arrived on the executor of the same name."""
-    shard = await operator.shard("counters", name)
+    shard = await dev_node.shard("counters", name)
     return shard.executor == name and shard.next is None
 
 
@@ -268,7 +252,7 @@ app.add_middleware(ShardMiddleware, namespace="streams", key="/k/{key}")
 """
 
 
-@pytest.mark.usefixtures("operator")
+@pytest.mark.usefixtures("dev_node")
 async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
     (servers.folder / "streams.py").write_text(STREAMS)
     streams, sockets = {}, {}
@@ -284,7 +268,7 @@ async def test_open_streams_do_not_keep_a_server_from_exiting(servers, http):
         assert "Traceback" not in servers.read_log(name)
 
 
-@pytest.mark.usefixtures("operator")
+@pytest.mark.usefixtures("dev_node")
 async def test_periodic_saves_survive_a_crash(servers, http):
     save_examples("README.md", servers.folder)
     save_examples("docs/web.md", servers.folder)

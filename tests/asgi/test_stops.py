@@ -1,17 +1,19 @@
 """How long requests and signals may delay the stop of a shard under `ShardMiddleware`.
 
 The stop runs the code after the `yield` of the `state` generator, in which an application saves.
-The `fleet` fixture runs uvicorn workers in this process, and `events` records each "start" and
-"stop". `GET /slow` records "begun" and then waits, like a long poll; `POST /digest` is a write.
-`test_matrix.py` tests exits of real server processes.
+The `workers` fixture runs uvicorn workers in this process, and `events` records each "shard
+started" and "shard stopped". `GET /slow` records "slow request began" and then waits, like a long
+poll; `POST /digest` is a write. `test_matrix.py` tests exits of real server processes.
 
 A worker cancels a GET that has no response after `POLL_GRACE_S`, and a response of unknown length
-after `STREAM_GRACE_S`. `pair` is a `fleet` with workers "a" and "b", of which "a" owns the key "x".
+after `STREAM_GRACE_S`. `pair` is a `workers` with workers "a" and "b", of which "a" owns the key
+"x".
 
-`fleet.start("a", ...)` passes its options to the middleware, where `finish_timeout_s` limits how
-long a stop waits for requests. `fleet.get(via, path)` and `fleet.json(via, path)` send a GET to the
-worker `via`, by default for `/k/x`, which creates the shard "x". `fleet.move("b")` hands "x" to
-worker "b". `/stream` never ends, and its client gets `ClientPayloadError` if it is cut off.
+`workers.start("a", ...)` passes its options to the middleware, where `finish_timeout_s` limits how
+long a stop waits for requests. `workers.get(path, via=via)` and `workers.get_json(path, via=via)`
+send a GET to the worker `via`, by default for `/k/x`, which creates the shard "x".
+`workers.begin_handoff("x", to="b")` hands "x" to worker "b". `/stream` never ends, and its client
+gets `ClientPayloadError` if it is cut off.
 """
 
 import asyncio
@@ -28,47 +30,53 @@ from fastapi import FastAPI
 from shard_coordinator.asgi import ShardMiddleware, exchange, worker
 from shard_coordinator.asgi.listeners import find_listeners
 from shard_coordinator.asgi.signals import ExitSignals
-from tests.asgi.service import build_app
+from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 
 @pytest.mark.long
-async def test_a_move_ends_long_polls_and_waits_for_writes(fleet, monkeypatch):
+async def test_a_move_ends_long_polls_and_waits_for_writes(workers: WebWorkers, monkeypatch):
     monkeypatch.setattr(exchange, "POLL_GRACE_S", 0.1)
-    await fleet.start("a", finish_timeout_s=None)
-    await fleet.json("a")
-    await fleet.start("b")
+    await workers.start("a", finish_timeout_s=None)
+    await workers.get_json("/k/x", via="a")
+    await workers.start("b")
 
     async def slow_body():
         yield b"begin"
         await may_end.wait()
 
     may_end = asyncio.Event()
-    polls = asyncio.gather(*(fleet.get(via, "/k/x/slow") for via in "ab"))
-    write = asyncio.ensure_future(fleet.http.post(fleet.url("b", "/k/x/digest"), data=slow_body()))
-    await until(lambda: fleet.events.count("begun") == 2 and "digest" in fleet.events)
-    await fleet.move("b")
+    polls = asyncio.gather(*(workers.get("/k/x/slow", via=via) for via in "ab"))
+    write = asyncio.ensure_future(
+        workers.http.post(workers.url("/k/x/digest", via="b"), data=slow_body())
+    )
+    await until(
+        lambda: workers.events.count("slow request began") == 2 and "digest" in workers.events
+    )
+    await workers.begin_handoff("x", to="b")
     # The GETs are cancelled after the grace period, but the unfinished POST delays the stop.
     assert [poll.status for poll in await polls] == [504, 504]
-    assert "stop" not in fleet.events
+    assert "shard stopped" not in workers.events
     may_end.set()
     async with await write as response:
         assert response.status == 200
-    assert (await fleet.json("a"))["worker"] == "b"
+    assert await workers.who_serves("/k/x", via="a") == "b"
 
 
 @pytest.mark.long
-async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, monkeypatch):
+async def test_endless_responses_of_many_shards_share_one_wait_at_exit(
+    workers: WebWorkers, monkeypatch
+):
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 2.0)
     # 60 shards stop two at a time. If each waited 2 s for its stream, the exit would run out of
     # time before all had stopped.
-    await fleet.start("a", max_concurrent_callbacks=2)  # one wait per stop would take 60 s
-    urls = [fleet.url("a", f"/k/{key}/stream?kind=application/x-ndjson") for key in range(60)]
-    streams = await asyncio.gather(*map(fleet.http.get, urls))
-    await fleet.stop("a")  # no signal: the server only closes its socket, as when it recycles
-    assert fleet.events.count("stop") == 60
-    assert fleet.events[-1] == "shutdown"  # the application's own lifespan ends last
+    await workers.start("a", max_concurrent_callbacks=2)  # one wait per stop would take 60 s
+    urls = [workers.url(f"/k/{key}/stream?kind=application/x-ndjson", via="a") for key in range(60)]
+    streams = await asyncio.gather(*map(workers.http.get, urls))
+    await workers.stop("a")  # no signal: the server only closes its socket, as when it recycles
+    assert workers.events.count("shard stopped") == 60
+    assert workers.events[-1] == "app shut down"  # the application's own lifespan ends last
     for stream in streams:
         with pytest.raises(aiohttp.ClientPayloadError):
             await stream.read()
@@ -76,75 +84,80 @@ async def test_endless_responses_of_many_shards_share_one_wait_at_exit(fleet, mo
 
 @pytest.mark.long
 async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fails_fast(
-    fleet, monkeypatch
+    workers: WebWorkers, monkeypatch
 ):
     # For this long after an exit signal, the worker keeps its shards and serves requests.
     monkeypatch.setattr(worker, "_LAST_REQUESTS_S", 3.0)
-    await fleet.start("a", timeout_s=600)
-    await fleet.json("a")
-    fleet.worker("a")._leave()  # as a signal does, before the server closes its socket
+    await workers.start("a", timeout_s=600)
+    await workers.get_json("/k/x", via="a")
+    workers["a"]._leave()  # as a signal does, before the server closes its socket
     await asyncio.sleep(0.3)
     # The readiness probe fails at once, while the shard still serves.
-    assert (await fleet.get("a", "/readyz")).status == 503
-    assert (await fleet.json("a"))["worker"] == "a"
-    await until(lambda: "stop" in fleet.events)
-    assert (await fleet.get("a")).status == 503
+    assert (await workers.get("/readyz", via="a")).status == 503
+    assert await workers.who_serves("/k/x", via="a") == "a"
+    await until(lambda: "shard stopped" in workers.events)
+    assert (await workers.get("/k/x", via="a")).status == 503
 
 
 @pytest.mark.long
-async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(pair, monkeypatch):
+async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(
+    workers: WebWorkers, monkeypatch
+):
+    await workers.start("a", owning="x")
+    await workers.start("b")
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
     # How long this worker lets a GET go without a response before it cancels it.
-    pair.worker("b").shards.limits.poll_s = 0.1
-    poll = asyncio.create_task(pair.get("b", "/k/x/slow"))
-    stream = await pair.http.get(pair.url("b", "/k/x/stream?kind=application/x-ndjson"))
-    await until(lambda: "begun" in pair.events)
-    await pair.stop("b")
+    workers["b"].shards.limits.poll_s = 0.1
+    poll = asyncio.create_task(workers.get("/k/x/slow", via="b"))
+    stream = await workers.http.get(workers.url("/k/x/stream?kind=application/x-ndjson", via="b"))
+    await until(lambda: "slow request began" in workers.events)
+    await workers.stop("b")
     assert (await poll).status == 504
     with pytest.raises(aiohttp.ClientPayloadError):
         await stream.read()
-    assert "stop" not in pair.events  # the shard is on "a", which keeps running
+    assert "shard stopped" not in workers.events  # the shard is on "a", which keeps running
 
 
 @pytest.mark.long
-async def test_a_shard_stops_after_the_timeout_even_inside_an_in_use_block(fleet, caplog):
-    await fleet.start("a", finish_timeout_s=0.1)
-    await fleet.json("a")
-    with fleet.worker("a").executor.owned("x").in_use():
-        await fleet.operator.drain_shard(NAMESPACE, "x", reason="test")
-        await until(lambda: "stop" in fleet.events)
+async def test_a_shard_stops_after_the_timeout_even_inside_an_in_use_block(
+    workers: WebWorkers, caplog
+):
+    await workers.start("a", finish_timeout_s=0.1)
+    await workers.get_json("/k/x", via="a")
+    with workers["a"].executor.owned("x").in_use():
+        await workers.operator.drain_shard(NAMESPACE, "x", reason="test")
+        await until(lambda: "shard stopped" in workers.events)
     assert "shard_stops_while_in_use shard='x'" in caplog.text
 
 
 @pytest.mark.long
-async def test_a_synchronous_state_generator_starts_and_stops_in_one_thread(fleet):
+async def test_a_synchronous_state_generator_starts_and_stops_in_one_thread(workers: WebWorkers):
     """SQLite raises if a connection is used outside the thread that opened it."""
 
     def state(shard):
         with contextlib.closing(sqlite3.connect(":memory:")) as database:
             yield shard.key
-            fleet.events.extend(database.execute("SELECT 'saved'").fetchone())
+            workers.events.extend(database.execute("SELECT 'saved'").fetchone())
 
-    await fleet.start("a", state=state)
-    await asyncio.gather(*(fleet.json("a", f"/k/{key}") for key in range(40)))
-    await fleet.stop("a")
-    assert fleet.events.count("saved") == 40
+    await workers.start("a", state=state)
+    await asyncio.gather(*(workers.get_json(f"/k/{key}", via="a") for key in range(40)))
+    await workers.stop("a")
+    assert workers.events.count("saved") == 40
 
 
 @pytest.mark.long
-async def test_a_mounted_application_with_state_is_refused(fleet, caplog):
+async def test_a_mounted_application_with_state_is_refused(workers: WebWorkers, caplog):
     """A mounted application gets no lifespan events, so its state would not be saved at exit."""
-    parent, app = FastAPI(), build_app("a", fleet.events, fleet.gate)
-    options = {"namespace": NAMESPACE, "endpoints": fleet.endpoints, "name": "a"}
-    app.add_middleware(ShardMiddleware, key="/k/{key}", state=fleet.state, **options)
+    parent, app = FastAPI(), workers.build_app("a")
+    options = {"namespace": NAMESPACE, "endpoints": workers.endpoints, "name": "a"}
+    app.add_middleware(
+        ShardMiddleware, key="/k/{key}", state=workers.record_start_and_stop, **options
+    )
     parent.mount("/api", app)
-    await fleet.serve("a", parent)
-    assert (await fleet.get("a", "/api/k/x")).status == 500
+    await workers.serve("a", parent)
+    assert (await workers.get("/api/k/x", via="a")).status == 500
     assert "add ShardMiddleware to the outermost application" in caplog.text
-    assert await fleet.operator.executors(NAMESPACE) == []
-    server, task = fleet.servers.pop("a")
-    server.should_exit = True
-    await task
+    assert await workers.operator.executors(NAMESPACE) == []
 
 
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])

@@ -6,7 +6,7 @@ machine) reports the exit. Release 0.2.0 knows no such reports. `release` is the
 0.2.0, and `old` is the URL of key "x" at a worker of that release.
 
 `servers` starts real uvicorn processes, whose application answers `/k/KEY` with the PID of the
-key's owner. `fleet` runs a node and in-process workers of the current code. `owner_of(http, url)`
+key's owner. `workers` runs a node and in-process workers of the current code. `owner_of(http, url)`
 returns the base name of the worker that served the URL.
 """
 
@@ -17,19 +17,24 @@ import pytest
 
 from shard_coordinator import Operator
 from tests.asgi import conftest as asgi
-from tests.asgi import test_crashes as crashes
+from tests.asgi.crashes import (
+    PID_APP,
+    create_namespace_with_long_lease,
+    get_serving_pid,
+    needs_linux,
+)
+from tests.asgi.workers import WebWorkers
 from tests.compat import test_web_workers as web
 from tests.ports import free_port
 from tests.rig.nodes import Nodes
 from tests.rig.releases import python_args_for_release
 
-# The marks of the crash tests, with `slow` in place of the first, `long`.
-pytestmark = [pytest.mark.slow, *crashes.pytestmark[1:]]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), needs_linux]
 
 # Fixtures of other modules.
-fleet, servers, own_worker_numbers = asgi.fleet, asgi.servers, asgi.own_worker_numbers
+workers, servers, own_worker_numbers = asgi.workers, asgi.servers, asgi.own_worker_numbers
 version, release, processes, old = web.version, web.release, web.processes, web.old
-http = crashes.http
+http = asgi.http
 
 
 async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_report(
@@ -42,29 +47,30 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
     servers.endpoints = nodes.urls[0]
     async with Operator(nodes.urls, timeout_s=60) as operator:
         # The namespace "crashes" has a 300 s lease, so no failover here is due to an expiry.
-        await crashes.create_app_and_namespace(servers, operator)
-        await servers.start_uvicorn("a", free_port(), "app:app")
-        owner_pid, _ = await crashes.get_pid_and_session(http, f"{servers.urls['a']}/k/x")
-        await servers.start_uvicorn("b", free_port(), "app:app")
+        await create_namespace_with_long_lease(operator)
+        await servers.start_uvicorn("a", free_port(), PID_APP)
+        owner_pid = await get_serving_pid(http, f"{servers.urls['a']}/k/x")
+        await servers.start_uvicorn("b", free_port(), PID_APP)
         os.kill(owner_pid, signal.SIGKILL)
         # The node refuses the report of sibling "b", so the dead executor stays registered.
         await servers.wait_for_log("b", "exit_not_reported")
         assert len(await operator.executors("crashes")) == 2
         # "c" takes over the name of the dead worker, and with it the key.
-        await servers.start_uvicorn("c", free_port(), "app:app")
-        owner_pid, _ = await crashes.get_pid_and_session(http, f"{servers.urls['b']}/k/x")
+        await servers.start_uvicorn("c", free_port(), PID_APP)
+        owner_pid = await get_serving_pid(http, f"{servers.urls['b']}/k/x")
         assert owner_pid == servers.processes.running["c"].pid
 
 
-async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_sibling(fleet, old):
-    # Start a current worker under the same base name as the released one. The fleet lists it under
-    # that name, so also list it as "new".
-    await fleet.start("new", name="old")
-    worker = fleet.workers["new"] = fleet.workers["old"]
+async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_sibling(
+    workers: WebWorkers, old
+):
+    # Start a current worker under the same base name as the released one.
+    await workers.start("new", name="old")
+    worker = workers["old"]
     # Both workers have the base name "old". The older one holds number 0, and is not taken for
     # dead.
     assert worker.name == "old-1"
     assert worker.executor._components.lock.exited_siblings() == {}
     # The released worker still serves "x", whichever worker receives the request.
-    assert await web.owner_of(fleet.http, fleet.url("new", "/k/x")) == "old"
-    assert await web.owner_of(fleet.http, old) == "old"
+    assert await web.owner_of(workers.http, workers.url("/k/x", via="new")) == "old"
+    assert await web.owner_of(workers.http, old) == "old"

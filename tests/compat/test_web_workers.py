@@ -1,12 +1,10 @@
 """Web workers of 0.2.0 and of this version forward requests to each other during a deploy.
 
 A web worker is a server process with the ASGI middleware. Worker "old" is a subprocess that runs
-release 0.2.0, and at first owns the key "x". `fleet` provides a node and starts worker "new" from
+release 0.2.0, and at first owns the key "x". `workers` provides a node and starts worker "new" from
 the current code.
 
 Both workers run `tests/asgi/service.py`, whose responses name the worker that served them.
-`fleet.url(worker, path)` is a URL at that worker, `fleet.json` requests it, and
-`fleet.move(worker)` hands "x" off to that worker.
 """
 
 import contextlib
@@ -19,7 +17,8 @@ import aiohttp
 import pytest
 
 from tests.asgi import conftest as asgi
-from tests.asgi import test_sticky as sticky
+from tests.asgi.sticky_sessions import begin_session, start_sticky_worker
+from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.compat import test_rolling_upgrade as upgrade
 from tests.ports import free_port
@@ -29,7 +28,7 @@ from tests.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 # Fixtures of other modules.
-fleet, own_worker_numbers = asgi.fleet, asgi.own_worker_numbers
+workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 release, processes = upgrade.release, upgrade.processes
 
 
@@ -47,31 +46,30 @@ async def owner_of(http, url):
 
 
 @pytest.fixture
-async def old(fleet, processes, release):
+async def old(workers: WebWorkers, processes, release):
     """The URL of the key "x" at a worker of the release, which owns that key."""
     shutil.copy(Path(__file__).with_name("released_worker.py"), release)
-    port, http = free_port(), fleet.http
+    port, http = free_port(), workers.http
     program = [sys.executable, *python_args_for_release(release, "released_worker")]
-    await processes.start("old", [*program, str(port), NAMESPACE, *fleet.endpoints])
+    await processes.start("old", [*program, str(port), NAMESPACE, *workers.endpoints])
     old = f"http://127.0.0.1:{port}/k/x"
     assert await until(lambda: owner_of(http, old), 60) == "old"
     return old
 
 
-async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(fleet, old):
+async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(workers: WebWorkers, old):
     """Sticky routing keeps each session on one worker. Release 0.2.0 does not support it."""
     # Only "new" has sticky routing, so it must serve every session, known or not.
-    await sticky.start_worker(fleet, "new")
-    # `begin_session` returns the name of the session's worker first.
-    assert {(await sticky.begin_session(fleet, "new"))[0] for _ in range(5)} == {"new"}
+    await start_sticky_worker(workers, "new")
+    assert {(await begin_session(workers, via="new")).worker for _ in range(5)} == {"new"}
     for value in "abcdefgh":  # unknown ids, for some of which the old worker is tried first
-        assert await fleet.json("new", "/plain", headers={"x-session": value}) == "new"
-    assert await owner_of(fleet.http, old) == "old"
+        assert await workers.get_json("/plain", via="new", headers={"x-session": value}) == "new"
+    assert await owner_of(workers.http, old) == "old"
 
 
-async def test_each_version_forwards_to_the_other(fleet, processes, old):
-    await fleet.start("new")
-    new, http = fleet.url("new", "/k/x"), fleet.http
+async def test_each_version_forwards_to_the_other(workers: WebWorkers, processes, old):
+    await workers.start("new")
+    new, http = workers.url("/k/x", via="new"), workers.http
 
     # Send each request to the worker that does not own the key, then move the key there.
     for url, owner, successor in ((new, "old", "new"), (old, "new", "old")):
@@ -85,7 +83,7 @@ async def test_each_version_forwards_to_the_other(fleet, processes, old):
             assert await stream.content.readline() == f"data: {owner}\n".encode()
             await socket.send_str("é")
             assert await socket.receive_bytes() == f"{owner}:é".encode()
-            await fleet.move(successor)
+            await workers.begin_handoff("x", to=successor)
             # The move closes the WebSocket with 1012 (service restart) and ends the stream.
             assert (await socket.receive()).data == 1012
             assert await stream.read() == b"\n"

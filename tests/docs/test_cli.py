@@ -13,7 +13,7 @@ import click
 from shard_coordinator.cli.commands.root import shardctl
 from tests.client.cli_run import commands_by_name
 from tests.docs.pages import ROOT
-from tests.docs.test_commands import SUBCOMMANDS, node_parser
+from tests.docs.parsers import NODE_PARSER, SUBCOMMAND_PARSERS
 
 PAGE = ROOT / "docs" / "cli.md"
 INTRODUCTION = """# Command-line reference
@@ -86,7 +86,7 @@ def argparse_rows(parser, description=None):
 
 
 def test_cli_reference_is_current():
-    rows = [row for parser in (node_parser(), *SUBCOMMANDS) for row in argparse_rows(parser)]
+    rows = [row for parser in (NODE_PARSER, *SUBCOMMAND_PARSERS) for row in argparse_rows(parser)]
     blocks = [INTRODUCTION, *render_shardctl(), "## shard-coordinator", table("Command", rows)]
     expected = "\n\n".join(blocks) + "\n"
     if os.environ.get("REWRITE"):

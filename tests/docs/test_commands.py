@@ -10,12 +10,9 @@ import re
 import click
 import pytest
 
-from coordinator.__main__ import _parser as node_parser
-from coordinator.command import cert, dev, init
-from coordinator.command.token import _parser as token_parser
-from coordinator.demo import command as demo
 from shard_coordinator.cli.commands.root import shardctl
 from tests.docs.pages import PAGES, SOURCES, find_files, markdown_nodes, relative
+from tests.docs.parsers import NODE_PARSER, SUBCOMMAND_PARSERS
 
 # "shard-coordinator" also names a user, a service and an image, so it counts as a command only
 # at the start of a line or quotation, or after "bin/" or "$ ".
@@ -49,9 +46,8 @@ def to_click(parser):
     return group
 
 
-PROGRAMS = {"shardctl": shardctl, "shard-coordinator": to_click(node_parser())}
-SUBCOMMANDS = [parser._parser() for parser in (cert, dev, demo, init)] + [token_parser()]
-for subcommand in SUBCOMMANDS:
+PROGRAMS = {"shardctl": shardctl, "shard-coordinator": to_click(NODE_PARSER)}
+for subcommand in SUBCOMMAND_PARSERS:
     PROGRAMS["shard-coordinator"].add_command(to_click(subcommand), subcommand.prog.split()[1])
 
 
