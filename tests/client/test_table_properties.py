@@ -5,10 +5,10 @@ responses again, and reads from a lagging node, while the server restarts or is 
 cluster. After a normal poll the table must equal the server's, and within one cluster it must never
 go back.
 
-`initial_state()` is a cluster with one namespace (`namespace_of`), three executors and three
-shards, and `walk` yields random commands for it. A node answers a poll with a *delta* if its change
-history (`ring`) reaches back to the router's cursor, and otherwise with a *snapshot*, the whole
-table. `RoutingCache` builds these responses for the HTTP API.
+`history_start_state()` is a cluster with one namespace (`namespace_of`), three executors and three
+shards, and `random_commands` yields random commands for it. A node answers a poll with a *delta* if
+its change history (`ring`) reaches back to the router's cursor, and otherwise with a *snapshot*,
+the whole table. `RoutingCache` builds these responses for the HTTP API.
 """
 
 import random
@@ -22,7 +22,7 @@ from coordinator.store.codec import encode_snapshot
 from shard_coordinator.protocol import RoutingAnswer
 from shard_coordinator.table import RoutingTable
 from tests.core.builders import namespace_of
-from tests.core.test_properties import initial_state, walk
+from tests.core.random_histories import history_start_state, random_commands
 from tests.store.encoding import decode_snapshot
 
 SEEDS = 25
@@ -51,14 +51,14 @@ class Server:
     def replace_cluster(self) -> None:
         """Replace the cluster with an empty one, whose revisions start again."""
         self._clusters += 1
-        self._set_state(initial_state())
+        self._set_state(history_start_state())
         self.behind, self.responses = self._copy(), []
-        self._history = walk(self._seed * 1000 + self._clusters, self.state, STEPS)
+        self._history = random_commands(self._seed * 1000 + self._clusters, self.state, STEPS)
 
     def restart(self) -> None:
         """Restore from a snapshot, which discards the change history."""
         self._set_state(self._copy())
-        self._history = walk(self._seed, self.state, STEPS)
+        self._history = random_commands(self._seed, self.state, STEPS)
 
     def change(self) -> None:
         """Apply a random command, which may be rejected."""

@@ -12,7 +12,39 @@ from typing import Any, get_args
 
 from hypothesis import strategies as st
 
-from coordinator.core import commands as c
+from coordinator.core.commands import (
+    AbortHandoffs,
+    Acknowledge,
+    AssignShards,
+    BeginRestore,
+    CloseIncarnation,
+    ClusterCommand,
+    Command,
+    CreateNamespace,
+    DeclareShards,
+    EndCordon,
+    EndDrain,
+    EndReservation,
+    EndShards,
+    Entry,
+    FailedStop,
+    FinishOverdue,
+    ImportedShard,
+    ImportShards,
+    InheritShards,
+    JoinExecutor,
+    MarkOverdue,
+    MarkSilent,
+    MoveShard,
+    NamespaceCommand,
+    Once,
+    ProceedMassFailure,
+    RestoreRecords,
+    StartHandoffs,
+    Stray,
+    UndoAction,
+    UnparkShard,
+)
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.events import StopFailure
@@ -31,7 +63,7 @@ from coordinator.core.model.types import (
     TargetKind,
 )
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import NS
+from tests.core.command_builders import NS
 
 EXECUTORS = ("a", "b", "c")
 NOW, OLD = "now", "old"
@@ -64,8 +96,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "records_failures": (False, True),
     "stops": (
         (),
-        (c.FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
-        tuple(c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in NEW_INCARNATIONS),
+        (FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
+        tuple(FailedStop(key, 7, StopFailure.UNFINISHED) for key in NEW_INCARNATIONS),
     ),
     "is_idle": (False, True),
     "is_crash": (False, True, True),
@@ -75,7 +107,7 @@ _POOLS: dict[str, Sequence[Any]] = {
     "strikes": (0, 1, 2),
     "strays": (
         (),
-        *((c.Stray(key=k, executor="a", epoch=7, other=o),) for k in KEYS for o in (None, "b")),
+        *((Stray(key=k, executor="a", epoch=7, other=o),) for k in KEYS for o in (None, "b")),
     ),
     "id": ("", "d1"),
     "reason": ("", "why"),
@@ -137,22 +169,22 @@ _POOLS: dict[str, Sequence[Any]] = {
 _EPOCHS = (PRESENT,) * 6 + (BEFORE, 7, 2**53)
 
 
-def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
+def _field(kind: type[Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
     """Draw a value for the field `name` of the command class `kind`."""
     match name:
-        case "incarnation" if kind is c.JoinExecutor:
+        case "incarnation" if kind is JoinExecutor:
             return pick((pick(NEW_INCARNATIONS), pick(NEW_INCARNATIONS), pick(INCARNATIONS)))
         case "cause":
-            return pick(tuple(CloseCause if kind is c.CloseIncarnation else Cause))
+            return pick(tuple(CloseCause if kind is CloseIncarnation else Cause))
         case "kind":
             return pick(
-                tuple(NamespaceKind if kind in (c.CreateNamespace, c.BeginRestore) else TargetKind)
+                tuple(NamespaceKind if kind in (CreateNamespace, BeginRestore) else TargetKind)
             )
-        case "target" if kind is c.MoveShard:
+        case "target" if kind is MoveShard:
             return pick(EXECUTORS)
-        case "shards" if kind in (c.ImportShards, c.RestoreRecords):
+        case "shards" if kind in (ImportShards, RestoreRecords):
             return tuple(
-                c.ImportedShard(
+                ImportedShard(
                     key=pick(KEYS),
                     executor=pick((None, *EXECUTORS)),
                     pin=pick((None, None, "", "a")),
@@ -184,89 +216,89 @@ def _field(kind: type[c.Command], name: str, pick: Pick) -> Any:  # noqa: PLR091
 
 # Favor the commands that assign and move shards.
 _FREQUENT_KINDS = (
-    c.JoinExecutor,
-    c.AssignShards,
-    c.StartHandoffs,
-    c.Acknowledge,
-    c.Acknowledge,
-    c.InheritShards,
-    c.InheritShards,
-    c.AssignShards,
-    c.StartHandoffs,
-    c.MarkOverdue,
-    c.FinishOverdue,
-    c.EndDrain,
-    c.EndCordon,
-    c.DeclareShards,
-    c.UnparkShard,
-    c.UndoAction,
+    JoinExecutor,
+    AssignShards,
+    StartHandoffs,
+    Acknowledge,
+    Acknowledge,
+    InheritShards,
+    InheritShards,
+    AssignShards,
+    StartHandoffs,
+    MarkOverdue,
+    FinishOverdue,
+    EndDrain,
+    EndCordon,
+    DeclareShards,
+    UnparkShard,
+    UndoAction,
 )
-NAMESPACE_KINDS: tuple[type[c.Command], ...] = get_args(c.NamespaceCommand)
-CLUSTER_KINDS: tuple[type[c.Command], ...] = get_args(c.ClusterCommand)
+NAMESPACE_KINDS: tuple[type[Command], ...] = get_args(NamespaceCommand)
+CLUSTER_KINDS: tuple[type[Command], ...] = get_args(ClusterCommand)
 _WEIGHTED_KINDS = NAMESPACE_KINDS + 6 * _FREQUENT_KINDS
 
 
-def any_command(pick: Pick, kinds: Sequence[type[c.Command]] = _WEIGHTED_KINDS) -> c.Command:
+def any_command(pick: Pick, kinds: Sequence[type[Command]] = _WEIGHTED_KINDS) -> Command:
     """Any command to a namespace."""
-    kind: type[c.Command] = pick(kinds)
+    kind: type[Command] = pick(kinds)
     return kind(**{name: _field(kind, name, pick) for name in kind.__dataclass_fields__})
 
 
-def any_entry(pick: Pick) -> c.Entry:
+def any_entry(pick: Pick) -> Entry:
     """Anything that the log may carry."""
     command = any_command(
         pick, pick((_WEIGHTED_KINDS, _WEIGHTED_KINDS, _WEIGHTED_KINDS, CLUSTER_KINDS))
     )
     if pick((False, False, False, True)):
         # `Once` wraps a command with an idempotency key and a digest of its request.
-        return c.Once(key=pick(("k1", "k2")), digest=pick(("d1", "d1", "d2")), command=command)
+        return Once(key=pick(("k1", "k2")), digest=pick(("d1", "d1", "d2")), command=command)
     return command
 
 
 @st.composite
-def commands(draw: st.DrawFn) -> c.Command:
+def commands(draw: st.DrawFn) -> Command:
     """Any command to a namespace, as Hypothesis draws it."""
     return any_command(lambda pool: draw(st.sampled_from(pool)))
 
 
 @st.composite
-def entries(draw: st.DrawFn) -> c.Entry:
+def entries(draw: st.DrawFn) -> Entry:
     """Anything that the log may carry, as Hypothesis draws it."""
     return any_entry(lambda pool: draw(st.sampled_from(pool)))
 
 
-def resolve_placeholders(entry: c.Entry, state: ClusterState) -> c.Entry:
+def resolve_placeholders(entry: Entry, state: ClusterState) -> Entry:
     """Replace the entry's placeholders with the state's epochs, incarnations and action ids."""
-    if isinstance(entry, c.Once):
+    if isinstance(entry, Once):
         command = resolve_placeholders(entry.command, state)
-        assert not isinstance(command, c.Once)
+        assert not isinstance(command, Once)
         return replace(entry, command=command)
     entry = _resolve_incarnations(entry, state)
     match entry:
-        case c.StartHandoffs():
+        case StartHandoffs():
             return replace(
                 entry,
                 moves=tuple(
                     replace(m, epoch=_resolve_epoch(state, m.key, m.epoch)) for m in entry.moves
                 ),
             )
-        case c.AbortHandoffs() | c.MarkOverdue() | c.FinishOverdue() | c.EndShards():
+        case AbortHandoffs() | MarkOverdue() | FinishOverdue() | EndShards():
             return replace(entry, claims=_resolve_claims(state, entry.claims))
-        case c.ProceedMassFailure():
+        case ProceedMassFailure():
             return replace(
                 entry,
                 given_up=tuple(
                     _resolve_incarnation(state, incarnation) for incarnation in entry.given_up
                 ),
             )
-        case c.MarkSilent():
+        case MarkSilent():
             incarnations = tuple(
                 _resolve_incarnation(state, incarnation) for incarnation in entry.incarnations
             )
             return replace(entry, incarnations=incarnations)
-        case c.UndoAction(event=event) if event == NEWEST_ACTION:
+        case UndoAction(event=event) if event == NEWEST_ACTION:
             return replace(entry, event=_newest_action(state))
-        case c.Acknowledge():
+        case Acknowledge():
             return replace(
                 entry,
                 released=_resolve_claims(state, entry.released),
@@ -277,14 +309,14 @@ def resolve_placeholders(entry: c.Entry, state: ClusterState) -> c.Entry:
             return entry
 
 
-def _resolve_incarnations(command: c.Command, state: ClusterState) -> c.Command:
+def _resolve_incarnations(command: Command, state: ClusterState) -> Command:
     namespace = state.namespaces.get(NS)
     record = None
     if namespace is not None:
         record = namespace.executors.get(getattr(command, "executor", ""))
     # Arbitrary incarnations stand in if the executor is not registered.
     names = {NOW: "1", OLD: "2"}
-    if namespace is not None and isinstance(command, c.EndReservation):
+    if namespace is not None and isinstance(command, EndReservation):
         reservation = namespace.reservations.get(command.executor)
         names[NOW] = "1" if reservation is None else reservation.incarnation
     elif record is not None:

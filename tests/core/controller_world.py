@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Self, TypeVar
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.controller.membership import close_command, join_command
@@ -33,8 +33,10 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import EPOCH_BASE, NS, bootstrapped, close_window, create, declare, inherit
-from tests.core.invariants import check_invariants
+from tests.core import command_builders as cmd
+from tests.core.builders import EPOCH_BASE, close_claim_window, state_without_namespaces
+from tests.core.command_builders import NS
+from tests.core.invariants import invariant_violations
 
 _Sent = TypeVar("_Sent")
 
@@ -203,13 +205,13 @@ class World:
         load_of: Callable[[str], float | None] = lambda _key: 1.0,
         is_recovering: bool = False,
     ) -> None:
-        self.state: ClusterState = bootstrapped()
+        self.state: ClusterState = state_without_namespaces()
         count = shards if kind is NamespaceKind.FIXED else 0
-        self.state.apply(create(kind, count, policy=policy or Policy()))
+        self.state.apply(cmd.create_namespace(kind, shard_count=count, policy=policy or Policy()))
         if not is_recovering:
-            close_window(self.state)
+            close_claim_window(self.state)
         if kind is NamespaceKind.OPEN:
-            self.state.apply(declare(*map(str, range(shards))))
+            self.state.apply(cmd.declare_shards(*map(str, range(shards))))
         self.now = 100.0
         self.load_of = load_of
         self.shard_memory: dict[str, int] = {}
@@ -220,13 +222,13 @@ class World:
         """When the controller asked to be stepped next."""
         self.loss_rng: random.Random | None = None
         """If set, randomly loses commands and their outcomes."""
-        self.acks: list[c.Acknowledge] = []
+        self.acks: list[commands.Acknowledge] = []
         """Every acknowledgement sent, for replaying later."""
         self.steps = 0
         """How often the controller has been stepped."""
         self.max_steps_per_tick = 0
         """Most steps within one tick."""
-        self.command_log: list[tuple[float, c.Command, c.Outcome]] = []
+        self.command_log: list[tuple[float, commands.Command, commands.Outcome]] = []
         """Each applied command of the controller, with its time and outcome."""
         self.owner_changes: list[tuple[float, str, str | None]] = []
         """Each change of an owner: when, which shard, to whom."""
@@ -305,10 +307,10 @@ class World:
         self.executors[name] = executor
         return executor
 
-    def apply_command(self, command: c.Command) -> c.Outcome:
+    def apply_command(self, command: commands.Command) -> commands.Outcome:
         """Apply a command at once and check the invariants."""
         outcome = self.state.apply(command)
-        assert check_invariants(self.state) == []
+        assert invariant_violations(self.state) == []
         return outcome
 
     def stop_and_leave(self, name: str) -> None:
@@ -336,8 +338,10 @@ class World:
         self.controller = None
         self.run_for(back_after_s)
         self.state_losses += 1
-        self.state = bootstrapped(EPOCH_BASE + self.state_losses * EPOCHS_PER_CLUSTER)
-        self.state.apply(create(info.kind, info.shard_count, policy=info.policy))
+        self.state = state_without_namespaces(EPOCH_BASE + self.state_losses * EPOCHS_PER_CLUSTER)
+        self.state.apply(
+            cmd.create_namespace(info.kind, shard_count=info.shard_count, policy=info.policy)
+        )
         self._owners = {}
         self.elect_leader()
 
@@ -414,7 +418,7 @@ class World:
         self.wake_at = step.wake_at
         self._revision_at_last_step = self.state.next_revision
 
-    def _propose(self, controller: Controller, command: c.Command) -> None:
+    def _propose(self, controller: Controller, command: commands.Command) -> None:
         """Apply a command and report its outcome to the controller.
 
         With `loss_rng`, 10 % of the commands are lost. Another 10 % are applied, but the controller
@@ -456,7 +460,7 @@ class World:
         # the heartbeat again.
         for _ in range(5):
             verdict = soft.validate_heartbeat(self.namespace, heartbeat)
-            if isinstance(verdict, c.Refused):
+            if isinstance(verdict, commands.Refused):
                 executor.handle_closed(verdict.cause)
                 return
             if verdict is None:
@@ -469,8 +473,9 @@ class World:
                 self._adopt(controller, soft, heartbeat)
                 continue
             if verdict is RequiredAction.INHERIT:
-                command = inherit(
-                    executor.name, self.namespace.executors[executor.name].predecessor or ""
+                command = cmd.inherit_shards(
+                    executor.name,
+                    predecessor=self.namespace.executors[executor.name].predecessor or "",
                 )
                 controller.record_outcome(
                     command, self.apply_command(command), self.state, self.now
@@ -484,7 +489,7 @@ class World:
     def _adopt(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
         """Commit the claims that a heartbeat makes during a claim window."""
         for chunk in chunk_claims(soft.claims.uncommitted(self.namespace, heartbeat)):
-            command = c.AdoptClaims(
+            command = commands.AdoptClaims(
                 namespace=NS,
                 executor=heartbeat.executor,
                 incarnation=heartbeat.incarnation,
@@ -500,12 +505,12 @@ class World:
         executor: SimExecutor,
         heartbeat: Heartbeat,
         need: RequiredAction,
-    ) -> c.Refused | None:
+    ) -> commands.Refused | None:
         """Commit the executor's join or changed profile. Return the refusal, if there is one."""
         soft = controller.soft_state(self.namespace, self.now)
         if need is RequiredAction.UPDATE:
             self.apply_command(
-                c.UpdateExecutor(
+                commands.UpdateExecutor(
                     namespace=NS,
                     executor=executor.name,
                     incarnation=executor.incarnation,
@@ -518,7 +523,7 @@ class World:
             soft.leases.close(record.id, record.incarnation)
         at_ms = WALL_MS + round(self.now * 1000)
         outcome = self.apply_command(join_command(self.namespace, soft, heartbeat, at_ms))
-        if isinstance(outcome, c.Refused):
+        if isinstance(outcome, commands.Refused):
             if record is not None:
                 soft.leases.reopen(record.id, record.incarnation)
             return outcome
@@ -591,7 +596,7 @@ class World:
         prepared: Iterable[Claim],
         failed: Iterable[Claim],
     ) -> None:
-        ack = c.Acknowledge(
+        ack = commands.Acknowledge(
             namespace=NS,
             executor=executor.name,
             incarnation=executor.incarnation,

@@ -5,15 +5,12 @@
 
 from dataclasses import replace
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import (
-    applied,
-    namespace_of,
-    profile,
-)
+from tests.core.builders import apply_ok, namespace_of
+from tests.core.command_builders import executor_profile
 from tests.core.controller_world import ReportedShard
 
 NOW = 1000.0
@@ -35,7 +32,7 @@ def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) 
         incarnation=f"{executor}-1",
         sequence=sequence,
         joining=False,
-        profile=profile(executor),
+        profile=executor_profile(executor),
         shards=None,
         received_at=NOW,
         at_ms=AT_MS,
@@ -45,8 +42,10 @@ def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) 
 
 def force_recovery(state: ClusterState) -> ClusterState:
     """Open a claim window over existing assignments, as a forced recovery does."""
-    force = c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=1 << 40, at_ms=AT_MS)
-    applied(state, force)
+    force = commands.ForceNewCluster(
+        cluster_id="c2", former_id="cluster", epoch_base=1 << 40, at_ms=AT_MS
+    )
+    apply_ok(state, force)
     return state
 
 

@@ -17,7 +17,7 @@ _INDEXES = (
 )
 
 
-def check_invariants(state: ClusterState) -> list[str]:
+def invariant_violations(state: ClusterState) -> list[str]:
     """Return the invariants that the state violates."""
     errors: list[str] = []
     for name, namespace in state.namespaces.items():

@@ -5,7 +5,7 @@ A test calls `before`, applies a command, calls `after`, and then expects `conte
 
 from dataclasses import dataclass, field
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.state_machine import ClusterState
 from tests.core.builders import namespace_of
 
@@ -28,21 +28,21 @@ class OwnershipModel:
     known: dict[Holder, None] = field(default_factory=dict)
     """Every incarnation that has tried to join, as an ordered set."""
 
-    def before(self, command: c.Command, state: ClusterState) -> None:
+    def before(self, command: commands.Command, state: ClusterState) -> None:
         """Apply the stops and lease expiries that the command reports."""
         match command:
-            case c.JoinExecutor():
+            case commands.JoinExecutor():
                 self.known[command.executor, command.incarnation] = None
                 self.end((command.executor, command.predecessor_dead))
-            case c.InheritShards():
+            case commands.InheritShards():
                 self.end((command.executor, command.predecessor))
-            case c.CloseIncarnation():
+            case commands.CloseIncarnation():
                 self.end((command.executor, command.incarnation))
-            case c.Acknowledge():
+            case commands.Acknowledge():
                 holder = (command.executor, command.incarnation)
                 for claim in (*command.released, *command.failed):
                     self._stop(holder, claim.key, claim.epoch)
-            case c.FinishOverdue():
+            case commands.FinishOverdue():
                 for claim in command.claims:
                     shard = namespace_of(state).shards.get(claim.key)
                     if shard is not None and shard.overdue and shard.epoch == claim.epoch:

@@ -1,19 +1,18 @@
 """Properties of the replicated state machine over random command histories.
 
-A walk is a seeded history of commands for one namespace; other test modules use `walk` too.
-Commands are drawn with placeholders, such as "the shard's current epoch", which are resolved
+A walk is a seeded history of commands for one namespace; other test modules use `random_commands`
+too. Commands are drawn with placeholders, such as "the shard's current epoch", which are resolved
 against the state so that many of them apply. `state.check` is a dry run of `state.apply`, and
 `image()` is a comparable copy of the state.
 
-`initial_state` has the executors `EXECUTORS`. `OwnershipModel` tracks what correct executors could
-still be running in the worst case.
+`history_start_state` has the executors `EXECUTORS`. `OwnershipModel` tracks what correct executors
+could still be running in the worst case.
 """
 
 import json
 import random
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -21,23 +20,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.core import commands as c
-from coordinator.core.model.types import ExecutorProfile
+from coordinator.core import commands
 from coordinator.core.state.routing import Routing, changes_after
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
-from tests.core.any_commands import EXECUTORS, any_command, any_entry, entries, resolve_placeholders
-from tests.core.builders import (
-    NS,
-    applied,
-    bootstrapped,
-    close_window,
-    create,
-    declare,
-    namespace_of,
+from tests.core.any_commands import EXECUTORS, any_entry, entries, resolve_placeholders
+from tests.core.builders import namespace_of
+from tests.core.invariants import invariant_violations
+from tests.core.random_histories import (
+    HISTORY_COUNT,
+    HISTORY_STEPS,
+    find_double_owner,
+    history_start_state,
+    random_commands,
 )
-from tests.core.invariants import check_invariants
-from tests.core.ownership_model import OwnershipModel
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 pytestmark = pytest.mark.long
@@ -47,39 +43,6 @@ pytestmark = pytest.mark.long
 HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 ANY_ENTRIES = st.lists(entries(), max_size=25)
 
-WALKS = 40
-WALK_STEPS = 200
-
-
-def initial_state() -> ClusterState:
-    """Three executors and three unassigned shards."""
-    state = bootstrapped()
-    applied(state, create())
-    close_window(state)
-    applied(state, declare("0", "1", "2"))
-    for executor in EXECUTORS:
-        applied(
-            state,
-            c.JoinExecutor(
-                namespace=NS,
-                executor=executor,
-                incarnation="1",
-                profile=ExecutorProfile(host="h1"),
-                at_ms=0,
-            ),
-        )
-    return state
-
-
-def walk(seed: int, state: ClusterState, steps: int = WALK_STEPS) -> Iterator[c.NamespaceCommand]:
-    """Generate random commands that refer to the current state."""
-    pick = random.Random(seed).choice
-    for _ in range(steps):
-        entry = resolve_placeholders(any_command(pick), state)
-        assert isinstance(entry, c.NamespaceCommand)
-        if entry.namespace == NS:
-            yield entry
-
 
 # Applying never raises and keeps the invariants.
 
@@ -87,26 +50,26 @@ def walk(seed: int, state: ClusterState, steps: int = WALK_STEPS) -> Iterator[c.
 @HYPOTHESIS_SETTINGS
 @given(ANY_ENTRIES)
 def test_no_entry_raises_and_every_order_of_entries_keeps_the_invariants(
-    log: list[c.Entry],
+    log: list[commands.Entry],
 ) -> None:
     state = ClusterState()
     for entry in log:
         state.apply(resolve_placeholders(entry, state))
-        assert check_invariants(state) == []
+        assert invariant_violations(state) == []
 
 
 def test_a_long_history_keeps_the_invariants() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
-        for command in walk(seed, state):
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
+        for command in random_commands(seed, state):
             state.apply(command)
-            assert check_invariants(state) == [], (seed, command)
+            assert invariant_violations(state) == [], (seed, command)
 
 
 def test_dry_run_matches_apply_and_changes_nothing() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
-        for command in walk(seed, state):
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
+        for command in random_commands(seed, state):
             before = state.image()
             predicted = state.check(command)
             assert state.image() == before
@@ -114,17 +77,17 @@ def test_dry_run_matches_apply_and_changes_nothing() -> None:
 
 
 def test_changes_raise_revision_and_refusals_change_nothing() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
-        for command in walk(seed, state):
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
+        for command in random_commands(seed, state):
             before, revision = state.image(), state.next_revision
             outcome = state.apply(command)
             if state.image() == before:
                 continue
             # The state changed, so the command must have succeeded and taken exactly one revision.
-            assert isinstance(outcome, c.Applied)
+            assert isinstance(outcome, commands.Applied)
             # Load checkpoints take no revision.
-            if isinstance(command, c.RecordLoads):
+            if isinstance(command, commands.RecordLoads):
                 assert state.next_revision == revision
                 continue
             assert state.next_revision == revision + 1
@@ -132,13 +95,13 @@ def test_changes_raise_revision_and_refusals_change_nothing() -> None:
 
 
 def test_no_shard_is_lost_unless_it_is_retired() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
         retiring: set[str] = set()
-        for command in walk(seed, state):
+        for command in random_commands(seed, state):
             before = set(namespace_of(state).shards)
             state.apply(command)
-            if isinstance(command, c.RetireShard):
+            if isinstance(command, commands.RetireShard):
                 retiring.add(command.key)
             assert before - set(namespace_of(state).shards) <= retiring
 
@@ -147,11 +110,11 @@ def test_no_shard_is_lost_unless_it_is_retired() -> None:
 
 
 def test_epochs_are_unique_and_increase_across_retirement() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
         newest: dict[str, int] = {}
         owner_by_epoch: dict[int, tuple[str, str]] = {}
-        for command in walk(seed, state):
+        for command in random_commands(seed, state):
             state.apply(command)
             for key, shard in namespace_of(state).shards.items():
                 if shard.executor is None:
@@ -163,21 +126,10 @@ def test_epochs_are_unique_and_increase_across_retirement() -> None:
                 assert owner_by_epoch.setdefault(shard.epoch, owner) == owner
 
 
-def find_overlap(seed: int) -> str:
-    """Run one walk against worst-case executors, and describe any double ownership."""
-    state = initial_state()
-    model = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
-    for at, command in enumerate(walk(seed, state)):
-        model.before(command, state)
-        state.apply(command)
-        model.after(state)
-        if model.contested():
-            return f"seed {seed}, step {at}: {model.contested()} after {command}"
-    return ""
-
-
 def test_ownership_is_exclusive() -> None:
-    assert [violation for seed in range(3 * WALKS) if (violation := find_overlap(seed))] == []
+    assert [
+        violation for seed in range(3 * HISTORY_COUNT) if (violation := find_double_owner(seed))
+    ] == []
 
 
 # Snapshots, replicas and deltas.
@@ -185,21 +137,21 @@ def test_ownership_is_exclusive() -> None:
 
 @HYPOTHESIS_SETTINGS
 @given(ANY_ENTRIES)
-def test_entry_round_trip(log: list[c.Entry]) -> None:
+def test_entry_round_trip(log: list[commands.Entry]) -> None:
     for entry in log:
         assert decode_entry(encode_entry(entry)) == entry
 
 
 def test_restored_snapshot_behaves_identically() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
-        for command in walk(seed, state, WALK_STEPS // 2):
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
+        for command in random_commands(seed, state, HISTORY_STEPS // 2):
             state.apply(command)
         parts = [*encode_snapshot(state.image())]
         twin = decode_snapshot(parts)
         assert [*encode_snapshot(twin.image())] == parts
-        assert check_invariants(twin) == []
-        for command in walk(-seed - 1, state, WALK_STEPS // 2):
+        assert invariant_violations(twin) == []
+        for command in random_commands(-seed - 1, state, HISTORY_STEPS // 2):
             assert state.apply(command) == twin.apply(command)
         assert [*encode_snapshot(twin.image())] == [*encode_snapshot(state.image())]
 
@@ -236,11 +188,11 @@ class Router:
 
 
 def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
         reader = Router()
         reader.apply_update(changes_after(namespace_of(state), None))
-        for at, command in enumerate(walk(seed, state)):
+        for at, command in enumerate(random_commands(seed, state)):
             state.apply(command)
             # Depending on the seed, the router polls after every one to seven commands.
             if at % (seed % 7 + 1):
@@ -254,11 +206,11 @@ def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
 
 
 def test_routed_executor_status_is_never_stale() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
         status_known_to_router: dict[str, str] = {}
         revision = namespace_of(state).revision
-        for command in walk(seed, state):
+        for command in random_commands(seed, state):
             state.apply(command)
             namespace = namespace_of(state)
             for executor, record in changes_after(namespace, revision).executors.items():
@@ -285,10 +237,10 @@ def assignments_of(state: ClusterState) -> dict[str, object]:
 
 def test_assignment_revision_tracks_assignment_changes() -> None:
     wakes = assignment_changes = 0
-    for seed in range(WALKS):
-        state = initial_state()
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
         before = assignments_of(state)
-        for command in walk(seed, state):
+        for command in random_commands(seed, state):
             revision = namespace_of(state).revision
             state.apply(command)
             after = assignments_of(state)
@@ -331,7 +283,7 @@ def _replay_in_subprocess(lines: list[str], hash_seed: str) -> str:
 
 def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() -> None:
     # `state` only serves to resolve placeholders. The replicas all start empty.
-    state = initial_state()
+    state = history_start_state()
     twin = ClusterState()
     pick = random.Random(0).choice
     lines: list[str] = []

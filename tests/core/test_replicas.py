@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool, WhenEmpty
 from coordinator.core.model.shard import Cause
@@ -19,6 +19,7 @@ from coordinator.core.model.types import Claim, Placement
 from coordinator.core.rules.removal import next_keys
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
+from tests.core import command_builders as cmd
 from tests.core.any_commands import (
     CLUSTER_KINDS,
     EXECUTORS,
@@ -29,8 +30,8 @@ from tests.core.any_commands import (
     any_command,
     resolve_placeholders,
 )
-from tests.core.builders import NS, close, create, declare, join, leaving
-from tests.core.invariants import check_invariants
+from tests.core.command_builders import NS
+from tests.core.invariants import invariant_violations
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -40,8 +41,8 @@ STEPS = 200
 KINDS = CLUSTER_KINDS + NAMESPACE_KINDS
 # Drawn more often in every history, to keep shards assigned and moving.
 FLEET_KINDS = (
-    *(c.DeclareShards, c.MoveShard, c.MarkOverdue),
-    *(c.AssignShards, c.StartHandoffs, c.Acknowledge),
+    *(commands.DeclareShards, commands.MoveShard, commands.MarkOverdue),
+    *(commands.AssignShards, commands.StartHandoffs, commands.Acknowledge),
 )
 
 # The product's limits, lowered so that short histories reach them.
@@ -88,16 +89,20 @@ def with_rare_fields(command, rng):
         if hasattr(command, name):
             claims = tuple(Claim(key, PRESENT) for key in rng.sample(KEYS, 3))
             command = replace(command, **{name: claims})
-    if isinstance(command, c.SettleReserved | c.ReissueEpochs | c.ForgetStrikes):
+    if isinstance(
+        command, commands.SettleReserved | commands.ReissueEpochs | commands.ForgetStrikes
+    ):
         return replace(command, keys=tuple(rng.sample(KEYS, 3)))
-    if isinstance(command, c.SetPolicy):
+    if isinstance(command, commands.SetPolicy):
         return replace(command, policy=rng.choice(POLICIES))
-    if isinstance(command, c.JoinExecutor):
+    if isinstance(command, commands.JoinExecutor):
         ceiling = rng.choice((None, 1, 3))
         profile = replace(command.profile, zone=command.profile.host, max_shards=ceiling)
         return replace(command, profile=profile)
-    if isinstance(command, c.ImportShards | c.RestoreRecords):
-        rows = (c.ImportedShard(key=key, pin="a", pin_until_ms=1) for key in rng.sample(KEYS, 3))
+    if isinstance(command, commands.ImportShards | commands.RestoreRecords):
+        rows = (
+            commands.ImportedShard(key=key, pin="a", pin_until_ms=1) for key in rng.sample(KEYS, 3)
+        )
         return replace(command, shards=tuple(rows))
     return command
 
@@ -105,41 +110,47 @@ def with_rare_fields(command, rng):
 def announced_restart_commands(rng):
     """Return the commands that reserve shards, which rarely follow each other by chance."""
     executor = rng.choice(EXECUTORS)
-    leave = close(executor, incarnation=NOW, reserve_s=5.0)
+    leave = cmd.close_incarnation(executor, incarnation=NOW, reserve_s=5.0)
     return (
-        c.AssignShards(
+        commands.AssignShards(
             namespace=NS,
             placements=tuple(Placement(key, executor) for key in KEYS),
             cause=Cause.PLACED,
             at_ms=0,
         ),
-        replace(leaving(executor, 9.0), incarnation=NOW),
+        replace(cmd.announce_leaving(executor, back_within_s=9.0), incarnation=NOW),
         replace(leave, is_batched=rng.random() < 0.7),
     )
 
 
 def commands_that_resume_service(state, rng):
     """Yield the commands that let shards be assigned and moved again."""
-    yield from (create(), declare(*rng.sample(KEYS, 3)), c.EndRestore(namespace=NS, by="", at_ms=0))
+    yield from (
+        cmd.create_namespace(),
+        cmd.declare_shards(*rng.sample(KEYS, 3)),
+        commands.EndRestore(namespace=NS, by="", at_ms=0),
+    )
     namespace = state.namespaces.get(NS)
     if namespace is None:
         return
     created = namespace.info.created_revision
     # Closing a claim window can take two commands: one that seals it, and one that closes it.
     for only_seals in (True, False):
-        yield c.CloseWindow(namespace=NS, created_revision=created, only_seals=only_seals, at_ms=0)
+        yield commands.CloseWindow(
+            namespace=NS, created_revision=created, only_seals=only_seals, at_ms=0
+        )
     # Restart each executor that is missing or cannot receive shards.
     for executor in EXECUTORS:
         record = namespace.executors.get(executor)
         if record is None or not namespace.is_eligible(record):
             dead = "" if record is None else record.predecessor or record.incarnation
-            yield join(executor, f"at-{state.next_revision}", dead=dead)
+            yield cmd.join(executor, incarnation=f"at-{state.next_revision}", predecessor_dead=dead)
 
 
 def history(seed, state):
     """Yield entries that refer to `state`. Each seed has its own mix of commands."""
     rng = random.Random(seed)
-    yield c.Bootstrap(cluster_id="cluster", epoch_base=1_000)
+    yield commands.Bootstrap(cluster_id="cluster", epoch_base=1_000)
     # The command types to draw from. A repeated type is drawn more often.
     kinds = 3 * FLEET_KINDS + tuple(rng.sample(KINDS, 30)) + 3 * tuple(rng.sample(KINDS, 10))
     for step in range(STEPS):
@@ -152,11 +163,11 @@ def history(seed, state):
             )
         entry = resolve_placeholders(with_rare_fields(any_command(rng.choice, kinds), rng), state)
         # This command applies only if it names the current policy version.
-        if isinstance(entry, c.SettleLease) and NS in state.namespaces:
+        if isinstance(entry, commands.SettleLease) and NS in state.namespaces:
             entry = replace(entry, policy_version=state.namespaces[NS].info.policy_version)
         # Add an idempotency key. With so few keys and digests, both retries and conflicts occur.
         if rng.random() < 0.1:
-            entry = c.Once(key=rng.choice("klmn"), digest=rng.choice("ddde"), command=entry)
+            entry = commands.Once(key=rng.choice("klmn"), digest=rng.choice("ddde"), command=entry)
         yield entry
 
 
@@ -188,7 +199,10 @@ def compare_replicas(seed, rewrite=lambda entry: entry):
         before = (replayed_bytes, replayed.prepared.count)
         outcome = replayed.apply(entry)
         replayed_bytes = snapshot_bytes(replayed)
-        if not isinstance(entry, c.Once) and before != (replayed_bytes, replayed.prepared.count):
+        if not isinstance(entry, commands.Once) and before != (
+            replayed_bytes,
+            replayed.prepared.count,
+        ):
             effective_types.add(type(entry))
         context = f"replicas differ: seed {seed}, step {step}, {entry}"
         assert reloaded.apply(entry) == outcome, context
@@ -201,7 +215,7 @@ def compare_replicas(seed, rewrite=lambda entry: entry):
             for later in since_view:
                 reloaded.apply(later)
         assert snapshot_bytes(reloaded) == replayed_bytes, context
-    assert check_invariants(replayed) == check_invariants(reloaded) == [], seed
+    assert invariant_violations(replayed) == invariant_violations(reloaded) == [], seed
     return effective_types
 
 
@@ -223,7 +237,7 @@ def test_replica_divergence_from_an_unnamed_pin_expiry_is_detected():
     """
 
     def without_named_pins(entry):
-        return replace(entry, pins=None) if isinstance(entry, c.ExpireActions) else entry
+        return replace(entry, pins=None) if isinstance(entry, commands.ExpireActions) else entry
 
     with pytest.raises(AssertionError, match=r"replicas differ.*ExpireActions"):
         [compare_replicas(seed, without_named_pins) for seed in range(SEEDS_MAX)]

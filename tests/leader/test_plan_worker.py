@@ -16,14 +16,15 @@ from dataclasses import dataclass
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.leader.plan_worker import (
     CACHE_TTL_S,
     SWITCH_INTERVAL_S,
     UNCACHED_SHARDS_MAX,
     PlanWorker,
 )
-from tests.core.builders import AT_MS, NS, applied, start
+from tests.core.builders import apply_ok, start_handoff
+from tests.core.command_builders import AT_MS, NS
 from tests.core.controller.test_passes import NOW, LargeNamespace
 from tests.core.controller_world import balance_status
 
@@ -72,7 +73,9 @@ async def test_status_is_cached_briefly_unless_something_changed() -> None:
     third = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert third.bound is not first.bound
     # Start a handoff of shard "1" to e2.
-    start(large.state, "1", "e2")  # a new handoff must show although the cache is fresh
+    start_handoff(
+        large.state, "1", target="e2"
+    )  # a new handoff must show although the cache is fresh
     fourth = await worker.balance_status(large.namespace, large.soft, AT_MS)
     assert fourth.in_flight == 1
 
@@ -82,7 +85,7 @@ async def test_pausing_the_balancer_during_the_computation_shows_in_the_returned
     worker = PlanWorker(clock)
     task = asyncio.create_task(worker.balance_status(large.namespace, large.soft, AT_MS))
     await asyncio.sleep(0)
-    applied(large.state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
+    apply_ok(large.state, commands.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     assert (await task).skipped == "paused"
 
 

@@ -5,7 +5,7 @@ Only the oldest namespaces and executors are *listed*, that is, get series of th
 
 from dataclasses import replace
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state_machine import ClusterState
@@ -15,14 +15,16 @@ from coordinator.metrics.namespaces import (
     listed_executors,
     listed_namespaces,
 )
-from tests.core.builders import AT_MS, applied, bootstrapped, fleet, join, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_with, state_without_namespaces
+from tests.core.command_builders import AT_MS
 
 
 def create_namespaces(state: ClusterState, *names: str) -> None:
     for name in names:
-        applied(
+        apply_ok(
             state,
-            c.CreateNamespace(
+            commands.CreateNamespace(
                 namespace=name,
                 kind=NamespaceKind.OPEN,
                 shard_count=0,
@@ -33,7 +35,7 @@ def create_namespaces(state: ClusterState, *names: str) -> None:
 
 
 def test_new_namespaces_do_not_displace_listed_ones() -> None:
-    state = bootstrapped()
+    state = state_without_namespaces()
     first = [f"n{number:03}" for number in range(NAMESPACES_MAX)]
     create_namespaces(state, *first)
     assert listed_namespaces(state.namespaces) == first
@@ -42,10 +44,10 @@ def test_new_namespaces_do_not_displace_listed_ones() -> None:
 
 
 def test_newest_executors_are_omitted_first() -> None:
-    state = fleet(executors=0)
+    state = state_with(executors=0, shards=12)
     # They join in this order, so e2 is the newest. The results are sorted by name.
     for number, name in enumerate(("e3", "e1", "e2")):
-        applied(state, replace(join(name), at_ms=AT_MS + number))
+        apply_ok(state, replace(cmd.join(name), at_ms=AT_MS + number))
     assert listed_executors(namespace_of(state), limit=3) == ["e1", "e2", "e3"]
     assert listed_executors(namespace_of(state), limit=2) == ["e1", "e3"]
     assert listed_executors(namespace_of(state), limit=0) == []

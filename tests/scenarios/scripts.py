@@ -21,7 +21,7 @@ An executor `waits for` its previous incarnation until that one can no longer ac
 from collections.abc import Callable
 from dataclasses import replace
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.mass_failure import proceed_command
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
@@ -34,9 +34,11 @@ from coordinator.core.model.types import (
     TargetKind,
 )
 from coordinator.core.state_machine import ClusterState
-from tests.core import builders as b
+from tests.core import command_builders as cmd
+from tests.core.builders import epoch_of, namespace_of, state_with
+from tests.core.command_builders import AT_MS, NS
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.invariants import check_invariants
+from tests.core.invariants import invariant_violations
 
 SEPARATOR = "----"
 
@@ -72,7 +74,7 @@ class Script:
                 verb, *args = command.split()
                 lines += self._run_command(verb, args)
         lines += self._describe_changes()
-        namespace = self.state.namespaces.get(b.NS)
+        namespace = self.state.namespaces.get(NS)
         return "\n".join([*lines, f"revision {namespace.revision if namespace else 'none'}"])
 
     def _run_command(self, verb: str, args: list[str]) -> list[str]:
@@ -108,7 +110,7 @@ class Script:
                 return []
             case _:
                 outcome = self.state.apply(_COMMANDS[verb](self.state, *args))
-                assert check_invariants(self.state) == []
+                assert invariant_violations(self.state) == []
                 return [_format_outcome(outcome)]
 
     def _create_state(self, verb: str, settings: dict[str, str]) -> None:
@@ -128,7 +130,7 @@ class Script:
             for member in self.world.executors.values():
                 member.version = settings.get("version", "")
         else:
-            self.state = b.fleet(executors, shards, policy=policy, kind=kind)
+            self.state = state_with(executors=executors, shards=shards, policy=policy, kind=kind)
 
     def _lose_cluster(self, back_after_s: float) -> None:
         assert self.world is not None
@@ -153,7 +155,7 @@ class Script:
     def _events(self) -> list[str]:
         """Return the events since the previous `events` command."""
         lines = []
-        for event in b.namespace_of(self.state).events.after(self._last_event_id):
+        for event in namespace_of(self.state).events.after(self._last_event_id):
             self._last_event_id = event.id
             parts = [event.kind.value, event.shard, event.executor or event.host]
             parts += [f"-> {event.target}"] if event.target else []
@@ -170,10 +172,10 @@ class Script:
         assert world.controller is not None
         soft = world.soft_state
         command = proceed_command(
-            world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=b.AT_MS
+            world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=AT_MS
         )
         return _format_outcome(
-            command if isinstance(command, c.Refused) else world.apply_command(command)
+            command if isinstance(command, commands.Refused) else world.apply_command(command)
         )
 
     def _act_on_world(self, verb: str, name: str = "", key: str = "") -> None:
@@ -229,7 +231,7 @@ class Script:
 
     def _describe_changes(self) -> list[str]:
         """Describe each executor and shard that changed since the previous block."""
-        namespace = self.state.namespaces.get(b.NS)
+        namespace = self.state.namespaces.get(NS)
         statuses: dict[str, str] = {}
         if namespace is not None:
             for name, record in sorted(namespace.executors.items()):
@@ -252,23 +254,23 @@ class Script:
         return lines + [f"{name}: gone" for name in before if name not in statuses]
 
 
-def _format_outcome(outcome: c.Outcome) -> str:
-    if isinstance(outcome, c.Refused):
+def _format_outcome(outcome: commands.Outcome) -> str:
+    if isinstance(outcome, commands.Refused):
         return f"refused: {outcome.reason} ({outcome.detail})"
     return f"applied {outcome.count}" if outcome.count else "applied"
 
 
-def _ack_builder(field_name: str) -> Callable[..., c.Command]:
+def _ack_builder(field_name: str) -> Callable[..., commands.Command]:
     """Return a builder of acknowledgements that list shards as released, prepared or failed."""
 
-    def acknowledge(state: ClusterState, executor: str, *keys: str) -> c.Command:
+    def acknowledge(state: ClusterState, executor: str, *keys: str) -> commands.Command:
         # `key@epoch` overrides the current epoch, and `executor/n` the incarnation.
         name, _, number = executor.partition("/")
         claims = []
         for shard_key in keys:
             key, _, epoch = shard_key.partition("@")
-            claims.append((key, int(epoch) if epoch else b.epoch(state, key)))
-        command = b.ack(name, f"{name}-{number or 1}", released=claims)
+            claims.append((key, int(epoch) if epoch else epoch_of(state, key)))
+        command = cmd.acknowledge(name, incarnation=f"{name}-{number or 1}", released=claims)
         if field_name == "released":
             return command
         if field_name == "prepared":
@@ -279,81 +281,85 @@ def _ack_builder(field_name: str) -> Callable[..., c.Command]:
 
 
 def _handoff_command_builder(
-    kind: type[c.AbortHandoffs] | type[c.MarkOverdue],
-) -> Callable[..., c.Command]:
-    def build(state: ClusterState, *keys: str) -> c.Command:
-        claims = tuple(Claim(key, b.epoch(state, key)) for key in keys)
-        if kind is c.MarkOverdue:
-            return c.MarkOverdue(namespace=b.NS, claims=claims)
-        return c.AbortHandoffs(namespace=b.NS, claims=claims, at_ms=b.AT_MS)
+    kind: type[commands.AbortHandoffs] | type[commands.MarkOverdue],
+) -> Callable[..., commands.Command]:
+    def build(state: ClusterState, *keys: str) -> commands.Command:
+        claims = tuple(Claim(key, epoch_of(state, key)) for key in keys)
+        if kind is commands.MarkOverdue:
+            return commands.MarkOverdue(namespace=NS, claims=claims)
+        return commands.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS)
 
     return build
 
 
-def _move(state: ClusterState, key: str, target: str, cause: str) -> c.Command:
-    move = HandoffStart(key, b.epoch(state, key), target, Cause(cause))
-    return c.StartHandoffs(namespace=b.NS, moves=(move,))
+def _move(state: ClusterState, key: str, target: str, cause: str) -> commands.Command:
+    move = HandoffStart(key, epoch_of(state, key), target, Cause(cause))
+    return commands.StartHandoffs(namespace=NS, moves=(move,))
 
 
-def _finish_overdue(state: ClusterState, key: str) -> c.Command:
-    claims = (Claim(key, b.epoch(state, key)),)
-    return c.FinishOverdue(namespace=b.NS, claims=claims, at_ms=b.AT_MS)
+def _finish_overdue(state: ClusterState, key: str) -> commands.Command:
+    claims = (Claim(key, epoch_of(state, key)),)
+    return commands.FinishOverdue(namespace=NS, claims=claims, at_ms=AT_MS)
 
 
-def _assign(_state: ClusterState, *args: str) -> c.Command:
+def _assign(_state: ClusterState, *args: str) -> commands.Command:
     placements = tuple(Placement(*word.split("=")) for word in args)
-    return c.AssignShards(namespace=b.NS, placements=placements, cause=Cause.PLACED, at_ms=b.AT_MS)
+    return commands.AssignShards(
+        namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=AT_MS
+    )
 
 
-def _close_incarnation(_state: ClusterState, name: str, cause: str, *args: str) -> c.Command:
+def _close_incarnation(_state: ClusterState, name: str, cause: str, *args: str) -> commands.Command:
     """End an incarnation. `args` are `SHARD=NEW_OWNER` pairs, and optionally `reserve=SECONDS`."""
     executor, _, number = name.partition("/")
     pairs = dict(word.split("=") for word in args)
     reserve_s = float(pairs.pop("reserve", "0"))
-    return b.close(
+    return cmd.close_incarnation(
         executor,
-        *pairs.items(),
+        new_owners=[*pairs.items()],
         incarnation=f"{executor}-{number or 1}",
         cause=CloseCause(cause),
         reserve_s=reserve_s,
     )
 
 
-def _join(_state: ClusterState, name: str, dead: str = "") -> c.Command:
+def _join(_state: ClusterState, name: str, dead: str = "") -> commands.Command:
     executor, _, number = name.partition("/")
-    return b.join(executor, f"{executor}-{number or 1}", dead=dead)
+    return cmd.join(executor, incarnation=f"{executor}-{number or 1}", predecessor_dead=dead)
 
 
-def _set_lease(state: ClusterState, seconds: str) -> c.Command:
-    policy = b.namespace_of(state).info.policy
-    return b.set_policy(replace(policy, lease_ttl_s=float(seconds)))
+def _set_lease(state: ClusterState, seconds: str) -> commands.Command:
+    policy = namespace_of(state).info.policy
+    return cmd.set_policy(replace(policy, lease_ttl_s=float(seconds)))
 
 
-_COMMANDS: dict[str, Callable[..., c.Command]] = {
+_COMMANDS: dict[str, Callable[..., commands.Command]] = {
     "join": _join,
-    "leaving": lambda _s, name, back_within_s="0": b.leaving(name, float(back_within_s)),
-    "end-reservation": lambda _s, name: b.end_reservation(name),
+    "leaving": lambda _s, name, back_within_s="0": cmd.announce_leaving(
+        name, back_within_s=float(back_within_s)
+    ),
+    "end-reservation": lambda _s, name: cmd.end_reservation(name),
     "close": _close_incarnation,
-    "inherit": lambda _s, name, predecessor: b.inherit(name, predecessor),
-    "evict": lambda _s, name: b.evict(name),
+    "inherit": lambda _s, name, predecessor: cmd.inherit_shards(name, predecessor=predecessor),
+    "evict": lambda _s, name: cmd.evict(name),
     "assign": _assign,
     "handoff": _move,
-    "abort": _handoff_command_builder(c.AbortHandoffs),
-    "overdue": _handoff_command_builder(c.MarkOverdue),
+    "abort": _handoff_command_builder(commands.AbortHandoffs),
+    "overdue": _handoff_command_builder(commands.MarkOverdue),
     "finish": _finish_overdue,
     "released": _ack_builder("released"),
     "prepared": _ack_builder("prepared"),
     "failed": _ack_builder("failed"),
-    "move": lambda _s, key, target: b.move(key, target),
-    "park": lambda _s, key: b.park(key),
-    "unpark": lambda _s, key: b.unpark(key),
-    "pin": lambda _s, key, executor: b.pin(key, executor),
-    "unpin": lambda _s, key: b.unpin(key),
-    "retire": lambda _s, key: b.retire(key),
-    "declare": lambda _s, *keys: b.declare(*keys),
-    "drain": lambda _s, kind, name: b.drain(name, TargetKind(kind)),
-    "undrain": lambda _s, kind, name: b.undrain(name, TargetKind(kind)),
-    "cordon": lambda _s, kind, name: b.cordon(name, TargetKind(kind)),
-    "uncordon": lambda _s, kind, name: b.uncordon(name, TargetKind(kind)),
+    "move": lambda _s, key, target: cmd.move_shard(key, target=target),
+    "park": lambda _s, key: cmd.park(key),
+    "unpark": lambda _s, key: cmd.unpark(key),
+    "pin": lambda _s, key, executor: cmd.pin(key, executor),
+    "unpin": lambda _s, key: cmd.unpin(key),
+    "retire": lambda _s, key: cmd.retire(key),
+    "declare": lambda _s, *keys: cmd.declare_shards(*keys),
+    "drain": lambda _s, kind, name: cmd.drain(name, TargetKind(kind)),
+    "undrain": lambda _s, kind, name: cmd.undrain(name, TargetKind(kind)),
+    "cordon": lambda _s, kind, name: cmd.cordon(name, TargetKind(kind)),
+    "uncordon": lambda _s, kind, name: cmd.uncordon(name, TargetKind(kind)),
     "lease": _set_lease,
 }

@@ -4,9 +4,9 @@ Log entries and snapshots have a format number, and a node writes a format only 
 read it. `readable` is the newest such format. Added fields are omitted at their defaults, so data
 from a release (the fixtures) encodes to the same bytes as before.
 
-The two fixtures hold encoded log entries and the parts of a snapshot. `empty()` builds a state with
-one namespace, `NS`, and `state.image()` copies a state into a comparable value. In the last test,
-each policy sets the one added field that `path` names.
+The two fixtures hold encoded log entries and the parts of a snapshot. `state_without_executors()`
+builds a state with one namespace, `NS`, and `state.image()` copies a state into a comparable value.
+In the last test, each policy sets the one added field that `path` names.
 """
 
 import pytest
@@ -16,7 +16,8 @@ from coordinator.core.model.policy import BalanceBy, BalancerPolicy, BudgetScope
 from coordinator.store import added_fields
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot
 from tests.compat.release import read_fixture
-from tests.core.builders import NS, applied, empty
+from tests.core.builders import apply_ok, state_without_executors
+from tests.core.command_builders import NS
 from tests.store.encoding import decode_snapshot
 
 
@@ -51,8 +52,8 @@ def test_a_non_default_value_needs_format_2_and_survives_a_snapshot(path, policy
         assert FORMATS.decode(FORMATS.encode(entry, readable=2)) == (2, entry)
     # `limited_to` resets the fields that format 1 lacks.
     assert added_fields.limited_to(policy, readable=1) == Policy()
-    state = empty()
+    state = state_without_executors()
     # The second change resets the policy. The value then remains only in the event log, for undo.
     for change in (command, SetPolicy(namespace=NS, policy=Policy(), expected_version=None)):
-        applied(state, change)
+        apply_ok(state, change)
         assert decode_snapshot(encode_snapshot(state.image())).image() == state.image()

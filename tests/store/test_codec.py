@@ -4,12 +4,13 @@ An entry is the msgpack of `[format, command name, fields]`; `Once` wraps a comm
 idempotency key. A snapshot is a sequence of small parts `[tag, body]`. `FORMAT` is the oldest
 format, 1. `MalformedError` is the subclass for data that no version can read, as opposed to data
 from a newer version. `state.image()` copies a state into a comparable value, and `state.view()`
-gives the same content lazily. `fleet` builds a state with assigned shards.
+gives the same content lazily. `state_with` builds a state with assigned shards.
 
-`applied` and `refused` apply a command and assert that outcome. `declare`, `park`, `pin` and the
-like build commands for the namespace `NS`, whose executors are e1, e2, … and whose shards are "0",
-"1", …. `any_command` builds one with random fields. A snapshot begins with a "head" part and ends
-with an "end" part, and holds at most `SLICE_RECORDS` shards per part.
+`apply_ok` and `expect_refusal` apply a command and assert that outcome. `cmd.declare_shards`,
+`cmd.park`, `cmd.pin` and the like build commands for the namespace `NS`, whose executors are e1,
+e2, … and whose shards are "0", "1", …. `any_command` builds one with random fields. A snapshot
+begins with a "head" part and ends with an "end" part, and holds at most `SLICE_RECORDS` shards per
+part.
 """
 
 import random
@@ -21,7 +22,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.load_checkpoint import CHUNK_BYTES_MAX, LoadCheckpoint, SavedLoads
 from coordinator.core.model.policy import Policy
@@ -38,23 +39,10 @@ from coordinator.store.codec import (
     encode_snapshot,
     read_snapshot,
 )
+from tests.core import command_builders as cmd
 from tests.core.any_commands import CLUSTER_KINDS, NAMESPACE_KINDS, any_command
-from tests.core.builders import (
-    NS,
-    applied,
-    close,
-    cordon,
-    create,
-    declare,
-    drain,
-    evict,
-    fleet,
-    namespace_of,
-    park,
-    pin,
-    refused,
-    start,
-)
+from tests.core.builders import apply_ok, expect_refusal, namespace_of, start_handoff, state_with
+from tests.core.command_builders import NS
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 packed = msgspec.msgpack.encode
@@ -64,30 +52,39 @@ DEEPLY_NESTED = b"\x91" * 100_000 + b"\xc0"
 
 def populated_state() -> ClusterState:
     """A state with something in every table."""
-    state = fleet(executors=3, shards=6)
-    start(state, "0", "e2")  # a handoff of shard 0 to e2
-    for action in (park("1"), pin("2", "e3"), drain("e1"), cordon("e2"), evict("e3")):
-        applied(state, action)
-    applied(state, c.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=2))
-    applied(state, create(name="other", policy=Policy(lease_ttl_s=3.0)))
-    applied(state, c.Once(key="k", digest="d", command=close("e1")))
-    applied(state, c.MoveMember(node="n1", raft="10.0.0.1:1", api="http://10.0.0.1"))
-    refused(state, c.Once(key="k2", digest="d", command=declare("9")))
+    state = state_with(executors=3, shards=6)
+    start_handoff(state, "0", target="e2")  # a handoff of shard 0 to e2
+    for action in (
+        cmd.park("1"),
+        cmd.pin("2", "e3"),
+        cmd.drain("e1"),
+        cmd.cordon("e2"),
+        cmd.evict("e3"),
+    ):
+        apply_ok(state, action)
+    apply_ok(state, commands.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=2))
+    apply_ok(state, cmd.create_namespace(name="other", policy=Policy(lease_ttl_s=3.0)))
+    apply_ok(state, commands.Once(key="k", digest="d", command=cmd.close_incarnation("e1")))
+    apply_ok(state, commands.MoveMember(node="n1", raft="10.0.0.1:1", api="http://10.0.0.1"))
+    expect_refusal(state, commands.Once(key="k2", digest="d", command=cmd.declare_shards("9")))
     return state
 
 
 @pytest.mark.parametrize("kind", [*CLUSTER_KINDS, *NAMESPACE_KINDS], ids=lambda kind: kind.__name__)
-def test_every_command_round_trips(kind: type[c.Command]) -> None:
+def test_every_command_round_trips(kind: type[commands.Command]) -> None:
     pick = random.Random(1).choice
     for _ in range(20):
         command = any_command(pick, (kind,))
         assert decode_entry(encode_entry(command)) == command
-        once = c.Once(key="k", digest="d", command=command)
+        once = commands.Once(key="k", digest="d", command=command)
         assert decode_entry(encode_entry(once)) == once
 
 
 def test_an_entry_names_its_format_and_its_command() -> None:
-    assert msgspec.msgpack.decode(encode_entry(declare("a")))[:2] == [FORMAT, "DeclareShards"]
+    assert msgspec.msgpack.decode(encode_entry(cmd.declare_shards("a")))[:2] == [
+        FORMAT,
+        "DeclareShards",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -122,9 +119,9 @@ def test_invalid_entries_raise_one_error_type(payload: bytes) -> None:
 # in format 2. `readable` is the newest format that all nodes can read.
 
 ALL_COMMANDS = (*CLUSTER_KINDS, *NAMESPACE_KINDS)
-OLD_CODEC = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not c.ResumeBalancer})
-NEW_CODEC = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {c.ResumeBalancer: FORMAT + 1})
-RESUME = c.ResumeBalancer(namespace=NS)
+OLD_CODEC = Formats({kind: FORMAT for kind in ALL_COMMANDS if kind is not commands.ResumeBalancer})
+NEW_CODEC = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {commands.ResumeBalancer: FORMAT + 1})
+RESUME = commands.ResumeBalancer(namespace=NS)
 
 
 def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
@@ -134,9 +131,12 @@ def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
 
 
 def test_a_command_is_written_in_the_format_that_introduced_it() -> None:
-    for entry in (RESUME, c.Once(key="k", digest="d", command=RESUME)):
+    for entry in (RESUME, commands.Once(key="k", digest="d", command=RESUME)):
         assert NEW_CODEC.decode(NEW_CODEC.encode(entry, readable=FORMAT + 1)) == (FORMAT + 1, entry)
-    for entry in (declare("a"), c.Once(key="k", digest="d", command=declare("a"))):
+    for entry in (
+        cmd.declare_shards("a"),
+        commands.Once(key="k", digest="d", command=cmd.declare_shards("a")),
+    ):
         assert NEW_CODEC.encode(entry, readable=FORMAT + 1) == OLD_CODEC.encode(
             entry, readable=FORMAT
         )
@@ -147,7 +147,7 @@ def test_a_command_that_some_nodes_cannot_read_is_refused_with_advice() -> None:
     with pytest.raises(NotReadableYetError, match=r"needs format 2.*Upgrade every node first"):
         NEW_CODEC.encode(RESUME, readable=FORMAT)
     with pytest.raises(NotReadableYetError):
-        NEW_CODEC.encode(c.Once(key="k", digest="d", command=RESUME), readable=FORMAT)
+        NEW_CODEC.encode(commands.Once(key="k", digest="d", command=RESUME), readable=FORMAT)
 
 
 def test_an_older_version_distinguishes_newer_entries_from_invalid_bytes() -> None:
@@ -184,7 +184,9 @@ HYPOTHESIS_SETTINGS = settings(max_examples=150, deadline=None, derandomize=True
 @given(st.binary(max_size=60), st.integers(0, 200))
 @example(b"", 0)
 def test_arbitrary_bytes_decode_or_are_rejected(junk: bytes, at: int) -> None:
-    content = encode_entry(c.MarkOverdue(namespace=NS, claims=(Claim("a", 1), Claim("b", 2**53))))
+    content = encode_entry(
+        commands.MarkOverdue(namespace=NS, claims=(Claim("a", 1), Claim("b", 2**53)))
+    )
     # Random bytes alone, after the start of a valid entry, and written over a part of it.
     for payload in (junk, content[:at] + junk, content[:at] + junk + content[at + len(junk) :]):
         try:
@@ -208,7 +210,7 @@ def test_a_snapshot_round_trips_to_the_same_state_and_bytes() -> None:
 
 
 def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
-    state = fleet()
+    state = state_with(executors=3, shards=12)
     # The leader saves the shards' loads in `RecordLoads` chunks. `sweep_ms` is the time of their
     # checkpoint, and `number` a chunk's position in it.
     # Two chunks complete one load checkpoint. The third begins the next, which stays partial.
@@ -216,7 +218,7 @@ def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
     # The values of this point of the balance history do not matter.
     point = BalancePoint(7, 2.0, 1.0, 0.5, 0.3, executors=4, static_hash=3.0)
     for number, (chunk, is_last) in enumerate(zip(chunks, (False, True, False), strict=True)):
-        record = c.RecordLoads(
+        record = commands.RecordLoads(
             namespace=NS,
             sweep_ms=7,
             number=number % 2,
@@ -224,7 +226,7 @@ def test_recorded_loads_round_trip_with_one_chunk_per_part() -> None:
             is_last=is_last,
             point=point if is_last else None,
         )
-        assert isinstance(state.apply(record), c.Applied)
+        assert isinstance(state.apply(record), commands.Applied)
     parts = [*encode_snapshot(state.image())]
     assert max(map(len, parts)) < CHUNK_BYTES_MAX + 100  # one chunk and its framing
     restored = decode_snapshot(parts).namespaces[NS].saved_loads
@@ -247,13 +249,13 @@ def test_an_empty_state_has_a_valid_snapshot() -> None:
 def test_a_snapshot_uses_few_bytes_per_shard_record_and_history_record(
     tag: str, bytes_max: int
 ) -> None:
-    parts = [*encode_snapshot(fleet(executors=2, shards=1000).image())]
+    parts = [*encode_snapshot(state_with(executors=2, shards=1000).image())]
     bytes_of = [len(part) for part in parts if msgspec.msgpack.decode(part)[0] == tag]
     assert 0 < sum(bytes_of) / 1000 < bytes_max
 
 
 def test_no_part_of_a_snapshot_has_more_records_than_a_slice() -> None:
-    state = fleet(executors=2, shards=3 * SLICE_RECORDS + 5)
+    state = state_with(executors=2, shards=3 * SLICE_RECORDS + 5)
     rows = [
         len(body)
         for tag, body in map(msgspec.msgpack.decode, encode_snapshot(state.image()))
@@ -263,18 +265,18 @@ def test_no_part_of_a_snapshot_has_more_records_than_a_slice() -> None:
 
 
 def test_snapshot_parts_ignore_changes_made_after_they_began() -> None:
-    state = fleet(executors=2, shards=3 * SLICE_RECORDS)
+    state = state_with(executors=2, shards=3 * SLICE_RECORDS)
     before = [*encode_snapshot(state.image())]
     parts = encode_snapshot(state.view())
     first_parts = [next(parts) for _ in range(6)]  # some of the shards are written, others are not
     for key in ("0", str(SLICE_RECORDS), str(3 * SLICE_RECORDS - 1)):
-        applied(state, park(key))
+        apply_ok(state, cmd.park(key))
     assert [*first_parts, *parts] == before
     assert [*encode_snapshot(state.image())] != before
 
 
 def test_a_snapshot_is_read_one_part_per_step() -> None:
-    parts = [*encode_snapshot(fleet(executors=2, shards=2 * SLICE_RECORDS).image())]
+    parts = [*encode_snapshot(state_with(executors=2, shards=2 * SLICE_RECORDS).image())]
     parts_read: list[bytes] = []
 
     def recording_parts() -> Iterator[bytes]:
@@ -289,7 +291,7 @@ def test_a_snapshot_is_read_one_part_per_step() -> None:
 
 
 def test_a_restored_state_keeps_one_string_object_per_executor_name() -> None:
-    state = decode_snapshot(encode_snapshot(fleet(executors=2, shards=100).image()))
+    state = decode_snapshot(encode_snapshot(state_with(executors=2, shards=100).image()))
     owners = {id(shard.executor) for shard in state.namespaces[NS].shards.values()}
     assert len(owners) == 2
     # The records of the ownership history share those two objects.

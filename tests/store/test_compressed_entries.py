@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 from coordinator.store.codec import FORMATS, MalformedError, compress_entry
-from tests.core.builders import declare
+from tests.core import command_builders as cmd
 
 
 def declare_keys(count):
-    return declare(*(f"tenant-{number}" for number in range(count)))
+    return cmd.declare_shards(*(f"tenant-{number}" for number in range(count)))
 
 
 def test_a_large_entry_is_compressed_only_in_format_2_and_round_trips():

@@ -10,20 +10,22 @@ a *recovery*, which gives it a new id and makes clients start over.
 gives the same content lazily.
 
 Its `differing` lists the nodes whose digest differs from n1's, and `is_outvoted` is about n1
-itself. `needs_recovery` takes the current cluster id. `fleet()` builds a state with executors e1 to
-e3 and the assigned shards "0" to "11".
+itself. `needs_recovery` takes the current cluster id. `state_with()` builds a state with executors
+e1 to e3 and the assigned shards "0" to "11".
 """
 
 from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS
 from coordinator.store.digests import Comparison, Digest, Report, compute_digest
 from coordinator.store.store import StateMachine, digest_marker
-from tests.core.builders import NS, applied, fleet, pin
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, state_with
+from tests.core.command_builders import NS
 
 VOTERS = ("n1", "n2", "n3")
 # Three digests that differ only in `records`.
@@ -35,20 +37,20 @@ def digest_of(image):
 
 
 def test_digest_of_a_view_ignores_later_changes():
-    state = fleet()
+    state = state_with(executors=3, shards=12)
     expected, view = digest_of(state.image()), state.view()
-    applied(state, pin("0", "e1"))
+    apply_ok(state, cmd.pin("0", "e1"))
     assert digest_of(view) == expected
     assert digest_of(state.view()) != expected
 
 
 def test_history_is_hashed_apart_from_records():
-    image = fleet().image()
+    image = state_with(executors=3, shards=12).image()
     (namespace,), full = image.namespaces, digest_of(image)
     for changed in (
         replace(image, namespaces=(replace(namespace, events=namespace.events[::-1]),)),
         replace(image, namespaces=(replace(namespace, tenures=namespace.tenures[1:]),)),
-        replace(image, once=(("key", "request", c.Applied()),)),
+        replace(image, once=(("key", "request", commands.Applied()),)),
     ):
         assert digest_of(changed).records == full.records
         assert digest_of(changed).history != full.history
@@ -60,19 +62,30 @@ def test_history_is_hashed_apart_from_records():
 
 def test_digest_covers_the_reason_of_a_stored_refusal_but_not_its_wording():
     def with_refusal(reason, detail):
-        return digest_of(replace(fleet().image(), once=(("k", "r", c.Refused(reason, detail)),)))
+        return digest_of(
+            replace(
+                state_with(executors=3, shards=12).image(),
+                once=(("k", "r", commands.Refused(reason, detail)),),
+            )
+        )
 
-    assert with_refusal(c.Reason.CONFLICT, "old") == with_refusal(c.Reason.CONFLICT, "new")
-    assert with_refusal(c.Reason.CONFLICT, "old") != with_refusal(c.Reason.INVALID, "old")
+    assert with_refusal(commands.Reason.CONFLICT, "old") == with_refusal(
+        commands.Reason.CONFLICT, "new"
+    )
+    assert with_refusal(commands.Reason.CONFLICT, "old") != with_refusal(
+        commands.Reason.INVALID, "old"
+    )
 
 
 def test_marker_has_format_1_and_changes_nothing():
     machine, rounds = StateMachine(), []
-    machine.state, machine.on_marker = fleet(), rounds.append
+    machine.state, machine.on_marker = state_with(executors=3, shards=12), rounds.append
     before = machine.state.image()
     machine.apply(7, FORMATS.encode(digest_marker("label"), readable=1))
     # A marker is a ResumeBalancer with an empty namespace name. This ordinary one starts no round.
-    machine.apply(8, FORMATS.encode(c.ResumeBalancer(namespace=NS, reason="label"), readable=1))
+    machine.apply(
+        8, FORMATS.encode(commands.ResumeBalancer(namespace=NS, reason="label"), readable=1)
+    )
     # A round is named by its log index and label.
     assert (rounds, machine.state.image()) == (["7-label"], before)
 

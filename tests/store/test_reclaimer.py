@@ -7,11 +7,11 @@ import sys
 from itertools import pairwise
 
 from coordinator.store.reclaimer import SLICE_RECORDS, Reclaimer
-from tests.core.builders import fleet, namespace_of
+from tests.core.builders import namespace_of, state_with
 
 
 def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
-    state = fleet(executors=2, shards=3 * SLICE_RECORDS)
+    state = state_with(executors=2, shards=3 * SLICE_RECORDS)
     # Watch every 64th shard record. A drop in its reference count shows that it was released.
     sample = [*namespace_of(state).shards.values()][::64]
     initial_counts = [sys.getrefcount(record) for record in sample]
@@ -31,7 +31,7 @@ def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
 
 
 def test_a_discarded_namespace_stays_readable():
-    state = fleet(executors=2, shards=10)
+    state = state_with(executors=2, shards=10)
     reader = namespace_of(state)
     reclaimer = Reclaimer()
     reclaimer.put([reader])

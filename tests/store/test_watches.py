@@ -4,7 +4,7 @@ A watch is one waiting poll. Its `result` is True after a change, and False on t
 `wake` wakes one batch of executors and one of routers, and timers wake the rest. A batch is
 `WOKEN_MAX` routers, or executors whose responses list `SHARDS_MAX` shards together.
 
-`fleet(executors, shards)` deals shards "0", "1", … to e1, e2, … in turn. `start(state, key,
+`state_with(executors, shards)` deals shards "0", "1", … to e1, e2, … in turn. `start(state, key,
 target)` starts a handoff, which changes the routing table and the assignments of the shard's owner.
 """
 
@@ -16,7 +16,9 @@ from coordinator.core.commands import ContinueRemoval
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
-from tests.core.builders import NS, applied, close, fleet, namespace_of, start
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, start_handoff, state_with
+from tests.core.command_builders import NS
 
 LONG_S = 60.0
 ROUTERS: Topic = (NS, None)
@@ -32,10 +34,10 @@ def count_woken(watches: list[Watch]) -> int:
 
 
 async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_them() -> None:
-    state, watches = fleet(executors=2, shards=2), Watches()
+    state, watches = state_with(executors=2, shards=2), Watches()
     routers = begin_watches(watches, ROUTERS, state, count=3 * WOKEN_MAX)
     (executor,) = begin_watches(watches, (NS, "e1"), state, count=1)
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert executor.result.done()
     assert count_woken(routers) == WOKEN_MAX
@@ -46,14 +48,14 @@ async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_th
 
 
 async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_routers() -> None:
-    state, watches = fleet(executors=3, shards=3 * SHARDS_MAX), Watches()
+    state, watches = state_with(executors=3, shards=3 * SHARDS_MAX), Watches()
     executors = [
         begin_watches(watches, (NS, name), state, count=1)[0] for name in ("e1", "e2", "e3")
     ]
     # Each executor's shards fill a batch. The three handoffs change the assignments of all three.
     routers = begin_watches(watches, ROUTERS, state, count=2)
     for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
-        start(state, key, target)
+        start_handoff(state, key, target=target)
     watches.wake(state)
     watches.wake(state)  # a second call does not bring the next batch forward
     assert (count_woken(executors), count_woken(routers)) == (1, 2)
@@ -64,13 +66,13 @@ async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_
 
 
 async def test_a_change_between_batches_loses_no_waiter() -> None:
-    state, watches = fleet(executors=2, shards=2), Watches()
+    state, watches = state_with(executors=2, shards=2), Watches()
     routers = begin_watches(watches, ROUTERS, state, count=2 * WOKEN_MAX)
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     watches.wake(state)
     (late,) = begin_watches(watches, ROUTERS, state, count=1)
     routers[-1].end()  # gone before its turn
-    start(state, "1", "e1")
+    start_handoff(state, "1", target="e1")
     watches.wake(state)
     watches.wake(state)
     # `_due[NS, False]` is the routers' queue: the second batch, less the router that left, plus the
@@ -82,13 +84,13 @@ async def test_a_change_between_batches_loses_no_waiter() -> None:
 
 
 async def test_a_watch_wakes_only_for_its_topic() -> None:
-    state, watches = fleet(executors=3, shards=3), Watches()
+    state, watches = state_with(executors=3, shards=3), Watches()
     # The handoff below is from e1 to e2, so it does not concern e3.
     (executor,) = begin_watches(watches, (NS, "e3"), state, count=1)
     # This topic's namespace does not exist, as after a deletion.
     (gone,) = begin_watches(watches, ("elsewhere", None), state, count=1)
     (events,) = begin_watches(watches, (NS, EVENTS), state, count=1)
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert not executor.result.done()
     assert gone.result.done(), "its namespace was deleted"
@@ -99,23 +101,23 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
 
 
 async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -> None:
-    state, watches = fleet(executors=2, shards=2), Watches()
+    state, watches = state_with(executors=2, shards=2), Watches()
     # These watches time out at once, while three of their four batches still await their turn.
     short_watches = [
         watches.begin(ROUTERS, namespace_of(state).revision, timeout_s=0.0)
         for _ in range(4 * WOKEN_MAX)
     ]
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert all(await asyncio.gather(*[watch.result for watch in short_watches]))
 
 
 async def test_a_watch_that_waits_for_its_batch_is_still_woken_by_its_own_timeout() -> None:
-    state, watches = fleet(executors=2, shards=2 * SHARDS_MAX), Watches()
+    state, watches = state_with(executors=2, shards=2 * SHARDS_MAX), Watches()
     # e1's shards fill a batch, so these watches are woken one at a time, ahead of the short one.
     others = begin_watches(watches, (NS, "e1"), state, count=200)
     short_watch = watches.begin((NS, "e1"), namespace_of(state).revision, timeout_s=0.01)
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert await short_watch.result
     assert count_woken(others) < len(others)
@@ -126,13 +128,13 @@ async def test_a_watch_that_waits_for_its_batch_is_still_woken_by_its_own_timeou
 async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_passes(
     *, is_failover_finished: bool
 ) -> None:
-    state, watches = fleet(executors=3, shards=3 * (BATCH_SHARDS + 1)), Watches()
+    state, watches = state_with(executors=3, shards=3 * (BATCH_SHARDS + 1)), Watches()
     (executor,) = begin_watches(watches, (NS, "e1"), state, count=1)
     (router,) = begin_watches(watches, ROUTERS, state, count=1)
     # e3's lease expires. It has more shards than one command can release, so its failover stays
     # unfinished until `ContinueRemoval`.
-    applied(state, close("e3"))
-    start(state, "0", "e2")
+    apply_ok(state, cmd.close_incarnation("e3"))
+    start_handoff(state, "0", target="e2")
     watches.wake(state)
     watches.wake(state)
     assert not executor.result.done()
@@ -141,7 +143,7 @@ async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_pass
         command = ContinueRemoval(
             namespace=NS, executor="e3", incarnation="e3-1", placements=(), at_ms=0
         )
-        applied(state, command)
+        apply_ok(state, command)
         watches.wake(state)
         assert executor.result.done()
     # If the failover stays unfinished, a timer wakes the executor long before its timeout.

@@ -1,10 +1,10 @@
 """`RoutingCache` encodes a routing table once and shares the bytes between requests.
 
 A *variant* is one combination of the client's revision (`after`), the encoding and compression. A
-large table is built in slices, while the state may change. `fleet` builds a state whose
+large table is built in slices, while the state may change. `state_with` builds a state whose
 numbered shards are all assigned, and `start` begins a handoff. "c" is the cluster ID.
 
-`namespace_of(state)` returns the only namespace of such a state, and `applied` applies a command
+`namespace_of(state)` returns the only namespace of such a state, and `apply_ok` applies a command
 and asserts that it succeeds. A table is built in slices of `SLICE_SHARDS` if it has more than
 `INLINE_SHARDS_MAX` shards.
 """
@@ -24,7 +24,8 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
-from tests.core.builders import NS, applied, fleet, namespace_of, start
+from tests.core.builders import apply_ok, namespace_of, start_handoff, state_with
+from tests.core.command_builders import NS
 
 
 def build_state(*names: str, shards: int = 0) -> ClusterState:
@@ -152,7 +153,7 @@ async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
 
 
 def park(state: ClusterState, key: str) -> None:
-    applied(state, ParkShard(namespace=NS, key=key, note="", by="", at_ms=0))
+    apply_ok(state, ParkShard(namespace=NS, key=key, note="", by="", at_ms=0))
 
 
 def decode(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
@@ -166,8 +167,8 @@ def decode(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:
 async def test_sliced_table_ignores_concurrent_changes(
     monkeypatch: pytest.MonkeyPatch, slice_shards: int, *, as_gzip: bool, as_msgpack: bool
 ):
-    state = fleet(executors=2, shards=200)
-    start(state, "0", "e2")
+    state = state_with(executors=2, shards=200)
+    start_handoff(state, "0", target="e2")
     park(state, "1")
     unsliced = decode(await get_table(RoutingCache(), namespace_of(state)))
     # Of the 200 shards, only the parked one has no owner.
@@ -201,7 +202,7 @@ async def test_requests_after_a_change_share_the_next_build(
 ):
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", 1)
-    state, cache = fleet(executors=2, shards=50), RoutingCache()
+    state, cache = state_with(executors=2, shards=50), RoutingCache()
     tasks = []
     for key in "01234":
         park(state, key)

@@ -1,8 +1,9 @@
 """A large reservation takes several commands, and anything can happen between them.
 
 A reservation keeps an executor's shards for its announced restart. With the limits patched below,
-one of more than 4 shards is made and returned 2 shards per command. `b.fleet(2, 24)` gives e1 the
-even keys and e2 the odd ones. `b.applied` and `b.refused` apply a command and assert that outcome.
+one of more than 4 shards is made and returned 2 shards per command. `state_with(2, 24)` gives e1
+the even keys and e2 the odd ones. `apply_ok` and `expect_refusal` apply a command and assert that
+outcome.
 
 `SettleReserved` is the command for one batch, and an outcome's `count` is the number of shards that
 it changed. The *successor* e1-2 is the incarnation after the restart. `b.held` returns an
@@ -11,14 +12,23 @@ incarnation's assignments by key, and `placeable` holds the shards that wait for
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller import membership
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.types import CloseCause
 from coordinator.core.rules import removal
 from coordinator.core.state_machine import ClusterState
-from tests.core import builders as b
+from tests.core import command_builders as cmd
+from tests.core.builders import (
+    apply_ok,
+    duties_by_key,
+    expect_refusal,
+    namespace_of,
+    owners_by_key,
+    state_with,
+)
+from tests.core.command_builders import AT_MS, NS
 
 E1_KEYS = {str(number) for number in range(0, 24, 2)}
 
@@ -32,14 +42,14 @@ def small_batches(monkeypatch):
 
 def leave_for_restart(state):
     """Make e1 leave for an announced restart, with the command that the leader would plan."""
-    b.applied(state, b.leaving("e1", back_within_s=30))
-    namespace = b.namespace_of(state)
+    apply_ok(state, cmd.announce_leaving("e1", back_within_s=30))
+    namespace = namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     fleet, record = build_fleet(namespace, soft, 0.0), namespace.executors["e1"]
     command = membership.close_command(
         namespace, soft, fleet, record, cause=CloseCause.LEFT, now=0.0, at_ms=0
     )
-    b.applied(state, command)
+    apply_ok(state, command)
     return state
 
 
@@ -47,65 +57,68 @@ def run_steps(state, steps=20):
     """Run steps, each under a new leader that starts from a snapshot."""
     for _ in range(steps):
         state = ClusterState.from_image(state.image())
-        for command in Controller(state, 0.0).step(state, 0.0, b.AT_MS).commands:
+        for command in Controller(state, 0.0).step(state, 0.0, AT_MS).commands:
             # Only an ordinary placement may exceed the batch size.
-            assert b.applied(state, command).count <= 2 or isinstance(command, c.AssignShards)
+            assert apply_ok(state, command).count <= 2 or isinstance(command, commands.AssignShards)
     return state
 
 
 def test_only_a_large_reservation_is_batched():
     assert (
-        not b.namespace_of(leave_for_restart(b.fleet(executors=2, shards=8)))
+        not namespace_of(leave_for_restart(state_with(executors=2, shards=8)))
         .reservations["e1"]
         .is_batched
     )
-    state = leave_for_restart(b.fleet(executors=2, shards=24))
-    assert b.namespace_of(state).reserved_count == 2  # only the first batch
+    state = leave_for_restart(state_with(executors=2, shards=24))
+    assert namespace_of(state).reserved_count == 2  # only the first batch
     state = run_steps(state)
-    assert b.namespace_of(state).reserved("e1").keys() == E1_KEYS
-    assert "e1" not in b.namespace_of(state).executors
+    assert namespace_of(state).reserved("e1").keys() == E1_KEYS
+    assert "e1" not in namespace_of(state).executors
     # A late batch is refused once the reservation is complete.
-    b.refused(state, c.SettleReserved(namespace=b.NS, executor="e1", keys=("0",), at_ms=0))
+    expect_refusal(
+        state, commands.SettleReserved(namespace=NS, executor="e1", keys=("0",), at_ms=0)
+    )
 
 
 @pytest.mark.parametrize("steps", range(4))
 def test_the_successor_gets_every_shard_whenever_it_joins(steps):
-    state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)), steps)
+    state = run_steps(leave_for_restart(state_with(executors=2, shards=24)), steps)
     first_new_epoch = state.next_epoch
-    b.applied(state, b.join("e1", "e1-2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert state.next_epoch <= first_new_epoch + 2  # the join grants one batch at most
     state = run_steps(state)
-    assert b.held(state, "e1", "e1-2").keys() == E1_KEYS
-    assert min(b.namespace_of(state).owned("e1").values()) >= first_new_epoch
+    assert duties_by_key(state, "e1", incarnation="e1-2").keys() == E1_KEYS
+    assert min(namespace_of(state).owned("e1").values()) >= first_new_epoch
 
 
 @pytest.mark.parametrize("steps", range(4))
-@pytest.mark.parametrize("command", [b.evict("e1"), b.drain("e1"), b.end_reservation("e1")])
+@pytest.mark.parametrize("command", [cmd.evict("e1"), cmd.drain("e1"), cmd.end_reservation("e1")])
 def test_cancelling_reassigns_every_shard(steps, command):
-    state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)), steps)
-    b.applied(state, command)
-    assert not b.namespace_of(state).placeable  # no shard is released for placement yet
-    assert set(b.owners(run_steps(state)).values()) == {"e2"}
+    state = run_steps(leave_for_restart(state_with(executors=2, shards=24)), steps)
+    apply_ok(state, command)
+    assert not namespace_of(state).placeable  # no shard is released for placement yet
+    assert set(owners_by_key(run_steps(state)).values()) == {"e2"}
 
 
 def test_parked_shards_and_shards_pinned_elsewhere_are_not_returned():
-    state = b.fleet(executors=2, shards=24)
-    for command in (b.pin("8", "e2"), b.pin("6", "e1")):
-        b.applied(state, command)
+    state = state_with(executors=2, shards=24)
+    for command in (cmd.pin("8", "e2"), cmd.pin("6", "e1")):
+        apply_ok(state, command)
     state = run_steps(leave_for_restart(state))
-    b.applied(state, b.join("e1", "e1-2"))
-    b.applied(state, b.park("4"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    apply_ok(state, cmd.park("4"))
     # "4" is parked, "8" is pinned to e2, and "none" does not exist. "6" is pinned to e1 itself.
-    late = c.SettleReserved(namespace=b.NS, executor="e1", keys=("4", "8", "none"), at_ms=0)
-    assert b.applied(state, late).count == 0
-    assert b.held(run_steps(state), "e1", "e1-2").keys() == E1_KEYS - {"4", "8"}
+    late = commands.SettleReserved(namespace=NS, executor="e1", keys=("4", "8", "none"), at_ms=0)
+    assert apply_ok(state, late).count == 0
+    assert duties_by_key(run_steps(state), "e1", incarnation="e1-2").keys() == E1_KEYS - {"4", "8"}
 
 
 def test_nothing_is_returned_during_a_claim_window():
     """`ForceNewCluster` is a forced recovery, which opens the claim window."""
-    state = run_steps(leave_for_restart(b.fleet(executors=2, shards=24)))
-    b.applied(state, b.join("e1", "e1-2"))
-    b.applied(
-        state, c.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0)
+    state = run_steps(leave_for_restart(state_with(executors=2, shards=24)))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    apply_ok(
+        state,
+        commands.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0),
     )
-    assert set(b.namespace_of(run_steps(state)).placeable) == E1_KEYS  # all unassigned
+    assert set(namespace_of(run_steps(state)).placeable) == E1_KEYS  # all unassigned

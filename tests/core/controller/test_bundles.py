@@ -14,8 +14,10 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import Policy
 from coordinator.core.state.table import Table
-from tests.core import builders as b
-from tests.core.invariants import check_invariants
+from tests.core import command_builders as cmd
+from tests.core.builders import namespace_of, shard_record, state_without_executors
+from tests.core.command_builders import AT_MS
+from tests.core.invariants import invariant_violations
 
 POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)  # never delay placement or failover
 
@@ -23,32 +25,32 @@ POLICY = Policy(initial_hold_s=0.0, mass_failure_ratio=1.0)  # never delay place
 def run_until_idle(state, controller, now):
     """Step and apply until nothing is left. Return the executors that got shards in each step."""
     targets = []
-    while commands := controller.step(state, now, b.AT_MS).commands:
+    while commands := controller.step(state, now, AT_MS).commands:
         for command in commands:
             controller.record_outcome(command, state.apply(command), state, now)
         targets.append(
             {p.executor for command in commands for p in getattr(command, "placements", ())}
         )
-    assert check_invariants(state) == []
+    assert invariant_violations(state) == []
     return targets
 
 
 def state_with_unassigned_shards(capacities, shards, policy=POLICY):
-    state = b.empty(shards, policy=policy)
+    state = state_without_executors(shards=shards, policy=policy)
     for number, capacity in enumerate(capacities):
-        state.apply(b.join(f"e{number}", capacity=capacity))
+        state.apply(cmd.join(f"e{number}", capacity=capacity))
     return state
 
 
 def test_first_placement_follows_capacities_and_pins():
     state = state_with_unassigned_shards(capacities=[1.0, 3.0] * 25, shards=5_000)
-    pinned = next(iter(b.namespace_of(state).placeable))
-    state.apply(b.pin(pinned, "e8"))
+    pinned = next(iter(namespace_of(state).placeable))
+    state.apply(cmd.pin(pinned, "e8"))
     # The first step places 1,000 shards in bundles of 64: 16 executors, plus the pinned one.
     assert len(run_until_idle(state, Controller(state, 0.0), 0.0)[0]) <= 17
     # The counts follow the alternating capacities of 1 and 3.
-    assert [len(b.namespace_of(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
-    assert b.shard(state, pinned).executor == "e8"
+    assert [len(namespace_of(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
+    assert shard_record(state, pinned).executor == "e8"
 
 
 def test_ceilings_hold_with_a_backlog():
@@ -58,12 +60,12 @@ def test_ceilings_hold_with_a_backlog():
     controller = Controller(state, 0.0)
     for _ in range(5):
         run_until_idle(state, controller, 0.0)
-    assert {len(b.namespace_of(state).owned(f"e{n}")) for n in range(10)} == {30}
+    assert {len(namespace_of(state).owned(f"e{n}")) for n in range(10)} == {30}
 
 
 def test_a_large_failover_evens_out_loads():
     state = state_with_unassigned_shards(capacities=[1.0] * 60, shards=12_000)
-    controller, namespace, rng = Controller(state, 0.0), b.namespace_of(state), random.Random(1)
+    controller, namespace, rng = Controller(state, 0.0), namespace_of(state), random.Random(1)
     run_until_idle(state, controller, 0.0)
     soft = controller.soft_state(namespace, 0.0)
     loads = {key: rng.expovariate(1_000) for key in namespace.shards}
@@ -79,7 +81,7 @@ def test_a_large_failover_evens_out_loads():
 
 def test_a_heavy_shard_is_placed_alone():
     state = state_with_unassigned_shards(capacities=[1.0] * 3, shards=41)
-    namespace = b.namespace_of(state)
+    namespace = namespace_of(state)
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     # Each record is (key, load, weight of the measurement).
     soft.loads.restore([(key, 500.0 if key == "7" else 1.0, 1.0) for key in namespace.shards], 0.0)
@@ -92,7 +94,7 @@ def test_a_heavy_shard_is_placed_alone():
 
 def test_a_batch_of_only_heavy_shards_is_spread():
     state = state_with_unassigned_shards(capacities=[1.0] * 3, shards=100)
-    namespace, heavy = b.namespace_of(state), ["0", "1", "2"]
+    namespace, heavy = namespace_of(state), ["0", "1", "2"]
     soft = Controller(state, 0.0).soft_state(namespace, 0.0)
     soft.loads.restore([(key, 50.0 if key in heavy else 1.0, 1.0) for key in namespace.shards], 0.0)
     fleet = build_fleet(namespace, soft, 0.0)
@@ -101,6 +103,6 @@ def test_a_batch_of_only_heavy_shards_is_spread():
 
 
 def test_a_namespace_without_executors_is_not_read_at_every_step(monkeypatch):
-    state = b.empty(shards=10, policy=POLICY)
+    state = state_without_executors(shards=10, policy=POLICY)
     monkeypatch.setattr(Table, "get_all", lambda *_: pytest.fail("the shards were read"))
-    assert Controller(state, 0.0).step(state, 1.0, b.AT_MS).commands == ()
+    assert Controller(state, 0.0).step(state, 1.0, AT_MS).commands == ()

@@ -19,21 +19,7 @@ from coordinator.core.commands import Refused
 from coordinator.core.controller.mass_failure import proceed_command
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, TargetKind
-from tests.core.builders import (
-    cordon,
-    declare,
-    drain,
-    evict,
-    move,
-    park,
-    pin,
-    retire,
-    set_policy,
-    uncordon,
-    undrain,
-    unpark,
-    unpin,
-)
+from tests.core import command_builders as cmd
 from tests.core.controller_world import SimExecutor, World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
@@ -76,14 +62,22 @@ def inject_fault(world: World, rng: random.Random) -> None:
             record = world.namespace.executors[name]
             leases = world.soft_state.leases
             leases.close(name, record.incarnation)
-            world.apply_command(evict(name))
+            world.apply_command(cmd.evict(name))
         case 11:
             host = member.profile.host
-            action = (drain(name), undrain(name), cordon(name), uncordon(name))
-            actions = (*action, drain(host, TargetKind.HOST), undrain(host, TargetKind.HOST))
+            action = (cmd.drain(name), cmd.undrain(name), cmd.cordon(name), cmd.uncordon(name))
+            actions = (
+                *action,
+                cmd.drain(host, TargetKind.HOST),
+                cmd.undrain(host, TargetKind.HOST),
+            )
             world.state.apply(rng.choice(actions))
         case 12:
-            world.state.apply(rng.choice((park(key), unpark(key), retire(key), declare(*KEYS))))
+            world.state.apply(
+                rng.choice(
+                    (cmd.park(key), cmd.unpark(key), cmd.retire(key), cmd.declare_shards(*KEYS))
+                )
+            )
         case 13 if world.acks:
             world.apply_command(rng.choice(world.acks))  # replay an old acknowledgement
         case 14:
@@ -93,7 +87,9 @@ def inject_fault(world: World, rng: random.Random) -> None:
         case 17:
             outage(world, rng)
         case _:
-            world.state.apply(rng.choice((pin(key, name), unpin(key), move(key, name))))
+            world.state.apply(
+                rng.choice((cmd.pin(key, name), cmd.unpin(key), cmd.move_shard(key, target=name)))
+            )
 
 
 def outage(world: World, rng: random.Random) -> None:
@@ -148,7 +144,7 @@ def change_policy(world: World, rng: random.Random) -> None:
     handoff = HandoffPolicy(warmup=rng.random() < 0.5, release_timeout_s=rng.choice((1.0, 5.0)))
     ttl_s = rng.choice((2.0, 5.0, 10.0))
     policy = replace(world.namespace.info.policy, handoff=handoff, lease_ttl_s=ttl_s)
-    world.apply_command(set_policy(replace(policy, heartbeat_interval_s=ttl_s / 5)))
+    world.apply_command(cmd.set_policy(replace(policy, heartbeat_interval_s=ttl_s / 5)))
 
 
 def end_faults(world: World) -> None:
@@ -164,12 +160,12 @@ def end_faults(world: World) -> None:
         if not member.is_alive or close_cause is CloseCause.EVICTED:
             revive(member)
         for target, kind in ((name, TargetKind.EXECUTOR), (member.profile.host, TargetKind.HOST)):
-            world.state.apply(undrain(target, kind))
-            world.state.apply(uncordon(target, kind))
-    world.state.apply(declare(*KEYS))
+            world.state.apply(cmd.undrain(target, kind))
+            world.state.apply(cmd.uncordon(target, kind))
+    world.state.apply(cmd.declare_shards(*KEYS))
     for key in KEYS:
-        world.state.apply(unpark(key))
-        world.state.apply(unpin(key))
+        world.state.apply(cmd.unpark(key))
+        world.state.apply(cmd.unpin(key))
 
 
 def run_chaos(seed: int) -> World:

@@ -6,7 +6,7 @@ the window closes. `validate_heartbeat` returns None if the lease can be renewed
 `RequiredAction` that the leader must commit first.
 
 `World` runs the real controller against simulated executors (`members`) in virtual time, and checks
-at every tick that no shard runs twice. `applied` applies a command and asserts that it succeeds.
+at every tick that no shard runs twice. `apply_ok` applies a command and asserts that it succeeds.
 
 `lose_cluster` replaces the cluster with an empty one. `run_until` returns the elapsed time, and
 fails after `within_s`. `runs(key)` lists the executors that run a shard. The *soft state* is what
@@ -23,7 +23,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.controller.claim_window import window_ends_at
 from coordinator.core.controller.controller import Controller
@@ -41,25 +41,18 @@ from coordinator.core.tracking.claims import (
 )
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
     EPOCH_BASE,
-    applied,
-    claim,
-    close_window,
-    cordon,
-    empty,
-    epoch,
-    evict,
-    fleet,
-    join,
-    leaving,
-    move,
+    apply_ok,
+    close_claim_window,
+    epoch_of,
     namespace_of,
-    owners,
-    profile,
-    set_policy,
+    owners_by_key,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, executor_profile
 from tests.core.controller_world import (
     EPOCHS_PER_CLUSTER,
     ReportedShard,
@@ -204,13 +197,13 @@ def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
         load_of=lambda key: loads[key],
     )
     world.run_until_settled(within_s=20)
-    applied(world.state, set_policy(fast_balancing_policy(mode=BalancerMode.ON)))
+    apply_ok(world.state, cmd.set_policy(fast_balancing_policy(mode=BalancerMode.ON)))
     before = world.owners
     world.lose_cluster_state()
     world.run_for(WINDOW_S + LEASE_S)
     assert world.namespace.info.window is None
     assert world.owners == before
-    assert not world.leader_commands(c.StartHandoffs)
+    assert not world.leader_commands(commands.StartHandoffs)
 
 
 def test_the_claim_window_and_initial_hold_overlap() -> None:
@@ -232,7 +225,7 @@ def build_heartbeat(executor: str = "e1", **changes: object) -> Heartbeat:
         incarnation=f"{executor}-1",
         sequence=1,
         joining=False,
-        profile=profile(executor),
+        profile=executor_profile(executor),
         shards={},
         received_at=NOW,
         at_ms=AT_MS,
@@ -249,9 +242,9 @@ def shard_reports(**epochs: int) -> dict[str, ReportedShard]:
 
 
 def recovering_state(shards: int = 3, *, kind: NamespaceKind = NamespaceKind.FIXED) -> ClusterState:
-    state = empty(shards, kind=kind, is_recovering=True)
-    applied(state, join("e1"))
-    applied(state, join("e2"))
+    state = state_without_executors(shards=shards, kind=kind, is_recovering=True)
+    apply_ok(state, cmd.join("e1"))
+    apply_ok(state, cmd.join("e2"))
     return state
 
 
@@ -263,11 +256,13 @@ def uncommitted_keys(state: ClusterState, soft: SoftState, heartbeat: Heartbeat)
     return [claim.key for claim in soft.claims.uncommitted(namespace_of(state), heartbeat)]
 
 
-def adopt(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) -> c.Applied:
+def adopt(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) -> commands.Applied:
     """Commit the claims, as the leader does before it responds."""
     claims = tuple(soft.claims.uncommitted(namespace_of(state), heartbeat))
-    command = replace(claim(heartbeat.executor, incarnation=heartbeat.incarnation), claims=claims)
-    outcome = applied(state, command)
+    command = replace(
+        cmd.adopt_claims(heartbeat.executor, incarnation=heartbeat.incarnation), claims=claims
+    )
+    outcome = apply_ok(state, command)
     soft.record_claims(namespace_of(state), command, outcome, NOW)
     return outcome
 
@@ -287,13 +282,13 @@ def test_an_unknown_incarnation_joins_only_during_the_window_and_with_a_shard_li
     without_shard_list = soft.validate_heartbeat(
         namespace_of(state), build_heartbeat("e9", shards=None)
     )
-    assert isinstance(without_shard_list, c.Refused)
+    assert isinstance(without_shard_list, commands.Refused)
     assert without_shard_list.cause == "expired"
-    close_window(state)
+    close_claim_window(state)
     late = soft.validate_heartbeat(
         namespace_of(state), build_heartbeat("e9", shards=shard_reports(s0=7))
     )
-    assert isinstance(late, c.Refused)
+    assert isinstance(late, commands.Refused)
     assert late.cause == "expired"
 
 
@@ -313,15 +308,15 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     # A survivor's longer lease must be committed first, and extends the window.
     heartbeat = build_heartbeat(shards={}, lease_s=60.0)
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is RequiredAction.CLAIM
-    applied(state, replace(claim("e1"), lease_s=60.0))
+    apply_ok(state, replace(cmd.adopt_claims("e1"), lease_s=60.0))
     assert window_s(state) == 60.0
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
     # A shorter one does not shorten it again.
-    applied(state, replace(claim("e2"), lease_s=30.0))
+    apply_ok(state, replace(cmd.adopt_claims("e2"), lease_s=30.0))
     assert window_s(state) == 60.0
     assert window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)  # plus 1 %
     # After the window, reported leases no longer matter.
-    close_window(state)
+    close_claim_window(state)
     assert soft.validate_heartbeat(namespace_of(state), replace(heartbeat, lease_s=90.0)) is None
 
 
@@ -372,7 +367,7 @@ def test_rejected_claims_are_not_renewed_during_the_window() -> None:
         rejected_claims(namespace_of(state), build_heartbeat("e2", shards=shard_reports(s0=9)))
         == []
     )
-    close_window(state)
+    close_claim_window(state)
     assert rejected_claims(namespace_of(state), heartbeat) == []
 
 
@@ -389,7 +384,7 @@ def test_a_heartbeat_is_acknowledged_although_its_rejected_claims_exceed_the_rep
 
 def test_claims_beyond_the_shard_limit_do_not_block_others() -> None:
     state = recovering_state(shards=0, kind=NamespaceKind.OPEN)
-    applied(state, set_policy(Policy(max_shards=1)))
+    apply_ok(state, cmd.set_policy(Policy(max_shards=1)))
     soft = new_soft_state(state)
     heartbeat = build_heartbeat(shards=shard_reports(a=7, b=7))
     assert adopt(state, soft, heartbeat).count == 1
@@ -403,9 +398,9 @@ def test_an_impossibly_high_epoch_is_refused_only_during_the_window() -> None:
     verdict = soft.validate_heartbeat(
         namespace_of(state), build_heartbeat(shards=shard_reports(s0=2**52))
     )
-    assert isinstance(verdict, c.Refused)
+    assert isinstance(verdict, commands.Refused)
     assert verdict.reason is Reason.INVALID
-    close_window(state)
+    close_claim_window(state)
     assert (
         soft.validate_heartbeat(
             namespace_of(state), build_heartbeat(shards=shard_reports(s0=2**52))
@@ -419,7 +414,7 @@ def test_a_waiting_successor_claims_nothing_and_gets_a_response() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     adopt(state, soft, build_heartbeat(shards=shard_reports(s0=7)))
-    applied(state, join("e1", "e1-2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert (
         soft.validate_heartbeat(
             namespace_of(state), build_heartbeat(incarnation="e1-2", shards=shard_reports(s0=7))
@@ -452,9 +447,9 @@ def test_last_held_claims_are_skipped_for_owned_shards_and_ineligible_executors(
     record_last_held(state, soft, "e1", s0=7, s1=7)
     record_last_held(state, soft, "e2", s2=7)
     adopt(state, soft, build_heartbeat("e2", shards=shard_reports(s0=8)))
-    applied(state, leaving("e2"))
+    apply_ok(state, cmd.announce_leaving("e2"))
     assert soft.claims.waiting(namespace_of(state)) == {"e1": [Claim("1", 7)]}
-    applied(state, evict("e1"))
+    apply_ok(state, cmd.evict("e1"))
     assert soft.claims.waiting(namespace_of(state)) == {}
 
 
@@ -487,27 +482,27 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     # Then the claims are proposed, repeatedly until their outcome is known.
     end = NOW + WINDOW_S + 0.01
     (command,) = controller.step(state, end, AT_MS).commands
-    assert isinstance(command, c.AdoptClaims)
+    assert isinstance(command, commands.AdoptClaims)
     controller.record_outcome(command, None, state, end)  # the outcome is unknown
     assert controller.step(state, end, AT_MS).commands == (command,)
     controller.record_outcome(command, state.apply(command), state, end)
     # Only then does the window close.
     (last,) = controller.step(state, end, AT_MS).commands
-    assert isinstance(last, c.CloseWindow)
+    assert isinstance(last, commands.CloseWindow)
     controller.record_outcome(last, state.apply(last), state, end)
     # Both executors claimed the same epoch, and only one of them gets the shard.
-    assert owners(state)["0"] == "e1"
+    assert owners_by_key(state)["0"] == "e1"
     assert window_ends_at(namespace_of(state), soft, end) is None
     assert soft.claims.last_held == {}
     assert soft.balancer.tuning_from > end + LEASE_S  # balancing waits for fresh loads
 
 
 def test_reopening_the_window_restarts_its_timer() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     assert window_ends_at(namespace_of(state), soft, NOW) is None
     # The leader first sees the new window at NOW + 50.
-    reopened = empty(shards=1, is_recovering=True)
+    reopened = state_without_executors(shards=1, is_recovering=True)
     assert window_ends_at(namespace_of(reopened), soft, NOW + 50) == pytest.approx(
         NOW + 50 + WINDOW_S
     )
@@ -553,17 +548,17 @@ def test_only_a_registered_executor_can_claim_and_it_gets_a_higher_epoch() -> No
     soft = new_soft_state(state)
     assert uncommitted_keys(state, soft, build_heartbeat("e9", shards=shard_reports(s0=7))) == []
     adopt(state, soft, build_heartbeat(shards=shard_reports(s0=7)))
-    assert epoch(state) > 7
+    assert epoch_of(state, "0") > 7
 
 
-@pytest.mark.parametrize("action", [None, cordon("e1")])
+@pytest.mark.parametrize("action", [None, cmd.cordon("e1")])
 def test_a_shard_released_in_lost_log_entries_runs_again(
-    action: c.Command | None,
+    action: commands.Command | None,
 ) -> None:
     world = World(executors=2, shards=6, policy=NO_BALANCING).run_until_settled()
     stale_state = ClusterState.from_image(world.state.image())
     key = next(iter(world.namespace.owned("e1")))
-    world.apply_command(move(key, "e2"))
+    world.apply_command(cmd.move_shard(key, target="e2"))
     world.run_until(lambda w: w.executors_running(key) == ["e2"], within_s=5)
     world.executors["e2"].crash(world.now)
     # The only surviving node knew nothing of the move.
@@ -572,7 +567,7 @@ def test_a_shard_released_in_lost_log_entries_runs_again(
     world.state, world._owners = stale_state, {}
     base = EPOCH_BASE + EPOCHS_PER_CLUSTER
     world.apply_command(
-        c.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=base, at_ms=0)
+        commands.ForceNewCluster(cluster_id="c2", former_id="cluster", epoch_base=base, at_ms=0)
     )
     if action is not None:
         world.apply_command(action)

@@ -22,10 +22,11 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
-from tests.core.builders import NS, drain, end_reservation, evict
+from tests.core import command_builders as cmd
+from tests.core.command_builders import NS
 from tests.core.controller_world import TICK_S, World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
@@ -97,7 +98,7 @@ def test_a_rolling_deploy_with_announced_restarts_moves_nothing() -> None:
     world.run_for(seconds=60)
     assert world.owners == before
     assert owner_changes(world, since) == []
-    assert world.leader_commands(c.StartHandoffs, since) == []
+    assert world.leader_commands(commands.StartHandoffs, since) == []
     assert world.controller is not None
     assert world.soft_state.rollout.away_since == {}  # no executor is still awaited
     assert all(record.epoch > epochs[key] for key, record in world.namespace.shards.items())
@@ -284,7 +285,7 @@ def test_a_restarting_executor_counts_as_its_previous_version() -> None:
     world.stop_and_leave("e2")
     since = world.now
     world.run_for(seconds=10)
-    assert world.leader_commands(c.StartHandoffs, since) == []
+    assert world.leader_commands(commands.StartHandoffs, since) == []
 
 
 # Executors that return late or never.
@@ -309,14 +310,14 @@ def test_shards_kept_for_a_restart_are_not_moved() -> None:
     world = settled_fleet(executors=3, shards=12)
     # Overload e1, so that the balancer would move its shards if it were not restarting.
     for key in world.owners:
-        world.apply_command(c.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
+        world.apply_command(commands.MoveShard(namespace=NS, key=key, target="e1", at_ms=0))
     world.run_for(3 * TICK_S)
     world.executors["e1"].announce_leaving(back_within_s=20)
     world.tick()
     since = world.now
     assert world.shard_counts["e1"] >= 10
     world.run_for(seconds=30)
-    assert world.leader_commands(c.StartHandoffs, since) == []
+    assert world.leader_commands(commands.StartHandoffs, since) == []
 
 
 def test_the_announced_return_time_is_capped_by_the_policy() -> None:
@@ -383,8 +384,8 @@ def test_a_leader_stall_extends_reservations() -> None:
     assert took_s == pytest.approx(13, abs=3 * TICK_S)  # the 3 s that were left, plus the stall
 
 
-@pytest.mark.parametrize("action", [drain("e1"), evict("e1")], ids=["drain", "evict"])
-def test_an_operator_action_places_reserved_shards_at_once(action: c.Command) -> None:
+@pytest.mark.parametrize("action", [cmd.drain("e1"), cmd.evict("e1")], ids=["drain", "evict"])
+def test_an_operator_action_places_reserved_shards_at_once(action: commands.Command) -> None:
     world = settled_fleet(executors=3, shards=12)
     world.executors["e1"].announce_leaving(back_within_s=20)
     world.run_for(seconds=1)
@@ -393,7 +394,7 @@ def test_an_operator_action_places_reserved_shards_at_once(action: c.Command) ->
     world.apply_command(action)
     assert world.run_until(lambda w: None not in w.owners.values(), within_s=5) <= 2 * TICK_S
     # The reservation is already gone.
-    assert isinstance(world.state.apply(end_reservation("e1")), c.Refused)
+    assert isinstance(world.state.apply(cmd.end_reservation("e1")), commands.Refused)
 
 
 def test_a_drain_moves_shards_kept_for_a_restart() -> None:
@@ -403,7 +404,7 @@ def test_a_drain_moves_shards_kept_for_a_restart() -> None:
     # While it waits for its restart, e1 gets no new shards and keeps its own.
     assert world.executor_status("e1") == "cordoned"
     assert len(world.namespace.owned("e1")) == 4
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=5)
 
 
@@ -451,7 +452,7 @@ def test_handoffs_leave_no_shard_unowned_and_the_last_executor_keeps_its_shards(
     world.executors["e1"].announce_leaving()
     world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=5)
     assert None not in world.new_owners_since(since)
-    world.apply_command(drain("e2"))
+    world.apply_command(cmd.drain("e2"))
     world.run_until(lambda w: w.executor_status("e2") == "drained", within_s=5)
     since = world.now
     world.executors["e3"].announce_leaving()

@@ -14,12 +14,13 @@ import random
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import Incarnation
 from coordinator.core.tracking.timers import ClusterTimers
-from tests.core.builders import NS, evict, move, set_policy
+from tests.core import command_builders as cmd
+from tests.core.command_builders import NS
 from tests.core.controller_world import World
 
 TERM_S = 7.0
@@ -82,21 +83,21 @@ def test_a_stable_cluster_writes_no_marks():
     world.executors["e1"].crash(world.now)
     world.elect_leader()
     world.run_until(lambda w: "e1" not in w.namespace.executors, within_s=LEASE_S + 0.5)
-    assert not world.leader_commands(c.MarkSilent)
+    assert not world.leader_commands(commands.MarkSilent)
 
 
 def test_a_mark_applies_once_and_only_to_the_named_incarnation():
     # Only the first counts. The others are a duplicate, an old incarnation and an unknown executor.
     marked = [("e1", "e1-1"), ("e1", "e1-1"), ("e2", "old"), ("gone", "1")]
     incarnations = tuple(Incarnation(*name) for name in marked)
-    mark = c.MarkSilent(namespace=NS, incarnations=incarnations, silent_s=1.0)
+    mark = commands.MarkSilent(namespace=NS, incarnations=incarnations, silent_s=1.0)
     assert World().run_until_settled().apply_command(mark).count == 1
 
 
 def test_shards_of_a_restarted_and_an_evicted_executor_run_again_once_the_old_leases_expire():
     world = FlappingWorld().run_until_settled()
     world.executors["e1"].restart()
-    world.apply_command(evict("e2"))
+    world.apply_command(cmd.evict("e2"))
     took_s = world.run_until(World.is_settled, within_s=TIMEOUT_MAX_S)
     assert took_s > LEASE_S
 
@@ -104,7 +105,7 @@ def test_shards_of_a_restarted_and_an_evicted_executor_run_again_once_the_old_le
 def test_an_evicted_executor_gets_a_full_lease_from_the_next_election():
     # The previous leader may have applied the eviction late, and renewed the lease until then.
     world = FlappingWorld(term_s=STABLE_TERM_S).run_until_settled()
-    world.apply_command(evict("e2"))
+    world.apply_command(cmd.evict("e2"))
     world.run_for(LEASE_S / 2).elect_leader()
     took_s = world.run_until(lambda w: "e2" not in w.namespace.executors, within_s=TIMEOUT_MAX_S)
     assert took_s > LEASE_S - TICK_ERROR_S
@@ -115,7 +116,7 @@ def test_an_overdue_shard_gets_a_full_lease_from_the_next_election():
     world = FlappingWorld(term_s=STABLE_TERM_S).run_until_settled()
     key = min(world.namespace.owned("e1"))
     world.executors["e1"].hangs_stopping.add(key)
-    world.apply_command(move(key, "e2"))
+    world.apply_command(cmd.move_shard(key, target="e2"))
     world.run_until(lambda w: w.namespace.shards[key].overdue, within_s=120.0)
     world.run_for(LEASE_S / 2).elect_leader()
     took_s = world.run_until(
@@ -130,7 +131,7 @@ def test_a_shard_whose_stop_hangs_moves_after_the_release_timeout_and_one_lease(
     ).run_until_settled()
     key = min(world.namespace.owned("e1"))
     world.executors["e1"].hangs_stopping.add(key)
-    world.apply_command(move(key, "e2"))
+    world.apply_command(cmd.move_shard(key, target="e2"))
     took_s = world.run_until(
         lambda w: w.executors_running(key) == ["e2"], within_s=20.0 + TIMEOUT_MAX_S
     )
@@ -156,7 +157,7 @@ def test_the_claim_window_and_the_initial_hold_end():
 def test_a_shorter_lease_takes_effect_once_the_longer_leases_have_expired():
     """`lease_bound_s` is the longest lease that any executor may still hold."""
     world = FlappingWorld().run_until_settled()
-    world.apply_command(set_policy(Policy(lease_ttl_s=8.0)))
+    world.apply_command(cmd.set_policy(Policy(lease_ttl_s=8.0)))
     took_s = world.run_until(
         lambda w: w.namespace.info.lease_bound_s == 8.0, within_s=TIMEOUT_MAX_S
     )
@@ -178,5 +179,5 @@ def test_a_shard_parked_for_failed_starts_is_unparked_after_its_retry_delay():
     world.run_until(lambda w: w.namespace.strikes.auto_parked, within_s=120.0)
     world.term_s = TERM_S
     # The first retry is after 60 s.
-    took_s = world.run_until(lambda w: w.leader_commands(c.UnparkShard), within_s=62.0)
+    took_s = world.run_until(lambda w: w.leader_commands(commands.UnparkShard), within_s=62.0)
     assert took_s > 59.0

@@ -10,7 +10,7 @@ shard may be the cause. A restarted executor's new incarnation is the *successor
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.membership import record_exit
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState
@@ -137,7 +137,7 @@ def test_the_mass_failure_hold_applies_to_exits():
     world = settled_fleet(executors=4)
     before = world.owners
     kill_and_report(world, "e1", "e2", "e3")
-    assert world.leader_commands(c.RaiseMassFailure)
+    assert world.leader_commands(commands.RaiseMassFailure)
     assert report_exit(world, "e1")
     assert world.run_for(LEASE_S).owners == before
 

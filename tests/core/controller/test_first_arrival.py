@@ -13,12 +13,14 @@ refusal with the reason `RECOVERING` if it must wait.
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.state.claims import clock_epoch
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.timers import ClusterTimers
-from tests.core.builders import NS, applied, empty, join, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_without_executors
+from tests.core.command_builders import NS
 from tests.core.controller.test_claim_window import (
     LEASE_S,
     NO_BALANCING,
@@ -29,7 +31,7 @@ from tests.core.controller.test_claim_window import (
 )
 from tests.core.controller_world import WALL_MS, World
 
-END_RESTORE = c.EndRestore(namespace=NS, by="ops", at_ms=0)
+END_RESTORE = commands.EndRestore(namespace=NS, by="ops", at_ms=0)
 
 
 def is_window_closed(world):
@@ -63,10 +65,10 @@ def test_only_a_survivor_prolongs_the_window_of_a_new_namespace(last_held, waits
 
 
 def test_a_new_leader_counts_from_the_first_arrival():
-    state, timers = empty(shards=2, is_recovering=True), ClusterTimers()
-    applied(state, END_RESTORE)
+    state, timers = state_without_executors(shards=2, is_recovering=True), ClusterTimers()
+    apply_ok(state, END_RESTORE)
     timers.observe(state, term=1, now=0.0)
-    applied(state, join("e1"))
+    apply_ok(state, cmd.join("e1"))
     timers.observe(state, term=1, now=NOW)
     timers.observe(state, term=2, now=NOW + 1.0)
     # The new leader of term 2 closes the window one lease after the join, not after its election.
@@ -78,7 +80,7 @@ def test_a_new_leader_counts_from_the_first_arrival():
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(is_restored):
     """The window closed before any executor came, so the leader refuses joins for one lease."""
-    state = empty(shards=2)
+    state = state_without_executors(shards=2)
     soft = new_soft_state(state)
 
     def validate_heartbeat_after(after_s, **fields):
@@ -89,16 +91,17 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
     # A new process suggests no other cluster.
     assert validate_heartbeat_after(0.0, joining=True) is RequiredAction.JOIN
     if is_restored:
-        applied(state, END_RESTORE)
+        apply_ok(state, END_RESTORE)
     # In a restored namespace any executor starts the wait. Otherwise only one with a lease does.
     first_arrival_fields = {"joining": True} if is_restored else {"lease_s": LEASE_S}
     for began_s in (0.0, 100.0):  # by 100 s the first executor has gone, so the wait starts again
         assert (
-            validate_heartbeat_after(began_s, **first_arrival_fields).reason is c.Reason.RECOVERING
+            validate_heartbeat_after(began_s, **first_arrival_fields).reason
+            is commands.Reason.RECOVERING
         )
         assert (
             validate_heartbeat_after(began_s + WINDOW_S - 0.1, joining=True).reason
-            is c.Reason.RECOVERING
+            is commands.Reason.RECOVERING
         )
         assert (
             validate_heartbeat_after(began_s + WINDOW_S + 0.1, joining=True) is RequiredAction.JOIN
@@ -110,5 +113,5 @@ def test_a_late_survivor_raises_the_epochs_once():
     world.soft_state.validate_heartbeat(
         world.namespace, build_heartbeat(lease_s=LEASE_S, received_at=world.now)
     )
-    (floor,) = world.run_for(seconds=3.0).leader_commands(c.RaiseEpochFloor)
+    (floor,) = world.run_for(seconds=3.0).leader_commands(commands.RaiseEpochFloor)
     assert floor.above == clock_epoch(WALL_MS + 100_000)  # the world's clock starts at 100 s

@@ -1,7 +1,7 @@
 """How long the controller waits for incarnations and shards that it has not heard from.
 
-`fleet(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards
-"0" to "3" in turn. `applied` applies a command and asserts that it succeeds.
+`state_with(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own
+shards "0" to "3" in turn. `apply_ok` applies a command and asserts that it succeeds.
 
 An incarnation is *unseen* if this leader has had no heartbeat from it. The default lease of 10 s
 expires at the leader after 10.1 s. That remains the longest possible lease just after the policy
@@ -15,59 +15,55 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import NamespaceKind
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    NS,
-    applied,
-    balancer,
-    create,
-    declare,
-    fleet,
-    join,
-    move,
+    apply_ok,
+    balancer_policy,
+    mark_release_overdue,
     namespace_of,
-    overdue,
-    set_policy,
-    start,
+    start_handoff,
+    state_with,
 )
+from tests.core.command_builders import NS
 from tests.core.heartbeats import AT_MS, NOW, new_soft_state
 
 
 def test_a_new_leader_grants_leases_to_superseded_incarnations_too() -> None:
-    state = fleet(executors=1, shards=1)
-    applied(state, join("e1", "e1-2"))
+    state = state_with(executors=1, shards=1)
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     soft = new_soft_state(state)
     assert soft.leases.deadline("e1", "e1-1") == soft.leases.deadline("e1", "e1-2")
 
 
 def test_an_unseen_superseded_incarnation_expires() -> None:
-    state = fleet(executors=1, shards=0)
-    applied(state, create(NamespaceKind.FIXED, 1, name="x"))
+    state = state_with(executors=1, shards=0)
+    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=1, name="x"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # After the leader's term began, e2 joins, gets a shard and restarts, all without a heartbeat.
-    applied(state, join("e2"))
-    applied(state, declare("a"))
-    applied(state, move("a", "e2"))
-    applied(state, join("e2", "e2-2"))
+    apply_ok(state, cmd.join("e2"))
+    apply_ok(state, cmd.declare_shards("a"))
+    apply_ok(state, cmd.move_shard("a", target="e2"))
+    apply_ok(state, cmd.join("e2", incarnation="e2-2"))
     # The first step grants e2-1 a lease, so that it can expire.
     assert controller.step(state, NOW, AT_MS).commands == ()
     assert soft.leases.deadline("e2", "e2-1") is not None
     later = controller.step(state, NOW + 11, AT_MS).commands
-    command = c.InheritShards(
+    command = commands.InheritShards(
         namespace=NS, executor="e2", predecessor="e2-1", at_ms=AT_MS, is_crash=True
     )
     assert command in later
 
 
 def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:
-    state = fleet(executors=1, shards=1)
-    applied(state, set_policy(Policy(lease_ttl_s=2)))
+    state = state_with(executors=1, shards=1)
+    apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=2)))
     controller = Controller(state, NOW)
-    applied(state, join("e2"))
+    apply_ok(state, cmd.join("e2"))
     controller.step(state, NOW, AT_MS)
     deadlines = controller.soft_state(namespace_of(state), NOW).leases
     assert deadlines.deadline("e1", "e1-1") == pytest.approx(NOW + 10.1)
@@ -75,23 +71,23 @@ def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:
 
 
 def test_an_overdue_shard_waits_for_the_longest_possible_lease() -> None:
-    state = fleet(executors=2, shards=2, policy=balancer(mode=BalancerMode.OFF))
+    state = state_with(executors=2, shards=2, policy=balancer_policy(mode=BalancerMode.OFF))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    start(state, "0", "e2")  # a handoff
-    overdue(state)  # commits that the stop of shard "0" timed out
+    start_handoff(state, "0", target="e2")  # a handoff
+    mark_release_overdue(state, "0")  # commits that the stop of shard "0" timed out
     controller.step(state, NOW, AT_MS)
-    applied(state, set_policy(replace(namespace_of(state).info.policy, lease_ttl_s=2)))
+    apply_ok(state, cmd.set_policy(replace(namespace_of(state).info.policy, lease_ttl_s=2)))
     # The executors' own leases last 100 s.
     soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], ttl_s=100, now=NOW)
     assert controller.step(state, NOW + 10, AT_MS).commands == ()
     (command,) = controller.step(state, NOW + 10.1, AT_MS).commands
-    assert isinstance(command, c.FinishOverdue)
+    assert isinstance(command, commands.FinishOverdue)
 
 
 def test_a_silent_successor_is_not_closed_before_its_predecessor_expires() -> None:
-    state = fleet(executors=1, shards=1, policy=balancer(mode=BalancerMode.OFF))
-    applied(state, join("e1", "e1-2"))
+    state = state_with(executors=1, shards=1, policy=balancer_policy(mode=BalancerMode.OFF))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # The predecessor expires at 15.1 s, and its successor at 10.1 s.
@@ -104,4 +100,4 @@ def test_a_silent_successor_is_not_closed_before_its_predecessor_expires() -> No
         (command,) = controller.step(state, NOW + 16, AT_MS).commands
         kinds.append(type(command))
         controller.record_outcome(command, state.apply(command), state, NOW + 16)
-    assert kinds == [c.InheritShards, c.CloseIncarnation]
+    assert kinds == [commands.InheritShards, commands.CloseIncarnation]

@@ -9,7 +9,7 @@ shard runs twice.
 A *successor* is the new incarnation of a restarted executor. It *waits* for its predecessor's lease
 to expire, and then *inherits* that incarnation's shards. `validate_heartbeat` returns None if the
 lease can be renewed, and `rejected_claims` lists the shards that the renewal leaves out.
-`shard_reports(s0=7)` reports shard "0" at epoch 7. In `fleet`, e1 owns the even keys.
+`shard_reports(s0=7)` reports shard "0" at epoch 7. In `state_with`, e1 owns the even keys.
 
 `running_world` is a fleet whose shards all run, and `run_until_settled` runs until that is so
 again. `runs(key)` lists the executors that run a shard. `build_heartbeat` defaults to e1 and its
@@ -21,28 +21,25 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller import claim_window
 from coordinator.core.controller.membership import join_command
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.claims import rejected_claims
 from coordinator.core.tracking.heartbeat import RequiredAction
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
     EPOCH_BASE,
-    applied,
-    epoch,
-    evict,
-    fleet,
-    join,
-    move,
+    acknowledge_release,
+    apply_ok,
+    epoch_of,
+    expect_refusal,
     namespace_of,
-    owners,
-    refused,
-    release,
-    retire,
+    owners_by_key,
+    state_with,
 )
+from tests.core.command_builders import AT_MS
 from tests.core.controller.test_claim_window import (
     LEASE_S,
     NOW,
@@ -55,10 +52,10 @@ from tests.core.controller.test_claim_window import (
 from tests.core.controller_world import EPOCHS_PER_CLUSTER
 
 NEW_EPOCH_BASE = EPOCH_BASE + EPOCHS_PER_CLUSTER
-FORCED_RECOVERY = c.ForceNewCluster(
+FORCED_RECOVERY = commands.ForceNewCluster(
     cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=0
 )
-STATE_LOSS_RECOVERY = c.RecoverCluster(cluster_id="2", epoch_base=NEW_EPOCH_BASE, at_ms=0)
+STATE_LOSS_RECOVERY = commands.RecoverCluster(cluster_id="2", epoch_base=NEW_EPOCH_BASE, at_ms=0)
 OLD_JOURNALS_RECOVERY = replace(STATE_LOSS_RECOVERY, outdated_id="cluster")
 every_recovery = pytest.mark.parametrize(
     "recovery",
@@ -85,7 +82,7 @@ def restart(world, name):
 
 def move_one_shard(world, source, target):
     key = min(world.namespace.owned(source))
-    world.apply_command(move(key, target))
+    world.apply_command(cmd.move_shard(key, target=target))
     world.run_until(lambda w: w.executors_running(key) == [target], within_s=5)
     return key
 
@@ -113,24 +110,24 @@ def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
 
 def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
     """The 250 shards of e1 pass to its new incarnation in batches of 200."""
-    state = fleet(executors=2, shards=500)
-    applied(state, FORCED_RECOVERY)
+    state = state_with(executors=2, shards=500)
+    apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     # The stale state knows only e1-1. An epoch above all of its own shows that e1-2 is newer.
     survivor = build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999))
-    applied(state, join_command(namespace_of(state), soft, survivor, AT_MS))
+    apply_ok(state, join_command(namespace_of(state), soft, survivor, AT_MS))
     assert namespace_of(state).executors["e1"].ending  # more batches are pending
     # INHERIT: the leader must commit the rest of the transfer before it renews the lease.
     assert soft.validate_heartbeat(namespace_of(state), survivor) is RequiredAction.INHERIT
 
 
 def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
-    state = fleet(executors=2, shards=2)
-    applied(state, join("e1", "e1-2"))
-    applied(state, FORCED_RECOVERY)
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     waiting = build_heartbeat(
-        incarnation="e1-2", shards=shard_reports(s0=epoch(state)), lease_s=60.0
+        incarnation="e1-2", shards=shard_reports(s0=epoch_of(state, "0")), lease_s=60.0
     )
     assert soft.validate_heartbeat(namespace_of(state), waiting) is None
     assert rejected_claims(namespace_of(state), waiting) == ["0"]
@@ -139,16 +136,18 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     assert claim_window.window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
 
 
-@pytest.mark.parametrize("ending", [join("e1", "e1-2"), evict("e1")], ids=["replaced", "evicted"])
+@pytest.mark.parametrize(
+    "ending", [cmd.join("e1", incarnation="e1-2"), cmd.evict("e1")], ids=["replaced", "evicted"]
+)
 def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evicted_owner(ending):
-    state = fleet(executors=2, shards=2)
-    applied(state, move("0", "e2"))
-    applied(state, FORCED_RECOVERY)
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, cmd.move_shard("0", target="e2"))
+    apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     ends_at = claim_window.window_ends_at(namespace_of(state), soft, NOW)
     # The open handoff alone does not extend the window.
     assert claim_window.window_ends_at(namespace_of(state), soft, ends_at) == ends_at
-    applied(state, ending)
+    apply_ok(state, ending)
     assert claim_window.plan_window(namespace_of(state), soft, ends_at, AT_MS) == []
     # It is extended by two leases, to three in total.
     extended_to = claim_window.window_ends_at(namespace_of(state), soft, ends_at)
@@ -172,7 +171,7 @@ def was_running(_world):
 
 
 def was_evicted(world):
-    world.apply_command(evict("e1"))
+    world.apply_command(cmd.evict("e1"))
     return "e1"
 
 
@@ -203,17 +202,20 @@ def test_an_executor_whose_restart_was_lost_keeps_running(
 
 @pytest.mark.parametrize("has_reported", [True, False])
 def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_superseded(has_reported):
-    state = fleet(executors=2, shards=2)
-    applied(state, FORCED_RECOVERY)
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     if has_reported:
         soft.record_heartbeat(namespace_of(state), build_heartbeat())
     # Either e1-1 has reported to this leader, or e1-0 reveals its age by an outdated epoch.
     older_incarnation = build_heartbeat(
-        incarnation="e1-0", shards={} if has_reported else shard_reports(s1=epoch(state) - 1)
+        incarnation="e1-0",
+        shards={} if has_reported else shard_reports(s1=epoch_of(state, "0") - 1),
     )
     assert (
-        refused(state, join_command(namespace_of(state), soft, older_incarnation, AT_MS)).cause
+        expect_refusal(
+            state, join_command(namespace_of(state), soft, older_incarnation, AT_MS)
+        ).cause
         == "superseded"
     )
 
@@ -230,13 +232,13 @@ def restarts_in_the_window(world):
 
 def is_evicted_in_the_window(world):
     world.run_for(LEASE_S / 2)
-    world.apply_command(evict("e1"))
+    world.apply_command(cmd.evict("e1"))
 
 
 def has_a_hung_release(world):
     key = min(world.namespace.owned("e1"))
     world.executors["e1"].hangs_stopping = {key}
-    world.apply_command(move(key, "e2"))
+    world.apply_command(cmd.move_shard(key, target="e2"))
 
 
 @pytest.mark.parametrize(
@@ -264,21 +266,23 @@ def test_every_shard_has_a_new_epoch_when_the_claim_window_closes(before, during
 @pytest.mark.parametrize("is_stopping", [True, False])
 def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
     """A late heartbeat claims the shard, as still stopping or as stopped after a lost lease."""
-    state = fleet(executors=2, shards=2, kind=NamespaceKind.OPEN)
-    retired_epoch = epoch(state)
+    state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
+    retired_epoch = epoch_of(state, "0")
     late_heartbeat = (
         build_heartbeat(shards=shard_reports(s0=retired_epoch))
         if is_stopping
         else build_heartbeat(last_held={"0": retired_epoch})
     )
-    applied(state, retire("0"))
+    apply_ok(state, cmd.retire("0"))
     if is_deleted_before:
-        release(state)  # the owner acknowledges the stop, which deletes a retired shard
-    applied(state, FORCED_RECOVERY)
+        acknowledge_release(
+            state, "0"
+        )  # the owner acknowledges the stop, which deletes a retired shard
+    apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2"))
     if not is_deleted_before:
-        release(state)
+        acknowledge_release(state, "0")
     assert soft.validate_heartbeat(namespace_of(state), late_heartbeat) is None
     soft.record_heartbeat(namespace_of(state), late_heartbeat)
     # Only a shard that is reported as running can be left out of the renewal.
@@ -288,10 +292,10 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_st
 
 def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
     world = running_world(executors=2, shards=6, kind=NamespaceKind.OPEN)
-    world.apply_command(retire("0"))
+    world.apply_command(cmd.retire("0"))
     stale_state = copy_state(world.run_for(seconds=1.0))
-    assert "0" not in owners(stale_state)
-    world.apply_command(c.DeclareShards(namespace=world.namespace.info.name, keys=("0",)))
+    assert "0" not in owners_by_key(stale_state)
+    world.apply_command(commands.DeclareShards(namespace=world.namespace.info.name, keys=("0",)))
     owner = world.run_until_settled().owners["0"]
     recover(world, stale_state)
     world.run_for(seconds=2.5)

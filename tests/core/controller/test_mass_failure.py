@@ -19,14 +19,24 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core.commands import (
+    Applied,
+    CloseIncarnation,
+    Command,
+    MarkOverdue,
+    Outcome,
+    RaiseMassFailure,
+    Reason,
+    Refused,
+)
 from coordinator.core.controller import mass_failure as guard
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.mass_failure import proceed_command
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.model.types import ExecutorStatus
-from tests.core.builders import NS, drain, evict, move, pin, set_policy
+from tests.core import command_builders as cmd
+from tests.core.command_builders import NS
 from tests.core.controller_world import WALL_MS, World, balance_status, fast_balancing_policy
 
 NO_BALANCING = fast_balancing_policy(mode=BalancerMode.OFF)
@@ -61,13 +71,13 @@ def heal(world: World, *executors: str) -> None:
         world.executors[name].is_partitioned = False
 
 
-def proceed(world: World) -> c.Outcome:
+def proceed(world: World) -> Outcome:
     """Proceed with the failover, as the API does on the leader."""
     soft = world.soft_state
     command = proceed_command(
         world.namespace, soft, world.now, by="ops", reason="rack 4", at_ms=WALL_MS
     )
-    return command if isinstance(command, c.Refused) else world.apply_command(command)
+    return command if isinstance(command, Refused) else world.apply_command(command)
 
 
 def alarm_and_loss_events(world: World) -> list[EventKind]:
@@ -91,8 +101,8 @@ def test_half_a_fleet_going_silent_loses_no_shard() -> None:
     world.run_for(LONG_OUTAGE_S)
     assert world.owners == owners
     assert world.shards_moved_since(started_at) == []
-    assert world.leader_commands(c.CloseIncarnation, started_at) == []
-    (raised,) = world.leader_commands(c.RaiseMassFailure)
+    assert world.leader_commands(CloseIncarnation, started_at) == []
+    (raised,) = world.leader_commands(RaiseMassFailure)
     assert (raised.silent, raised.total, raised.executors) == (6, 12, tuple(executor_range(1, 6)))
     assert is_holding(world)
     assert alarm_and_loss_events(world) == [EventKind.MASS_FAILURE_RAISED]
@@ -229,7 +239,7 @@ def test_losses_below_the_minimum_count_or_ratio_fail_over_normally(executors, s
     cut_off(world, *executor_range(1, silent))
     world.run_for(LEASE_EXPIRY_S + 2.5)
     assert len(world.namespace.executors) == executors - silent
-    assert world.leader_commands(c.RaiseMassFailure) == []
+    assert world.leader_commands(RaiseMassFailure) == []
     world.run_until_settled()
 
 
@@ -257,7 +267,7 @@ def test_silence_shorter_than_a_lease_raises_no_alarm() -> None:
     world.run_for(LEASE_S - 3)
     heal(world, *executor_range(1, 12))
     world.run_for(seconds=20)
-    assert world.leader_commands(c.RaiseMassFailure) == []
+    assert world.leader_commands(RaiseMassFailure) == []
 
 
 def test_a_leader_stall_raises_no_alarm() -> None:
@@ -269,7 +279,7 @@ def test_a_leader_stall_raises_no_alarm() -> None:
         member.sent_at += 3 * LEASE_S
     world.controller.record_stall(3 * LEASE_S)
     world.run_for(seconds=5)
-    assert world.leader_commands(c.RaiseMassFailure) == []
+    assert world.leader_commands(RaiseMassFailure) == []
 
 
 # Operations that continue during a hold.
@@ -279,7 +289,7 @@ def test_an_eviction_proceeds_during_an_alarm() -> None:
     world = settled_fleet()
     cut_off(world, *executor_range(1, 7))
     world.run_for(2 * LEASE_S)
-    world.apply_command(evict("e1"))
+    world.apply_command(cmd.evict("e1"))
     world.run_for(seconds=2)
     assert "e1" not in world.namespace.executors
     assert is_holding(world)
@@ -294,7 +304,7 @@ def test_leaving_executors_do_not_count_toward_an_alarm() -> None:
     cut_off(world, *executor_range(1, 6))
     world.run_for(LEASE_EXPIRY_S + 2)
     assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
-    assert world.leader_commands(c.RaiseMassFailure) == []
+    assert world.leader_commands(RaiseMassFailure) == []
 
 
 def test_a_restart_gets_its_shards_back_while_the_alarm_holds() -> None:
@@ -317,10 +327,10 @@ def test_a_drain_during_an_alarm_moves_only_shards_of_live_executors() -> None:
     cut_off(world, *executor_range(1, 6))
     world.run_for(2 * LEASE_S)
     silent = {key for key, owner in world.owners.items() if owner == "e1"}
-    world.apply_command(drain("e1"))
-    world.apply_command(drain("e12"))
+    world.apply_command(cmd.drain("e1"))
+    world.apply_command(cmd.drain("e12"))
     (pinned, *_) = (key for key, owner in world.owners.items() if owner == "e2")
-    world.apply_command(pin(pinned, "e11"))
+    world.apply_command(cmd.pin(pinned, "e11"))
     world.run_for(seconds=20)
     assert world.shard_counts["e12"] == 0
     assert {key for key, owner in world.owners.items() if owner == "e1"} == silent
@@ -337,15 +347,15 @@ def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     world.executors["e12"].hangs_stopping.add(hung)
     world.run_for(seconds=9)
     # Neither stop is acknowledged: e1 is silent, and the live e12 hangs.
-    world.apply_command(move(key, "e7"))
-    world.apply_command(move(hung, "e8"))
+    world.apply_command(cmd.move_shard(key, target="e7"))
+    world.apply_command(cmd.move_shard(hung, target="e8"))
     world.run_for(LONG_OUTAGE_S)
     assert is_holding(world)
     # Only the stop on the live executor times out (becomes overdue), so only that shard moves.
     assert world.owners[key] == "e1"
     assert world.owners[hung] == "e8"
     overdue = [
-        claim.key for command in world.leader_commands(c.MarkOverdue) for claim in command.claims
+        claim.key for command in world.leader_commands(MarkOverdue) for claim in command.claims
     ]
     assert overdue == [hung]
     assert world.max_steps_per_tick <= 4
@@ -364,7 +374,7 @@ def test_an_overdue_shard_stays_with_its_silent_executor() -> None:
     world = settled_fleet(policy=policy)
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.executors["e1"].hangs_stopping.add(key)
-    world.apply_command(move(key, "e7"))
+    world.apply_command(cmd.move_shard(key, target="e7"))
     world.run_until(lambda w: w.namespace.shards[key].overdue, within_s=6)
     cut_off(world, *executor_range(1, 6))
     world.run_for(LONG_OUTAGE_S)
@@ -386,7 +396,7 @@ def test_proceeding_fails_over_the_silent_executors_and_ends_the_alarm() -> None
     cut_off(world, *executor_range(1, 6))
     world.run_for(2 * LEASE_S)
     outcome = proceed(world)
-    assert isinstance(outcome, c.Applied)
+    assert isinstance(outcome, Applied)
     assert outcome.count == 6
     world.run_for(seconds=1)
     assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
@@ -403,13 +413,13 @@ def test_proceeding_twice_or_without_an_alarm_changes_nothing() -> None:
     world = settled_fleet()
     # `image()` is the whole replicated state as plain data.
     before = world.state.image()
-    assert proceed(world) == c.Applied(resource=NS)
+    assert proceed(world) == Applied(resource=NS)
     assert world.state.image() == before
     cut_off(world, *executor_range(1, 6))
     world.run_for(2 * LEASE_S)
     proceed(world)
     image = world.state.image()
-    assert proceed(world) == c.Applied(resource=NS)
+    assert proceed(world) == Applied(resource=NS)
     assert world.state.image() == image
 
 
@@ -437,7 +447,7 @@ def test_new_silent_executors_raise_the_alarm_again() -> None:
     world.run_for(LONG_OUTAGE_S)
     assert sorted(world.namespace.executors) == sorted(executor_range(7, 12))
     assert is_holding(world)
-    assert len(world.leader_commands(c.RaiseMassFailure)) == 2
+    assert len(world.leader_commands(RaiseMassFailure)) == 2
 
 
 def test_one_more_silent_executor_after_proceeding_does_not_renew_the_alarm() -> None:
@@ -531,11 +541,11 @@ def test_a_new_leader_needs_time_to_identify_silent_executors() -> None:
     world.run_for(2 * LEASE_S)
     world.elect_leader()
     rejection = proceed(world)
-    assert isinstance(rejection, c.Refused)
-    assert rejection.reason is c.Reason.RECOVERING
+    assert isinstance(rejection, Refused)
+    assert rejection.reason is Reason.RECOVERING
     world.run_for(LEASE_S / 2 + 0.2)
     outcome = proceed(world)
-    assert isinstance(outcome, c.Applied)
+    assert isinstance(outcome, Applied)
     assert outcome.count == 6
 
 
@@ -553,7 +563,7 @@ def test_a_truncated_proceed_command_raises_the_alarm_again_for_the_rest(
     for still_silent in (6, 3, 0):
         assert is_holding(world)
         outcome = proceed(world)
-        assert isinstance(outcome, c.Applied)
+        assert isinstance(outcome, Applied)
         assert outcome.count == 3
         world.run_for(seconds=1)
         assert len(world.namespace.executors) == still_silent + 3  # three were never cut off
@@ -572,7 +582,7 @@ def test_an_expiry_proposed_before_the_alarm_still_completes() -> None:
 
 
 def test_the_same_outage_gives_the_same_commands() -> None:
-    def commands() -> list[c.Command]:
+    def commands() -> list[Command]:
         world = settled_fleet()
         cut_off(world, *executor_range(1, 6))
         world.run_for(2 * LEASE_S)
@@ -591,7 +601,9 @@ def test_a_namespace_without_executors_has_no_outage() -> None:
 
 def test_an_outage_right_after_a_lease_increase_is_held() -> None:
     world = settled_fleet(policy=replace(NO_BALANCING, mass_failure_hold_s=None))
-    world.apply_command(set_policy(replace(world.namespace.info.policy, lease_ttl_s=6 * LEASE_S)))
+    world.apply_command(
+        cmd.set_policy(replace(world.namespace.info.policy, lease_ttl_s=6 * LEASE_S))
+    )
     cut_off(world, *executor_range(1, 6))
     since = world.now
     world.run_for(LEASE_EXPIRY_S + 1)

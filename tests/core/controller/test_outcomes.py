@@ -1,8 +1,8 @@
 """How the controller handles commands that were applied, refused or have an unknown outcome.
 
-The leader reports each outcome with `record_outcome`, where None means unknown. `fleet(2, 4)`
+The leader reports each outcome with `record_outcome`, where None means unknown. `state_with(2, 4)`
 builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own shards "0" to "3" in
-turn. `applied` applies a command and asserts that it succeeds. A lease expires at the leader after
+turn. `apply_ok` applies a command and asserts that it succeeds. A lease expires at the leader after
 10.1 s.
 
 `soft` is what the leader keeps only in memory, including its counters (`stats`).
@@ -12,7 +12,7 @@ not moved for balance, and `budget.spent` counts the moves charged to the balanc
 begins a handoff.
 """
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.shard import Cause
@@ -20,32 +20,24 @@ from coordinator.core.model.types import CloseCause, HandoffStart
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import (
-    NS,
-    applied,
-    close,
-    declare,
-    epoch,
-    fleet,
-    join,
-    namespace_of,
-    start,
-)
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, epoch_of, namespace_of, start_handoff, state_with
+from tests.core.command_builders import NS
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
 
 
-def expire_e1(state: ClusterState) -> tuple[Controller, SoftState, c.CloseIncarnation]:
+def expire_e1(state: ClusterState) -> tuple[Controller, SoftState, commands.CloseIncarnation]:
     """Renew only e2, and return the proposed, not yet applied command that closes e1."""
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
     (command,) = controller.step(state, NOW + 10.2, AT_MS).commands
-    assert isinstance(command, c.CloseIncarnation)
+    assert isinstance(command, commands.CloseIncarnation)
     return controller, soft, command
 
 
 def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, None, state, NOW + 10.2)
     assert (
@@ -53,21 +45,21 @@ def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
         is RequiredAction.WAIT  # no renewal while the close may still commit
     )
     assert controller.step(state, NOW + 10.3, AT_MS).commands == (command,)
-    applied(state, command)
+    apply_ok(state, command)
     assert controller.step(state, NOW + 10.4, AT_MS).commands == ()
     assert soft.leases.deadline("e1", "e1-1") is None
 
 
 def test_a_refused_expiry_allows_renewals_again() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     controller, soft, command = expire_e1(state)
-    controller.record_outcome(command, c.Refused(Reason.CONFLICT, "no"), state, NOW + 10.2)
+    controller.record_outcome(command, commands.Refused(Reason.CONFLICT, "no"), state, NOW + 10.2)
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2)) is None
     assert soft.stats.expirations_total == 0
 
 
 def test_an_applied_expiry_is_counted_and_its_lease_forgotten() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     controller, soft, command = expire_e1(state)
     controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
     assert soft.stats.expirations_total == 1
@@ -78,19 +70,19 @@ def test_an_applied_expiry_is_counted_and_its_lease_forgotten() -> None:
 
 
 def test_leaving_and_eviction_do_not_count_as_expiries() -> None:
-    state = fleet(executors=3, shards=3)
+    state = state_with(executors=3, shards=3)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     for executor, cause in (("e1", CloseCause.LEFT), ("e2", CloseCause.EVICTED)):
-        command = close(executor, cause=cause)
+        command = cmd.close_incarnation(executor, cause=cause)
         controller.record_outcome(command, state.apply(command), state, NOW + 1.0)
         assert executor not in namespace_of(state).executors
     assert soft.stats.expirations_total == 0
 
 
 def test_an_inheritance_of_unknown_outcome_is_proposed_again_only_if_it_did_not_happen() -> None:
-    state = fleet(executors=1, shards=1)
-    applied(state, join("e1", "e1-2"))
+    state = state_with(executors=1, shards=1)
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     soft.record_heartbeat(
@@ -99,20 +91,20 @@ def test_an_inheritance_of_unknown_outcome_is_proposed_again_only_if_it_did_not_
     (command,) = controller.step(state, NOW + 11, AT_MS).commands
     controller.record_outcome(command, None, state, NOW + 11)
     assert controller.step(state, NOW + 11, AT_MS).commands == (command,)
-    applied(state, command)
+    apply_ok(state, command)
     assert controller.step(state, NOW + 11, AT_MS).commands == ()
     assert soft.leases.deadline("e1", "e1-1") is None
 
 
 def test_moves_are_counted_by_cause_and_only_balance_moves_cool_down() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     moves = (
-        HandoffStart("0", epoch(state, "0"), "e2", Cause.BALANCE),
-        HandoffStart("2", epoch(state, "2"), "e2", Cause.DRAIN),
+        HandoffStart("0", epoch_of(state, "0"), "e2", Cause.BALANCE),
+        HandoffStart("2", epoch_of(state, "2"), "e2", Cause.DRAIN),
     )
-    command = c.StartHandoffs(namespace=NS, moves=moves)
+    command = commands.StartHandoffs(namespace=NS, moves=moves)
     controller.record_outcome(command, None, state, NOW)
     assert soft.stats.moves_total == {}
     controller.record_outcome(command, state.apply(command), state, NOW)
@@ -124,10 +116,10 @@ def test_moves_are_counted_by_cause_and_only_balance_moves_cool_down() -> None:
 
 
 def test_a_manual_move_starts_a_cooldown() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     soft = Controller(state, NOW).soft_state(namespace_of(state), NOW)
-    start(state, "0", "e2", Cause.OPERATOR)
-    start(state, "2", "e2", Cause.DRAIN)
+    start_handoff(state, "0", target="e2", cause=Cause.OPERATOR)
+    start_handoff(state, "2", target="e2", cause=Cause.DRAIN)
     soft.track_handoffs(namespace_of(state), NOW)
     cooldown_s = namespace_of(state).info.policy.balancer.effective_cooldown_s
     assert soft.balancer.cooldown_until == {"0": NOW + cooldown_s}
@@ -138,12 +130,19 @@ def test_a_manual_move_starts_a_cooldown() -> None:
 
 
 def test_outcomes_of_unrelated_commands_are_ignored() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     controller = Controller(state, NOW)
-    unknown = c.StartHandoffs(namespace="gone", moves=())
-    for command in (unknown, c.Bootstrap(cluster_id="x", epoch_base=1), declare("a")):
-        controller.record_outcome(command, c.Applied(), state, NOW)
+    unknown = commands.StartHandoffs(namespace="gone", moves=())
+    for command in (
+        unknown,
+        commands.Bootstrap(cluster_id="x", epoch_base=1),
+        cmd.declare_shards("a"),
+    ):
+        controller.record_outcome(command, commands.Applied(), state, NOW)
     controller.record_outcome(
-        c.InheritShards(namespace=NS, executor="e1", predecessor="x", at_ms=0), None, state, NOW
+        commands.InheritShards(namespace=NS, executor="e1", predecessor="x", at_ms=0),
+        None,
+        state,
+        NOW,
     )
     assert controller.soft_state(namespace_of(state), NOW).stats.moves_total == {}

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.balancing.passes import SLICE_WORK
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.controller import Controller, Step
@@ -39,23 +39,17 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.totals import ExecutorTotals, held_keys, moving_out
 from coordinator.core.tracking.soft_state import SoftState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
-    NS,
-    applied,
-    assign,
-    balancer,
-    close,
-    drain,
-    empty,
-    join,
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    balancer_policy,
     namespace_of,
-    park,
-    pin,
-    profile,
-    release,
-    start,
+    start_handoff,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, NS, executor_profile
 from tests.core.controller_world import ReportedShard
 
 pytestmark = pytest.mark.long
@@ -76,18 +70,20 @@ class LargeNamespace:
     controller: Controller = field(init=False)
 
     def __post_init__(self) -> None:
-        policy = balancer(move_budget_ratio=1.0, max_in_flight=8, max_in_flight_per_executor=8)
-        self.state = empty(shards=self.shards, policy=policy)
+        policy = balancer_policy(
+            move_budget_ratio=1.0, max_in_flight=8, max_in_flight_per_executor=8
+        )
+        self.state = state_without_executors(shards=self.shards, policy=policy)
         for number in range(1, self.executors + 1):
-            applied(self.state, join(f"e{number}"))
+            apply_ok(self.state, cmd.join(f"e{number}"))
         # e1 gets twice as many shards as each other executor.
         owner_names = [f"e{max(1, n % (self.executors + 1))}" for n in range(self.shards)]
         for first in range(0, self.shards, 1000):
             chunk = range(first, min(self.shards, first + 1000))
             placements = tuple(Placement(str(n), owner_names[n]) for n in chunk)
-            applied(
+            apply_ok(
                 self.state,
-                c.AssignShards(
+                commands.AssignShards(
                     namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=AT_MS
                 ),
             )
@@ -116,7 +112,7 @@ class LargeNamespace:
                 incarnation=f"{executor}-1",
                 sequence=sequence,
                 joining=True,
-                profile=profile(executor),
+                profile=executor_profile(executor),
                 shards=shards,
                 received_at=now,
                 at_ms=AT_MS,
@@ -137,11 +133,11 @@ class LargeNamespace:
 
 def expire_and_remove(state: ClusterState, executor: str) -> None:
     """Expire an executor and complete its removal."""
-    applied(state, close(executor))
+    apply_ok(state, cmd.close_incarnation(executor))
     while executor in namespace_of(state).executors:
-        applied(
+        apply_ok(
             state,
-            c.ContinueRemoval(
+            commands.ContinueRemoval(
                 namespace=NS,
                 executor=executor,
                 incarnation=f"{executor}-1",
@@ -155,7 +151,7 @@ def moves_of(step: Step) -> list[tuple[str, str]]:
     return [
         (move.key, move.target)
         for command in step.commands
-        if isinstance(command, c.StartHandoffs)
+        if isinstance(command, commands.StartHandoffs)
         for move in command.moves
     ]
 
@@ -214,7 +210,7 @@ def test_a_lost_executors_shards_are_reassigned_and_left_out_of_the_running_pass
         step = large.step()
         assert not {key for key, _ in moves_of(step)} & lost_keys
         for command in step.commands:
-            applied(large.state, command)
+            apply_ok(large.state, command)
         if large.soft.balancer.last_pass is not None and not large.namespace.placeable:
             break
     assert large.soft.balancer.running_pass is None
@@ -229,9 +225,9 @@ def test_shards_changed_during_a_pass_are_left_out_of_the_plan() -> None:
         large.step()
     assert large.soft.balancer.running_pass is not None
     # Change the shards of the first three planned moves.
-    applied(large.state, pin(planned[0][0], "e1"))
-    applied(large.state, park(planned[1][0]))
-    start(large.state, planned[2][0], "e3", Cause.OPERATOR)
+    apply_ok(large.state, cmd.pin(planned[0][0], "e1"))
+    apply_ok(large.state, cmd.park(planned[1][0]))
+    start_handoff(large.state, planned[2][0], target="e3", cause=Cause.OPERATOR)
     _, last = large.step_until_commands()
     assert moves_of(last) == planned[3:]
 
@@ -239,7 +235,7 @@ def test_shards_changed_during_a_pass_are_left_out_of_the_plan() -> None:
 def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
     large = LargeNamespace()
     large.step()
-    applied(large.state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
+    apply_ok(large.state, commands.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     _, step = large.step_until_commands()
     assert step.commands == ()
     assert large.soft.balancer.last_pass is not None
@@ -251,8 +247,8 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
     collecting = build_planner_input(large.namespace, large.soft, PASS_AT)
     for _ in range(3):
         next(collecting)
-    start(large.state, "1", "e3")
-    applied(large.state, join("e4"))
+    start_handoff(large.state, "1", target="e3")
+    apply_ok(large.state, cmd.join("e4"))
     expire_and_remove(large.state, "e2")
     planner_input = run_to_completion(collecting)
     # The input lists the shards as they are after those changes, with the moving "1" at its target.
@@ -295,7 +291,7 @@ def test_changed_executors_are_recounted() -> None:
     load = large.soft.loads.smoothed(moving)
     assert load is not None
     # A moving shard counts toward its target.
-    start(large.state, moving, "e2")
+    start_handoff(large.state, moving, target="e2")
     during = build_fleet(large.namespace, large.soft, PASS_AT)
     assert during.counts["e1"] == before.counts["e1"] - 1
     assert during.loads["e2"] == pytest.approx(before.loads["e2"] + load)
@@ -313,9 +309,9 @@ def test_changed_executors_are_recounted() -> None:
 def test_a_required_move_runs_between_two_slices() -> None:
     large = LargeNamespace()
     large.step()
-    applied(large.state, drain("e2"))
+    apply_ok(large.state, cmd.drain("e2"))
     step = large.step()
-    assert {move.cause for cmd in step.commands for move in cmd.moves} == {Cause.DRAIN}  # type: ignore[attr-defined]
+    assert {move.cause for start in step.commands for move in start.moves} == {Cause.DRAIN}  # type: ignore[attr-defined]
     assert large.soft.balancer.running_pass is not None
 
 
@@ -323,7 +319,7 @@ def test_a_claim_window_ends_the_pass_without_an_immediate_wakeup() -> None:
     large = LargeNamespace()
     large.step()
     # Open a claim window by copying one from a new namespace.
-    window = empty(shards=1, is_recovering=True)
+    window = state_without_executors(shards=1, is_recovering=True)
     large.namespace.info = replace(large.namespace.info, window=namespace_of(window).info.window)
     large.namespace.revision += 1
     assert large.namespace.info.window is not None
@@ -369,12 +365,12 @@ def test_incremental_totals_match_a_recount() -> None:
     """Totals are kept incrementally, because a recount of a million shards takes 0.2 s."""
     large = LargeNamespace()
     build_fleet(large.namespace, large.soft, PASS_AT)
-    start(large.state, "1", "e2")  # under way
-    start(large.state, "2", "e3", Cause.OPERATOR)
-    release(large.state, "2")
-    applied(large.state, park("3"))
+    start_handoff(large.state, "1", target="e2")  # under way
+    start_handoff(large.state, "2", target="e3", cause=Cause.OPERATOR)
+    acknowledge_release(large.state, "2")
+    apply_ok(large.state, cmd.park("3"))
     expire_and_remove(large.state, "e3")
-    assign(large.state, ("6", "e1"), ("7", "e2"))
+    assign_shards(large.state, ("6", "e1"), ("7", "e2"))
     incremental = build_fleet(large.namespace, large.soft, PASS_AT)
     # Discard the running totals, so that the next call counts from scratch.
     large.soft.totals = ExecutorTotals(large.soft.loads, large.soft.reports.steady)
@@ -392,7 +388,7 @@ def test_the_planner_input_reuses_an_executors_report_until_its_shards_change() 
     assert sorted(report.keys) == sorted(large.namespace.owned("e1"))
     # `means` are the smoothed loads of the report's shards.
     assert list(report.means) == large.soft.loads.loads_of(report.keys)
-    start(large.state, "1", "e2")
+    start_handoff(large.state, "1", target="e2")
     planner_input = run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
     assert planner_input.holdings.by_executor["e1"].keys is not report.keys
     assert "1" in planner_input.holdings.by_executor["e2"].keys

@@ -7,7 +7,16 @@ first by `CloseIncarnation`, then by `ContinueRemoval`. Leases that are not rene
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core.commands import (
+    Acknowledge,
+    Applied,
+    AssignShards,
+    CloseIncarnation,
+    Command,
+    ContinueRemoval,
+    CreateNamespace,
+    DeclareShards,
+)
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.placement import PLANNED_MAX
 from coordinator.core.model.policy import Policy
@@ -16,7 +25,9 @@ from coordinator.core.model.types import Claim, NamespaceKind, Placement
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state.routing import changes_after
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import NS, applied, bootstrapped, close_window, join, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, close_claim_window, namespace_of, state_without_namespaces
+from tests.core.command_builders import NS
 
 pytestmark = pytest.mark.long
 
@@ -27,36 +38,36 @@ KEYS = [f"k{number}" for number in range(6 * SHARDS_PER_EXECUTOR)]
 
 def large_state(executors: int, *, placed: bool, extra_on_e0: int = 0) -> ClusterState:
     """A state with all `KEYS`. If `placed`, they are spread, after `extra_on_e0` for e0."""
-    state = bootstrapped()
+    state = state_without_namespaces()
     policy = Policy(lease_ttl_s=LEASE_S, mass_failure_ratio=1.0, initial_hold_s=0.0)
-    applied(
+    apply_ok(
         state,
-        c.CreateNamespace(
+        CreateNamespace(
             namespace=NS, kind=NamespaceKind.OPEN, shard_count=0, policy=policy, at_ms=0
         ),
     )
-    close_window(state)
+    close_claim_window(state)
     names = [f"e{number}" for number in range(executors)]
     for name in names:
-        applied(state, join(name))
-    applied(state, c.DeclareShards(namespace=NS, keys=tuple(KEYS)))
+        apply_ok(state, cmd.join(name))
+    apply_ok(state, DeclareShards(namespace=NS, keys=tuple(KEYS)))
     if placed:
         placements = tuple(
             Placement(key, names[0 if n < extra_on_e0 else n % executors])
             for n, key in enumerate(KEYS)
         )
-        applied(
-            state, c.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0)
+        apply_ok(
+            state, AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0)
         )
     return state
 
 
-def run_step(state: ClusterState, controller: Controller, now: float) -> list[c.Command]:
+def run_step(state: ClusterState, controller: Controller, now: float) -> list[Command]:
     """One step and its outcomes."""
     step = controller.step(state, now, 0)
     for command in step.commands:
         outcome = state.apply(command)
-        assert isinstance(outcome, c.Applied), outcome
+        assert isinstance(outcome, Applied), outcome
         controller.record_outcome(command, outcome, state, now)
     return [*step.commands]
 
@@ -74,7 +85,7 @@ def test_many_expiries_are_spread_over_steps() -> None:
     changes_per_step: list[int] = []
     revision = namespace_of(state).revision
     while commands := run_step(state, controller, 10.2):
-        closed_count += sum(isinstance(command, c.CloseIncarnation) for command in commands)
+        closed_count += sum(isinstance(command, CloseIncarnation) for command in commands)
         # The routing table's delta: the shards that got or lost an owner in this step.
         changed = changes_after(namespace_of(state), revision)
         changes_per_step.append(len(changed.owners) + len(changed.removed))
@@ -94,13 +105,13 @@ def test_a_large_executor_is_closed_in_its_own_step() -> None:
     soft.leases.renew(
         "e1", namespace_of(state).executors["e1"].incarnation, ttl_s=LEASE_S, received_at=9.0
     )
-    further_batches = [c.ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
+    further_batches = [ContinueRemoval] * (PLANNED_MAX // BATCH_SHARDS - 1)
     assert [type(command) for command in run_step(state, controller, 10.2)] == [
-        c.CloseIncarnation,
+        CloseIncarnation,
         *further_batches,
     ]
     assert [type(command) for command in run_step(state, controller, 10.2)] == [
-        c.ContinueRemoval,
+        ContinueRemoval,
         *further_batches,
     ]
     while run_step(state, controller, 10.2):
@@ -113,12 +124,10 @@ def test_unassigned_shards_are_placed_evenly_in_batches() -> None:
     controller = Controller(state, 0.0)
     placed_per_step: list[int] = []
     while commands := run_step(state, controller, 1.0):
-        assert all(isinstance(command, c.AssignShards) for command in commands)
+        assert all(isinstance(command, AssignShards) for command in commands)
         placed_per_step.append(
             sum(
-                len(command.placements)
-                for command in commands
-                if isinstance(command, c.AssignShards)
+                len(command.placements) for command in commands if isinstance(command, AssignShards)
             )
         )
     assert sum(placed_per_step) == len(KEYS)
@@ -131,13 +140,13 @@ def test_unassigned_shards_are_placed_evenly_in_batches() -> None:
 def assign_and_fail(state: ClusterState, keys: list[str]) -> None:
     """Assign the shards to e0 and fail their starts, so that they wait for a retry delay."""
     placements = tuple(Placement(key, "e0") for key in keys)
-    applied(
+    apply_ok(
         state,
-        c.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0),
+        AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0),
     )
-    applied(
+    apply_ok(
         state,
-        c.Acknowledge(
+        Acknowledge(
             namespace=NS,
             executor="e0",
             incarnation=namespace_of(state).executors["e0"].incarnation,

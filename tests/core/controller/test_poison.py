@@ -20,7 +20,7 @@ from math import ceil, log
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.health import assess_crash
 from coordinator.core.controller.poison import count_parked, count_suspected
 from coordinator.core.model.policy import BalancerMode, Policy
@@ -30,18 +30,9 @@ from coordinator.core.rules.poison import STRIKES_MAX
 from coordinator.core.state.poison import STRIKE_TTL_S
 from coordinator.core.tracking.failures.crashes import CRASHES_MAX, NO_CRASH, CrashTracker
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import (
-    NS,
-    applied,
-    close,
-    evict,
-    fleet,
-    join,
-    move,
-    namespace_of,
-    set_policy,
-    unpark,
-)
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_with
+from tests.core.command_builders import NS
 from tests.core.controller_world import World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
@@ -226,18 +217,20 @@ def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
 def test_a_new_strike_restarts_the_forgetting_period() -> None:
     def add_strike(at_ms: int) -> None:
         """Crash e1 and give shard "0" to its next incarnation, which `at_ms` also numbers."""
-        command = close("e1", incarnation=f"e1-{at_ms - 1}")
-        applied(state, replace(command, is_crash=True, at_ms=at_ms))
-        applied(state, join("e1", f"e1-{at_ms}"))
-        applied(state, move("0", "e1"))
+        command = cmd.close_incarnation("e1", incarnation=f"e1-{at_ms - 1}")
+        apply_ok(state, replace(command, is_crash=True, at_ms=at_ms))
+        apply_ok(state, cmd.join("e1", incarnation=f"e1-{at_ms}"))
+        apply_ok(state, cmd.move_shard("0", target="e1"))
 
     def forget() -> None:
-        applied(state, c.ForgetStrikes(namespace=NS, keys=("0",), reason="ran well", at_ms=0))
+        apply_ok(
+            state, commands.ForgetStrikes(namespace=NS, keys=("0",), reason="ran well", at_ms=0)
+        )
 
     def keys_due_to_be_forgotten(now: float) -> list[str]:
         return tracker.scan_expired(namespace_of(state), now)
 
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     tracker = CrashTracker()
     # The period starts at the scan that first sees the newest strike: at 0 s, and then at 300 s.
     for number in range(STRIKES_MAX):
@@ -266,10 +259,10 @@ def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
     assert world.controller is not None
     tracker = world.soft_state.crashes
     assert len(tracker.newest_strikes) == 3
-    forget = c.ForgetStrikes(
+    forget = commands.ForgetStrikes(
         namespace=NS, keys=tuple(keys_with_strikes(world)), reason="undrained", at_ms=0
     )
-    applied(world.state, forget)
+    apply_ok(world.state, forget)
     world.run_for(seconds=30)
     assert not tracker.newest_strikes
 
@@ -348,14 +341,14 @@ def test_an_unparked_poison_shard_is_found_again() -> None:
     world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     world.run_until_settled()
     # While the shard is still poison, it is parked again.
-    world.apply_command(unpark("7"))
+    world.apply_command(cmd.unpark("7"))
     assert not world.namespace.shards["7"].strikes
     world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     # Once it is repaired, it stays unparked.
     for member in world.executors.values():
         member.crashes_on_start = set()
     world.run_until_settled()
-    world.apply_command(unpark("7"))
+    world.apply_command(cmd.unpark("7"))
     world.run_until_settled()
     assert parked_keys(world) == []
 
@@ -400,7 +393,7 @@ def test_the_balancer_does_not_hide_poison() -> None:
 
 
 def test_remembered_crashes_are_bounded_and_unique() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     tracker = CrashTracker()
     for number in range(CRASHES_MAX + 5):
         for _ in range(2):  # the same incarnation twice
@@ -411,15 +404,15 @@ def test_remembered_crashes_are_bounded_and_unique() -> None:
 
 
 def test_a_crash_during_a_mass_failure_is_not_counted() -> None:
-    state = fleet(executors=6, shards=12)
-    raised = c.RaiseMassFailure(namespace=NS, silent=3, total=6, executors=(), at_ms=0)
+    state = state_with(executors=6, shards=12)
+    raised = commands.RaiseMassFailure(namespace=NS, silent=3, total=6, executors=(), at_ms=0)
     assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0).is_crash
-    applied(state, raised)
+    apply_ok(state, raised)
     assert CrashTracker().record_crash(namespace_of(state), "e1", "e1-1", 10.0) == NO_CRASH
 
 
 def test_unknown_evicted_waiting_and_leaving_incarnations_do_not_count_as_crashed() -> None:
-    state = fleet(executors=3, shards=6)
+    state = state_with(executors=3, shards=6)
     soft = SoftState(namespace_of(state), 0.0)
 
     def counts_as_crash(executor: str, incarnation: str) -> bool:
@@ -427,9 +420,9 @@ def test_unknown_evicted_waiting_and_leaving_incarnations_do_not_count_as_crashe
 
     assert not counts_as_crash("nobody", "1")
     assert not counts_as_crash("e1", "e1-7")
-    applied(state, evict("e1"))
+    apply_ok(state, cmd.evict("e1"))
     assert not counts_as_crash("e1", "e1-1")
-    applied(state, join("e2", "e2-2"))
+    apply_ok(state, cmd.join("e2", incarnation="e2-2"))
     assert not counts_as_crash("e2", "e2-2")  # still waits for its predecessor
     soft.reports.leaving.add(("e2", "e2-1"))
     assert not counts_as_crash("e2", "e2-1")
@@ -445,5 +438,5 @@ def test_suspects_are_counted_until_they_are_parked() -> None:
     world.run_until(lambda w: bool(parked_keys(w)), within_s=60)
     assert "7" in parked_keys(world)
     assert count_parked(world.namespace) == 1
-    world.apply_command(set_policy(replace(NO_BALANCING, poison_threshold=None)))
+    world.apply_command(cmd.set_policy(replace(NO_BALANCING, poison_threshold=None)))
     assert count_suspected(world.namespace) == 0

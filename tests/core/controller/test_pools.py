@@ -24,7 +24,7 @@ from unittest.mock import patch
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.fleet import build_fleet, load_distribution
 from coordinator.core.controller.limits import RESET_INTERVAL_S
 from coordinator.core.controller.poison import place_suspects
@@ -37,7 +37,9 @@ from coordinator.core.queries.headroom import headroom_without
 from coordinator.core.queries.holds import REFUSED_JOIN_S, list_holds, remedy
 from coordinator.core.queries.pools import placement_warnings, pool_statuses, total_needed
 from coordinator.core.tracking import limits
-from tests.core import builders as b
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, balancer_policy
+from tests.core.command_builders import NS
 from tests.core.controller_world import WALL_MS, World, fast_balancing_policy
 from tests.core.limit_checks import checked_assignments, needless_wait
 
@@ -67,7 +69,7 @@ def pooled_world(names, shards=8, **policy):
 
 
 def change_policy(world, **fields):
-    b.applied(world.state, b.set_policy(replace(world.namespace.info.policy, **fields)))
+    apply_ok(world.state, cmd.set_policy(replace(world.namespace.info.policy, **fields)))
 
 
 def statuses(world):
@@ -80,7 +82,7 @@ def hold_messages(world):
     """Return the message of each hold by its reason, and assert that each has a remedy."""
     fleet = build_fleet(world.namespace, world.soft_state, world.now)
     holds = list_holds(world.namespace, world.soft_state, fleet, world.now, WALL_MS)
-    assert all(remedy(b.NS, hold.reason) for hold in holds)
+    assert all(remedy(NS, hold.reason) for hold in holds)
     return {hold.reason: hold.message for hold in holds}
 
 
@@ -120,7 +122,7 @@ def test_shards_of_lost_executors_wait_until_an_executor_with_room_joins(initial
 def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owners):
     other = Pool(name="asia", keys=("7",), zones=("as",))
     world = pooled_world("eu1 us1 as1", pools=(pool, other))
-    b.applied(world.state, b.pin("0", "eu1"))
+    apply_ok(world.state, cmd.pin("0", "eu1"))
     # Losing eu1 is an overload only if its shards cannot run elsewhere.
     assert bool(
         headroom_without(world.namespace, world.soft_state, {"eu1"}, world.now).overload
@@ -152,22 +154,22 @@ def test_a_new_pool_gets_its_shards_by_handoff_once_it_has_an_executor():
     world.executors["us2"].zone = "eu"
     assert set(world.run_for(seconds=10).namespace.owned("us2")) == set(EU_POOL.keys)
     assert None not in world.new_owners_since(since)
-    assert {m.cause for sent in world.leader_commands(c.StartHandoffs) for m in sent.moves} == {
-        Cause.LIMIT
-    }
+    assert {
+        m.cause for sent in world.leader_commands(commands.StartHandoffs) for m in sent.moves
+    } == {Cause.LIMIT}
 
 
 def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
     world = pooled_world("e1 e2", drain_in_flight=2)
     pinned, slow, *_ = sorted(world.namespace.owned("e1"))
-    b.applied(world.state, b.pin(pinned, "e1"))
+    apply_ok(world.state, cmd.pin(pinned, "e1"))
     # One stop hangs for 5 s. That must not cause additional moves.
     world.executors["e1"].hangs_stopping = {slow}
     world.executors["e1"].max_shards = 1
     world.run_for(seconds=5).executors["e1"].hangs_stopping = set()
     assert list(world.run_for(seconds=30).namespace.owned("e1")) == [pinned]
     assert (
-        sum(len(sent.moves) for sent in world.leader_commands(c.StartHandoffs)) == 3
+        sum(len(sent.moves) for sent in world.leader_commands(commands.StartHandoffs)) == 3
     )  # from 4 shards to 1
 
 
@@ -177,7 +179,7 @@ def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
     world.shard_memory = dict.fromkeys(world.owners, 10) | dict.fromkeys(large, 60)
     since = world.run_for(seconds=5).now
     world.shard_memory[large[0]] = 61  # under 5 % more, so it is not replicated
-    assert not world.run_for(seconds=5).leader_commands(c.RecordMemory, since)
+    assert not world.run_for(seconds=5).leader_commands(commands.RecordMemory, since)
     # e2 has 30 free: enough for e1's small shard, but not for its large one.
     world.executors["e1"].crash(world.now)
     world.elect_leader()
@@ -194,13 +196,13 @@ def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
     monkeypatch.setattr(limits, "SCANNED_MAX", 100)
     world = pooled_world("us1", pools=(replace(EU_POOL, keys=(), prefixes=("eu/",)),))
     # These 500 shards wait, because their pool has no executor.
-    world.apply_command(b.declare(*(f"eu/{n}" for n in range(500))))
+    world.apply_command(cmd.declare_shards(*(f"eu/{n}" for n in range(500))))
     # A new leader still balances the 8 other shards.
     world.elect_leader()
     world.add_executor("us2")
     world.run_until(lambda w: w.shard_counts.get("us2") == 4, within_s=60)
     # After a change to one waiting shard, the steps stay few and cheap.
-    world.apply_command(b.retire("eu/0"))
+    world.apply_command(cmd.retire("eu/0"))
     steps = world.run_for(seconds=2).steps
     with patch.object(PoolMap, "of_key", autospec=True, side_effect=PoolMap.of_key) as of_key:
         world.run_for(seconds=5)
@@ -215,7 +217,7 @@ def test_a_drain_stops_at_the_ceiling_and_resumes():
         "ceilings"
         in headroom_without(world.namespace, world.soft_state, {"e1"}, world.now).overload
     )
-    world.apply_command(b.drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     assert world.run_for(seconds=5).shard_counts == {"e1": 3, "e2": 5}
     world.add_executor("e3")
     assert world.run_for(seconds=5).shard_counts["e1"] == 0
@@ -227,7 +229,7 @@ def test_a_pools_only_executor_is_retried_with_backoff():
     broken.zone, broken.fails_to_start = "eu", set(EU_POOL.keys)
     since = world.now
     # The start is retried, but not in every step.
-    assert 2 <= len(world.run_for(seconds=30).leader_commands(c.AssignShards, since)) <= 8
+    assert 2 <= len(world.run_for(seconds=30).leader_commands(commands.AssignShards, since)) <= 8
     broken.fails_to_start = set()
     assert world.run_until_settled(within_s=40).shard_counts["eu1"] == 4
 
@@ -249,10 +251,14 @@ def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override
     world = pooled_world("eu1 us1 us2", shards=0, pools=(EU_POOL,), max_shards_per_executor=2)
     # The owner that the import names for each shard. The executor "late" never joins.
     imported_owners = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
-    shards = tuple(c.ImportedShard(key=key, executor=name) for key, name in imported_owners.items())
+    shards = tuple(
+        commands.ImportedShard(key=key, executor=name) for key, name in imported_owners.items()
+    )
     until_ms = WALL_MS + round(world.now + 5) * 1000
     world.apply_command(
-        c.ImportShards(namespace=b.NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS)
+        commands.ImportShards(
+            namespace=NS, shards=shards, wait_until_ms=until_ms, by="", at_ms=WALL_MS
+        )
     )
     # "0" must run in its pool, "c" exceeds the ceiling of us2, and "d" waits for its executor.
     assert world.run_for(seconds=1).owners == {
@@ -281,7 +287,7 @@ def test_needed_executors_cover_load_per_pool_and_restarts():
         "eu1 us1 us2",
         pools=(EU_POOL,),
         max_shards_per_executor=4,
-        balancer=b.balancer(high_mark=3.0).balancer,
+        balancer=balancer_policy(high_mark=3.0).balancer,
     )
     # Each pool has a load of 4, and an executor may carry 3.
     assert [status.needed for status in statuses(world)] == [2, 2]
@@ -301,7 +307,7 @@ def test_one_more_executor_is_needed_only_if_it_would_end_a_memory_excess(sizes,
 
 
 def test_a_drain_is_judged_by_its_own_pool():
-    with_high_mark = b.balancer(high_mark=3.0).balancer
+    with_high_mark = balancer_policy(high_mark=3.0).balancer
     world = World(
         executors=0,
         shards=8,
@@ -327,7 +333,7 @@ def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
     world = pooled_world("e1 e2", shards=0, max_shards_per_executor=3)
     for incarnation in ("a", "b"):
         world.soft_state.backoff.record_crash("e2", incarnation, world.now)
-    world.apply_command(b.declare(*"abcd"))
+    world.apply_command(cmd.declare_shards(*"abcd"))
     assert world.run_for(seconds=1).shard_counts == {"e1": 3, "e2": 1}
 
 
@@ -335,7 +341,7 @@ def test_suspects_skip_full_executors():
     """Suspects are shards that were present at a crash. Only e2 has room, and only for one."""
     world = pooled_world("e1 e2", shards=2, max_shards_per_executor=2)
     world.executors["e1"].max_shards = 1
-    world.run_for(seconds=3).apply_command(b.declare("a", "b"))
+    world.run_for(seconds=3).apply_command(cmd.declare_shards("a", "b"))
     fleet = build_fleet(world.namespace, world.soft_state, world.now)
     suspects = [world.namespace.shards[key] for key in "ab"]
     with patch.object(type(world.namespace.strikes), "with_crashes", return_value=["a", "b"]):
@@ -347,8 +353,8 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     # With 4 stuck shards, the next search is after 4 s.
     monkeypatch.setattr("coordinator.core.controller.required_moves.SEARCHED_SHARDS_PER_S", 1)
     world = pooled_world("e1 e2", max_shards_per_executor=4)
-    change_policy(world, balancer=b.balancer(mode=BalancerMode.OFF).balancer)
-    world.apply_command(b.drain("e1"))
+    change_policy(world, balancer=balancer_policy(mode=BalancerMode.OFF).balancer)
+    world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=0.1).add_executor("e3")
     # e3 has room, but the shards move only at the next search.
     assert world.run_for(seconds=2).shard_counts["e1"] > 0
@@ -389,10 +395,10 @@ def world_waiting_for_free_memory():
     """Return a world with 30 of memory free, and two waiting shards that last reported 40."""
     world = pooled_world("e1 e2", shards=3, max_memory_per_executor=100, mass_failure_ratio=1.0)
     for key, executor in {"0": "e1", "1": "e2", "2": "e2"}.items():
-        world.apply_command(b.pin(key, executor))
+        world.apply_command(cmd.pin(key, executor))
     world.run_for(seconds=5).shard_memory = {"0": 70, "1": 40, "2": 40}
-    world.run_for(seconds=5).apply_command(b.unpin("1"))
-    world.apply_command(b.unpin("2"))
+    world.run_for(seconds=5).apply_command(cmd.unpin("1"))
+    world.apply_command(cmd.unpin("2"))
     world.executors["e2"].crash(world.now)
     assert world.run_for(RESET_INTERVAL_S - 10).shard_counts == {"e1": 1}
     return world
@@ -414,26 +420,31 @@ def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
     world = pooled_world("e1", shards=1, max_memory_per_executor=100)
     world.shard_memory = {"0": 50}
     # A reset forgets the recorded memory of its shards. "0" is running, and "deleted" is unknown.
-    world.run_for(seconds=5).apply_command(c.RecordMemory(namespace=b.NS, reset=("0", "deleted")))
+    world.run_for(seconds=5).apply_command(
+        commands.RecordMemory(namespace=NS, reset=("0", "deleted"))
+    )
     assert world.namespace.memory.by_key == {"0": 50}
 
 
 def test_a_refused_join_is_a_hold_until_it_succeeds_or_is_given_up():
     world = pooled_world("e1")
-    rollout, full = world.soft_state.rollout, c.Refused(c.Reason.QUOTA_EXCEEDED, "too many")
+    rollout, full = (
+        world.soft_state.rollout,
+        commands.Refused(commands.Reason.QUOTA_EXCEEDED, "too many"),
+    )
     rollout.record_join("e2", full, world.now)
-    rollout.record_join("e1", c.Applied(), world.now)
+    rollout.record_join("e1", commands.Applied(), world.now)
     assert hold_messages(world)["join_refused"] == "Executor e2 cannot join: too many."
     assert "join_refused" not in hold_messages(world.run_for(REFUSED_JOIN_S + 1))
     rollout.record_join("e2", full, world.now)
-    rollout.record_join("e2", c.Applied(), world.now)
+    rollout.record_join("e2", commands.Applied(), world.now)
     assert "join_refused" not in hold_messages(world)
 
 
 def test_a_drained_executor_has_no_load_left():
     world = pooled_world("e1 e2", shards=12)
     world.load_of = lambda key: 0.1 / (int(key) + 3)
-    world.run_for(seconds=30).apply_command(b.drain("e1"))
+    world.run_for(seconds=30).apply_command(cmd.drain("e1"))
     for _ in range(20):
         fleet = build_fleet(world.namespace, world.run_for(seconds=0.5).soft_state, world.now)
         # Once e1 is empty, its total is exactly zero, without a rounding residue.

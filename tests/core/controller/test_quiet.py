@@ -22,7 +22,8 @@ from coordinator.core.model.policy import BalanceBy
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.holds import list_holds
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S, HOT_S
-from tests.core.builders import balancer, pin
+from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
 from tests.core.controller_world import WALL_MS, World
 
 CAPACITY = 100.0
@@ -31,7 +32,7 @@ KEYS = [str(number) for number in range(24)]
 
 def world_with_one_executor(loads, **policy):
     """e1 owns 24 shards. Tests may change `loads` later."""
-    world = World(executors=1, shards=24, policy=balancer(**policy), load_of=loads.get)
+    world = World(executors=1, shards=24, policy=balancer_policy(**policy), load_of=loads.get)
     world.executors["e1"].capacity = CAPACITY
     return world.run_until_settled().run_for(seconds=30)
 
@@ -166,7 +167,7 @@ def test_an_explanation_names_open_connections():
 def test_a_scale_out_spreads_idle_shards_and_then_stops_moving(load):
     world = world_with_one_executor(uniform_loads(0.0) | dict.fromkeys("01", load))
     world.executors["e1"].connected = {"2", "3"}
-    world.apply_command(pin("4", "e1"))
+    world.apply_command(cmd.pin("4", "e1"))
     assert add_executor(world).run_for(seconds=20).shard_counts == {"e1": 12, "e2": 12}
     assert world.namespace.owned("e1").keys() >= set("234")  # the connected and pinned shards stay
     started_at = world.now

@@ -7,10 +7,10 @@ at every tick that no shard runs twice. A fixture also checks every assignment a
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import NamespaceKind
-from tests.core import builders as b
+from tests.core import command_builders as cmd
 from tests.core.ceiling_cases import lower_bound, skewed_case
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.limit_checks import checked_assignments
@@ -37,16 +37,16 @@ def fragmented_world(large, small, *, ceiling=100, mode=BalancerMode.OFF, **poli
     world.shard_memory = {"large": large} | {str(number): size for number, size in enumerate(small)}
     world.add_executor("e1")
     world.add_executor("e2")
-    world.run_for(seconds=10).apply_command(b.declare(*map(str, range(len(small)))))
+    world.run_for(seconds=10).apply_command(cmd.declare_shards(*map(str, range(len(small)))))
     world.run_for(seconds=3).add_executor("e3")
-    world.run_for(seconds=0.1).apply_command(b.declare("large"))
-    world.apply_command(b.pin("large", "e3"))
+    world.run_for(seconds=0.1).apply_command(cmd.declare_shards("large"))
+    world.apply_command(cmd.pin("large", "e3"))
     world.run_for(seconds=3).executors["e3"].crash(world.now)
     return world
 
 
 def repacked_keys(world):
-    starts = (move for sent in world.leader_commands(c.StartHandoffs) for move in sent.moves)
+    starts = (move for sent in world.leader_commands(commands.StartHandoffs) for move in sent.moves)
     return [move.key for move in starts if "makes room" in move.note]
 
 
@@ -71,7 +71,7 @@ def test_nothing_moves_if_that_would_not_be_enough(small):
 def test_pinned_shards_stay():
     world = fragmented_world(large=80, small=[10] * 8)
     for key in sorted(world.namespace.owned("e1")):
-        world.apply_command(b.pin(key, "e1"))
+        world.apply_command(cmd.pin(key, "e1"))
     assert world.run_for(seconds=30).owners["large"] == "e2"
 
 
@@ -93,7 +93,7 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
     assert slow.intersection(repacked_keys(world))
     since = world.run_for(seconds=0.1).now
     # While that stop hangs, the balancer starts no handoff that could fill the room again.
-    assert not world.run_for(seconds=8).leader_commands(c.StartHandoffs, since)
+    assert not world.run_for(seconds=8).leader_commands(commands.StartHandoffs, since)
     for name in ("e1", "e2"):
         world.executors[name].hangs_stopping = set()
     assert world.run_for(seconds=3).owners["large"] is not None
@@ -111,7 +111,7 @@ def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     world.load_of, world.shard_memory = case.loads.__getitem__, case.memory
     for name in case.executors:
         world.add_executor(name)
-    world.run_for(seconds=10).apply_command(b.declare(*case.loads))
+    world.run_for(seconds=10).apply_command(cmd.declare_shards(*case.loads))
     assert None not in world.run_for(seconds=30).owners.values()
     # The load is also balanced to within 5 % of the best possible.
     assert case.hottest_to_mean(world.owners) < 1.05 * lower_bound(case)

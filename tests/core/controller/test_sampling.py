@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.balancing import sampling
 from coordinator.core.controller.balancing.sampling import SAMPLE_S, take_sample
 from coordinator.core.model.balance_series import (
@@ -23,7 +23,9 @@ from coordinator.core.model.balance_series import (
 from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S
-from tests.core.builders import NS, applied, cordon, fleet, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_with
+from tests.core.command_builders import NS
 from tests.core.controller_world import World, balance_status, fast_balancing_policy
 
 
@@ -82,19 +84,19 @@ def test_recent_points_are_bounded_and_merge_with_history() -> None:
 
 def checkpoint_chunk(
     number: int, at: BalancePoint | None, *, is_last: bool = True
-) -> c.RecordLoads:
+) -> commands.RecordLoads:
     """Chunk `number` of a load checkpoint. `at` is the point that it adds to the past."""
-    return c.RecordLoads(
+    return commands.RecordLoads(
         namespace=NS, sweep_ms=7, number=number, chunk=b"x", is_last=is_last, point=at
     )
 
 
 def test_history_survives_checkpoints_without_a_point() -> None:
-    state = fleet()
-    applied(state, checkpoint_chunk(0, point(1)))
-    applied(state, checkpoint_chunk(0, None, is_last=False))
+    state = state_with(executors=3, shards=12)
+    apply_ok(state, checkpoint_chunk(0, point(1)))
+    apply_ok(state, checkpoint_chunk(0, None, is_last=False))
     assert namespace_of(state).saved_loads.past == (point(1),)
-    applied(state, checkpoint_chunk(1, point(2)))
+    apply_ok(state, checkpoint_chunk(1, point(2)))
     # The second checkpoint, with the time 7 and two chunks, is complete. Both points remain.
     assert namespace_of(state).saved_loads == SavedLoads(
         LoadCheckpoint(7, (b"x", b"x")), past=(point(1), point(2))
@@ -174,7 +176,7 @@ def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
 def test_there_is_no_bound_without_open_executors() -> None:
     cordoned = build_world(mode=BalancerMode.OFF).run_for(seconds=20.0)
     for name in cordoned.namespace.executors:
-        cordoned.apply_command(cordon(name))
+        cordoned.apply_command(cmd.cordon(name))
     cordoned.run_for(SAMPLE_S + 1)
     newest = cordoned.soft_state.samples.recent.newest
     assert newest is not None

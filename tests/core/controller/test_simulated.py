@@ -22,7 +22,7 @@ from itertools import pairwise
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.placement import chunk_placements
 from coordinator.core.controller.required_moves import HOLDS_MAX
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, InitialPlacement, Policy
@@ -35,19 +35,8 @@ from coordinator.core.model.types import (
     TargetKind,
 )
 from coordinator.core.planner import hash_place
-from tests.core.builders import (
-    NS,
-    cordon,
-    create,
-    declare,
-    drain,
-    evict,
-    park,
-    pin,
-    uncordon,
-    undrain,
-    unpark,
-)
+from tests.core import command_builders as cmd
+from tests.core.command_builders import NS
 from tests.core.controller_world import TICK_S, World, fast_balancing_policy
 
 NO_BALANCING = fast_balancing_policy(mode=BalancerMode.OFF)
@@ -80,7 +69,7 @@ def test_executors_that_come_during_the_initial_hold_get_their_share_and_prolong
     world.add_executor("e3")
     world.run_until_settled()
     assert world.shard_counts == {"e1": 4, "e2": 4, "e3": 4}
-    assert world.leader_commands(c.StartHandoffs) == []
+    assert world.leader_commands(commands.StartHandoffs) == []
 
 
 @pytest.mark.parametrize("leaves_gracefully", [False, True])
@@ -121,7 +110,7 @@ def test_an_idle_leader_writes_only_load_checkpoints_and_steps_a_few_times_a_sec
     world.run_for(seconds=30)
     steps, revision, command_count = world.steps, world.namespace.revision, len(world.command_log)
     world.run_for(seconds=60)
-    checkpoints = len(world.leader_commands(c.RecordLoads))  # one load checkpoint per minute
+    checkpoints = len(world.leader_commands(commands.RecordLoads))  # one load checkpoint per minute
     assert checkpoints <= 1
     assert (world.namespace.revision, len(world.command_log)) == (
         revision,
@@ -147,7 +136,7 @@ def test_a_balanced_fleet_is_unchanged_by_a_leader_change() -> None:
 
 
 def test_the_same_events_give_the_same_commands() -> None:
-    def run_once() -> list[c.Command]:
+    def run_once() -> list[commands.Command]:
         world = World(
             executors=4, shards=40, policy=fast_balancing_policy(), load_of=lambda key: int(key) % 7
         ).run_until_settled()
@@ -188,7 +177,9 @@ def test_moves_for_balance_stay_within_the_budget() -> None:
     since = world.now
     world.run_for(seconds=30)
     moves = [
-        move for command in world.leader_commands(c.StartHandoffs, since) for move in command.moves
+        move
+        for command in world.leader_commands(commands.StartHandoffs, since)
+        for move in command.moves
     ]
     # A budget of 2 moves per 10 s: the first window and three more.
     assert 2 <= len(moves) <= 2 + 2 * 3
@@ -203,7 +194,7 @@ def test_nothing_is_moved_for_balance_while_an_executor_is_silent() -> None:
     world.add_executor("e4")
     since = world.now
     world.run_for(seconds=4)
-    assert world.leader_commands(c.StartHandoffs, since) == []
+    assert world.leader_commands(commands.StartHandoffs, since) == []
 
 
 # Losses.
@@ -229,8 +220,8 @@ def test_a_loss_and_its_reassignment_are_one_command() -> None:
     since = world.now
     world.run_for(seconds=15)
     assert None not in world.new_owners_since(since)
-    assert len(world.leader_commands(c.CloseIncarnation, since)) == 1
-    assert world.leader_commands(c.AssignShards, since) == []
+    assert len(world.leader_commands(commands.CloseIncarnation, since)) == 1
+    assert world.leader_commands(commands.AssignShards, since) == []
 
 
 def test_a_partitioned_executor_stops_in_time_and_rejoins_empty() -> None:
@@ -314,7 +305,7 @@ def test_a_drain_completes_after_a_leader_change_at_any_moment(
     for after_ticks in range(6):
         world = World(executors=3, shards=12, policy=policy).run_until_settled()
         world.run_for(seconds=1)
-        world.apply_command(drain("e1"))
+        world.apply_command(cmd.drain("e1"))
         world.run_for(after_ticks * TICK_S)
         world.lose_leader()
         world.run_for(seconds=1)
@@ -332,7 +323,7 @@ def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
 ) -> None:
     for after_ticks in range(0, 130, 13):
         world = World(executors=3, shards=9, policy=policy).run_until_settled()
-        world.apply_command(drain("e3"))
+        world.apply_command(cmd.drain("e3"))
         world.run_for(TICK_S)
         world.executors["e1"].restart()
         world.executors["e2"].is_alive = False
@@ -351,7 +342,7 @@ def test_shortening_the_lease_does_not_cut_outstanding_leases() -> None:
     world.run_for(seconds=2)
     world.executors["e1"].is_partitioned = True
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=NO_BALANCING.balancer)
-    world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
+    world.apply_command(commands.SetPolicy(namespace=NS, policy=shorter))
     world.elect_leader()
     # Every tick checks that no second executor runs a shard while e1's lease is valid.
     took_s = world.run_until(lambda w: w.owners[key] == "e2", within_s=20)
@@ -362,10 +353,10 @@ def test_shortening_the_lease_does_not_cut_outstanding_leases() -> None:
 def test_a_shorter_lease_applies_once_the_longer_ones_expire() -> None:
     world = World(executors=2, shards=4, policy=NO_BALANCING).run_until_settled()
     shorter = Policy(lease_ttl_s=2, heartbeat_interval_s=0.5, balancer=NO_BALANCING.balancer)
-    world.apply_command(c.SetPolicy(namespace=NS, policy=shorter))
+    world.apply_command(commands.SetPolicy(namespace=NS, policy=shorter))
     took_s = world.run_until(lambda w: w.namespace.info.lease_bound_s == 2, within_s=20)
     assert took_s == pytest.approx(LEASE_EXPIRY_S, abs=0.3)
-    assert len(world.leader_commands(c.SettleLease)) == 1
+    assert len(world.leader_commands(commands.SettleLease)) == 1
     world.executors["e1"].is_alive = False
     # The new lease, plus a few ticks.
     assert world.run_until(lambda w: "e1" not in w.owners.values(), within_s=5) <= 2.3
@@ -375,7 +366,7 @@ def test_after_two_lease_changes_the_lease_bound_falls_one_old_lease_after_the_s
     world = World(executors=1, shards=1, policy=NO_BALANCING).run_until_settled()
     for ttl_s in (6.0, 4.0):
         world.apply_command(
-            c.SetPolicy(
+            commands.SetPolicy(
                 namespace=NS, policy=Policy(lease_ttl_s=ttl_s, balancer=NO_BALANCING.balancer)
             )
         )
@@ -397,7 +388,7 @@ def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_i
     world.run_until_settled()
     others = {k: owner for k, owner in world.owners.items() if owner in ("e1", "e2")}
     since = world.now
-    world.apply_command(drain("h-e3", TargetKind.HOST))
+    world.apply_command(cmd.drain("h-e3", TargetKind.HOST))
     took_s = world.run_until(
         lambda w: w.executor_status("e3") == w.executor_status("e4") == "drained", within_s=10
     )
@@ -406,7 +397,7 @@ def test_a_drained_host_loses_all_its_shards_by_handoff_and_gets_none_until_it_i
     assert None not in world.new_owners_since(since)
     world.run_for(seconds=30)
     assert world.shard_counts["e3"] == world.shard_counts["e4"] == 0
-    world.apply_command(undrain("h-e3", TargetKind.HOST))
+    world.apply_command(cmd.undrain("h-e3", TargetKind.HOST))
     world.run_for(seconds=60)
     assert counts_differ_by_at_most(world, 2)
 
@@ -415,7 +406,7 @@ def test_a_drain_respects_its_handoff_limit() -> None:
     world = World(
         executors=2, shards=40, policy=Policy(drain_in_flight=3, balancer=NO_BALANCING.balancer)
     ).run_until_settled()
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     for _ in range(150):
         world.tick()
         # A handoff counts until its shard has started on the target.
@@ -426,7 +417,7 @@ def test_a_drain_respects_its_handoff_limit() -> None:
 def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
     world = World(executors=1, shards=4, policy=fast_balancing_policy()).run_until_settled()
     world.run_for(seconds=20)
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=1)
     steps = world.steps
     world.run_for(seconds=20)
@@ -447,7 +438,7 @@ def test_a_leaving_executor_is_emptied() -> None:
 
 def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
     world = World(executors=2, shards=8, policy=NO_BALANCING).run_until_settled()
-    world.apply_command(cordon("e1"))
+    world.apply_command(cmd.cordon("e1"))
     world.executors["e2"].is_alive = False
     world.run_for(seconds=20)
     assert world.shard_counts == {"e1": 4}
@@ -456,17 +447,17 @@ def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
 
 def test_a_parked_shard_is_run_by_no_executor_until_it_is_unparked() -> None:
     world = World(executors=2, shards=4, policy=fast_balancing_policy()).run_until_settled()
-    world.apply_command(park("0"))
+    world.apply_command(cmd.park("0"))
     world.run_for(seconds=20)
     assert (world.owners["0"], world.executors_running("0")) == (None, [])
-    world.apply_command(unpark("0"))
+    world.apply_command(cmd.unpark("0"))
     world.run_for(seconds=1)
     assert world.executors_running("0") == [world.owners["0"]]
 
 
 def test_a_pinned_shard_returns_to_its_executor_after_an_absence() -> None:
     world = World(executors=3, shards=6, policy=fast_balancing_policy()).run_until_settled()
-    world.apply_command(pin("0", "e3"))
+    world.apply_command(cmd.pin("0", "e3"))
     world.run_for(seconds=2)
     assert world.owners["0"] == "e3"
     world.executors["e3"].is_partitioned = True
@@ -482,21 +473,21 @@ def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     # By load alone, another executor would be the better target.
     for key_of_e2 in list(world.namespace.owned("e2")):
-        world.apply_command(c.MoveShard(namespace=NS, key=key_of_e2, target="e1", at_ms=0))
+        world.apply_command(commands.MoveShard(namespace=NS, key=key_of_e2, target="e1", at_ms=0))
     world.run_for(seconds=1)
     world.executors["e3"].is_partitioned = True
     world.run_for(seconds=6)
-    world.apply_command(pin(key, "e3"))
+    world.apply_command(cmd.pin(key, "e3"))
     world.run_for(seconds=3)
     assert world.owners[key] == "e1"
-    assert world.leader_commands(c.StartHandoffs) == []
+    assert world.leader_commands(commands.StartHandoffs) == []
 
 
 def test_a_pinned_shard_blocks_the_drain_of_its_executor() -> None:
     world = World(executors=2, shards=4, policy=NO_BALANCING).run_until_settled()
     key = next(key for key, owner in world.owners.items() if owner == "e1")
-    world.apply_command(pin(key, "e1"))
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.pin(key, "e1"))
+    world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=5)
     assert list(world.namespace.owned("e1")) == [key]
 
@@ -557,11 +548,11 @@ def test_an_evicted_executors_shards_move_when_its_lease_expires() -> None:
     assert world.controller is not None
     # Block renewals first, as the leader does for an eviction.
     world.soft_state.leases.close("e1", "e1-1")
-    world.apply_command(evict("e1"))
+    world.apply_command(cmd.evict("e1"))
     took_s = world.run_until(lambda w: set(w.owners.values()) == {"e2"}, within_s=20)
     assert took_s >= LEASE_EXPIRY_S - 3  # the last heartbeat was up to 2 s before the eviction
     assert world.executors["e1"].close_cause == CloseCause.EVICTED
-    closed = world.leader_commands(c.CloseIncarnation)[-1]
+    closed = world.leader_commands(commands.CloseIncarnation)[-1]
     assert closed.cause is CloseCause.EVICTED
 
 
@@ -573,7 +564,7 @@ def test_a_shard_whose_stop_hangs_moves_one_lease_after_the_timeout_and_its_owne
     world = World(executors=2, shards=4, policy=policy).run_until_settled()
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.executors["e1"].hangs_stopping = {key}
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     took_s = world.run_until(lambda w: w.owners[key] == "e2", within_s=30)
     # The release timeout, and then one lease.
     assert 4 + LEASE_EXPIRY_S <= took_s <= 4 + LEASE_EXPIRY_S + 1
@@ -586,7 +577,7 @@ def test_a_hung_stop_ends_one_lease_after_a_leader_change() -> None:
     world = World(executors=2, shards=4, policy=policy).run_until_settled()
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.executors["e1"].hangs_stopping = {key}
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=8)
     assert world.namespace.shards[key].overdue
     world.elect_leader()
@@ -602,7 +593,7 @@ def test_a_hung_warm_up_is_aborted_and_the_owner_keeps_serving() -> None:
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     epoch = world.namespace.shards[key].epoch
     world.executors["e2"].hangs_stopping = {key}
-    world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
+    world.apply_command(commands.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
     world.run_for(seconds=6)
     assert world.executors_running(key) == ["e1"]
     assert world.namespace.shards[key].epoch == epoch
@@ -616,16 +607,16 @@ def test_an_executor_where_a_warm_up_hung_is_the_last_choice() -> None:
     world = World(executors=3, shards=3, policy=policy).run_until_settled()
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.executors["e2"].hangs_stopping = {key}
-    world.apply_command(cordon("e3"))
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.cordon("e3"))
+    world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=2)
     assert world.namespace.shards[key].target == "e2"
-    world.apply_command(uncordon("e3"))
+    world.apply_command(cmd.uncordon("e3"))
     world.run_for(seconds=10)
     assert world.executors_running(key) == ["e3"]
     targets = [
         m.target
-        for sent in world.leader_commands(c.StartHandoffs)
+        for sent in world.leader_commands(commands.StartHandoffs)
         for m in sent.moves
         if m.key == key
     ]
@@ -640,13 +631,15 @@ def test_a_warm_up_and_the_stop_after_it_have_a_deadline_each() -> None:
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     for name in ("e1", "e2"):
         world.executors[name].hangs_stopping = {key}
-    world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
+    world.apply_command(commands.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
     world.run_for(seconds=3)
     world.executors["e2"].hangs_stopping = set()
     world.run_for(seconds=3)
-    assert world.leader_commands(c.MarkOverdue) == []  # 6 s in total, but only 3 s of the stop
+    assert (
+        world.leader_commands(commands.MarkOverdue) == []
+    )  # 6 s in total, but only 3 s of the stop
     world.run_for(seconds=1.5)
-    assert len(world.leader_commands(c.MarkOverdue)) == 1
+    assert len(world.leader_commands(commands.MarkOverdue)) == 1
 
 
 def test_a_warm_up_on_an_ineligible_target_is_aborted_at_once() -> None:
@@ -656,9 +649,9 @@ def test_a_warm_up_on_an_ineligible_target_is_aborted_at_once() -> None:
     world = World(executors=2, shards=2, policy=policy).run_until_settled()
     key = next(key for key, owner in world.owners.items() if owner == "e1")
     world.executors["e2"].hangs_stopping = {key}
-    world.apply_command(c.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
+    world.apply_command(commands.MoveShard(namespace=NS, key=key, target="e2", at_ms=0))
     world.run_for(seconds=1)
-    world.apply_command(cordon("e2"))
+    world.apply_command(cmd.cordon("e2"))
     world.run_for(TICK_S)
     assert not world.namespace.in_flight
 
@@ -696,10 +689,10 @@ def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
 
 def test_a_pinned_shard_that_cannot_be_started_backs_off_too() -> None:
     world = World(executors=3, shards=6, policy=NO_BALANCING).run_until_settled()
-    world.apply_command(pin("0", "e3"))
+    world.apply_command(cmd.pin("0", "e3"))
     world.executors["e3"].fails_to_start = {"0"}
     world.run_for(seconds=30)
-    assert len(world.leader_commands(c.AssignShards)) <= 8  # not in every step
+    assert len(world.leader_commands(commands.AssignShards)) <= 8  # not in every step
     world.executors["e3"].fails_to_start = set()
     world.run_until_settled(within_s=10)
     assert world.owners["0"] == "e3"
@@ -721,7 +714,7 @@ def test_a_drain_uses_an_executor_with_a_failed_start_as_a_last_resort() -> None
     world.executors["e1"].fails_to_start = {"0"}
     world.run_until_settled(within_s=10)
     world.executors["e1"].fails_to_start = set()
-    world.apply_command(drain("e2"))
+    world.apply_command(cmd.drain("e2"))
     world.run_until(lambda w: w.executor_status("e2") == "drained", within_s=5)
 
 
@@ -731,8 +724,10 @@ def test_a_drain_uses_an_executor_with_a_failed_start_as_a_last_resort() -> None
 def test_a_recreated_namespace_waits_for_the_previous_leases() -> None:
     world = World(executors=2, shards=4, policy=NO_BALANCING).run_until_settled()
     world.executors["e1"].is_partitioned = True
-    world.apply_command(c.DeleteNamespace(namespace=NS, force=True))
-    world.apply_command(create(NamespaceKind.FIXED, 4, policy=NO_BALANCING))
+    world.apply_command(commands.DeleteNamespace(namespace=NS, force=True))
+    world.apply_command(
+        cmd.create_namespace(NamespaceKind.FIXED, shard_count=4, policy=NO_BALANCING)
+    )
     world.run_for(seconds=9)
     # The partitioned e1 may still run its old shard, so no other executor may start it yet.
     assert world.executors_running("0") in ([], ["e1"])
@@ -748,11 +743,11 @@ def test_a_pass_of_very_many_moves_goes_in_commands_of_bounded_size() -> None:
         max_in_flight_per_executor=10_000,
     )
     world = World(executors=1, shards=0, policy=policy, kind=NamespaceKind.OPEN)
-    world.apply_command(declare(*(f"{number:0250}" for number in range(240))))
+    world.apply_command(cmd.declare_shards(*(f"{number:0250}" for number in range(240))))
     world.run_until_settled()
     world.add_executor("e2")
     world.run_until(lambda w: bool(w.namespace.in_flight), within_s=60)
-    starts = world.leader_commands(c.StartHandoffs)
+    starts = world.leader_commands(commands.StartHandoffs)
     moves = [Placement(move.key, move.target) for start in starts for move in start.moves]
     assert len(moves) > 100
     assert len(starts) == len(list(chunk_placements(moves))) > 1

@@ -8,13 +8,13 @@ The leader's term begins at `NOW`.
 seconds.
 
 `soft` is the leader's soft state, and `report(s0=1.0)` reports a load of 1 for shard 0.
-`fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `balancer(...)` is the
-default policy with those balancer settings.
+`state_with(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `balancer(...)`
+is the default policy with those balancer settings.
 """
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core.commands import PauseBalancer, ResumeBalancer, StartHandoffs
 from coordinator.core.controller.balancing.planner_input import (
     STALE_AFTER_INTERVALS,
 )
@@ -24,18 +24,16 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.planner import StopReason
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SAMPLE_MAX_S, SoftState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    NS,
-    applied,
-    balancer,
-    empty,
-    fleet,
+    apply_ok,
+    balancer_policy,
     namespace_of,
-    park,
-    pin,
-    set_policy,
-    start,
+    start_handoff,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import NS
 from tests.core.controller_world import ReportedShard, World, balance_status, fast_balancing_policy
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
 
@@ -46,23 +44,28 @@ def skip_reason(state: ClusterState, soft: SoftState, now: float = NOW, at_ms: i
 
 
 def test_no_voluntary_move_is_made_while_off_paused_or_without_executors() -> None:
-    assert skip_reason(empty(shards=1), new_soft_state(empty(shards=1))) == "no_executors"
-    state = fleet(executors=1, shards=1)
+    assert (
+        skip_reason(
+            state_without_executors(shards=1), new_soft_state(state_without_executors(shards=1))
+        )
+        == "no_executors"
+    )
+    state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     # A pause with an end time lasts until exactly that time.
-    applied(state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0, until_ms=AT_MS + 1))
+    apply_ok(state, PauseBalancer(namespace=NS, reason="", by="", at_ms=0, until_ms=AT_MS + 1))
     assert skip_reason(state, soft) == "paused"
     assert skip_reason(state, soft, at_ms=AT_MS + 1) == ""
     # A pause without an end time never expires.
-    applied(state, c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
+    apply_ok(state, PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     assert skip_reason(state, soft, at_ms=10**15) == "paused"
     # A balancer that is both paused and off is reported as off.
-    applied(state, set_policy(balancer(mode=BalancerMode.OFF)))
+    apply_ok(state, cmd.set_policy(balancer_policy(mode=BalancerMode.OFF)))
     assert skip_reason(state, soft) == "off"
 
 
 def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> None:
-    state = fleet(executors=1, shards=1, policy=balancer(by=BalanceBy.LOAD))
+    state = state_with(executors=1, shards=1, policy=balancer_policy(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     soft.balancer.tuning_from = NOW
     # No load has been reported yet. One report makes the loads fresh.
@@ -80,11 +83,11 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
 def test_the_last_pass_is_recorded_with_its_skip_reason_or_its_plan() -> None:
     world = World(executors=2, shards=8, policy=fast_balancing_policy()).run_until_settled()
     soft = world.soft_state
-    world.apply_command(c.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
+    world.apply_command(PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     world.run_for(seconds=15)
     assert soft.balancer.last_pass is not None
     assert (soft.balancer.last_pass.skipped, soft.balancer.last_pass.plan) == ("paused", None)
-    world.apply_command(c.ResumeBalancer(namespace=NS))
+    world.apply_command(ResumeBalancer(namespace=NS))
     world.run_for(seconds=5)
     assert soft.balancer.last_pass.plan is not None
     # The pass ran, and found the load already even.
@@ -100,11 +103,13 @@ def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
     A new leader first waits for one lease, and then for half the horizon, but at most for
     `SAMPLE_MAX_S`.
     """
-    policy = balancer(smoothing_horizon_s=horizon_s)
-    with_owners = new_soft_state(fleet(executors=2, shards=8, policy=policy))
+    policy = balancer_policy(smoothing_horizon_s=horizon_s)
+    with_owners = new_soft_state(state_with(executors=2, shards=8, policy=policy))
     assert with_owners.balancer.tuning_from == NOW + policy.lease_ttl_s + wait_s
     # Without assigned shards there are no loads to wait for.
-    nothing_owned = new_soft_state(fleet(executors=2, shards=8, policy=policy, are_placed=False))
+    nothing_owned = new_soft_state(
+        state_with(executors=2, shards=8, policy=policy, are_placed=False)
+    )
     assert (
         nothing_owned.balancer.tuning_from
         == with_owners.balancer.next_pass_at
@@ -116,7 +121,7 @@ def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
 def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
     """Shard 0 is on the overloaded e1, but `hold` names a reason why it may not move."""
     # One shard of sixty may be unmeasured without the loads as a whole being stale.
-    state = fleet(executors=2, shards=60, policy=balancer(move_budget_ratio=1.0))
+    state = state_with(executors=2, shards=60, policy=balancer_policy(move_budget_ratio=1.0))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     for executor, load in (("e1", 3.0), ("e2", 1.0)):
@@ -128,18 +133,18 @@ def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
     match hold:
         case "pinned":
-            applied(state, pin("0", "e1"))
+            apply_ok(state, cmd.pin("0", "e1"))
         case "cooling":
             soft.balancer.start_cooldown("0", seconds=100, now=NOW)
         case "parked":
-            applied(state, park("0"))
+            apply_ok(state, cmd.park("0"))
         case "moving":
-            start(state, "0", "e2", Cause.OPERATOR)
+            start_handoff(state, "0", target="e2", cause=Cause.OPERATOR)
     # Make a pass due now, without the new leader's usual wait.
     soft.balancer.next_pass_at = soft.balancer.tuning_from = NOW
     commands = controller.step(state, NOW, AT_MS).commands
     moves = [
-        m.key for command in commands if isinstance(command, c.StartHandoffs) for m in command.moves
+        m.key for command in commands if isinstance(command, StartHandoffs) for m in command.moves
     ]
     assert moves
     assert "0" not in moves

@@ -4,16 +4,16 @@ In a handoff the owner must release (stop) the shard within 30 s. Otherwise the 
 release as overdue and no longer renews that shard's lease. A heartbeat's `stopping` lists the
 shards whose stops are queued or still within their time, in the owner's order.
 
-`fleet` deals shards to e1, e2, ... in turn, and `start` begins a handoff. `plan_deadlines` returns
-the commands that are due at a given time.
+`state_with` deals shards to e1, e2, ... in turn, and `start` begins a handoff. `plan_deadlines`
+returns the commands that are due at a given time.
 
-`build_heartbeat` builds a heartbeat of e1, and the leader's term begins at `NOW`. `applied` applies
-a command and asserts that it succeeds.
+`build_heartbeat` builds a heartbeat of e1, and the leader's term begins at `NOW`. `apply_ok`
+applies a command and asserts that it succeeds.
 """
 
 import json
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.deadlines import next_deadline, plan_deadlines
 from coordinator.core.controller.required_moves import plan_required_moves
@@ -22,7 +22,16 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
 from coordinator.core.tracking.soft_state import SoftState
-from tests.core.builders import NS, applied, epoch, fleet, leaving, namespace_of, overdue, start
+from tests.core import command_builders as cmd
+from tests.core.builders import (
+    apply_ok,
+    epoch_of,
+    mark_release_overdue,
+    namespace_of,
+    start_handoff,
+    state_with,
+)
+from tests.core.command_builders import NS
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat
 
 
@@ -31,10 +40,10 @@ def failed_stop_events(state):
 
 
 def test_a_release_is_overdue_only_once_its_owner_no_longer_reports_it_as_stopping():
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     soft.track_handoffs(namespace, NOW)
     # After 100 s the release is far past its 30 s, but the owner still reports the stop.
     soft.record_heartbeat(namespace, build_heartbeat(stopping=("0",)))
@@ -44,30 +53,30 @@ def test_a_release_is_overdue_only_once_its_owner_no_longer_reports_it_as_stoppi
     # The next heartbeat lists no stop, although the release was not acknowledged.
     soft.record_heartbeat(namespace, build_heartbeat(sequence=2))
     (command,) = plan_deadlines(namespace, soft, NOW + 100, AT_MS)
-    assert isinstance(command, c.MarkOverdue)
+    assert isinstance(command, commands.MarkOverdue)
 
 
 def test_a_new_leader_waits_for_the_owner_before_it_marks_an_old_release():
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     namespace = namespace_of(state)
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     soft = SoftState(namespace, NOW)
     # The release began 100 s ago, but this leader has not heard from the owner. It waits for one
     # lease, which is 10 s.
-    soft.handoffs.open["0", epoch(state)] = (ShardState.RELEASING, NOW - 100)
+    soft.handoffs.open["0", epoch_of(state, "0")] = (ShardState.RELEASING, NOW - 100)
     assert plan_deadlines(namespace, soft, NOW + 9, AT_MS) == []
     # After that lease, a command is due.
     assert plan_deadlines(namespace, soft, NOW + 10, AT_MS)
 
 
 def test_a_leaving_executor_hands_off_stopped_shards_first_and_the_rest_in_its_stop_order():
-    state = fleet(executors=2, shards=8, policy=Policy(drain_in_flight=3))
+    state = state_with(executors=2, shards=8, policy=Policy(drain_in_flight=3))
     namespace = namespace_of(state)
     soft = SoftState(namespace, NOW)
     first, second, third, stopped = sorted(namespace.owned("e1"))
     # A leaving executor's shard that is missing from `stopping` counts as already stopped.
     soft.record_heartbeat(namespace, build_heartbeat(stopping=(third, second, first)))
-    applied(state, leaving("e1"))
+    apply_ok(state, cmd.announce_leaving("e1"))
     (command,) = plan_required_moves(namespace, soft, NOW, AT_MS)
     # Only three handoffs may be in flight, so `first` waits.
     assert [move.key for move in command.moves] == [stopped, third, second]
@@ -76,15 +85,15 @@ def test_a_leaving_executor_hands_off_stopped_shards_first_and_the_rest_in_its_s
 def test_an_overdue_stop_that_never_ends_is_counted_and_emits_an_event_if_requested():
     # Log entries written before storage format 3 lack this flag and must emit no event.
     for records_failures in (False, True):
-        state = fleet(executors=2, shards=2)
-        controller, claim = Controller(state, NOW), Claim("0", epoch(state))
-        start(state, "0", "e2")
-        overdue(state)
+        state = state_with(executors=2, shards=2)
+        controller, claim = Controller(state, NOW), Claim("0", epoch_of(state, "0"))
+        start_handoff(state, "0", target="e2")
+        mark_release_overdue(state, "0")
         # The shard's lease has run out without an acknowledgement, so the leader ends the release.
-        command = c.FinishOverdue(
+        command = commands.FinishOverdue(
             namespace=NS, claims=(claim,), at_ms=AT_MS, records_failures=records_failures
         )
-        controller.record_outcome(command, applied(state, command), state, NOW)
+        controller.record_outcome(command, apply_ok(state, command), state, NOW)
         events = [
             (failure.shard, failure.epoch, failure.executor, failure.cause)
             for failure in failed_stop_events(state)
@@ -96,14 +105,16 @@ def test_an_overdue_stop_that_never_ends_is_counted_and_emits_an_event_if_reques
 def test_many_unfinished_stops_share_events_that_name_them_all():
     # Long keys that need JSON escaping, so that their list does not fit in one event.
     state, keys = (
-        fleet(executors=1, shards=1),
+        state_with(executors=1, shards=1),
         [f'é"\\{number}'.ljust(100, '"') for number in range(63)],
     )
     # The arguments are the key, an arbitrary epoch and the kind of failure.
-    stops = [c.FailedStop(key, 7, StopFailure.UNFINISHED) for key in keys]
+    stops = [commands.FailedStop(key, 7, StopFailure.UNFINISHED) for key in keys]
     # A stop with an error text gets an event of its own.
-    stops.append(c.FailedStop("gone", 8, StopFailure.ERROR, "disk full"))
-    applied(state, c.RecordFailedStops(namespace=NS, executor="e9", stops=tuple(stops), at_ms=1))
+    stops.append(commands.FailedStop("gone", 8, StopFailure.ERROR, "disk full"))
+    apply_ok(
+        state, commands.RecordFailedStops(namespace=NS, executor="e9", stops=tuple(stops), at_ms=1)
+    )
     *shared, single = failed_stop_events(state)
     assert [key for event in shared for key in json.loads(event.detail)] == keys
     assert sum(event.count for event in shared) == len(keys)

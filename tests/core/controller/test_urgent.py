@@ -20,14 +20,15 @@ import pytest
 from coordinator.core.model.policy import BalanceBy, BudgetScope
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.urgency import HOT_S, SATURATED_S, SHIFT_MEMORY_S, UrgencyTracker
-from tests.core.builders import balancer, cordon
+from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 
 
 def scaled_out_world(load=lambda _: 1.0, **policy):
     """e1 owns all 24 shards, and the empty executor "new" has just been started."""
     world = (
-        World(executors=1, shards=24, policy=balancer(**policy), load_of=load)
+        World(executors=1, shards=24, policy=balancer_policy(**policy), load_of=load)
         .run_until_settled()
         .run_for(seconds=30)
     )
@@ -89,7 +90,10 @@ def world_after_load_shift(capacity, **policy):
     """
     loads = {}
     world = World(
-        executors=2, shards=12, policy=balancer(**policy), load_of=lambda key: loads.get(key, 1.0)
+        executors=2,
+        shards=12,
+        policy=balancer_policy(**policy),
+        load_of=lambda key: loads.get(key, 1.0),
     )
     for member in world.executors.values():
         member.capacity = capacity
@@ -132,7 +136,7 @@ def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_r
 def test_nothing_moves_when_every_executor_is_cordoned():
     world, _ = world_after_load_shift(capacity=15.0)
     for name in world.executors:
-        world.apply_command(cordon(name))
+        world.apply_command(cmd.cordon(name))
     assert world.run_for(2 * SATURATED_S).shard_counts == {"e1": 6, "e2": 6}
 
 
@@ -158,7 +162,7 @@ def test_a_rebalance_ends_if_only_a_swap_would_help_and_the_handoff_limit_forbid
     # e1 has 6 + 6 and e2 has 4 + 4. A swap needs two handoffs at once.
     loads = {"0": 6.0, "1": 4.0, "2": 6.0, "3": 4.0}
     world = (
-        World(executors=2, shards=4, policy=balancer(max_in_flight=1), load_of=loads.get)
+        World(executors=2, shards=4, policy=balancer_policy(max_in_flight=1), load_of=loads.get)
         .run_until_settled()
         .run_for(seconds=30)
     )

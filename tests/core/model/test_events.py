@@ -2,24 +2,24 @@
 
 Events tell operators what happened in a namespace; a repeated command that changes nothing emits
 none. An event's id combines the revision of its commit with an index, and `position_at(revision)`
-is the position after all events of that revision. In `fleet(executors, shards)`, shards are dealt
-to e1, e2, ... in turn, so e1 owns shard 0.
+is the position after all events of that revision. In `state_with(executors, shards)`, shards are
+dealt to e1, e2, ... in turn, so e1 owns shard 0.
 
-`start` begins a handoff and `release` acknowledges the owner's stop. With the `WARM` policy, the
-target first warms the shard up. `overdue` marks a stop that missed its deadline, and `finish` then
-completes the handoff without the owner. `close` removes an executor, and `inherit` passes shards to
-its next incarnation.
+`start` begins a handoff and `release` acknowledges the owner's stop. With the `WARMUP_POLICY`
+policy, the target first warms the shard up. `overdue` marks a stop that missed its deadline, and
+`finish_overdue_release` then completes the handoff without the owner. `close` removes an executor,
+and `cmd.inherit_shards` passes shards to its next incarnation.
 
-`applied` and `refused` apply a command and assert that outcome. `ack` builds an executor's
-acknowledgement from (key, epoch) pairs. `namespace_of(state).events` is the event log, an
-`EventRing`. `state.check` is a dry run.
+`apply_ok` and `expect_refusal` apply a command and assert that outcome. `cmd.acknowledge` builds an
+executor's acknowledgement from (key, epoch) pairs. `namespace_of(state).events` is the event log,
+an `EventRing`. `state.check` is a dry run.
 """
 
 from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.events import (
     EVENTS_MAX,
     EVENTS_PER_KIND_MAX,
@@ -44,52 +44,33 @@ from coordinator.core.model.types import (
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
 from coordinator.core.state_machine import ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
-    NS,
-    WARM,
-    abort,
-    ack,
-    applied,
-    close,
-    cordon,
-    create,
-    drain,
-    empty,
-    epoch,
-    evict,
-    finish,
-    fleet,
-    inherit,
-    join,
-    leaving,
-    move,
+    WARMUP_POLICY,
+    abort_handoff,
+    acknowledge_release,
+    apply_ok,
+    epoch_of,
+    expect_refusal,
+    finish_overdue_release,
+    mark_release_overdue,
     namespace_of,
-    overdue,
-    park,
-    pin,
-    refused,
-    release,
-    retire,
-    set_policy,
-    start,
-    uncordon,
-    undrain,
-    unpark,
-    unpin,
-    update,
+    start_handoff,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, NS
 
 
 def all_events(state: ClusterState) -> list[Event]:
     return list(namespace_of(state).events)
 
 
-def apply_and_get_events(state: ClusterState, *entries: c.Entry) -> list[Event]:
+def apply_and_get_events(state: ClusterState, *entries: commands.Entry) -> list[Event]:
     """Apply the commands and return their events."""
     position = position_at(namespace_of(state).revision)
     for entry in entries:
-        applied(state, entry)
+        apply_ok(state, entry)
     return list(namespace_of(state).events.after(position))
 
 
@@ -102,8 +83,8 @@ def summary_of(events: list[Event]) -> list[tuple[object, ...]]:
 
 
 def test_join_event_has_host_and_incarnation() -> None:
-    state = empty(shards=3)
-    (event,) = apply_and_get_events(state, join("e1"))
+    state = state_without_executors(shards=3)
+    (event,) = apply_and_get_events(state, cmd.join("e1"))
     assert event == Event(
         id=event.id,
         at_ms=AT_MS,
@@ -113,48 +94,50 @@ def test_join_event_has_host_and_incarnation() -> None:
         detail="e1-1",
     )
     # A repeated join emits nothing.
-    assert apply_and_get_events(state, join("e1")) == []
+    assert apply_and_get_events(state, cmd.join("e1")) == []
 
 
 def test_restart_and_inheritance_emit_events() -> None:
-    state = fleet(executors=1, shards=3)
-    restarted = apply_and_get_events(state, join("e1", "e1-2"))
+    state = state_with(executors=1, shards=3)
+    restarted = apply_and_get_events(state, cmd.join("e1", incarnation="e1-2"))
     assert summary_of(restarted) == [(EventKind.EXECUTOR_RESTARTED, None, "e1", None, "", 3)]
     assert restarted[0].detail == "e1-2 after e1-1"
-    assert summary_of(apply_and_get_events(state, inherit("e1"))) == [
+    assert summary_of(apply_and_get_events(state, cmd.inherit_shards("e1"))) == [
         (EventKind.SHARDS_INHERITED, None, "e1", None, "", 3)
     ]
     # The predecessor is known to be dead, so its shards are inherited in the same command.
-    proven = apply_and_get_events(state, join("e1", "e1-3", dead="e1-2"))
+    proven = apply_and_get_events(
+        state, cmd.join("e1", incarnation="e1-3", predecessor_dead="e1-2")
+    )
     assert [e.kind for e in proven] == [EventKind.EXECUTOR_RESTARTED, EventKind.SHARDS_INHERITED]
 
 
 def test_loss_and_leave_emit_one_event_each() -> None:
-    state = fleet(executors=3, shards=9)
-    assert summary_of(apply_and_get_events(state, close("e1", ("0", "e2")))) == [
-        (EventKind.EXECUTOR_LOST, None, "e1", None, "expired", 3)
-    ]
+    state = state_with(executors=3, shards=9)
+    assert summary_of(
+        apply_and_get_events(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
+    ) == [(EventKind.EXECUTOR_LOST, None, "e1", None, "expired", 3)]
     # e2 has its own three shards and shard 0.
-    assert summary_of(apply_and_get_events(state, close("e2", cause=CloseCause.LEFT))) == [
-        (EventKind.EXECUTOR_LEFT, None, "e2", None, "left", 4)
-    ]
+    assert summary_of(
+        apply_and_get_events(state, cmd.close_incarnation("e2", cause=CloseCause.LEFT))
+    ) == [(EventKind.EXECUTOR_LEFT, None, "e2", None, "left", 4)]
 
 
 def test_leaving_and_becoming_active_again_are_each_emitted_once() -> None:
-    state = fleet(executors=2, shards=4)
-    assert summary_of(apply_and_get_events(state, leaving("e1"))) == [
+    state = state_with(executors=2, shards=4)
+    assert summary_of(apply_and_get_events(state, cmd.announce_leaving("e1"))) == [
         (EventKind.EXECUTOR_LEAVING, None, "e1", None, "", 2)
     ]
-    assert apply_and_get_events(state, leaving("e1")) == []
-    command = update("e1")
+    assert apply_and_get_events(state, cmd.announce_leaving("e1")) == []
+    command = cmd.update_profile("e1")
     assert summary_of(apply_and_get_events(state, command, command)) == [
         (EventKind.EXECUTOR_STAYING, None, "e1", None, "", 2)
     ]
 
 
 def test_eviction_emits_request_and_completion() -> None:
-    state = fleet(executors=2, shards=4)
-    action = replace(evict("e1"), by="ops", reason="sick", at_ms=7)
+    state = state_with(executors=2, shards=4)
+    action = replace(cmd.evict("e1"), by="ops", reason="sick", at_ms=7)
     (event,) = apply_and_get_events(state, action)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
         EventKind.EXECUTOR_EVICTED,
@@ -163,26 +146,26 @@ def test_eviction_emits_request_and_completion() -> None:
         7,
     )
     assert apply_and_get_events(state, action) == []
-    assert summary_of(apply_and_get_events(state, close("e1", cause=CloseCause.EVICTED))) == [
-        (EventKind.EXECUTOR_CLOSED, None, "e1", None, "evicted", 2)
-    ]
+    assert summary_of(
+        apply_and_get_events(state, cmd.close_incarnation("e1", cause=CloseCause.EVICTED))
+    ) == [(EventKind.EXECUTOR_CLOSED, None, "e1", None, "evicted", 2)]
 
 
 def test_evicted_successor_closes_when_predecessor_expires() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     # e1-2 is evicted while it still waits for the lease of e1-1, so it inherits nothing.
-    applied(state, join("e1", "e1-2"))
-    applied(state, evict("e1"))
-    assert [e.kind for e in apply_and_get_events(state, inherit("e1"))] == [
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    apply_ok(state, cmd.evict("e1"))
+    assert [e.kind for e in apply_and_get_events(state, cmd.inherit_shards("e1"))] == [
         EventKind.EXECUTOR_CLOSED
     ]
 
 
 def test_lost_target_emits_handoff_abort() -> None:
-    state = fleet(executors=3, shards=3)
-    start(state, "0", "e2")
+    state = state_with(executors=3, shards=3)
+    start_handoff(state, "0", target="e2")
     # e2 is lost while shard 0 is moving to it.
-    lost = apply_and_get_events(state, close("e2"))
+    lost = apply_and_get_events(state, cmd.close_incarnation("e2"))
     assert (EventKind.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1) in summary_of(lost)
 
 
@@ -190,10 +173,10 @@ def test_lost_target_emits_handoff_abort() -> None:
 
 
 def test_placements_share_one_event() -> None:
-    state = fleet(executors=2, shards=100, are_placed=False)
+    state = state_with(executors=2, shards=100, are_placed=False)
 
-    def assign(*keys: int) -> c.AssignShards:
-        return c.AssignShards(
+    def assign(*keys: int) -> commands.AssignShards:
+        return commands.AssignShards(
             namespace=NS,
             placements=tuple(Placement(str(k), f"e{k % 2 + 1}") for k in keys),
             cause=Cause.PLACED,
@@ -207,63 +190,71 @@ def test_placements_share_one_event() -> None:
     # An event for one shard names it, its owner and its epoch.
     single = apply_and_get_events(state, assign(91))
     assert summary_of(single) == [(EventKind.SHARDS_PLACED, "91", None, "e2", "placed", 1)]
-    assert single[0].epoch == epoch(state, "91")
+    assert single[0].epoch == epoch_of(state, "91")
     # Repeating the placement emits nothing.
     assert apply_and_get_events(state, assign(91)) == []
 
 
 def test_handoff_emits_start_and_finish() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     started = apply_and_get_events(
         state,
-        c.StartHandoffs(
+        commands.StartHandoffs(
             namespace=NS,
-            moves=(HandoffStart("0", epoch(state), "e2", Cause.DRAIN),),
+            moves=(HandoffStart("0", epoch_of(state, "0"), "e2", Cause.DRAIN),),
             at_ms=AT_MS,
         ),
     )
     assert summary_of(started) == [(EventKind.HANDOFF_STARTED, "0", "e1", "e2", "drain", 1)]
-    finished = apply_and_get_events(state, ack("e1", released=[("0", epoch(state))]))
+    finished = apply_and_get_events(
+        state, cmd.acknowledge("e1", released=[("0", epoch_of(state, "0"))])
+    )
     assert summary_of(finished) == [(EventKind.HANDOFF_FINISHED, "0", "e1", "e2", "drain", 1)]
-    assert finished[0].epoch == epoch(state)
+    assert finished[0].epoch == epoch_of(state, "0")
 
 
 def test_abort_event_has_reason() -> None:
-    state = fleet(executors=2, shards=2, policy=WARM)
-    start(state, "0", "e2")
+    state = state_with(executors=2, shards=2, policy=WARMUP_POLICY)
+    start_handoff(state, "0", target="e2")
     position = position_at(namespace_of(state).revision)
-    abort(state, "0")
+    abort_handoff(state, "0")
     (event,) = namespace_of(state).events.after(position)
     assert (event.kind, event.executor, event.target) == (EventKind.HANDOFF_ABORTED, "e1", "e2")
     assert event.detail
 
 
 def test_failed_warmup_and_cordoned_target_each_emit_a_handoff_abort() -> None:
-    state = fleet(executors=2, shards=2, policy=WARM)
+    state = state_with(executors=2, shards=2, policy=WARMUP_POLICY)
     # The target fails to warm the shard up.
-    start(state, "0", "e2")
-    failed = apply_and_get_events(state, ack("e2", failed=[("0", epoch(state))]))
+    start_handoff(state, "0", target="e2")
+    failed = apply_and_get_events(
+        state, cmd.acknowledge("e2", failed=[("0", epoch_of(state, "0"))])
+    )
     assert [e.kind for e in failed] == [EventKind.START_FAILED, EventKind.HANDOFF_ABORTED]
     # The target warms the shard up, but was cordoned meanwhile.
-    start(state, "0", "e2")
-    applied(state, cordon("e2"))
-    events = apply_and_get_events(state, ack("e2", prepared=[("0", epoch(state))]))
+    start_handoff(state, "0", target="e2")
+    apply_ok(state, cmd.cordon("e2"))
+    events = apply_and_get_events(
+        state, cmd.acknowledge("e2", prepared=[("0", epoch_of(state, "0"))])
+    )
     assert summary_of(events) == [(EventKind.HANDOFF_ABORTED, "0", "e1", "e2", "balance", 1)]
 
 
 def test_failed_start_event_names_executor() -> None:
-    state = fleet(executors=2, shards=2)
-    failed = apply_and_get_events(state, ack("e1", failed=[("0", epoch(state))]))
+    state = state_with(executors=2, shards=2)
+    failed = apply_and_get_events(
+        state, cmd.acknowledge("e1", failed=[("0", epoch_of(state, "0"))])
+    )
     assert summary_of(failed) == [(EventKind.START_FAILED, "0", "e1", None, "", 1)]
 
 
 def test_overdue_release_is_emitted_once_and_then_its_finish() -> None:
-    state = fleet(executors=2, shards=2)
-    start(state, "0", "e2")
+    state = state_with(executors=2, shards=2)
+    start_handoff(state, "0", target="e2")
     position = position_at(namespace_of(state).revision)
-    overdue(state)
-    overdue(state)
-    finish(state)
+    mark_release_overdue(state, "0")
+    mark_release_overdue(state, "0")
+    finish_overdue_release(state, "0")
     assert summary_of(list(namespace_of(state).events.after(position))) == [
         (EventKind.HANDOFF_OVERDUE, "0", "e1", "e2", "balance", 1),
         (EventKind.HANDOFF_FINISHED, "0", "e1", "e2", "balance", 1),
@@ -271,8 +262,8 @@ def test_overdue_release_is_emitted_once_and_then_its_finish() -> None:
 
 
 def test_move_event_has_operator_and_reason() -> None:
-    state = fleet(executors=2, shards=2)
-    action = replace(move("0", "e2"), by="ops", reason="hot")
+    state = state_with(executors=2, shards=2)
+    action = replace(cmd.move_shard("0", target="e2"), by="ops", reason="hot")
     events = apply_and_get_events(state, action)
     assert summary_of(events) == [
         (EventKind.MOVE_ORDERED, "0", "e1", "e2", "", 1),
@@ -283,17 +274,17 @@ def test_move_event_has_operator_and_reason() -> None:
 
 
 def test_moving_unassigned_shard_emits_placement() -> None:
-    state = fleet(executors=2, shards=2, are_placed=False)
-    assert [e.kind for e in apply_and_get_events(state, move("0", "e2"))] == [
+    state = state_with(executors=2, shards=2, are_placed=False)
+    assert [e.kind for e in apply_and_get_events(state, cmd.move_shard("0", target="e2"))] == [
         EventKind.MOVE_ORDERED,
         EventKind.SHARDS_PLACED,
     ]
 
 
 def test_park_emits_request_and_completion() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     # The request emits one event, and none if it is repeated.
-    parked = replace(park("0", "poison"), by="ops", at_ms=5)
+    parked = replace(cmd.park("0", note="poison"), by="ops", at_ms=5)
     (event,) = apply_and_get_events(state, parked)
     assert (event.kind, event.by, event.reason, event.at_ms) == (
         EventKind.SHARD_PARKED,
@@ -304,7 +295,7 @@ def test_park_emits_request_and_completion() -> None:
     assert apply_and_get_events(state, parked) == []
     # The owner's stop emits a finished handoff without a target.
     position = position_at(namespace_of(state).revision)
-    release(state)
+    acknowledge_release(state, "0")
     (stopped,) = namespace_of(state).events.after(position)
     assert (stopped.kind, stopped.target, stopped.detail) == (
         EventKind.HANDOFF_FINISHED,
@@ -312,26 +303,26 @@ def test_park_emits_request_and_completion() -> None:
         "parked",
     )
     # Unparking also emits one event, and none if it is repeated.
-    (event,) = apply_and_get_events(state, replace(unpark("0"), by="ops", reason="fixed"))
+    (event,) = apply_and_get_events(state, replace(cmd.unpark("0"), by="ops", reason="fixed"))
     assert (event.kind, event.by, event.reason) == (EventKind.SHARD_UNPARKED, "ops", "fixed")
-    assert apply_and_get_events(state, unpark("0")) == []
+    assert apply_and_get_events(state, cmd.unpark("0")) == []
 
 
 def test_retirement_is_emitted_once() -> None:
-    state = fleet(executors=2, shards=2, kind=NamespaceKind.OPEN)
-    (event,) = apply_and_get_events(state, replace(retire("0"), by="ops"))
+    state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
+    (event,) = apply_and_get_events(state, replace(cmd.retire("0"), by="ops"))
     assert (event.kind, event.shard, event.by) == (EventKind.SHARD_RETIRED, "0", "ops")
-    assert apply_and_get_events(state, retire("0")) == []
+    assert apply_and_get_events(state, cmd.retire("0")) == []
     position = position_at(namespace_of(state).revision)
-    release(state)
+    acknowledge_release(state, "0")
     (entry,) = namespace_of(state).events.after(position)
     assert (entry.kind, entry.shard, entry.detail) == (EventKind.HANDOFF_FINISHED, "0", "retired")
 
 
 def test_pin_events_have_operator_and_reason() -> None:
-    state = fleet(executors=2, shards=2)
-    # The builder `pin` gives the reason "cache". The event's executor is the current owner.
-    (event,) = apply_and_get_events(state, replace(pin("0", "e2"), by="ops"))
+    state = state_with(executors=2, shards=2)
+    # The builder `cmd.pin` gives the reason "cache". The event's executor is the current owner.
+    (event,) = apply_and_get_events(state, replace(cmd.pin("0", "e2"), by="ops"))
     assert (event.kind, event.shard, event.executor, event.target, event.by, event.reason) == (
         EventKind.SHARD_PINNED,
         "0",
@@ -340,9 +331,11 @@ def test_pin_events_have_operator_and_reason() -> None:
         "ops",
         "cache",
     )
-    assert apply_and_get_events(state, pin("0", "e2")) == []
-    assert [e.kind for e in apply_and_get_events(state, unpin("0"))] == [EventKind.SHARD_UNPINNED]
-    assert apply_and_get_events(state, unpin("0")) == []
+    assert apply_and_get_events(state, cmd.pin("0", "e2")) == []
+    assert [e.kind for e in apply_and_get_events(state, cmd.unpin("0"))] == [
+        EventKind.SHARD_UNPINNED
+    ]
+    assert apply_and_get_events(state, cmd.unpin("0")) == []
 
 
 # Operator actions.
@@ -351,12 +344,12 @@ def test_pin_events_have_operator_and_reason() -> None:
 @pytest.mark.parametrize(
     ("begin", "end", "begin_kind", "end_kind"),
     [
-        (drain, undrain, EventKind.DRAIN_STARTED, EventKind.DRAIN_ENDED),
-        (cordon, uncordon, EventKind.CORDON_STARTED, EventKind.CORDON_ENDED),
+        (cmd.drain, cmd.undrain, EventKind.DRAIN_STARTED, EventKind.DRAIN_ENDED),
+        (cmd.cordon, cmd.uncordon, EventKind.CORDON_STARTED, EventKind.CORDON_ENDED),
     ],
 )
 def test_drain_and_cordon_events_name_target(begin, end, begin_kind, end_kind) -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     # Each command is applied twice but emits one event. Its count is e1's two shards.
     (event,) = apply_and_get_events(state, begin("e1"), begin("e1"))
     assert (event.kind, event.executor, event.host, event.by, event.count) == (
@@ -375,18 +368,18 @@ def test_drain_and_cordon_events_name_target(begin, end, begin_kind, end_kind) -
 
 
 def test_policy_event_lists_changed_fields() -> None:
-    state = empty(shards=1)
+    state = state_without_executors(shards=1)
     policy = Policy(lease_ttl_s=5.0, balancer=BalancerPolicy(interval_s=9.0))
-    (event,) = apply_and_get_events(state, replace(set_policy(policy), by="ops"))
+    (event,) = apply_and_get_events(state, replace(cmd.set_policy(policy), by="ops"))
     assert (event.kind, event.by) == (EventKind.POLICY_CHANGED, "ops")
     assert event.detail == "lease_ttl_s 10.0 -> 5.0, balancer.interval_s 5.0 -> 9.0"
-    assert apply_and_get_events(state, set_policy(policy)) == []
+    assert apply_and_get_events(state, cmd.set_policy(policy)) == []
 
 
 def test_pause_emits_events() -> None:
-    state = empty(shards=1)
-    pause = c.PauseBalancer(namespace=NS, reason="fair", by="ops", at_ms=1)
-    resume = c.ResumeBalancer(namespace=NS, reason="over", by="ops", at_ms=2)
+    state = state_without_executors(shards=1)
+    pause = commands.PauseBalancer(namespace=NS, reason="fair", by="ops", at_ms=1)
+    resume = commands.ResumeBalancer(namespace=NS, reason="over", by="ops", at_ms=2)
     assert [
         (e.kind, e.by, e.reason) for e in apply_and_get_events(state, pause, pause, resume, resume)
     ] == [
@@ -399,19 +392,19 @@ def test_pause_emits_events() -> None:
 
 
 def test_refusals_and_dry_runs_leave_no_event() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     before = all_events(state)
-    refused(state, move("0", "e9"))
-    refused(state, close("e9"))
-    for entry in (move("0", "e2"), park("0"), drain("e1"), join("e9")):
-        assert isinstance(state.check(entry), c.Applied)
+    expect_refusal(state, cmd.move_shard("0", target="e9"))
+    expect_refusal(state, cmd.close_incarnation("e9"))
+    for entry in (cmd.move_shard("0", target="e2"), cmd.park("0"), cmd.drain("e1"), cmd.join("e9")):
+        assert isinstance(state.check(entry), commands.Applied)
     assert all_events(state) == before
 
 
 def test_idempotent_retry_emits_no_second_event() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     # `Once` gives a command an idempotency key. A move emits its order and its handoff's start.
-    once = c.Once(key="k", digest="d", command=move("0", "e2"))
+    once = commands.Once(key="k", digest="d", command=cmd.move_shard("0", target="e2"))
     assert len(apply_and_get_events(state, once)) == 2
     assert apply_and_get_events(state, once) == []
 
@@ -420,13 +413,13 @@ def test_idempotent_retry_emits_no_second_event() -> None:
 
 
 def test_ids_are_unique_and_increase_even_across_a_recreated_namespace() -> None:
-    state = fleet(executors=3, shards=6)
-    start(state, "0", "e2")
-    release(state)
+    state = state_with(executors=3, shards=6)
+    start_handoff(state, "0", target="e2")
+    acknowledge_release(state, "0")
     first = all_events(state)
-    applied(state, c.DeleteNamespace(namespace=NS, force=True))
-    applied(state, create(NamespaceKind.FIXED, 2))
-    applied(state, join("e1"))
+    apply_ok(state, commands.DeleteNamespace(namespace=NS, force=True))
+    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=2))
+    apply_ok(state, cmd.join("e1"))
     ids = [event.id for event in first + all_events(state)]
     assert ids == sorted(set(ids))
     assert all(revision_of(event.id) <= namespace_of(state).revision for event in all_events(state))
@@ -462,16 +455,16 @@ def test_too_many_events_of_one_kind_in_a_commit_are_merged_into_one() -> None:
 
 
 def test_bulk_move_emits_one_event() -> None:
-    state = fleet(executors=2, shards=500)
+    state = state_with(executors=2, shards=500)
     moves = tuple(
-        HandoffStart(k, epoch(state, k), "e2", Cause.DRAIN) for k in keys_owned_by(state, "e1")
+        HandoffStart(k, epoch_of(state, k), "e2", Cause.DRAIN) for k in keys_owned_by(state, "e1")
     )
-    command = c.StartHandoffs(namespace=NS, moves=moves, at_ms=AT_MS)
+    command = commands.StartHandoffs(namespace=NS, moves=moves, at_ms=AT_MS)
     assert summary_of(apply_and_get_events(state, command)) == [
         (EventKind.HANDOFF_STARTED, None, "e1", "e2", "drain", 250)
     ]
-    claims = tuple(Claim(k, epoch(state, k)) for k in keys_owned_by(state, "e1"))
-    acknowledged = replace(ack("e1"), released=claims)
+    claims = tuple(Claim(k, epoch_of(state, k)) for k in keys_owned_by(state, "e1"))
+    acknowledged = replace(cmd.acknowledge("e1"), released=claims)
     assert summary_of(apply_and_get_events(state, acknowledged)) == [
         (EventKind.HANDOFF_FINISHED, None, "e1", "e2", "drain", 250)
     ]
@@ -517,7 +510,7 @@ def test_the_log_returns_the_events_after_an_id_or_a_revision() -> None:
 
 
 def test_long_texts_are_cut() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     txn = Transaction(namespace_of(state), 1)
     txn.emit(EventKind.SHARD_PARKED, AT_MS, reason="x" * 5000, detail="y" * 5000)
     (event,) = txn.events
@@ -525,7 +518,7 @@ def test_long_texts_are_cut() -> None:
 
 
 def test_snapshot_keeps_events_and_drop_marker() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     ring = namespace_of(state).events
     # Pretend that the events up to id 3 were dropped.
     ring.forgotten = 3

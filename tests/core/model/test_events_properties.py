@@ -1,25 +1,25 @@
 """In random histories, every change that matters to operators emits an event.
 
-`walk(seed, state)` yields a random history of commands. The tests apply each command and compare
-the events that it emitted with what it changed.
+`random_commands(seed, state)` yields a random history of commands. The tests apply each command and
+compare the events that it emitted with what it changed.
 """
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.events import EventKind, position_at
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from tests.core.builders import namespace_of
-from tests.core.test_properties import WALKS, initial_state, walk
+from tests.core.random_histories import HISTORY_COUNT, history_start_state, random_commands
 
 MAY_EMIT_NOTHING = (
-    c.DeclareShards,
-    c.SettleReserved,
-    c.RestoreRecords,
-    c.ImportShards,
-    c.ReissueEpochs,
+    commands.DeclareShards,
+    commands.SettleReserved,
+    commands.RestoreRecords,
+    commands.ImportShards,
+    commands.ReissueEpochs,
 )
 """These commands may change shards without an event, because they can cover a million shards."""
-MAY_CHANGE_NOTHING = (c.NoteStrays, c.EndRestore, c.RecordFailedStops)
+MAY_CHANGE_NOTHING = (commands.NoteStrays, commands.EndRestore, commands.RecordFailedStops)
 """These emit an event without changing a table."""
 
 
@@ -51,9 +51,9 @@ def reportable_state(namespace: NamespaceState) -> dict[object, object]:
 
 def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None:
     counts: dict[EventKind, int] = {}
-    for seed in range(WALKS):
-        state: ClusterState = initial_state()
-        for command in walk(seed, state):
+    for seed in range(HISTORY_COUNT):
+        state: ClusterState = history_start_state()
+        for command in random_commands(seed, state):
             before, old_revision = (
                 reportable_state(namespace_of(state)),
                 namespace_of(state).revision,
@@ -67,7 +67,7 @@ def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None
             is_exempt = isinstance(command, (*MAY_EMIT_NOTHING, *MAY_CHANGE_NOTHING))
             if not is_exempt and not acknowledges_warm_up(command):
                 assert bool(events) == bool(changed), f"walk {seed}: {command}: {changed}, {events}"
-            if isinstance(outcome, c.Refused):
+            if isinstance(outcome, commands.Refused):
                 assert events == [], f"walk {seed}: {command}"
             for event in events:
                 counts[event.kind] = counts.get(event.kind, 0) + 1
@@ -75,15 +75,15 @@ def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None
     assert len(counts) >= 25, sorted(counts)
 
 
-def acknowledges_warm_up(command: c.Command) -> bool:
+def acknowledges_warm_up(command: commands.Command) -> bool:
     """A finished warm-up needs no event, because the start of its handoff already emitted one."""
-    return isinstance(command, c.Acknowledge) and bool(command.prepared)
+    return isinstance(command, commands.Acknowledge) and bool(command.prepared)
 
 
 def test_every_new_owner_appears_in_an_event() -> None:
-    for seed in range(WALKS):
-        state = initial_state()
-        for command in walk(seed, state):
+    for seed in range(HISTORY_COUNT):
+        state = history_start_state()
+        for command in random_commands(seed, state):
             owners = {key: shard.executor for key, shard in namespace_of(state).shards.items()}
             old_revision = namespace_of(state).revision
             state.apply(command)

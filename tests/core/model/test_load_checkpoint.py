@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.load_checkpoint import (
     CHUNK_BYTES_MAX,
@@ -25,7 +25,8 @@ from coordinator.core.model.load_checkpoint import (
 )
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.loads.tracker import LOAD_MAX
-from tests.core.builders import NS, applied, fleet, namespace_of
+from tests.core.builders import apply_ok, namespace_of, state_with
+from tests.core.command_builders import NS
 
 KEYS = st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=20)
 ENTRIES = st.lists(st.tuples(KEYS, st.floats(0.0, LOAD_MAX), st.floats(1e-4, 1.0)), max_size=30)
@@ -67,14 +68,16 @@ def record_chunk(
     *,
     sweep_ms: int = 7,
     is_last: bool = False,
-) -> c.Outcome:
+) -> commands.Outcome:
     return state.apply(
-        c.RecordLoads(namespace=NS, sweep_ms=sweep_ms, number=number, chunk=chunk, is_last=is_last)
+        commands.RecordLoads(
+            namespace=NS, sweep_ms=sweep_ms, number=number, chunk=chunk, is_last=is_last
+        )
     )
 
 
 def test_a_new_checkpoint_replaces_the_old_one_only_when_its_last_chunk_arrives() -> None:
-    state = fleet()
+    state = state_with(executors=3, shards=12)
     record_chunk(state, number=0, chunk=b"a", is_last=True)
     assert namespace_of(state).saved_loads == SavedLoads(
         complete=LoadCheckpoint(at_ms=7, chunks=(b"a",))
@@ -93,30 +96,32 @@ def test_a_new_checkpoint_replaces_the_old_one_only_when_its_last_chunk_arrives(
 # After chunk 0 of checkpoint 7: a gap, a chunk of another checkpoint, and a negative number.
 @pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
 def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
-    state = fleet()
+    state = state_with(executors=3, shards=12)
     # `record_chunk` uses a `sweep_ms` of 7 by default.
     record_chunk(state, number=0)
     before = namespace_of(state).saved_loads
     outcome = record_chunk(state, number, sweep_ms=sweep_ms)
-    assert isinstance(outcome, c.Refused)
+    assert isinstance(outcome, commands.Refused)
     assert outcome.reason is Reason.CONFLICT
     assert namespace_of(state).saved_loads is before
 
 
 def test_chunks_are_bounded_in_size_and_number() -> None:
-    state = fleet()
+    state = state_with(executors=3, shards=12)
     outcome = record_chunk(state, number=0, chunk=bytes(CHUNK_BYTES_MAX + 1))
-    assert isinstance(outcome, c.Refused)
+    assert isinstance(outcome, commands.Refused)
     assert outcome.reason is Reason.INVALID
     for number in range(CHUNKS_MAX):
-        assert isinstance(record_chunk(state, number, bytes(1)), c.Applied)
+        assert isinstance(record_chunk(state, number, bytes(1)), commands.Applied)
     outcome = record_chunk(state, CHUNKS_MAX)
-    assert isinstance(outcome, c.Refused)
+    assert isinstance(outcome, commands.Refused)
     assert outcome.reason is Reason.QUOTA_EXCEEDED
 
 
 def test_recording_a_checkpoint_does_not_advance_the_revision() -> None:
-    state = fleet()
+    state = state_with(executors=3, shards=12)
     before = (state.next_revision, namespace_of(state).revision)
-    applied(state, c.RecordLoads(namespace=NS, sweep_ms=1, number=0, chunk=b"x", is_last=True))
+    apply_ok(
+        state, commands.RecordLoads(namespace=NS, sweep_ms=1, number=0, chunk=b"x", is_last=True)
+    )
     assert (state.next_revision, namespace_of(state).revision) == before

@@ -9,56 +9,51 @@ the earliest time for which the answer is known.
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model import ownership_history
 from coordinator.core.model.ownership_history import OwnerAtTime, OwnershipHistory, OwnershipRecord
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, Placement
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
-    NS,
-    applied,
-    close,
-    declare,
-    empty,
-    epoch,
-    fleet,
-    inherit,
-    join,
+    acknowledge_release,
+    apply_ok,
+    epoch_of,
     namespace_of,
-    release,
-    retire,
-    shard,
-    start,
+    shard_record,
+    start_handoff,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, NS
 from tests.store.encoding import decode_snapshot
 
 
 def owner_at(state: ClusterState, moment_ms: int, key: str = "0") -> OwnerAtTime:
     namespace = namespace_of(state)
-    return namespace.tenures.owner_at(shard(state, key), namespace.info, moment_ms)
+    return namespace.tenures.owner_at(shard_record(state, key), namespace.info, moment_ms)
 
 
 def assign_at(state: ClusterState, key: str, executor: str, at_ms: int) -> int:
     """Assign the shard at the given time, and return its new epoch."""
-    applied(
+    apply_ok(
         state,
-        c.AssignShards(
+        commands.AssignShards(
             namespace=NS,
             placements=(Placement(key, executor),),
             cause=Cause.PLACED,
             at_ms=at_ms,
         ),
     )
-    return epoch(state, key)
+    return epoch_of(state, key)
 
 
 def expire_executor_at(state: ClusterState, executor: str, at_ms: int) -> None:
-    applied(
+    apply_ok(
         state,
-        c.CloseIncarnation(
+        commands.CloseIncarnation(
             namespace=NS,
             executor=executor,
             incarnation=f"{executor}-1",
@@ -70,7 +65,7 @@ def expire_executor_at(state: ClusterState, executor: str, at_ms: int) -> None:
 
 
 def test_owner_at_returns_epoch_and_period() -> None:
-    state = fleet(executors=2, shards=1, are_placed=False)
+    state = state_with(executors=2, shards=1, are_placed=False)
     first_epoch = assign_at(state, "0", "e1", AT_MS + 10)
     expire_executor_at(state, "e1", AT_MS + 20)
     second_epoch = assign_at(state, "0", "e2", AT_MS + 30)
@@ -95,34 +90,34 @@ def test_owner_at_returns_epoch_and_period() -> None:
 
 
 def test_owner_is_unknown_before_namespace_creation() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     assert owner_at(state, AT_MS - 1) == OwnerAtTime(is_known=False, known_from_ms=AT_MS)
 
 
 def test_handoff_and_restart_are_recorded() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     before = len(namespace_of(state).tenures)
     # The start of a handoff adds no record, but its completion does.
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     assert len(namespace_of(state).tenures) == before
-    release(state)
+    acknowledge_release(state, "0")
     assert len(namespace_of(state).tenures) == before + 1
     # A restart adds a record with the same owner and a new epoch.
-    applied(state, join("e2", "e2-2"))
-    applied(state, inherit("e2"))
+    apply_ok(state, cmd.join("e2", incarnation="e2-2"))
+    apply_ok(state, cmd.inherit_shards("e2"))
     history = namespace_of(state).tenures.of("0")
     assert [record.executor for record in history] == ["e1", "e2", "e2"]
-    assert history[-1].epoch == epoch(state) > history[-2].epoch
+    assert history[-1].epoch == epoch_of(state, "0") > history[-2].epoch
 
 
 def test_retired_shard_has_no_owner_until_reassigned() -> None:
-    state = empty()
-    applied(state, join("e1"))
-    applied(state, declare("a"))
+    state = state_without_executors()
+    apply_ok(state, cmd.join("e1"))
+    apply_ok(state, cmd.declare_shards("a"))
     first = assign_at(state, "a", "e1", AT_MS)
-    applied(state, retire("a"))
-    release(state, "a")
-    applied(state, declare("a"))
+    apply_ok(state, cmd.retire("a"))
+    acknowledge_release(state, "a")
+    apply_ok(state, cmd.declare_shards("a"))
     second = assign_at(state, "a", "e1", AT_MS + 1)
     assert [(owner, number) for _, owner, number, _ in namespace_of(state).tenures.kept()] == [
         ("e1", first),
@@ -133,7 +128,7 @@ def test_retired_shard_has_no_owner_until_reassigned() -> None:
 
 def test_dropped_history_is_reported_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 2)
-    state = fleet(executors=2, shards=3, are_placed=False)
+    state = state_with(executors=2, shards=3, are_placed=False)
     for number, moment in enumerate((10, 20, 30)):
         assign_at(state, str(number), "e1", AT_MS + moment)
     assert len(namespace_of(state).tenures) == 2
@@ -150,7 +145,7 @@ def test_a_shard_without_records_is_known_to_be_unowned_only_since_the_last_drop
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 1)
-    state = fleet(executors=2, shards=3, are_placed=False)
+    state = state_with(executors=2, shards=3, are_placed=False)
     # Shard 0 is assigned at 10 ms and shard 1 at 11 ms, which drops the record of shard 0. Shard 2
     # is never assigned.
     for number in (0, 1):
@@ -170,10 +165,10 @@ def test_history_is_bounded() -> None:
 
 def test_snapshot_keeps_history(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 3)
-    state = fleet(executors=2, shards=6)
-    applied(state, close("e1"))
+    state = state_with(executors=2, shards=6)
+    apply_ok(state, cmd.close_incarnation("e1"))
     restored = decode_snapshot(encode_snapshot(state.image()))
     assert restored.image() == state.image()
     assert namespace_of(restored).tenures.kept() == namespace_of(state).tenures.kept()
     assert namespace_of(restored).tenures.forgotten_ms is not None
-    assert shard(restored) == shard(state)
+    assert shard_record(restored, "0") == shard_record(state, "0")

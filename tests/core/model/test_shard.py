@@ -22,7 +22,7 @@ from coordinator.core.model.shard import (
     values_of,
 )
 from coordinator.core.state.transaction import Transaction
-from tests.core.builders import fleet, namespace_of
+from tests.core.builders import namespace_of, state_with
 
 MARKS = Marks(
     note="n",
@@ -88,7 +88,7 @@ def written_shard(txn: Transaction) -> Shard:
     ],
 )
 def test_grant_and_free_keep_other_fields(*, is_granted: bool, changed: dict[str, Any]) -> None:
-    txn = Transaction(namespace_of(fleet(executors=3, shards=1)), next_epoch=1 << 50)
+    txn = Transaction(namespace_of(state_with(executors=3, shards=1)), next_epoch=1 << 50)
     if is_granted:
         txn.grant(SAMPLE, "e2", Cause.DRAIN, at_ms=9)
     else:

@@ -19,7 +19,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller import messages
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalanceBy, InitialPlacement, Policy
@@ -27,7 +27,8 @@ from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.planner import BlockedReason, Move, MoveReason, RejectionRule, StopReason
 from coordinator.core.queries.explain import EVENTS_MAX, TARGETS_MAX, Explanation, explain
-from tests.core.builders import NS, drain, move, park, pin, retire, set_policy
+from tests.core import command_builders as cmd
+from tests.core.command_builders import NS
 from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
 
 
@@ -141,7 +142,7 @@ def test_a_manual_move_is_explained_with_the_reason_that_the_operator_gave() -> 
     world = settled_world()
     source = world.namespace.shards["0"].executor
     target = next(name for name in world.shard_counts if name != source)
-    world.apply_command(replace(move("0", target), reason="it is too loud there"))
+    world.apply_command(replace(cmd.move_shard("0", target=target), reason="it is too loud there"))
     assert explanation_of(world, "0").stays == f"it is moving to {target}, for operator"
     world.run_until(lambda w: w.namespace.shards["0"].executor == target, within_s=10.0)
     explanation = explanation_of(world, "0")
@@ -155,17 +156,17 @@ def test_pins_parks_and_drains_are_explained() -> None:
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
     # A pin is the reason why a shard stays.
-    world.apply_command(pin("0", owner))
+    world.apply_command(cmd.pin("0", owner))
     assert "pinned" in explanation_of(world, "0").stays
     # A parked shard waits until an operator undrains it, which is the command for unparking.
     parked_key = next(key for key in world.namespace.owned(owner) if key != "0")
-    world.apply_command(park(parked_key))
+    world.apply_command(cmd.park(parked_key))
     assert "undrains" in explanation_of(world, parked_key).stays
     world.run_for(seconds=10)
     assert explanation_of(world, parked_key).here.startswith("it is parked")
     # A drain is first the reason why a shard will move, and then why it moved.
     drained_key = next(key for key in world.namespace.owned(owner) if key != "0")
-    world.apply_command(drain(owner))
+    world.apply_command(cmd.drain(owner))
     assert (
         explanation_of(world, drained_key).stays
         == f"{owner} is draining or leaving, so the shard will be moved"
@@ -182,7 +183,7 @@ def test_pins_parks_and_drains_are_explained() -> None:
 def test_a_drain_explanation_includes_the_start_of_the_operators_long_reason() -> None:
     world = settled_world()
     owner = world.namespace.shards["0"].executor or ""
-    world.apply_command(replace(drain(owner), reason="kernel " * 100))
+    world.apply_command(replace(cmd.drain(owner), reason="kernel " * 100))
     world.run_for(seconds=20)
     here = explanation_of(world, "0").here
     assert f"because {owner} was drained: kernel kernel" in here
@@ -195,7 +196,7 @@ def test_a_shard_moved_to_its_pin_names_its_previous_owner() -> None:
     world = settled_world()
     source = world.namespace.shards["0"].executor or ""
     target = next(name for name in world.shard_counts if name != source)
-    world.apply_command(pin("0", target))
+    world.apply_command(cmd.pin("0", target))
     world.run_for(seconds=10)
     assert explanation_of(world, "0").here == (
         f"it was moved to the executor that it is pinned to: it was on {source}"
@@ -226,7 +227,7 @@ def test_a_lost_executor_stays_in_the_history_of_its_shards() -> None:
     for key in owned:
         new_owner = world.namespace.shards[key].executor or ""
         target = next(name for name in ("e2", "e3") if name != new_owner)
-        world.apply_command(move(key, target))
+        world.apply_command(cmd.move_shard(key, target=target))
         world.run_until(
             lambda w, key=key, to=target: w.namespace.shards[key].executor == to, within_s=10.0
         )
@@ -248,7 +249,7 @@ def test_the_loss_of_a_former_owner_after_the_shard_left_is_not_in_the_shards_hi
     world = settled_world()
     source = owner_of(world, "0")
     target = next(name for name in world.shard_counts if name != source)
-    world.apply_command(move("0", target))
+    world.apply_command(cmd.move_shard("0", target=target))
     world.run_until(lambda w: owner_of(w, "0") == target, within_s=10.0)
     world.executors[source].crash(world.now)
     world.run_until(lambda w: not w.namespace.owned(source), within_s=30.0)
@@ -259,7 +260,7 @@ def test_the_loss_of_a_former_owner_after_the_shard_left_is_not_in_the_shards_hi
 
 def test_a_paused_balancer_is_the_reason_why_nothing_moves() -> None:
     world = settled_world().run_for(seconds=10)
-    world.apply_command(c.PauseBalancer(namespace=NS, reason="exam", by="ops", at_ms=0))
+    world.apply_command(commands.PauseBalancer(namespace=NS, reason="exam", by="ops", at_ms=0))
     assert explanation_of(world, "0").stays == f"balancing is skipped: {messages.SKIPS['paused']}"
 
 
@@ -301,7 +302,7 @@ def test_a_retiring_shard_is_explained() -> None:
     world = World(
         executors=2, shards=4, policy=fast_balancing_policy(Policy()), kind=NamespaceKind.OPEN
     ).run_until_settled()
-    world.apply_command(retire("0"))
+    world.apply_command(cmd.retire("0"))
     assert explanation_of(world, "0").stays == "it will be deleted when its owner has stopped it"
 
 
@@ -312,7 +313,7 @@ def test_an_unmeasured_shard_is_explained() -> None:
         .run_until_settled()
         .run_for(seconds=10)
     )
-    world.apply_command(set_policy(fast_balancing_policy(by=BalanceBy.LOAD)))
+    world.apply_command(cmd.set_policy(fast_balancing_policy(by=BalanceBy.LOAD)))
     assert {item.rule for item in explanation_of(world, "0").elsewhere} == {
         RejectionRule.UNMEASURED
     }
@@ -328,7 +329,7 @@ def test_every_shard_has_an_explanation_after_a_series_of_faults() -> None:
         executors=5, shards=60, policy=hash_policy, load_of=lambda key: 1.0 + int(key) % 7
     ).run_until_settled()
     world.run_for(seconds=40)
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=20)
     world.executors["e2"].crash(world.now)
     world.run_for(seconds=30)

@@ -30,7 +30,7 @@ from coordinator.core.queries.explain import explain
 from coordinator.core.queries.holds import list_holds, remedy, why_no_rebalance
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from tests.client.cli_run import commands_by_name
-from tests.core.builders import pin
+from tests.core import command_builders as cmd
 from tests.core.controller_world import WALL_MS, World, fast_balancing_policy
 
 
@@ -129,7 +129,7 @@ def test_lasting_overload_keeps_smoothed_loads_that_agree_with_recent_reports():
     world = running_world(capacity=20.0)
     # Pinning all shards to e1 overloads it for good.
     for key in world.owners:
-        world.apply_command(pin(key, "e1"))
+        world.apply_command(cmd.pin(key, "e1"))
     world.run_for(seconds=240)
     # A lasting overload discards smoothed loads that are out of date. This one was kept: it still
     # rests on about the whole 240 s of reports.
@@ -140,7 +140,7 @@ def test_lasting_overload_keeps_smoothed_loads_that_agree_with_recent_reports():
 def test_pins_block_a_pass():
     world = running_world(policy=fast_balancing_policy(), capacity=20.0)
     for key in world.owners:
-        world.apply_command(pin(key, "e1"))
+        world.apply_command(cmd.pin(key, "e1"))
     assert run_until_hold(world, "blocked/pinned").needs_attention
 
 

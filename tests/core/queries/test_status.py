@@ -1,8 +1,8 @@
 """The executor, shard and balance statistics that the leader computes from its soft state.
 
-The leader's term begins at `NOW`. `fleet(executors, shards)` deals shards to e1, e2, ... in turn,
-and `ReportedShard` takes an epoch and a load. In a balance status, `figures` describes the present
-balance, `bound` the best possible one, and `hashed` the one that static hashing would give.
+The leader's term begins at `NOW`. `state_with(executors, shards)` deals shards to e1, e2, ... in
+turn, and `ReportedShard` takes an epoch and a load. In a balance status, `figures` describes the
+present balance, `bound` the best possible one, and `hashed` the one that static hashing would give.
 
 `soft` is the leader's soft state. `start` begins a handoff, `close` removes an executor, and
 `report(s0=2.0)` reports a load of 2 for shard 0. Static hashing is computed both by `modulo` and on
@@ -21,28 +21,21 @@ from coordinator.core.queries.status import (
     executor_stats,
     shard_stats,
 )
-from tests.core.builders import (
-    applied,
-    balancer,
-    close,
-    drain,
-    fleet,
-    namespace_of,
-    start,
-)
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, balancer_policy, namespace_of, start_handoff, state_with
 from tests.core.controller_world import ReportedShard, balance_status
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
 
 
 def test_executor_stats_count_moving_load_at_its_target() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     soft = new_soft_state(state)
     for executor in ("e1", "e2"):
         reported = {
             key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned(executor)
         }
         soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     status = all_executor_stats(namespace_of(state), soft, NOW + 3)
     # The query for one executor agrees with that for all.
     for name, expected in status.items():
@@ -56,7 +49,7 @@ def test_executor_stats_count_moving_load_at_its_target() -> None:
 
 
 def test_shard_stats_show_load_and_cooldown() -> None:
-    state = fleet(executors=1, shards=2)
+    state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 2.0})))
     soft.balancer.start_cooldown("0", seconds=30, now=NOW)
@@ -69,7 +62,7 @@ def test_shard_stats_show_load_and_cooldown() -> None:
 
 
 def test_balance_status_excludes_unavailable_capacity() -> None:
-    state = fleet(executors=3, shards=6)
+    state = state_with(executors=3, shards=6)
     soft = new_soft_state(state)
     for executor in ("e1", "e2", "e3"):
         reported = {
@@ -83,18 +76,18 @@ def test_balance_status_excludes_unavailable_capacity() -> None:
     assert set(full.capacities) == {"e1", "e2", "e3"}
     # "listening" means that the new leader is still collecting loads.
     assert (full.unmeasured, full.in_flight, full.skipped) == (0, 0, "listening")
-    applied(state, drain("e1"))
+    apply_ok(state, cmd.drain("e1"))
     drained = balance_status(namespace_of(state), soft, NOW, AT_MS)
     assert drained.hashed is not None
     assert drained.hashed.modulo.total == drained.hashed.ring.total == pytest.approx(21.0)
     assert drained.bound.level == pytest.approx(10.5)  # shared by e2 and e3 alone
     assert set(drained.loads) == {"e1", "e2", "e3"}
-    applied(state, close("e1"))
+    apply_ok(state, cmd.close_incarnation("e1"))
     assert set(balance_status(namespace_of(state), soft, NOW, AT_MS).loads) == {"e2", "e3"}
 
 
 def test_balance_status_reports_stale_loads() -> None:
-    state = fleet(executors=3, shards=6, policy=balancer(by=BalanceBy.LOAD))
+    state = state_with(executors=3, shards=6, policy=balancer_policy(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     assert balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
     for executor in ("e1", "e2", "e3"):
@@ -106,12 +99,12 @@ def test_balance_status_reports_stale_loads() -> None:
 
 
 def test_an_executor_removed_during_collection_is_omitted() -> None:
-    state = fleet(executors=3, shards=6)
+    state = state_with(executors=3, shards=6)
     soft = new_soft_state(state)
     collecting = build_planner_input(namespace_of(state), soft, NOW)
     # The input is collected in slices. Run only the first.
     next(collecting)
-    applied(state, close("e3"))
+    apply_ok(state, cmd.close_incarnation("e3"))
     assert {executor.name for executor in run_to_completion(collecting).executors} == {"e1", "e2"}
 
 
@@ -120,5 +113,5 @@ def test_a_query_does_not_hash_a_large_namespace(
 ) -> None:
     # A query computes the hash baseline for at most `HASHED_MAX` shards. This fleet has six.
     monkeypatch.setattr("coordinator.core.queries.status.HASHED_MAX", 5)
-    state = fleet(executors=3, shards=6)
+    state = state_with(executors=3, shards=6)
     assert balance_status(namespace_of(state), new_soft_state(state), NOW, AT_MS).hashed is None

@@ -1,40 +1,33 @@
 """The state machine's rules for policy changes, drains, cordons and balancer pauses.
 
-`applied` and `refused` apply a command and assert that outcome; an outcome's `count` is the number
-of records affected. `fleet(executors, shards)` deals shards to e1, e2, ... in turn, on hosts h1,
-h2, ... `start` begins a handoff and returns how many began, and `release` acknowledges the owner's
-stop.
+`apply_ok` and `expect_refusal` apply a command and assert that outcome; an outcome's `count` is the
+number of records affected. `state_with(executors, shards)` deals shards to e1, e2, ... in turn, on
+hosts h1, h2, ... `start` begins a handoff and returns how many began, and `release` acknowledges
+the owner's stop.
 """
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Pause, TargetKind
 from coordinator.core.rules.admin import TARGETS_MAX
 from coordinator.core.state_machine import ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
-    NS,
-    applied,
-    assign,
-    cordon,
-    drain,
-    empty,
-    fleet,
-    join,
-    leaving,
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    expect_refusal,
     namespace_of,
-    owners,
-    refused,
-    release,
-    set_policy,
-    start,
-    uncordon,
-    undrain,
+    owners_by_key,
+    start_handoff,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, NS
 
 
 def status(state: ClusterState, executor: str) -> str:
@@ -45,36 +38,36 @@ def status(state: ClusterState, executor: str) -> str:
 
 
 def test_policy_update_checks_version() -> None:
-    state = empty()
+    state = state_without_executors()
     # `version` is the policy version that the update expects. Without it, nothing is checked.
-    applied(state, set_policy(Policy(drain_in_flight=1), version=1))
+    apply_ok(state, cmd.set_policy(Policy(drain_in_flight=1), expected_version=1))
     assert namespace_of(state).info.policy_version == 2
-    stale = refused(state, set_policy(Policy(drain_in_flight=2), version=1))
+    stale = expect_refusal(state, cmd.set_policy(Policy(drain_in_flight=2), expected_version=1))
     assert stale.reason is Reason.PRECONDITION_FAILED
-    applied(state, set_policy(Policy(drain_in_flight=2)))
+    apply_ok(state, cmd.set_policy(Policy(drain_in_flight=2)))
     assert namespace_of(state).info.policy.drain_in_flight == 2
 
 
 def test_identical_policy_changes_nothing() -> None:
-    state = empty()
+    state = state_without_executors()
     revision = namespace_of(state).revision
-    applied(state, set_policy(Policy()))
+    apply_ok(state, cmd.set_policy(Policy()))
     assert (namespace_of(state).revision, namespace_of(state).info.policy_version) == (revision, 1)
 
 
 def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_settled() -> None:
     """`SettleLease` records that all leases granted under earlier policies have expired."""
-    state = empty(policy=Policy(lease_ttl_s=10))
-    applied(state, set_policy(Policy(lease_ttl_s=20)))
-    applied(state, set_policy(Policy(lease_ttl_s=5)))
+    state = state_without_executors(policy=Policy(lease_ttl_s=10))
+    apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=20)))
+    apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=5)))
     assert namespace_of(state).info.lease_bound_s == 20
     # The two changes made policy versions 2 and 3. Only the current one can be settled.
-    stale = refused(state, c.SettleLease(namespace=NS, policy_version=2))
+    stale = expect_refusal(state, commands.SettleLease(namespace=NS, policy_version=2))
     assert stale.reason is Reason.PRECONDITION_FAILED
-    applied(state, c.SettleLease(namespace=NS, policy_version=3))
+    apply_ok(state, commands.SettleLease(namespace=NS, policy_version=3))
     assert namespace_of(state).info.lease_bound_s == 5
     revision = namespace_of(state).revision
-    applied(state, c.SettleLease(namespace=NS, policy_version=3))
+    apply_ok(state, commands.SettleLease(namespace=NS, policy_version=3))
     assert namespace_of(state).revision == revision
 
 
@@ -82,11 +75,11 @@ def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_set
 
 
 def test_second_drain_keeps_first_id() -> None:
-    state = fleet(executors=1, shards=0)
-    assert applied(state, drain("e1")).created
-    second = applied(
+    state = state_with(executors=1, shards=0)
+    assert apply_ok(state, cmd.drain("e1")).created
+    second = apply_ok(
         state,
-        c.StartDrain(
+        commands.StartDrain(
             namespace=NS,
             id="other",
             kind=TargetKind.EXECUTOR,
@@ -101,57 +94,60 @@ def test_second_drain_keeps_first_id() -> None:
 
 
 def test_undrain_reports_whether_drain_existed() -> None:
-    state = fleet(executors=1, shards=0)
-    applied(state, drain("e1"))
-    result = applied(state, undrain("e1"))
+    state = state_with(executors=1, shards=0)
+    apply_ok(state, cmd.drain("e1"))
+    result = apply_ok(state, cmd.undrain("e1"))
     assert (result.resource, result.count) == ("drain-e1", 1)
-    assert applied(state, undrain("e1")).count == 0
+    assert apply_ok(state, cmd.undrain("e1")).count == 0
 
 
 def test_a_drained_executor_gets_no_shards_until_it_is_undrained() -> None:
-    state = fleet(executors=2, shards=2, are_placed=False)
-    applied(state, drain("e1"))
-    assert assign(state, ("0", "e1")).count == 0
-    applied(state, undrain("e1"))
-    assert assign(state, ("0", "e1")).count == 1
+    state = state_with(executors=2, shards=2, are_placed=False)
+    apply_ok(state, cmd.drain("e1"))
+    assert assign_shards(state, ("0", "e1")).count == 0
+    apply_ok(state, cmd.undrain("e1"))
+    assert assign_shards(state, ("0", "e1")).count == 1
 
 
 def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
-    state = fleet(executors=2, shards=2)
-    assert applied(state, cordon("e1")).created
-    assert not applied(state, cordon("e1")).created
+    state = state_with(executors=2, shards=2)
+    assert apply_ok(state, cmd.cordon("e1")).created
+    assert not apply_ok(state, cmd.cordon("e1")).created
     assert status(state, "e1") == "cordoned"
-    assert start(state, "1", "e1") == 0
-    assert owners(state)["0"] == "e1"
-    assert applied(state, uncordon("e1")).count == 1
-    assert applied(state, uncordon("e1")).count == 0
-    assert start(state, "1", "e1") == 1
+    assert start_handoff(state, "1", target="e1").count == 0
+    assert owners_by_key(state)["0"] == "e1"
+    assert apply_ok(state, cmd.uncordon("e1")).count == 1
+    assert apply_ok(state, cmd.uncordon("e1")).count == 0
+    assert start_handoff(state, "1", target="e1").count == 1
 
 
 def test_empty_host_can_be_drained_or_cordoned() -> None:
-    state = empty(shards=1)
-    applied(state, drain("h1", TargetKind.HOST))
-    applied(state, cordon("h2", TargetKind.HOST))
-    applied(state, join("e1"))
-    applied(state, join("e2"))
+    state = state_without_executors(shards=1)
+    apply_ok(state, cmd.drain("h1", TargetKind.HOST))
+    apply_ok(state, cmd.cordon("h2", TargetKind.HOST))
+    apply_ok(state, cmd.join("e1"))
+    apply_ok(state, cmd.join("e2"))
     assert (status(state, "e1"), status(state, "e2")) == ("drained", "cordoned")
-    assert assign(state, ("0", "e1"), ("0", "e2")).count == 0
+    assert assign_shards(state, ("0", "e1"), ("0", "e2")).count == 0
 
 
-@pytest.mark.parametrize("action", [drain("e9"), cordon("e9")])
-def test_unknown_executor_cannot_be_drained_or_cordoned(action: c.Command) -> None:
-    assert refused(fleet(executors=1, shards=0), action).reason is Reason.EXECUTOR_NOT_FOUND
+@pytest.mark.parametrize("action", [cmd.drain("e9"), cmd.cordon("e9")])
+def test_unknown_executor_cannot_be_drained_or_cordoned(action: commands.Command) -> None:
+    assert (
+        expect_refusal(state_with(executors=1, shards=0), action).reason
+        is Reason.EXECUTOR_NOT_FOUND
+    )
 
 
 def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> None:
-    state = fleet(executors=2, shards=4)
-    applied(state, drain("e1"))
-    applied(state, drain("h1", TargetKind.HOST))
+    state = state_with(executors=2, shards=4)
+    apply_ok(state, cmd.drain("e1"))
+    apply_ok(state, cmd.drain("h1", TargetKind.HOST))
     assert status(state, "e1") == "draining"
     for key in ("0", "2"):
-        start(state, key, "e2", Cause.DRAIN)
+        start_handoff(state, key, target="e2", cause=Cause.DRAIN)
         assert status(state, "e1") == "draining"
-        release(state, key)
+        acknowledge_release(state, key)
     assert status(state, "e1") == "drained"
     moved = {
         kind: drain_record.moved for (kind, _), drain_record in namespace_of(state).drains.items()
@@ -160,41 +156,41 @@ def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> 
 
 
 def test_an_executor_is_still_draining_while_a_shard_is_moving_to_it() -> None:
-    state = fleet(executors=2, shards=2)
-    start(state, "1", "e1")
-    applied(state, drain("e1"))
-    start(state, "0", "e2", Cause.DRAIN)
-    release(state, "0")
+    state = state_with(executors=2, shards=2)
+    start_handoff(state, "1", target="e1")
+    apply_ok(state, cmd.drain("e1"))
+    start_handoff(state, "0", target="e2", cause=Cause.DRAIN)
+    acknowledge_release(state, "0")
     assert status(state, "e1") == "draining"
 
 
 def test_leaving_executor_is_draining() -> None:
-    state = fleet(executors=2, shards=2)
-    applied(state, leaving("e1"))
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, cmd.announce_leaving("e1"))
     assert status(state, "e1") == "draining"
-    assert start(state, "1", "e1") == 0
+    assert start_handoff(state, "1", target="e1").count == 0
 
 
 def test_drains_and_cordons_are_bounded() -> None:
-    state = empty()
+    state = state_without_executors()
     for number in range(TARGETS_MAX):
-        state.apply(drain(f"x{number}", TargetKind.HOST))
-        state.apply(cordon(f"x{number}", TargetKind.HOST))
-    for action in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
-        assert refused(state, action).reason is Reason.QUOTA_EXCEEDED
+        state.apply(cmd.drain(f"x{number}", TargetKind.HOST))
+        state.apply(cmd.cordon(f"x{number}", TargetKind.HOST))
+    for action in (cmd.drain("h1", TargetKind.HOST), cmd.cordon("h1", TargetKind.HOST)):
+        assert expect_refusal(state, action).reason is Reason.QUOTA_EXCEEDED
 
 
 # Pausing.
 
 
 def test_a_second_pause_replaces_the_first_and_a_resume_ends_it() -> None:
-    state = empty()
+    state = state_without_executors()
     for until_ms in (None, 5):
-        applied(
+        apply_ok(
             state,
-            c.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=until_ms),
+            commands.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=until_ms),
         )
     assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=1, until_ms=5)
-    assert applied(state, c.ResumeBalancer(namespace=NS)).count == 1
+    assert apply_ok(state, commands.ResumeBalancer(namespace=NS)).count == 1
     assert namespace_of(state).info.pause is None
-    assert applied(state, c.ResumeBalancer(namespace=NS)).count == 0
+    assert apply_ok(state, commands.ResumeBalancer(namespace=NS)).count == 0

@@ -3,10 +3,11 @@
 The leader retries only its own parks. No stored field says who parked a shard, so
 `Shard.is_auto_parked` infers it from the shard's cause, strikes and note.
 
-`ParkPoison` is the leader's park and `park` an operator's; each stores a note with its reason.
-`poison_note` is the note that the leader writes for given strikes. `fleet()` has three executors,
-and e1 owns shard 0. `shard(state)` and `epoch(state)` read shard 0 unless given a key. `ack(...,
-failed=...)` reports a failed start, `release` acknowledges a stop, and `close` removes an executor.
+`ParkPoison` is the leader's park and `cmd.park` an operator's; each stores a note with its reason.
+`poison_note` is the note that the leader writes for given strikes. `state_with()` has three
+executors, and e1 owns shard 0. `shard(state)` and `epoch(state)` read shard 0 unless given a key.
+`cmd.acknowledge(..., failed=...)` reports a failed start, `release` acknowledges a stop, and
+`close` removes an executor.
 """
 
 from dataclasses import replace
@@ -15,13 +16,25 @@ import pytest
 
 from coordinator.core.commands import ParkPoison
 from coordinator.core.model.shard import ShardState, Strike, StrikeKind, poison_note
-from tests.core.builders import NS, ack, applied, assign, close, epoch, fleet, park, release, shard
+from tests.core import command_builders as cmd
+from tests.core.builders import (
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    epoch_of,
+    shard_record,
+    state_with,
+)
+from tests.core.command_builders import NS
 
 
 def failed_once():
     """A fleet in which shard 0 is unassigned after one failed start."""
-    state = fleet()
-    applied(state, ack(shard(state).executor, failed=[("0", epoch(state))]))
+    state = state_with(executors=3, shards=12)
+    apply_ok(
+        state,
+        cmd.acknowledge(shard_record(state, "0").executor, failed=[("0", epoch_of(state, "0"))]),
+    )
     return state
 
 
@@ -36,13 +49,16 @@ def test_the_note_of_an_automatic_park_keeps_the_wording_of_earlier_releases():
 
 def test_an_operators_park_replaces_an_automatic_one_only_if_the_command_says_so():
     state = failed_once()
-    applied(state, ParkPoison(namespace=NS, key="0", strikes=1, note="poison", at_ms=0))
+    apply_ok(state, ParkPoison(namespace=NS, key="0", strikes=1, note="poison", at_ms=0))
     # Log entries written before storage format 2 lack `replaces_auto_park`.
-    applied(state, park("0", "mine"))
-    assert shard(state).is_auto_parked
-    applied(state, replace(park("0", "mine"), replaces_auto_park=True))
-    assert not shard(state).is_auto_parked
-    assert (shard(state).state, shard(state).note) == (ShardState.PARKED, "mine")
+    apply_ok(state, cmd.park("0", note="mine"))
+    assert shard_record(state, "0").is_auto_parked
+    apply_ok(state, replace(cmd.park("0", note="mine"), replaces_auto_park=True))
+    assert not shard_record(state, "0").is_auto_parked
+    assert (shard_record(state, "0").state, shard_record(state, "0").note) == (
+        ShardState.PARKED,
+        "mine",
+    )
 
 
 @pytest.mark.parametrize("owner", [None, "releases", "crashes", "fails"])
@@ -50,13 +66,13 @@ def test_an_operators_park_with_the_leaders_note_is_not_automatic(owner):
     """`owner` is what the shard's owner does after the park, or None if the shard has no owner."""
     state = failed_once()
     if owner:
-        assign(state, ("0", "e2"))
-    applied(state, park("0", poison_note(shard(state).strikes)))
+        assign_shards(state, ("0", "e2"))
+    apply_ok(state, cmd.park("0", note=poison_note(shard_record(state, "0").strikes)))
     if owner == "releases":
-        release(state)
+        acknowledge_release(state, "0")
     elif owner == "crashes":
-        applied(state, replace(close("e2"), is_crash=True))
+        apply_ok(state, replace(cmd.close_incarnation("e2"), is_crash=True))
     elif owner == "fails":
-        applied(state, ack("e2", failed=[("0", epoch(state))]))
-    assert shard(state).state is ShardState.PARKED
-    assert not shard(state).is_auto_parked
+        apply_ok(state, cmd.acknowledge("e2", failed=[("0", epoch_of(state, "0"))]))
+    assert shard_record(state, "0").state is ShardState.PARKED
+    assert not shard_record(state, "0").is_auto_parked

@@ -10,17 +10,17 @@ previous cluster.
 executor's new incarnation, which waits for its predecessor's lease to expire and then inherits its
 shards. A superseded incarnation has lost its name to another.
 
-`applied` and `refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)`
-read shard 0 unless given a key. `held` gives what an executor is told to do with each shard, and a
-shard's `fate` says that it is being parked or retired. A window's `epoch_floor` is the first epoch
-issued during it. A refusal's `cause` says why an incarnation is closed.
+`apply_ok` and `expect_refusal` apply a command and assert that outcome. `shard(state)` and
+`epoch(state)` read shard 0 unless given a key. `held` gives what an executor is told to do with
+each shard, and a shard's `fate` says that it is being parked or retired. A window's `epoch_floor`
+is the first epoch issued during it. A refusal's `cause` says why an incarnation is closed.
 """
 
 from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import Policy
@@ -34,36 +34,22 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.state.claims import EPOCH_SLACK_S, effective_epoch, epoch_ceiling
 from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
     EPOCH_BASE,
-    NS,
-    applied,
-    assign,
-    claim,
-    close,
-    close_window,
-    cordon,
-    create,
-    drain,
-    empty,
-    epoch,
-    evict,
-    fleet,
-    held,
-    inherit,
-    join,
-    leaving,
-    move,
+    apply_ok,
+    assign_shards,
+    close_claim_window,
+    duties_by_key,
+    epoch_of,
+    expect_refusal,
     namespace_of,
-    owners,
-    park,
-    refused,
-    retire,
-    set_policy,
-    shard,
-    unpark,
+    owners_by_key,
+    shard_record,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, NS
 
 OLD_EPOCH = 7
 """An epoch of the previous cluster."""
@@ -73,15 +59,15 @@ def recovering_state(
     executors: int = 2, shards: int = 3, *, kind: NamespaceKind = NamespaceKind.FIXED
 ) -> ClusterState:
     """A namespace with an open claim window, executors, and no owners."""
-    state = empty(shards, kind=kind, is_recovering=True)
+    state = state_without_executors(shards=shards, kind=kind, is_recovering=True)
     for number in range(1, executors + 1):
-        applied(state, join(f"e{number}"))
+        apply_ok(state, cmd.join(f"e{number}"))
     return state
 
 
 def state_with_stale_table(executors: int = 2, shards: int = 2) -> ClusterState:
     """A namespace with a claim window whose shards still have their possibly outdated owners."""
-    state = fleet(executors, shards)
+    state = state_with(executors=executors, shards=shards)
     image = state.image()
     old_info = image.namespaces[0].info
     info = replace(old_info, window=ClaimWindow(lease_s=10.0, epoch_floor=state.next_epoch))
@@ -94,10 +80,10 @@ def event_kinds(state: ClusterState) -> list[EventKind]:
     return [event.kind for event in namespace_of(state).events]
 
 
-def survivor_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecutor:
+def survivor_join(executor: str, claimed: int, number: int = 2) -> commands.JoinExecutor:
     """The join of a process whose highest epoch from the previous cluster is `claimed`."""
-    command = join(executor, f"{executor}-{number}")
-    return c.JoinExecutor(
+    command = cmd.join(executor, incarnation=f"{executor}-{number}")
+    return commands.JoinExecutor(
         namespace=NS,
         executor=executor,
         incarnation=command.incarnation,
@@ -112,13 +98,15 @@ def survivor_join(executor: str, claimed: int, number: int = 2) -> c.JoinExecuto
 
 @pytest.mark.parametrize("kind", list(NamespaceKind))
 def test_new_namespace_opens_window_of_one_lease(kind: NamespaceKind) -> None:
-    state = empty(shards=2, kind=kind, policy=Policy(lease_ttl_s=30), is_recovering=True)
+    state = state_without_executors(
+        shards=2, kind=kind, policy=Policy(lease_ttl_s=30), is_recovering=True
+    )
     assert namespace_of(state).info.window == ClaimWindow(lease_s=30, epoch_floor=EPOCH_BASE)
 
 
 def test_policy_change_does_not_extend_window() -> None:
     state = recovering_state()
-    applied(state, set_policy(Policy(lease_ttl_s=300)))
+    apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=300)))
     window = namespace_of(state).info.window
     assert window is not None
     assert window.lease_s == Policy().lease_ttl_s
@@ -127,39 +115,39 @@ def test_policy_change_does_not_extend_window() -> None:
 def test_window_blocks_placements_and_moves() -> None:
     state = recovering_state(shards=2)
     # An unclaimed shard can be neither placed nor moved.
-    assert assign(state, ("0", "e1")).count == 0
-    assert refused(state, move("0", "e1")).reason is Reason.RECOVERING
+    assert assign_shards(state, ("0", "e1")).count == 0
+    assert expect_refusal(state, cmd.move_shard("0", target="e1")).reason is Reason.RECOVERING
     # A claimed shard cannot be moved.
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    assert refused(state, move("0", "e2")).reason is Reason.RECOVERING
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    assert expect_refusal(state, cmd.move_shard("0", target="e2")).reason is Reason.RECOVERING
     # Nor is it failed over when its owner is lost.
-    applied(state, close("e1", ("0", "e2")))
-    assert owners(state) == {"0": None, "1": None}
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
+    assert owners_by_key(state) == {"0": None, "1": None}
     # After the window, placements and moves work again.
-    close_window(state)
-    assert assign(state, ("0", "e1"), ("1", "e2")).count == 1  # e1 is gone
-    applied(state, move("0", "e2"))
+    close_claim_window(state)
+    assert assign_shards(state, ("0", "e1"), ("1", "e2")).count == 1  # e1 is gone
+    apply_ok(state, cmd.move_shard("0", target="e2"))
 
 
 def test_close_window_is_idempotent_and_checks_namespace() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     # A command for another namespace of the same name, created at another revision, is refused.
     created = namespace_of(state).info.created_revision
-    other = c.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
-    assert refused(state, other).reason is Reason.CONFLICT
-    close_window(state)
+    other = commands.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
+    assert expect_refusal(state, other).reason is Reason.CONFLICT
+    close_claim_window(state)
     assert namespace_of(state).info.window is None
     revision = namespace_of(state).revision
-    close_window(state)
+    close_claim_window(state)
     assert namespace_of(state).revision == revision
     assert event_kinds(state).count(EventKind.CLAIMS_CLOSED) == 1
 
 
 def test_claims_after_window_are_refused() -> None:
     state = recovering_state()
-    close_window(state)
-    assert refused(state, claim("e1", ("0", OLD_EPOCH))).reason is Reason.CONFLICT
+    close_claim_window(state)
+    assert expect_refusal(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH))).reason is Reason.CONFLICT
 
 
 # One claim.
@@ -167,28 +155,30 @@ def test_claims_after_window_are_refused() -> None:
 
 def test_a_claimed_running_shard_stays_with_its_claimant_under_a_new_epoch() -> None:
     state = recovering_state()
-    assert applied(state, claim("e1", ("0", OLD_EPOCH), ("2", OLD_EPOCH + 1))).count == 2
-    assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
-    assert (epoch(state), shard(state).claimed_epoch) == (EPOCH_BASE, OLD_EPOCH)
-    assert shard(state).cause is Cause.CLAIM
+    assert (
+        apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), ("2", OLD_EPOCH + 1))).count == 2
+    )
+    assert owners_by_key(state) == {"0": "e1", "1": None, "2": "e1"}
+    assert (epoch_of(state, "0"), shard_record(state, "0").claimed_epoch) == (EPOCH_BASE, OLD_EPOCH)
+    assert shard_record(state, "0").cause is Cause.CLAIM
     assert event_kinds(state)[-1] is EventKind.CLAIMS_ADOPTED
     assert list(namespace_of(state).events)[-1].count == 2
 
 
 def test_repeated_claim_changes_nothing() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     revision = namespace_of(state).revision
-    assert applied(state, claim("e1", ("0", OLD_EPOCH))).count == 0
-    assert applied(state, claim("e1", ("0", OLD_EPOCH - 1))).count == 0
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH))).count == 0
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH - 1))).count == 0
     assert namespace_of(state).revision == revision
 
 
 def test_new_epochs_are_higher_than_every_claimed_one() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", 5_000), ("1", OLD_EPOCH)))
-    assert epoch(state, "0") == 5_001
-    assert epoch(state, "1") == 5_002
+    apply_ok(state, cmd.adopt_claims("e1", ("0", 5_000), ("1", OLD_EPOCH)))
+    assert epoch_of(state, "0") == 5_001
+    assert epoch_of(state, "1") == 5_002
     assert state.next_epoch == 5_003
 
 
@@ -197,11 +187,11 @@ def test_future_epoch_is_refused() -> None:
     # Epochs start from the clock's seconds, shifted left. A claim may be at most a day ahead.
     ceiling = epoch_ceiling(AT_MS)
     assert ceiling == AT_MS // 1000 + EPOCH_SLACK_S << EPOCH_SHIFT_BITS
-    assert applied(state, claim("e1", ("0", ceiling + 1))).count == 0
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", ceiling + 1))).count == 0
     assert state.next_epoch == EPOCH_BASE
     assert event_kinds(state)[-1] is EventKind.CLAIMS_REFUSED
-    assert applied(state, claim("e1", ("0", ceiling))).count == 1
-    assert epoch(state) == ceiling + 1
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", ceiling))).count == 1
+    assert epoch_of(state, "0") == ceiling + 1
 
 
 def test_the_highest_claimable_epoch_leaves_room_for_another_at_any_time() -> None:
@@ -209,10 +199,10 @@ def test_the_highest_claimable_epoch_leaves_room_for_another_at_any_time() -> No
 
 
 def test_claims_create_shards_up_to_limit() -> None:
-    state = empty(policy=Policy(max_shards=2), is_recovering=True)
-    applied(state, join("e1"))
-    assert applied(state, claim("e1", ("a", 1), ("b", 2), ("c", 3))).count == 2
-    assert owners(state) == {"a": "e1", "b": "e1"}
+    state = state_without_executors(policy=Policy(max_shards=2), is_recovering=True)
+    apply_ok(state, cmd.join("e1"))
+    assert apply_ok(state, cmd.adopt_claims("e1", ("a", 1), ("b", 2), ("c", 3))).count == 2
+    assert owners_by_key(state) == {"a": "e1", "b": "e1"}
     assert event_kinds(state)[-2:] == [EventKind.CLAIMS_ADOPTED, EventKind.CLAIMS_REFUSED]
 
 
@@ -222,34 +212,40 @@ def test_claims_create_shards_up_to_limit() -> None:
     ids=["empty", "too long", "newline", "control character", "too long in bytes"],
 )
 def test_invalid_key_is_refused(key: str) -> None:
-    state = empty(is_recovering=True)
-    applied(state, join("e1"))
+    state = state_without_executors(is_recovering=True)
+    apply_ok(state, cmd.join("e1"))
     # Only the valid second key is adopted.
-    assert applied(state, claim("e1", (key, 1), ("é", 1))).count == 1
+    assert apply_ok(state, cmd.adopt_claims("e1", (key, 1), ("é", 1))).count == 1
     assert list(namespace_of(state).shards) == ["é"]
 
 
 def test_fixed_namespace_refuses_unknown_keys() -> None:
     state = recovering_state(shards=2)
-    assert applied(state, claim("e1", ("1", OLD_EPOCH), ("2", OLD_EPOCH))).count == 1
+    assert apply_ok(state, cmd.adopt_claims("e1", ("1", OLD_EPOCH), ("2", OLD_EPOCH))).count == 1
     assert list(namespace_of(state).shards) == ["0", "1"]
 
 
 def test_unregistered_claimant_is_refused() -> None:
     state = recovering_state()
-    assert refused(state, claim("e9", ("0", OLD_EPOCH))).reason is Reason.INCARNATION_CLOSED
-    assert refused(state, claim("e1", ("0", OLD_EPOCH), incarnation="x")).cause == "expired"
-    applied(state, evict("e1"))
-    assert refused(state, claim("e1", ("0", OLD_EPOCH))).cause == "evicted"
+    assert (
+        expect_refusal(state, cmd.adopt_claims("e9", ("0", OLD_EPOCH))).reason
+        is Reason.INCARNATION_CLOSED
+    )
+    assert (
+        expect_refusal(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), incarnation="x")).cause
+        == "expired"
+    )
+    apply_ok(state, cmd.evict("e1"))
+    assert expect_refusal(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH))).cause == "evicted"
 
 
 def test_waiting_successor_cannot_claim() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    applied(state, join("e1", "e1-2"))
-    assert applied(state, claim("e1", ("1", OLD_EPOCH), incarnation="e1-2")).count == 0
-    applied(state, inherit("e1"))
-    assert owners(state) == {"0": "e1", "1": None, "2": None}
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert apply_ok(state, cmd.adopt_claims("e1", ("1", OLD_EPOCH), incarnation="e1-2")).count == 0
+    apply_ok(state, cmd.inherit_shards("e1"))
+    assert owners_by_key(state) == {"0": "e1", "1": None, "2": None}
 
 
 # Claims to stopped shards.
@@ -257,32 +253,32 @@ def test_waiting_successor_cannot_claim() -> None:
 
 def test_stopped_shard_returns_to_last_holder() -> None:
     state = recovering_state()
-    assert applied(state, claim("e1", ("0", OLD_EPOCH), is_held=False)).count == 1
-    assert owners(state)["0"] == "e1"
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), is_held=False)).count == 1
+    assert owners_by_key(state)["0"] == "e1"
 
 
 @pytest.mark.parametrize(
     "action",
-    [leaving("e1"), drain("e1"), cordon("h1", TargetKind.HOST)],
+    [cmd.announce_leaving("e1"), cmd.drain("e1"), cmd.cordon("h1", TargetKind.HOST)],
     ids=["leaving", "drained", "cordoned"],
 )
 def test_ineligible_executor_adopts_only_running_shards(
-    action: c.Command,
+    action: commands.Command,
 ) -> None:
     state = recovering_state()
-    applied(state, action)
-    assert applied(state, claim("e1", ("0", OLD_EPOCH), is_held=False)).count == 0
-    assert applied(state, claim("e1", ("0", OLD_EPOCH))).count == 1
+    apply_ok(state, action)
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), is_held=False)).count == 0
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH))).count == 1
 
 
 def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    assert applied(state, claim("e2", ("0", OLD_EPOCH + 1), is_held=False)).count == 0
-    assert (owners(state)["0"], epoch(state)) == ("e1", EPOCH_BASE)
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    assert apply_ok(state, cmd.adopt_claims("e2", ("0", OLD_EPOCH + 1), is_held=False)).count == 0
+    assert (owners_by_key(state)["0"], epoch_of(state, "0")) == ("e1", EPOCH_BASE)
     # A fenced store may have seen epoch 9,000, so the running owner needs a higher one.
-    assert applied(state, claim("e2", ("0", 9_000), is_held=False)).count == 0
-    assert (owners(state)["0"], epoch(state)) == ("e1", 9_001)
+    assert apply_ok(state, cmd.adopt_claims("e2", ("0", 9_000), is_held=False)).count == 0
+    assert (owners_by_key(state)["0"], epoch_of(state, "0")) == ("e1", 9_001)
 
 
 # Two claims.
@@ -293,8 +289,8 @@ def test_higher_epoch_wins_in_any_order(first: str) -> None:
     state = recovering_state()
     epochs = {"e1": OLD_EPOCH, "e2": OLD_EPOCH + 1}
     for name in (first, "e2" if first == "e1" else "e1"):
-        applied(state, claim(name, ("0", epochs[name])))
-    assert owners(state)["0"] == "e2"
+        apply_ok(state, cmd.adopt_claims(name, ("0", epochs[name])))
+    assert owners_by_key(state)["0"] == "e2"
     (conflict,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIM_CONFLICT]
     # The event's `executor` is the loser, and its `target` the winner.
     assert (conflict.executor, conflict.target, conflict.shard) == ("e1", "e2", "0")
@@ -302,39 +298,39 @@ def test_higher_epoch_wins_in_any_order(first: str) -> None:
 
 def test_first_of_equal_claims_wins() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    applied(state, claim("e2", ("0", OLD_EPOCH)))
-    assert owners(state)["0"] == "e1"
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.adopt_claims("e2", ("0", OLD_EPOCH)))
+    assert owners_by_key(state)["0"] == "e1"
 
 
 def test_restart_does_not_strengthen_claim() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     # The restart issues a new epoch, but rival claims are still compared with the claimed one.
-    applied(state, join("e1", "e1-2", dead="e1-1"))
-    assert (owners(state)["0"], shard(state).claimed_epoch) == ("e1", OLD_EPOCH)
-    applied(state, claim("e2", ("0", OLD_EPOCH + 1)))
-    assert owners(state)["0"] == "e2"
+    apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
+    assert (owners_by_key(state)["0"], shard_record(state, "0").claimed_epoch) == ("e1", OLD_EPOCH)
+    apply_ok(state, cmd.adopt_claims("e2", ("0", OLD_EPOCH + 1)))
+    assert owners_by_key(state)["0"] == "e2"
 
 
 def test_unassigned_shard_keeps_claimed_epoch() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    applied(state, close("e1"))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.close_incarnation("e1"))
     # Although its claimant is gone, the shard refuses a lower claim and accepts an equal one.
-    assert applied(state, claim("e2", ("0", OLD_EPOCH - 1))).count == 0
+    assert apply_ok(state, cmd.adopt_claims("e2", ("0", OLD_EPOCH - 1))).count == 0
     assert EventKind.CLAIM_CONFLICT not in event_kinds(state)
-    assert applied(state, claim("e2", ("0", OLD_EPOCH))).count == 1
+    assert apply_ok(state, cmd.adopt_claims("e2", ("0", OLD_EPOCH))).count == 1
 
 
 def test_claimed_epoch_is_cleared_outside_window() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    close_window(state)
-    applied(state, close("e1", ("0", "e2")))
-    assert (owners(state)["0"], shard(state).claimed_epoch) == ("e2", 0)
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    close_claim_window(state)
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
+    assert (owners_by_key(state)["0"], shard_record(state, "0").claimed_epoch) == ("e2", 0)
     # Without a window (None), a claim would be compared with the shard's own epoch.
-    assert effective_epoch(None, shard(state)) == epoch(state)
+    assert effective_epoch(None, shard_record(state, "0")) == epoch_of(state, "0")
 
 
 # Operator actions in a window.
@@ -342,27 +338,33 @@ def test_claimed_epoch_is_cleared_outside_window() -> None:
 
 def test_claimed_parked_shard_is_released() -> None:
     state = recovering_state()
-    applied(state, park("0"))
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    assert (shard(state).state, shard(state).executor) == (ShardState.RELEASING, "e1")
-    assert held(state, "e1") == {"0": "release"}
-    applied(state, unpark("0"))
-    assert shard(state).fate is None
+    apply_ok(state, cmd.park("0"))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    assert (shard_record(state, "0").state, shard_record(state, "0").executor) == (
+        ShardState.RELEASING,
+        "e1",
+    )
+    assert duties_by_key(state, "e1") == {"0": "release"}
+    apply_ok(state, cmd.unpark("0"))
+    assert shard_record(state, "0").fate is None
 
 
 def test_claim_does_not_cancel_retirement() -> None:
     state = recovering_state(kind=NamespaceKind.OPEN)
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    applied(state, retire("0"))
-    applied(state, claim("e1", ("0", OLD_EPOCH + 1)))
-    assert (shard(state).fate, shard(state).state) == (Fate.RETIRED, ShardState.RELEASING)
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.retire("0"))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH + 1)))
+    assert (shard_record(state, "0").fate, shard_record(state, "0").state) == (
+        Fate.RETIRED,
+        ShardState.RELEASING,
+    )
 
 
 def test_claim_recreates_retired_shard() -> None:
     state = recovering_state(kind=NamespaceKind.OPEN)
-    applied(state, retire("0"))
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    assert owners(state)["0"] == "e1"
+    apply_ok(state, cmd.retire("0"))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    assert owners_by_key(state)["0"] == "e1"
 
 
 # Surviving incarnations.
@@ -370,42 +372,44 @@ def test_claim_recreates_retired_shard() -> None:
 
 def test_a_survivor_can_join_and_repeat_its_join() -> None:
     state = recovering_state(executors=0)
-    assert applied(state, survivor_join("e1", OLD_EPOCH)).created
-    assert not applied(state, survivor_join("e1", OLD_EPOCH)).created
+    assert apply_ok(state, survivor_join("e1", OLD_EPOCH)).created
+    assert not apply_ok(state, survivor_join("e1", OLD_EPOCH)).created
 
 
 def test_unknown_incarnation_is_closed_after_window() -> None:
     state = recovering_state(executors=0)
-    close_window(state)
-    assert refused(state, survivor_join("e1", OLD_EPOCH)).cause == "expired"
+    close_claim_window(state)
+    assert expect_refusal(state, survivor_join("e1", OLD_EPOCH)).cause == "expired"
     # Once the same incarnation has joined without claims, its survivor's join is a mere repeat.
-    applied(state, join("e1", "e1-2"))
-    assert not applied(state, survivor_join("e1", OLD_EPOCH)).created
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert not apply_ok(state, survivor_join("e1", OLD_EPOCH)).created
 
 
 def test_survivor_does_not_supersede_new_process() -> None:
     state = recovering_state()
     # e1-1 has joined this cluster and claimed nothing, so it counts as the newer process.
-    assert refused(state, survivor_join("e1", 9_000)).cause == "superseded"
+    assert expect_refusal(state, survivor_join("e1", 9_000)).cause == "superseded"
 
 
 def test_survivor_with_higher_epochs_gets_the_name() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     # Another process named e1 is refused with an equal epoch, or with an impossibly high one.
-    assert refused(state, survivor_join("e1", OLD_EPOCH)).cause == "superseded"
-    assert refused(state, survivor_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
+    assert expect_refusal(state, survivor_join("e1", OLD_EPOCH)).cause == "superseded"
+    assert (
+        expect_refusal(state, survivor_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
+    )
     # With a higher epoch it takes the name and the shard at once, without waiting for a lease.
-    applied(state, survivor_join("e1", OLD_EPOCH + 1))
+    apply_ok(state, survivor_join("e1", OLD_EPOCH + 1))
     assert namespace_of(state).executors["e1"].predecessor is None
-    assert owners(state)["0"] == "e1"
+    assert owners_by_key(state)["0"] == "e1"
 
 
 def test_claim_does_not_supersede_waiting_successor() -> None:
     state = recovering_state()
-    applied(state, claim("e1", ("0", OLD_EPOCH)))
-    applied(state, join("e1", "e1-2"))
-    assert refused(state, survivor_join("e1", OLD_EPOCH + 1, number=3)).cause == "superseded"
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert expect_refusal(state, survivor_join("e1", OLD_EPOCH + 1, number=3)).cause == "superseded"
 
 
 # Stale tables.
@@ -413,25 +417,25 @@ def test_claim_does_not_supersede_waiting_successor() -> None:
 
 def test_a_claim_of_a_higher_epoch_overrides_an_old_table() -> None:
     state = state_with_stale_table()
-    table_epoch = epoch(state)
-    assert owners(state) == {"0": "e1", "1": "e2"}
-    applied(state, claim("e2", ("0", table_epoch + 500)))
-    assert (owners(state)["0"], epoch(state)) == ("e2", table_epoch + 501)
+    table_epoch = epoch_of(state, "0")
+    assert owners_by_key(state) == {"0": "e1", "1": "e2"}
+    apply_ok(state, cmd.adopt_claims("e2", ("0", table_epoch + 500)))
+    assert (owners_by_key(state)["0"], epoch_of(state, "0")) == ("e2", table_epoch + 501)
 
 
 def test_stale_table_beats_lower_claims_and_accepts_equal_ones() -> None:
     state = state_with_stale_table()
     before = {key: record.epoch for key, record in namespace_of(state).shards.items()}
-    applied(state, claim("e2", ("0", before["0"] - 1)))
-    assert applied(state, claim("e1", ("0", before["0"]))).count == 0
+    apply_ok(state, cmd.adopt_claims("e2", ("0", before["0"] - 1)))
+    assert apply_ok(state, cmd.adopt_claims("e1", ("0", before["0"]))).count == 0
     assert {key: record.epoch for key, record in namespace_of(state).shards.items()} == before
-    assert owners(state) == {"0": "e1", "1": "e2"}
+    assert owners_by_key(state) == {"0": "e1", "1": "e2"}
 
 
 def test_higher_stopped_claim_overrides_stale_table() -> None:
     state = state_with_stale_table()
-    applied(state, claim("e2", ("0", epoch(state) + 500), is_held=False))
-    assert owners(state)["0"] == "e2"
+    apply_ok(state, cmd.adopt_claims("e2", ("0", epoch_of(state, "0") + 500), is_held=False))
+    assert owners_by_key(state)["0"] == "e2"
 
 
 # Namespaces deleted while in use.
@@ -442,10 +446,10 @@ def recreate_and_get_window_s(state: ClusterState) -> float:
 
     Also asserts that a replica restored from a snapshot in between opens the same window.
     """
-    applied(state, c.DeleteNamespace(namespace=NS, force=True))
+    apply_ok(state, commands.DeleteNamespace(namespace=NS, force=True))
     twin = ClusterState.from_image(state.image())
-    applied(state, create(policy=Policy(lease_ttl_s=1)))
-    applied(twin, create(policy=Policy(lease_ttl_s=1)))
+    apply_ok(state, cmd.create_namespace(policy=Policy(lease_ttl_s=1)))
+    apply_ok(twin, cmd.create_namespace(policy=Policy(lease_ttl_s=1)))
     window = namespace_of(state).info.window
     assert window == namespace_of(twin).info.window
     assert window is not None
@@ -454,27 +458,28 @@ def recreate_and_get_window_s(state: ClusterState) -> float:
 
 def test_recreated_namespace_waits_for_old_leases() -> None:
     assert (
-        recreate_and_get_window_s(fleet(executors=1, shards=1, policy=Policy(lease_ttl_s=30))) == 30
+        recreate_and_get_window_s(state_with(executors=1, shards=1, policy=Policy(lease_ttl_s=30)))
+        == 30
     )
     # The deleted namespace had no executors, so no old lease can exist.
-    assert recreate_and_get_window_s(empty(policy=Policy(lease_ttl_s=30))) == 1
+    assert recreate_and_get_window_s(state_without_executors(policy=Policy(lease_ttl_s=30))) == 1
 
 
 def test_recreated_namespace_waits_for_old_window() -> None:
-    state = empty(policy=Policy(lease_ttl_s=30), is_recovering=True)
+    state = state_without_executors(policy=Policy(lease_ttl_s=30), is_recovering=True)
     # The deleted namespace's window was still open, so its length passes to each new one.
     assert recreate_and_get_window_s(state) == 30
     assert recreate_and_get_window_s(state) == 30
     # Once a window has closed, no old lease remains.
-    close_window(state)
+    close_claim_window(state)
     assert recreate_and_get_window_s(state) == 1
 
 
 def test_deleted_namespace_records_are_bounded() -> None:
     state = ClusterState()
     for number in range(NAMESPACES_MAX + 1):
-        applied(state, create(name=f"n{number}"))
-        applied(state, c.DeleteNamespace(namespace=f"n{number}"))
+        apply_ok(state, cmd.create_namespace(name=f"n{number}"))
+        apply_ok(state, commands.DeleteNamespace(namespace=f"n{number}"))
     # `former` holds the longest lease of each namespace that was deleted while it could be in use.
     assert len(state.former) == NAMESPACES_MAX
     assert "n0" not in state.former

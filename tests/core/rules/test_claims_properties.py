@@ -12,23 +12,17 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.types import Claim, Executor, ExecutorProfile, ExecutorStatus
 from coordinator.core.rules import claims as claim_rules
 from coordinator.core.state.claims import ClaimResult
+from tests.core import command_builders as cmd
 from tests.core.any_commands import EXECUTORS, any_command, resolve_placeholders
-from tests.core.builders import (
-    NS,
-    applied,
-    bootstrapped,
-    claim,
-    close_window,
-    create,
-    namespace_of,
-)
-from tests.core.invariants import check_invariants
+from tests.core.builders import apply_ok, close_claim_window, namespace_of, state_without_namespaces
+from tests.core.command_builders import NS
+from tests.core.invariants import invariant_violations
 from tests.core.ownership_model import Holder, OwnershipModel
-from tests.core.test_properties import initial_state, walk
+from tests.core.random_histories import history_start_state, random_commands
 
 SEEDS = 120
 STEPS_BEFORE_LOSS = 80
@@ -37,7 +31,7 @@ STEPS_AFTER_WINDOW = 40
 NEW_EPOCH_BASE = 1_000_000
 """The first epoch of the second cluster."""
 
-_NOT_IN_A_WINDOW = (c.CloseWindow, c.AdoptClaims, c.SetPolicy)
+_NOT_IN_A_WINDOW = (commands.CloseWindow, commands.AdoptClaims, commands.SetPolicy)
 """Commands that are not drawn at random during the window."""
 
 
@@ -61,8 +55,8 @@ class RecoveryModel:
         self.rng = random.Random(f"aftermath {self.seed}")
         self.ownership = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
         # Run the first cluster, and note what each incarnation has held.
-        before = initial_state()
-        for command in walk(self.seed, before, STEPS_BEFORE_LOSS):
+        before = history_start_state()
+        for command in random_commands(self.seed, before, STEPS_BEFORE_LOSS):
             self.ownership.before(command, before)
             before.apply(command)
             self.ownership.after(before)
@@ -70,8 +64,8 @@ class RecoveryModel:
                 for holder, epochs in holders.items():
                     self.ever_held.setdefault(holder, {})[key] = max(epochs)
         # Replace it with an empty cluster, whose new namespace opens a claim window.
-        self.state = bootstrapped(NEW_EPOCH_BASE)
-        applied(self.state, create())
+        self.state = state_without_namespaces(NEW_EPOCH_BASE)
+        apply_ok(self.state, cmd.create_namespace())
 
     def running_shards(self, holder: Holder) -> dict[str, int]:
         """The shards that the holder may be running, each with its highest epoch."""
@@ -85,7 +79,7 @@ class RecoveryModel:
     def run(self) -> str:
         """Run all steps. Describe the first double ownership or broken invariant, or return ""."""
         for at, step in enumerate(self.steps()):
-            faults = check_invariants(self.state)
+            faults = invariant_violations(self.state)
             contested = self.ownership.contested()
             if faults or contested:
                 return f"seed {self.seed}, step {at}: {faults} {contested} after {step}"
@@ -102,13 +96,15 @@ class RecoveryModel:
             self.ownership.end(holder)
         # Executors that lost their lease and rejoined now claim the shards that they stopped.
         for (executor, incarnation), claims in sorted(self.stopped_shards.items()):
-            command = claim(executor, *claims.items(), incarnation=incarnation, is_held=False)
+            command = cmd.adopt_claims(
+                executor, *claims.items(), incarnation=incarnation, is_held=False
+            )
             self.state.apply(command)
             yield command
-        close_window(self.state)
+        close_claim_window(self.state)
         self.ownership.after(self.state)
         yield "the window is closed"
-        for command in walk(-self.seed - 1, self.state, STEPS_AFTER_WINDOW):
+        for command in random_commands(-self.seed - 1, self.state, STEPS_AFTER_WINDOW):
             self.ownership.before(command, self.state)
             self.state.apply(command)
             self.ownership.after(self.state)
@@ -132,9 +128,9 @@ class RecoveryModel:
             case _:
                 command = resolve_placeholders(any_command(self.rng.choice), self.state)
                 is_excluded = isinstance(command, _NOT_IN_A_WINDOW) or (
-                    isinstance(command, c.JoinExecutor) and command.claimed is not None
+                    isinstance(command, commands.JoinExecutor) and command.claimed is not None
                 )
-                if not isinstance(command, c.NamespaceCommand) or is_excluded:
+                if not isinstance(command, commands.NamespaceCommand) or is_excluded:
                     return None
                 self.ownership.before(command, self.state)
                 self.state.apply(command)
@@ -145,7 +141,7 @@ class RecoveryModel:
         executor, incarnation = holder
         status = self.rng.choice((ExecutorStatus.ACTIVE, ExecutorStatus.LEAVING))
         outcome = self.state.apply(
-            c.JoinExecutor(
+            commands.JoinExecutor(
                 namespace=NS,
                 executor=executor,
                 incarnation=incarnation,
@@ -154,9 +150,11 @@ class RecoveryModel:
                 claimed=max(claims.values(), default=0),
             )
         )
-        if isinstance(outcome, c.Applied) and claims:
-            outcome = self.state.apply(claim(executor, *claims.items(), incarnation=incarnation))
-        if isinstance(outcome, c.Applied):
+        if isinstance(outcome, commands.Applied) and claims:
+            outcome = self.state.apply(
+                cmd.adopt_claims(executor, *claims.items(), incarnation=incarnation)
+            )
+        if isinstance(outcome, commands.Applied):
             self.reported[holder] = None
             self.ownership.known[holder] = None
             assert set(self.running_shards(holder)) <= set(
@@ -190,7 +188,7 @@ def test_reporting_survivor_keeps_its_shards() -> None:
         held = {holder: model.running_shards(holder) for holder in model.survivors()}
         for holder, claims in held.items():
             model.heartbeat(holder, claims)
-        close_window(model.state)
+        close_claim_window(model.state)
         namespace = namespace_of(model.state)
         for (executor, incarnation), claims in held.items():
             # A survivor whose heartbeat was refused has stopped, and keeps nothing.
@@ -233,7 +231,7 @@ def test_model_detects_ignored_claims_of_leaving_executors(
     original = claim_rules._apply_claim
 
     def ignore_if_leaving(
-        txn: object, record: Executor, claim: Claim, command: c.AdoptClaims
+        txn: object, record: Executor, claim: Claim, command: commands.AdoptClaims
     ) -> ClaimResult:
         if record.profile.status is ExecutorStatus.LEAVING:
             return ClaimResult.LOST

@@ -1,62 +1,52 @@
 """The state machine's rules for assigning shards and handing them off.
 
-With the `WARM` policy the target first prepares (warms up) the shard; then the owner releases it
-and the target runs it. `held` gives what an executor is told to do with each shard. A release that
-misses its deadline is marked overdue, and finished once the shard's lease has expired. `start`,
-`release`, `abort`, `overdue` and `finish` apply these steps, by default to shard 0, and return the
-number of shards affected. `placeable` holds the unassigned shards.
+With the `WARMUP_POLICY` policy the target first prepares (warms up) the shard; then the owner
+releases it and the target runs it. `held` gives what an executor is told to do with each shard. A
+release that misses its deadline is marked overdue, and finished once the shard's lease has expired.
+`start`, `release`, `abort_handoff`, `overdue` and `finish_overdue_release` apply these steps, by
+default to shard 0, and return the number of shards affected. `placeable` holds the unassigned
+shards.
 
-`fleet(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `applied` and
-`refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)` read shard 0
-unless given a key. `ack` builds an executor's acknowledgement from (key, epoch) pairs. A shard's
-`cause` is the reason for its last move, and `next_cause` that of the handoff in progress. `image()`
-is a comparable copy of the state.
+`state_with(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `apply_ok` and
+`expect_refusal` apply a command and assert that outcome. `shard(state)` and `epoch(state)` read
+shard 0 unless given a key. `cmd.acknowledge` builds an executor's acknowledgement from (key, epoch)
+pairs. A shard's `cause` is the reason for its last move, and `next_cause` that of the handoff in
+progress. `image()` is a comparable copy of the state.
 """
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import Claim, HandoffStart, NamespaceKind
 from coordinator.core.state_machine import ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
-    NS,
-    PLAIN,
-    WARM,
-    abort,
-    ack,
-    applied,
-    assign,
-    cordon,
-    drain,
-    epoch,
-    evict,
-    finish,
-    fleet,
-    held,
-    move,
+    WARMUP_POLICY,
+    abort_handoff,
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    duties_by_key,
+    epoch_of,
+    expect_refusal,
+    finish_overdue_release,
+    mark_release_overdue,
     namespace_of,
-    overdue,
-    owners,
-    park,
-    pin,
-    refused,
-    release,
-    retire,
-    set_policy,
-    shard,
-    start,
-    unpark,
+    owners_by_key,
+    shard_record,
+    start_handoff,
+    state_with,
 )
+from tests.core.command_builders import AT_MS, DEFAULT_POLICY, NS
 
 
 def state_in_handoff(*, warmup: bool = False) -> ClusterState:
     """Shard 0 goes from e1 to e2; e3 stands by."""
-    state = fleet(executors=3, shards=1, policy=WARM if warmup else PLAIN)
-    assert owners(state) == {"0": "e1"}
-    assert start(state, "0", "e2") == 1
+    state = state_with(executors=3, shards=1, policy=WARMUP_POLICY if warmup else DEFAULT_POLICY)
+    assert owners_by_key(state) == {"0": "e1"}
+    assert start_handoff(state, "0", target="e2").count == 1
     return state
 
 
@@ -64,29 +54,29 @@ def state_in_handoff(*, warmup: bool = False) -> ClusterState:
 
 
 def test_assignment_issues_increasing_epochs() -> None:
-    state = fleet(executors=2, shards=3, are_placed=False)
-    outcome = assign(state, ("0", "e1"), ("1", "e2"), ("2", "e1"))
+    state = state_with(executors=2, shards=3, are_placed=False)
+    outcome = assign_shards(state, ("0", "e1"), ("1", "e2"), ("2", "e1"))
     assert outcome.count == 3
-    assert owners(state) == {"0": "e1", "1": "e2", "2": "e1"}
-    assert epoch(state, "0") < epoch(state, "1") < epoch(state, "2")
+    assert owners_by_key(state) == {"0": "e1", "1": "e2", "2": "e1"}
+    assert epoch_of(state, "0") < epoch_of(state, "1") < epoch_of(state, "2")
 
 
 def test_stale_placement_is_skipped() -> None:
-    state = fleet(executors=2, shards=3, are_placed=False)
-    assign(state, ("0", "e1"))
-    applied(state, cordon("e2"))
-    before = epoch(state)
+    state = state_with(executors=2, shards=3, are_placed=False)
+    assign_shards(state, ("0", "e1"))
+    apply_ok(state, cmd.cordon("e2"))
+    before = epoch_of(state, "0")
     # Skipped: an owned shard, an unknown shard, a cordoned executor and a repeated placement.
-    outcome = assign(state, ("0", "e2"), ("9", "e1"), ("1", "e2"), ("2", "e1"), ("2", "e1"))
+    outcome = assign_shards(state, ("0", "e2"), ("9", "e1"), ("1", "e2"), ("2", "e1"), ("2", "e1"))
     assert outcome.count == 1
-    assert owners(state) == {"0": "e1", "1": None, "2": "e1"}
-    assert epoch(state) == before
+    assert owners_by_key(state) == {"0": "e1", "1": None, "2": "e1"}
+    assert epoch_of(state, "0") == before
 
 
 def test_empty_assignment_takes_no_revision() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     revision = namespace_of(state).revision
-    assert assign(state, ("0", "e1")).count == 0
+    assert assign_shards(state, ("0", "e1")).count == 0
     assert namespace_of(state).revision == revision
 
 
@@ -95,83 +85,89 @@ def test_empty_assignment_takes_no_revision() -> None:
 
 def test_without_warm_up_the_owner_is_asked_to_stop_and_the_target_waits() -> None:
     state = state_in_handoff()
-    assert held(state, "e1") == {"0": "release"}
-    assert held(state, "e2") == {}
+    assert duties_by_key(state, "e1") == {"0": "release"}
+    assert duties_by_key(state, "e2") == {}
 
 
 def test_with_warm_up_the_owner_serves_on_until_the_target_is_ready() -> None:
     state = state_in_handoff(warmup=True)
-    assert (held(state, "e1"), held(state, "e2")) == ({"0": "run"}, {"0": "prepare"})
-    assert applied(state, ack("e2", prepared=[("0", epoch(state))])).count == 1
-    assert (held(state, "e1"), held(state, "e2")) == ({"0": "release"}, {"0": "prepare"})
-    release(state)
-    assert (held(state, "e1"), held(state, "e2")) == ({}, {"0": "run"})
+    assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == (
+        {"0": "run"},
+        {"0": "prepare"},
+    )
+    assert apply_ok(state, cmd.acknowledge("e2", prepared=[("0", epoch_of(state, "0"))])).count == 1
+    assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == (
+        {"0": "release"},
+        {"0": "prepare"},
+    )
+    acknowledge_release(state, "0")
+    assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == ({}, {"0": "run"})
 
 
 def test_the_acknowledged_stop_gives_the_shard_to_the_target_under_a_new_epoch() -> None:
     state = state_in_handoff()
-    before = epoch(state)
-    assert release(state) == 1
-    after = shard(state)
+    before = epoch_of(state, "0")
+    assert acknowledge_release(state, "0").count == 1
+    after = shard_record(state, "0")
     assert (after.state, after.executor, after.target) == (ShardState.OWNED, "e2", None)
     assert (after.cause, after.next_cause, after.previous) == (Cause.BALANCE, None, "e1")
     assert after.epoch > before
 
 
 def test_a_move_begins_only_for_the_epoch_it_was_planned_for() -> None:
-    state = fleet(executors=2, shards=1)
-    stale = HandoffStart("0", epoch(state) - 1, "e2", Cause.BALANCE)
+    state = state_with(executors=2, shards=1)
+    stale = HandoffStart("0", epoch_of(state, "0") - 1, "e2", Cause.BALANCE)
     unknown = HandoffStart("9", 1, "e2", Cause.BALANCE)
-    outcome = applied(state, c.StartHandoffs(namespace=NS, moves=(stale, unknown)))
+    outcome = apply_ok(state, commands.StartHandoffs(namespace=NS, moves=(stale, unknown)))
     assert outcome.count == 0
-    assert shard(state).state is ShardState.OWNED
+    assert shard_record(state, "0").state is ShardState.OWNED
 
 
-@pytest.mark.parametrize("action", [cordon("e2"), drain("e2"), evict("e2")])
-def test_move_to_ineligible_executor_is_skipped(action: c.Command) -> None:
-    state = fleet(executors=2, shards=1)
-    applied(state, action)
-    assert start(state, "0", "e2") == 0
-    assert start(state, "0", "e1") == 0  # e1 is the owner already
+@pytest.mark.parametrize("action", [cmd.cordon("e2"), cmd.drain("e2"), cmd.evict("e2")])
+def test_move_to_ineligible_executor_is_skipped(action: commands.Command) -> None:
+    state = state_with(executors=2, shards=1)
+    apply_ok(state, action)
+    assert start_handoff(state, "0", target="e2").count == 0
+    assert start_handoff(state, "0", target="e1").count == 0  # e1 is the owner already
 
 
 def test_pin_blocks_only_balancing_moves_away() -> None:
-    state = fleet(executors=3, shards=1)
-    applied(state, pin("0", "e1"))
-    assert start(state, "0", "e2", Cause.BALANCE) == 0
-    assert start(state, "0", "e2", Cause.DRAIN) == 1
-    release(state)
-    assert start(state, "0", "e1", Cause.BALANCE) == 1
+    state = state_with(executors=3, shards=1)
+    apply_ok(state, cmd.pin("0", "e1"))
+    assert start_handoff(state, "0", target="e2", cause=Cause.BALANCE).count == 0
+    assert start_handoff(state, "0", target="e2", cause=Cause.DRAIN).count == 1
+    acknowledge_release(state, "0")
+    assert start_handoff(state, "0", target="e1", cause=Cause.BALANCE).count == 1
 
 
 def test_target_cordoned_during_warmup_gets_nothing() -> None:
     state = state_in_handoff(warmup=True)
-    before = epoch(state)
-    applied(state, cordon("e2"))
-    applied(state, ack("e2", prepared=[("0", before)]))
-    assert held(state, "e1") == {"0": "run"}
-    assert epoch(state) == before
+    before = epoch_of(state, "0")
+    apply_ok(state, cmd.cordon("e2"))
+    apply_ok(state, cmd.acknowledge("e2", prepared=[("0", before)]))
+    assert duties_by_key(state, "e1") == {"0": "run"}
+    assert epoch_of(state, "0") == before
 
 
 def test_target_cordoned_during_release_leaves_the_shard_unassigned() -> None:
     state = state_in_handoff()
-    applied(state, cordon("e2"))
-    release(state)
+    apply_ok(state, cmd.cordon("e2"))
+    acknowledge_release(state, "0")
     assert sorted(namespace_of(state).placeable) == ["0"]
-    assert shard(state).previous == "e1"
+    assert shard_record(state, "0").previous == "e1"
 
 
 def test_policy_change_does_not_affect_open_handoff() -> None:
     warm, cold = state_in_handoff(warmup=True), state_in_handoff()
-    applied(warm, ack("e2", prepared=[("0", epoch(warm))]))
-    for state, policy in ((warm, PLAIN), (cold, WARM)):
-        before = held(state, "e1"), held(state, "e2")
-        applied(state, set_policy(policy))
-        assert (held(state, "e1"), held(state, "e2")) == before
-    assert held(warm, "e2") == {"0": "prepare"}
+    apply_ok(warm, cmd.acknowledge("e2", prepared=[("0", epoch_of(warm, "0"))]))
+    for state, policy in ((warm, DEFAULT_POLICY), (cold, WARMUP_POLICY)):
+        before = duties_by_key(state, "e1"), duties_by_key(state, "e2")
+        apply_ok(state, cmd.set_policy(policy))
+        assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == before
+    assert duties_by_key(warm, "e2") == {"0": "prepare"}
     # A park does end the warm-up.
-    applied(warm, park("0"))
-    assert held(warm, "e2") == {}
+    apply_ok(warm, cmd.park("0"))
+    assert duties_by_key(warm, "e2") == {}
 
 
 # Ignored acknowledgements.
@@ -179,75 +175,81 @@ def test_policy_change_does_not_affect_open_handoff() -> None:
 
 def test_an_acknowledgement_repeated_or_late_changes_nothing() -> None:
     state = state_in_handoff()
-    old = epoch(state)
-    release(state)
+    old = epoch_of(state, "0")
+    acknowledge_release(state, "0")
     image = namespace_of(state).image()
-    assert applied(state, ack("e1", released=[("0", old)])).count == 0
-    assert applied(state, ack("e2", prepared=[("0", old)])).count == 0
-    assert applied(state, ack("e1", failed=[("0", old)])).count == 0
+    assert apply_ok(state, cmd.acknowledge("e1", released=[("0", old)])).count == 0
+    assert apply_ok(state, cmd.acknowledge("e2", prepared=[("0", old)])).count == 0
+    assert apply_ok(state, cmd.acknowledge("e1", failed=[("0", old)])).count == 0
     assert namespace_of(state).image() == image
 
 
 def test_only_owner_can_release() -> None:
     state = state_in_handoff()
-    claim = [("0", epoch(state))]
-    assert applied(state, ack("e2", released=claim)).count == 0
-    assert applied(state, ack("e3", released=claim, prepared=claim, failed=claim)).count == 0
-    assert shard(state).executor == "e1"
+    claim = [("0", epoch_of(state, "0"))]
+    assert apply_ok(state, cmd.acknowledge("e2", released=claim)).count == 0
+    assert (
+        apply_ok(state, cmd.acknowledge("e3", released=claim, prepared=claim, failed=claim)).count
+        == 0
+    )
+    assert shard_record(state, "0").executor == "e1"
 
 
 def test_unrequested_release_is_ignored() -> None:
-    state = fleet(executors=1, shards=1)
-    assert applied(state, ack("e1", released=[("0", epoch(state))])).count == 0
+    state = state_with(executors=1, shards=1)
+    assert apply_ok(state, cmd.acknowledge("e1", released=[("0", epoch_of(state, "0"))])).count == 0
     state = state_in_handoff(warmup=True)
-    assert applied(state, ack("e1", released=[("0", epoch(state))])).count == 0
-    assert shard(state).state is ShardState.PREPARING
+    assert apply_ok(state, cmd.acknowledge("e1", released=[("0", epoch_of(state, "0"))])).count == 0
+    assert shard_record(state, "0").state is ShardState.PREPARING
 
 
 def test_a_warm_up_acknowledged_twice_or_by_another_does_not_count() -> None:
     state = state_in_handoff(warmup=True)
-    claim = [("0", epoch(state))]
-    assert applied(state, ack("e3", prepared=claim)).count == 0
-    assert applied(state, ack("e2", prepared=[*claim, *claim])).count == 1
-    assert shard(state).state is ShardState.RELEASING
+    claim = [("0", epoch_of(state, "0"))]
+    assert apply_ok(state, cmd.acknowledge("e3", prepared=claim)).count == 0
+    assert apply_ok(state, cmd.acknowledge("e2", prepared=[*claim, *claim])).count == 1
+    assert shard_record(state, "0").state is ShardState.RELEASING
 
 
 def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     claim = [("9", 1)]
-    assert applied(state, ack("e1", released=claim, prepared=claim, failed=claim)).count == 0
+    assert (
+        apply_ok(state, cmd.acknowledge("e1", released=claim, prepared=claim, failed=claim)).count
+        == 0
+    )
 
 
 # Failures.
 
 
 def test_a_failed_start_unassigns_the_shard_and_records_the_executor() -> None:
-    state = fleet(executors=2, shards=1)
-    owner = shard(state).executor or ""
-    assert applied(state, ack(owner, failed=[("0", epoch(state))])).count == 1
-    after = shard(state)
+    state = state_with(executors=2, shards=1)
+    owner = shard_record(state, "0").executor or ""
+    assert apply_ok(state, cmd.acknowledge(owner, failed=[("0", epoch_of(state, "0"))])).count == 1
+    after = shard_record(state, "0")
     assert (after.state, after.cause, after.previous) == (ShardState.VACANT, Cause.FAILED, owner)
 
 
 def test_failed_warmup_keeps_owner() -> None:
     state = state_in_handoff(warmup=True)
-    before = epoch(state)
-    assert applied(state, ack("e2", failed=[("0", before)])).count == 1
-    assert held(state, "e1") == {"0": "run"}
-    assert epoch(state) == before
+    before = epoch_of(state, "0")
+    assert apply_ok(state, cmd.acknowledge("e2", failed=[("0", before)])).count == 1
+    assert duties_by_key(state, "e1") == {"0": "run"}
+    assert epoch_of(state, "0") == before
 
 
 @pytest.mark.parametrize("warmup", [True, False])
 def test_owner_start_failure_completes_handoff(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
     state = state_in_handoff(warmup=warmup)
-    assert applied(state, ack("e1", failed=[("0", epoch(state))])).count == 1
-    assert owners(state) == {"0": "e2"}
+    assert apply_ok(state, cmd.acknowledge("e1", failed=[("0", epoch_of(state, "0"))])).count == 1
+    assert owners_by_key(state) == {"0": "e2"}
 
 
 def test_target_failure_before_grant_is_ignored() -> None:
     state = state_in_handoff()
-    assert applied(state, ack("e2", failed=[("0", epoch(state))])).count == 0
-    assert shard(state).state is ShardState.RELEASING
+    assert apply_ok(state, cmd.acknowledge("e2", failed=[("0", epoch_of(state, "0"))])).count == 0
+    assert shard_record(state, "0").state is ShardState.RELEASING
 
 
 # Handoffs that end without an acknowledgement.
@@ -255,69 +257,69 @@ def test_target_failure_before_grant_is_ignored() -> None:
 
 def test_an_aborted_warm_up_keeps_the_epoch_and_an_aborted_stop_gets_a_new_one() -> None:
     state = state_in_handoff(warmup=True)
-    before = epoch(state)
-    assert abort(state) == 1
-    assert (held(state, "e1"), epoch(state)) == ({"0": "run"}, before)
+    before = epoch_of(state, "0")
+    assert abort_handoff(state, "0").count == 1
+    assert (duties_by_key(state, "e1"), epoch_of(state, "0")) == ({"0": "run"}, before)
     state = state_in_handoff()
-    before = epoch(state)
-    assert abort(state) == 1
-    assert held(state, "e1") == {"0": "run"}
-    assert epoch(state) > before
+    before = epoch_of(state, "0")
+    assert abort_handoff(state, "0").count == 1
+    assert duties_by_key(state, "e1") == {"0": "run"}
+    assert epoch_of(state, "0") > before
     # The shard did not move, so it keeps the cause of its first placement.
-    assert shard(state).cause is Cause.PLACED
+    assert shard_record(state, "0").cause is Cause.PLACED
 
 
 def test_abort_checks_epoch() -> None:
     state = state_in_handoff()
-    claims = (Claim("0", epoch(state) - 1), Claim("9", 1))
-    outcome = applied(state, c.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS))
+    claims = (Claim("0", epoch_of(state, "0") - 1), Claim("9", 1))
+    outcome = apply_ok(state, commands.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS))
     assert outcome.count == 0
     # A completed handoff cannot be aborted either.
-    release(state)
-    assert abort(state) == 0
+    acknowledge_release(state, "0")
+    assert abort_handoff(state, "0").count == 0
 
 
 def test_release_for_park_cannot_be_aborted() -> None:
-    state = fleet(executors=1, shards=1)
-    applied(state, park("0"))
-    assert abort(state) == 0
-    assert shard(state).state is ShardState.RELEASING
+    state = state_with(executors=1, shards=1)
+    apply_ok(state, cmd.park("0"))
+    assert abort_handoff(state, "0").count == 0
+    assert shard_record(state, "0").state is ShardState.RELEASING
 
 
 def test_a_hung_stop_ends_only_after_it_was_marked_overdue() -> None:
     state = state_in_handoff()
-    assert finish(state) == 0
-    assert overdue(state) == 1
+    assert finish_overdue_release(state, "0").count == 0
+    assert mark_release_overdue(state, "0").count == 1
     assert namespace_of(state).overdue_of("e1") == ["0"]
-    assert overdue(state) == 0
-    assert finish(state) == 1
-    assert owners(state) == {"0": "e2"}
-    assert not shard(state).overdue
+    assert mark_release_overdue(state, "0").count == 0
+    assert finish_overdue_release(state, "0").count == 1
+    assert owners_by_key(state) == {"0": "e2"}
+    assert not shard_record(state, "0").overdue
 
 
 def test_warmup_cannot_become_overdue() -> None:
     state = state_in_handoff(warmup=True)
-    assert overdue(state) == 0
+    assert mark_release_overdue(state, "0").count == 0
 
 
 def test_an_overdue_stop_can_still_be_acknowledged_or_aborted() -> None:
     state = state_in_handoff()
-    overdue(state)
-    assert release(state) == 1
-    assert owners(state) == {"0": "e2"}
+    mark_release_overdue(state, "0")
+    assert acknowledge_release(state, "0").count == 1
+    assert owners_by_key(state) == {"0": "e2"}
     state = state_in_handoff()
-    overdue(state)
-    assert abort(state) == 1
-    assert (owners(state), shard(state).overdue) == ({"0": "e1"}, False)
+    mark_release_overdue(state, "0")
+    assert abort_handoff(state, "0").count == 1
+    assert (owners_by_key(state), shard_record(state, "0").overdue) == ({"0": "e1"}, False)
 
 
 def test_a_hung_stop_that_is_parked_meanwhile_stays_overdue_and_ends_parked() -> None:
     state = state_in_handoff()
-    overdue(state)
-    applied(state, park("0"))
-    assert shard(state).overdue
-    assert finish(state) == 1
-    assert shard(state).state is ShardState.PARKED
+    mark_release_overdue(state, "0")
+    apply_ok(state, cmd.park("0"))
+    assert shard_record(state, "0").overdue
+    assert finish_overdue_release(state, "0").count == 1
+    assert shard_record(state, "0").state is ShardState.PARKED
 
 
 # Operator actions during a handoff.
@@ -326,27 +328,27 @@ def test_a_hung_stop_that_is_parked_meanwhile_stays_overdue_and_ends_parked() ->
 @pytest.mark.parametrize("warmup", [True, False])
 def test_park_cancels_handoff(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
     state = state_in_handoff(warmup=warmup)
-    applied(state, park("0"))
-    assert (held(state, "e1"), held(state, "e2")) == ({"0": "release"}, {})
-    release(state)
-    assert shard(state).state is ShardState.PARKED
-    assert shard(state).executor is None
+    apply_ok(state, cmd.park("0"))
+    assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == ({"0": "release"}, {})
+    acknowledge_release(state, "0")
+    assert shard_record(state, "0").state is ShardState.PARKED
+    assert shard_record(state, "0").executor is None
 
 
 def test_unpark_during_release_frees_shard() -> None:
     state = state_in_handoff()
-    applied(state, park("0"))
-    assert applied(state, unpark("0")).count == 1
-    assert held(state, "e1") == {"0": "release"}
-    release(state)
+    apply_ok(state, cmd.park("0"))
+    assert apply_ok(state, cmd.unpark("0")).count == 1
+    assert duties_by_key(state, "e1") == {"0": "release"}
+    acknowledge_release(state, "0")
     assert sorted(namespace_of(state).placeable) == ["0"]
 
 
 def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_ends_the_drain() -> None:
     state = state_in_handoff()
-    applied(state, drain("e2"))
+    apply_ok(state, cmd.drain("e2"))
     assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "draining"
-    release(state)
+    acknowledge_release(state, "0")
     assert sorted(namespace_of(state).placeable) == ["0"]
     assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "drained"
 
@@ -355,40 +357,45 @@ def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_ends_the_
 
 
 def test_an_operator_move_uses_a_handoff_only_for_an_owned_shard() -> None:
-    state = fleet(executors=2, shards=2, are_placed=False)
-    applied(state, move("0", "e1"))
-    assert (owners(state)["0"], shard(state).cause) == ("e1", Cause.OPERATOR)
-    applied(state, move("0", "e2"))
-    assert (shard(state).state, shard(state).target) == (ShardState.RELEASING, "e2")
+    state = state_with(executors=2, shards=2, are_placed=False)
+    apply_ok(state, cmd.move_shard("0", target="e1"))
+    assert (owners_by_key(state)["0"], shard_record(state, "0").cause) == ("e1", Cause.OPERATOR)
+    apply_ok(state, cmd.move_shard("0", target="e2"))
+    assert (shard_record(state, "0").state, shard_record(state, "0").target) == (
+        ShardState.RELEASING,
+        "e2",
+    )
 
 
 def test_move_to_owner_or_target_changes_nothing() -> None:
     state = state_in_handoff()
     image = namespace_of(state).image()
-    applied(state, move("0", "e2"))
+    apply_ok(state, cmd.move_shard("0", target="e2"))
     assert namespace_of(state).image() == image
-    release(state)
+    acknowledge_release(state, "0")
     image = namespace_of(state).image()
-    applied(state, move("0", "e2"))
+    apply_ok(state, cmd.move_shard("0", target="e2"))
     assert namespace_of(state).image() == image
 
 
 def test_invalid_moves_are_refused() -> None:
     state = state_in_handoff()
-    assert refused(state, move("9", "e1")).reason is Reason.SHARD_NOT_FOUND
-    assert refused(state, move("0", "e9")).reason is Reason.EXECUTOR_NOT_FOUND
-    assert "being moved" in refused(state, move("0", "e3")).detail
-    assert "being moved" in refused(state, move("0", "e1")).detail
-    release(state)
-    applied(state, pin("0", "e2"))
-    assert "pinned to 'e2'" in refused(state, move("0", "e1")).detail
-    applied(state, cordon("e3"))
-    assert "closed to new ones" in refused(state, move("0", "e3")).detail
-    applied(state, park("0"))
-    assert refused(state, move("0", "e1")).reason is Reason.SHARD_PARKED
+    assert expect_refusal(state, cmd.move_shard("9", target="e1")).reason is Reason.SHARD_NOT_FOUND
+    assert (
+        expect_refusal(state, cmd.move_shard("0", target="e9")).reason is Reason.EXECUTOR_NOT_FOUND
+    )
+    assert "being moved" in expect_refusal(state, cmd.move_shard("0", target="e3")).detail
+    assert "being moved" in expect_refusal(state, cmd.move_shard("0", target="e1")).detail
+    acknowledge_release(state, "0")
+    apply_ok(state, cmd.pin("0", "e2"))
+    assert "pinned to 'e2'" in expect_refusal(state, cmd.move_shard("0", target="e1")).detail
+    apply_ok(state, cmd.cordon("e3"))
+    assert "closed to new ones" in expect_refusal(state, cmd.move_shard("0", target="e3")).detail
+    apply_ok(state, cmd.park("0"))
+    assert expect_refusal(state, cmd.move_shard("0", target="e1")).reason is Reason.SHARD_PARKED
 
 
 def test_a_shard_being_retired_cannot_be_moved() -> None:
-    state = fleet(executors=2, shards=2, kind=NamespaceKind.OPEN)
-    applied(state, retire("0"))
-    assert refused(state, move("0", "e1")).reason is Reason.SHARD_PARKED
+    state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
+    apply_ok(state, cmd.retire("0"))
+    assert expect_refusal(state, cmd.move_shard("0", target="e1")).reason is Reason.SHARD_PARKED

@@ -1,8 +1,8 @@
 """Applying a command never breaks a pool or ceiling, whatever the leader planned.
 
-`b.fleet(executors, shards)` deals shards to e1, e2, ... in turn; none of them is in zone "eu".
-`b.assign` and `b.close` take (shard, new owner) pairs, and `b.start` returns the number of handoffs
-begun. `placeable` holds the unassigned shards.
+`state_with(executors, shards)` deals shards to e1, e2, ... in turn; none of them is in zone "eu".
+`assign_shards` and `b.close` take (shard, new owner) pairs, and `b.start` returns the number of
+handoffs begun. `placeable` holds the unassigned shards.
 
 `b.close` removes an executor, and `b.release` acknowledges the owner's stop in a handoff. An
 outcome's `count` is the number of shards affected.
@@ -12,14 +12,27 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.planner import run_to_completion
 from coordinator.core.rules.limits import pin_conflicts
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot, read_snapshot
-from tests.core import builders as b
-from tests.core.builders import applied, namespace_of, owners, refused
+from tests.core import command_builders as cmd
+from tests.core.builders import (
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    epoch_of,
+    expect_refusal,
+    leave_for_restart,
+    namespace_of,
+    owners_by_key,
+    start_handoff,
+    state_with,
+    state_without_executors,
+)
+from tests.core.command_builders import NS
 
 TWO_PER_EXECUTOR = Policy(max_shards_per_executor=2)
 SHARD_0_IN_EU = Policy(pools=(Pool(name="eu", keys=("0",), zones=("eu",)),))
@@ -29,35 +42,39 @@ MEMORY_CEILING = Policy(max_memory_per_executor=100, default_shard_memory=10)
 
 def record_memory(*pairs):
     """The command that stores the memory of shards, given as (key, memory) pairs."""
-    return c.RecordMemory(namespace=b.NS, sizes=pairs)
+    return commands.RecordMemory(namespace=NS, sizes=pairs)
 
 
 def test_one_command_cannot_overfill_an_executor():
-    state = b.fleet(executors=2, shards=4, policy=TWO_PER_EXECUTOR, are_placed=False)
+    state = state_with(executors=2, shards=4, policy=TWO_PER_EXECUTOR, are_placed=False)
     # The third placement on e1 is skipped.
-    assert b.assign(state, ("0", "e1"), ("1", "e1"), ("2", "e1"), ("3", "e2")).count == 3
+    assert assign_shards(state, ("0", "e1"), ("1", "e1"), ("2", "e1"), ("3", "e2")).count == 3
     # When e1 is lost, e2 has room for only one of its two shards.
-    applied(state, b.close("e1", ("0", "e2"), ("1", "e2")))
-    assert owners(state) == {"0": "e2", "1": None, "2": None, "3": "e2"}
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2"), ("1", "e2")]))
+    assert owners_by_key(state) == {"0": "e2", "1": None, "2": None, "3": "e2"}
 
 
 def test_a_shard_in_a_handoff_counts_at_both_ends():
-    state = b.fleet(executors=3, shards=4, policy=TWO_PER_EXECUTOR)
+    state = state_with(executors=3, shards=4, policy=TWO_PER_EXECUTOR)
     # e1 owns shards 0 and 3, and e2 owns 1. While shard 0 moves, both are full.
-    assert b.start(state, "0", "e2") == 1
-    assert b.start(state, "2", "e2") == b.start(state, "2", "e1") == 0
-    b.release(state, "0")
-    assert owners(state)["0"] == "e2"
-    assert b.start(state, "2", "e1") == 1
+    assert start_handoff(state, "0", target="e2").count == 1
+    assert (
+        start_handoff(state, "2", target="e2").count
+        == start_handoff(state, "2", target="e1").count
+        == 0
+    )
+    acknowledge_release(state, "0")
+    assert owners_by_key(state)["0"] == "e2"
+    assert start_handoff(state, "2", target="e1").count == 1
 
 
 def import_pin(key, executor):
     """An import that pins the shard to the executor."""
-    rows = (c.ImportedShard(key=key, pin=executor),)
-    return c.ImportShards(namespace=b.NS, shards=rows, wait_until_ms=0, by="", at_ms=0)
+    rows = (commands.ImportedShard(key=key, pin=executor),)
+    return commands.ImportShards(namespace=NS, shards=rows, wait_until_ms=0, by="", at_ms=0)
 
 
-@pytest.mark.parametrize("action", [b.move, b.pin, import_pin])
+@pytest.mark.parametrize("action", [cmd.move_shard, cmd.pin, import_pin])
 @pytest.mark.parametrize(
     ("policy", "error"),
     [
@@ -67,93 +84,96 @@ def import_pin(key, executor):
     ],
 )
 def test_moves_and_pins_are_refused_with_the_limit(action, policy, error):
-    state = b.fleet(executors=2, shards=4)
-    applied(state, b.set_policy(policy))
+    state = state_with(executors=2, shards=4)
+    apply_ok(state, cmd.set_policy(policy))
     # e2 owns two shards of the default memory 10, so one of 81 exceeds its ceiling of 100.
-    applied(state, record_memory(("0", 81)))
-    assert error in refused(state, action("0", "e2")).detail
+    apply_ok(state, record_memory(("0", 81)))
+    assert error in expect_refusal(state, action("0", "e2")).detail
 
 
 def test_a_policy_that_contradicts_a_pin_is_refused():
-    state = b.fleet(executors=2, shards=4)
-    for key, executor in owners(state).items():
-        applied(state, b.pin(key, executor))
+    state = state_with(executors=2, shards=4)
+    for key, executor in owners_by_key(state).items():
+        apply_ok(state, cmd.pin(key, executor))
     # Shards 0 and 2 are pinned to e1. Pins to the absent e2 are not checked.
-    applied(state, b.close("e2"))
+    apply_ok(state, cmd.close_incarnation("e2"))
     # A pool that excludes e1, or a ceiling below its two pins, is refused.
-    assert "shard '0' would be in pool 'eu'" in refused(state, b.set_policy(SHARD_0_IN_EU)).detail
+    assert (
+        "shard '0' would be in pool 'eu'"
+        in expect_refusal(state, cmd.set_policy(SHARD_0_IN_EU)).detail
+    )
     policy = Policy(max_shards_per_executor=1)
-    assert "pinned to 'e1'" in refused(state, b.set_policy(policy)).detail
+    assert "pinned to 'e1'" in expect_refusal(state, cmd.set_policy(policy)).detail
     # With both changes, shard 0 must be unpinned for its pool, and shard 2 then fits the ceiling.
     assert dict(
         pin_conflicts(namespace_of(state), replace(SHARD_0_IN_EU, max_shards_per_executor=1))
     ).keys() == {"0"}
     # A ceiling that fits the pins is accepted.
-    applied(state, b.set_policy(TWO_PER_EXECUTOR))
+    apply_ok(state, cmd.set_policy(TWO_PER_EXECUTOR))
 
 
 def test_an_import_may_pin_to_the_full_owner_or_an_absent_executor():
-    state = b.fleet(executors=2, shards=4, policy=TWO_PER_EXECUTOR)
+    state = state_with(executors=2, shards=4, policy=TWO_PER_EXECUTOR)
     # e1 is full but owns the shard already, the second pin is a repeat, and "late" has not joined.
     for executor in ("e1", "e1", "late"):
-        applied(state, import_pin("0", executor))
+        apply_ok(state, import_pin("0", executor))
         assert namespace_of(state).shards["0"].pin == executor
 
 
 def test_a_pin_that_is_outside_its_pool_already_does_not_block_adding_another_pool():
-    state = b.fleet(executors=1, shards=2)
-    applied(state, b.set_policy(SHARD_0_IN_EU))
+    state = state_with(executors=1, shards=2)
+    apply_ok(state, cmd.set_policy(SHARD_0_IN_EU))
     # The pin is accepted because "late" is unknown. It then joins outside the pool of shard 0.
-    applied(state, import_pin("0", "late"))
-    applied(state, b.join("late"))
+    apply_ok(state, import_pin("0", "late"))
+    apply_ok(state, cmd.join("late"))
     # The new policy must be applied, not refused.
     other = Pool(name="other", keys=("x",), zones=("x",))
-    applied(state, b.set_policy(Policy(pools=(*SHARD_0_IN_EU.pools, other))))
+    apply_ok(state, cmd.set_policy(Policy(pools=(*SHARD_0_IN_EU.pools, other))))
 
 
 @pytest.mark.parametrize("warmup", [False, True])
 def test_a_handoff_does_not_complete_against_a_newer_rule(warmup):
-    state = b.fleet(executors=2, shards=2, policy=Policy(handoff=HandoffPolicy(warmup=warmup)))
-    b.start(state, "0", "e2")
-    applied(state, b.set_policy(SHARD_0_IN_EU))
-    applied(state, b.ack("e2", prepared=[("0", b.epoch(state))]))
-    b.release(state, "0")
+    state = state_with(executors=2, shards=2, policy=Policy(handoff=HandoffPolicy(warmup=warmup)))
+    start_handoff(state, "0", target="e2")
+    apply_ok(state, cmd.set_policy(SHARD_0_IN_EU))
+    apply_ok(state, cmd.acknowledge("e2", prepared=[("0", epoch_of(state, "0"))]))
+    acknowledge_release(state, "0")
     # After a warm-up the owner keeps the shard. Otherwise it has stopped it, and nobody gets it.
-    assert owners(state)["0"] == ("e1" if warmup else None)
+    assert owners_by_key(state)["0"] == ("e1" if warmup else None)
 
 
 @pytest.mark.parametrize("is_announced", [False, True])
 def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
-    state = b.fleet(executors=1, shards=5)
+    state = state_with(executors=1, shards=5)
     if is_announced:
-        b.leave_for_restart(state, "e1")
-    applied(state, b.join("e1", "e1-2", dead="e1-1", max_shards=2))
+        leave_for_restart(state, "e1")
+    apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1", max_shards=2))
     assert (len(namespace_of(state).owned("e1")), len(namespace_of(state).placeable)) == (2, 3)
 
 
 @pytest.mark.parametrize("is_held", [False, True])
 def test_only_a_running_shard_is_adopted_outside_its_pool(is_held):
     # After a loss of state, e1 claims shard 0. `is_held` says that it still runs the shard.
-    state = b.empty(policy=SHARD_0_IN_EU, is_recovering=True)
-    applied(state, b.join("e1"))
+    state = state_without_executors(policy=SHARD_0_IN_EU, is_recovering=True)
+    apply_ok(state, cmd.join("e1"))
     claimed = state.next_epoch + 50
-    applied(state, b.claim("e1", ("0", claimed), is_held=is_held))
-    assert owners(state) == {"0": "e1" if is_held else None}
+    apply_ok(state, cmd.adopt_claims("e1", ("0", claimed), is_held=is_held))
+    assert owners_by_key(state) == {"0": "e1" if is_held else None}
     # Either way, later epochs are above the claimed one.
     assert state.next_epoch > claimed
 
 
 def test_memory_follows_a_shard_and_survives_a_snapshot():
-    state = b.fleet(executors=2, shards=4, policy=MEMORY_CEILING)
-    assert applied(state, record_memory(("0", 5), ("1", 7), ("missing", 1))).count == 2
-    applied(state, record_memory(("0", 30)))
-    b.start(state, "0", "e2")
+    state = state_with(executors=2, shards=4, policy=MEMORY_CEILING)
+    assert apply_ok(state, record_memory(("0", 5), ("1", 7), ("missing", 1))).count == 2
+    apply_ok(state, record_memory(("0", 30)))
+    start_handoff(state, "0", target="e2")
     restored = run_to_completion(read_snapshot(encode_snapshot(state.view())))
     # Each total is (shards with a reported size, their memory). Shard 0 counts at both ends.
     assert namespace_of(restored).memory.totals == {"e1": (1, 30), "e2": (2, 37)}
     # Parking forgets a shard's size.
-    applied(state, b.park("0"))
-    b.release(state, "0")
+    apply_ok(state, cmd.park("0"))
+    acknowledge_release(state, "0")
     assert namespace_of(state).memory.by_key == {"1": 7}
     # Loading a snapshot drops the sizes of unknown shards.
     image = replace(namespace_of(state).image(), memory={"missing": 1})
@@ -163,8 +183,8 @@ def test_memory_follows_a_shard_and_survives_a_snapshot():
 @pytest.mark.parametrize(
     "command",
     [
-        *map(b.set_policy, (TWO_PER_EXECUTOR, SHARD_0_IN_EU, MEMORY_CEILING)),
-        b.join("e1", max_memory=1),
+        *map(cmd.set_policy, (TWO_PER_EXECUTOR, SHARD_0_IN_EU, MEMORY_CEILING)),
+        cmd.join("e1", max_memory=1),
         record_memory(("0", 1)),
     ],
 )

@@ -2,50 +2,38 @@
 
 An executor that leaves with `back_within_s` has its shards kept, without an owner, for its next
 incarnation. The return window is that time, capped by the policy. `placeable` holds the shards that
-are free to be assigned, and `held` gives an incarnation's assignments. `fleet(executors, shards)`
-deals shards to e1, e2, ... in turn, on hosts h1, h2, ...
+are free to be assigned, and `held` gives an incarnation's assignments. `state_with(executors,
+shards)` deals shards to e1, e2, ... in turn, on hosts h1, h2, ...
 
-`applied` and `refused` apply a command and assert that outcome. `shard(state)` and `epoch(state)`
-read shard 0 unless given a key. `leaving(executor, back_within_s)` announces a shutdown, `close`
-removes the incarnation, and `leave_for_restart` does both, announcing 30 s. Incarnations of e1 are
-named e1-1, e1-2 and so on. `accepts(record)` says whether an executor can receive shards.
+`apply_ok` and `expect_refusal` apply a command and assert that outcome. `shard(state)` and
+`epoch(state)` read shard 0 unless given a key. `leaving(executor, back_within_s)` announces a
+shutdown, `close` removes the incarnation, and `leave_for_restart` does both, announcing 30 s.
+Incarnations of e1 are named e1-1, e1-2 and so on. `accepts(record)` says whether an executor can
+receive shards.
 """
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, TargetKind
 from coordinator.core.rules import reservations
 from coordinator.core.state_machine import ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    applied,
-    assign,
-    close,
-    cordon,
-    drain,
-    end_reservation,
-    epoch,
-    evict,
-    fleet,
-    held,
-    join,
+    apply_ok,
+    assign_shards,
+    duties_by_key,
+    epoch_of,
+    expect_refusal,
     leave_for_restart,
-    leaving,
-    move,
     namespace_of,
-    owners,
-    park,
-    pin,
-    refused,
-    retire,
-    shard,
-    start,
-    undrain,
-    unpark,
-    update,
+    owners_by_key,
+    shard_record,
+    start_handoff,
+    state_with,
 )
 
 E1_KEYS = ("0", "2")
@@ -54,7 +42,7 @@ E1_KEYS = ("0", "2")
 
 def reserved_state(policy: Policy | None = None) -> ClusterState:
     """A fleet in which e1 has left for an announced restart."""
-    state = fleet(executors=2, shards=4, policy=policy or Policy(), kind=NamespaceKind.OPEN)
+    state = state_with(executors=2, shards=4, policy=policy or Policy(), kind=NamespaceKind.OPEN)
     assert leave_for_restart(state, "e1").count == 2
     return state
 
@@ -69,16 +57,16 @@ def reserved_keys(state: ClusterState) -> list[str]:
 def test_announced_restart_reserves_shards() -> None:
     state = reserved_state()
     assert reserved_keys(state) == list(E1_KEYS)
-    assert owners(state) == {"0": None, "1": "e2", "2": None, "3": "e2"}
+    assert owners_by_key(state) == {"0": None, "1": "e2", "2": None, "3": "e2"}
     assert not namespace_of(state).placeable
-    assert {shard(state, key).state for key in E1_KEYS} == {ShardState.VACANT}
+    assert {shard_record(state, key).state for key in E1_KEYS} == {ShardState.VACANT}
     reservation = namespace_of(state).reservations["e1"]
     assert (reservation.incarnation, reservation.window_s) == ("e1-1", 30.0)
 
 
 def test_announced_restart_does_not_drain() -> None:
-    state = fleet(executors=2, shards=4)
-    applied(state, leaving("e1", 10))
+    state = state_with(executors=2, shards=4)
+    apply_ok(state, cmd.announce_leaving("e1", back_within_s=10))
     record = namespace_of(state).executors["e1"]
     assert not namespace_of(state).is_draining(record)
     assert not namespace_of(state).accepts(record)
@@ -99,8 +87,8 @@ def test_announced_restart_does_not_drain() -> None:
 def test_policy_caps_return_window(
     status: ExecutorStatus, back_within_s: float, window_s: float, expected: float
 ) -> None:
-    state = fleet(executors=1, shards=1, policy=Policy(return_window_s=window_s))
-    applied(state, update("e1", status=status, back_within_s=back_within_s))
+    state = state_with(executors=1, shards=1, policy=Policy(return_window_s=window_s))
+    apply_ok(state, cmd.update_profile("e1", status=status, back_within_s=back_within_s))
     record = namespace_of(state).executors["e1"]
     assert namespace_of(state).return_window_s(record) == expected
     # A leaving executor without a return window is drained instead.
@@ -109,50 +97,55 @@ def test_policy_caps_return_window(
 
 
 def test_unannounced_leave_reserves_nothing() -> None:
-    state = fleet(executors=2, shards=4)
-    applied(state, leaving("e1"))
-    applied(state, close("e1", cause=CloseCause.LEFT, reserve_s=30.0))
+    state = state_with(executors=2, shards=4)
+    apply_ok(state, cmd.announce_leaving("e1"))
+    apply_ok(state, cmd.close_incarnation("e1", cause=CloseCause.LEFT, reserve_s=30.0))
     assert not namespace_of(state).reservations
     assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
 def test_drained_or_evicted_executor_reserves_nothing() -> None:
-    for action in (drain("e1"), drain("h1", TargetKind.HOST), evict("e1")):
-        state = fleet(executors=2, shards=4)
-        applied(state, leaving("e1", 30))
-        applied(state, action)
-        cause = CloseCause.EVICTED if action == evict("e1") else CloseCause.LEFT
-        applied(state, close("e1", cause=cause, reserve_s=30.0))
+    for action in (cmd.drain("e1"), cmd.drain("h1", TargetKind.HOST), cmd.evict("e1")):
+        state = state_with(executors=2, shards=4)
+        apply_ok(state, cmd.announce_leaving("e1", back_within_s=30))
+        apply_ok(state, action)
+        cause = CloseCause.EVICTED if action == cmd.evict("e1") else CloseCause.LEFT
+        apply_ok(state, cmd.close_incarnation("e1", cause=cause, reserve_s=30.0))
         assert not namespace_of(state).reservations
         assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
 def test_an_executor_without_shards_reserves_nothing() -> None:
-    state = fleet(executors=2, shards=1)
-    applied(state, join("e3"))
+    state = state_with(executors=2, shards=1)
+    apply_ok(state, cmd.join("e3"))
     assert leave_for_restart(state, "e3").count == 0
     assert not namespace_of(state).reservations
 
 
 def test_handoffs_and_placements_override_reservation() -> None:
-    state = fleet(executors=2, shards=6)
-    start(state, "0", "e2")
-    applied(state, leaving("e1", 30))
+    state = state_with(executors=2, shards=6)
+    start_handoff(state, "0", target="e2")
+    apply_ok(state, cmd.announce_leaving("e1", back_within_s=30))
     # Of e1's shards, 0 is already moving to e2 and 2 is placed there by this command.
-    applied(state, close("e1", ("2", "e2"), cause=CloseCause.LEFT, reserve_s=30.0))
+    apply_ok(
+        state,
+        cmd.close_incarnation(
+            "e1", new_owners=[("2", "e2")], cause=CloseCause.LEFT, reserve_s=30.0
+        ),
+    )
     assert reserved_keys(state) == ["4"]
-    assert {shard(state, key).executor for key in E1_KEYS} == {"e2"}
+    assert {shard_record(state, key).executor for key in E1_KEYS} == {"e2"}
 
 
 def test_parked_or_pinned_elsewhere_shard_is_not_reserved() -> None:
-    state = fleet(executors=2, shards=6)
-    applied(state, park("0"))
-    applied(state, pin("2", "e2"))
-    applied(state, pin("4", "e1"))
+    state = state_with(executors=2, shards=6)
+    apply_ok(state, cmd.park("0"))
+    apply_ok(state, cmd.pin("2", "e2"))
+    apply_ok(state, cmd.pin("4", "e1"))
     leave_for_restart(state, "e1")
     assert reserved_keys(state) == ["4"]
     assert sorted(namespace_of(state).placeable) == ["2"]
-    assert shard(state, "0").state is ShardState.PARKED
+    assert shard_record(state, "0").state is ShardState.PARKED
 
 
 def test_reservations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,33 +161,33 @@ def test_reservations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_return_grants_shards_under_new_epochs() -> None:
     state = reserved_state()
-    before = epoch(state)
-    applied(state, join("e1", "e1-2"))
-    assert held(state, "e1", "e1-2") == dict.fromkeys(E1_KEYS, "run")
-    assert epoch(state) > before
-    assert shard(state).cause is Cause.RESTART
-    assert shard(state).previous is None
+    before = epoch_of(state, "0")
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert duties_by_key(state, "e1", incarnation="e1-2") == dict.fromkeys(E1_KEYS, "run")
+    assert epoch_of(state, "0") > before
+    assert shard_record(state, "0").cause is Cause.RESTART
+    assert shard_record(state, "0").previous is None
     assert not namespace_of(state).reservations
 
 
 def test_old_incarnation_cannot_return() -> None:
     state = reserved_state()
-    assert refused(state, join("e1", "e1-1")).cause == CloseCause.LEFT
+    assert expect_refusal(state, cmd.join("e1", incarnation="e1-1")).cause == CloseCause.LEFT
     assert reserved_keys(state) == list(E1_KEYS)
 
 
 def test_cordon_does_not_block_return() -> None:
     state = reserved_state()
-    applied(state, cordon("h1", TargetKind.HOST))
-    applied(state, join("e1", "e1-2"))
-    assert held(state, "e1", "e1-2") == dict.fromkeys(E1_KEYS, "run")
+    apply_ok(state, cmd.cordon("h1", TargetKind.HOST))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert duties_by_key(state, "e1", incarnation="e1-2") == dict.fromkeys(E1_KEYS, "run")
 
 
 def test_return_on_drained_host_gets_nothing() -> None:
     state = reserved_state()
-    applied(state, drain("h9", TargetKind.HOST))
-    applied(state, join("e1", "e1-2", host="h9"))
-    assert held(state, "e1", "e1-2") == {}
+    apply_ok(state, cmd.drain("h9", TargetKind.HOST))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2", host="h9"))
+    assert duties_by_key(state, "e1", incarnation="e1-2") == {}
     assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
     assert not namespace_of(state).reservations
 
@@ -204,75 +197,75 @@ def test_return_on_drained_host_gets_nothing() -> None:
 
 def test_expiry_frees_shards() -> None:
     state = reserved_state()
-    assert applied(state, end_reservation("e1")).count == 2
+    assert apply_ok(state, cmd.end_reservation("e1")).count == 2
     assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
-    assert shard(state).previous == "e1"
-    assign(state, ("0", "e2"))
-    assert shard(state).executor == "e2"
+    assert shard_record(state, "0").previous == "e1"
+    assign_shards(state, ("0", "e2"))
+    assert shard_record(state, "0").executor == "e2"
 
 
 def test_expiry_checks_incarnation() -> None:
     state = reserved_state()
-    for command in (end_reservation("e1", "e1-0"), end_reservation("e2")):
-        assert refused(state, command).reason is c.Reason.CONFLICT
-    applied(state, join("e1", "e1-2"))
-    assert refused(state, end_reservation("e1")).reason is c.Reason.CONFLICT
+    for command in (cmd.end_reservation("e1", incarnation="e1-0"), cmd.end_reservation("e2")):
+        assert expect_refusal(state, command).reason is commands.Reason.CONFLICT
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert expect_refusal(state, cmd.end_reservation("e1")).reason is commands.Reason.CONFLICT
 
 
 def test_placement_skips_reserved_shard() -> None:
     state = reserved_state()
-    assert assign(state, ("0", "e2")).count == 0
+    assert assign_shards(state, ("0", "e2")).count == 0
     assert reserved_keys(state) == list(E1_KEYS)
 
 
 @pytest.mark.parametrize(
     "action",
-    [drain("e1"), drain("h1", TargetKind.HOST), evict("e1")],
+    [cmd.drain("e1"), cmd.drain("h1", TargetKind.HOST), cmd.evict("e1")],
     ids=["drain", "host drain", "evict"],
 )
-def test_executor_action_cancels_reservation(action: c.Command) -> None:
+def test_executor_action_cancels_reservation(action: commands.Command) -> None:
     state = reserved_state()
     leave_for_restart(state, "e2")
-    applied(state, action)
+    apply_ok(state, action)
     assert list(namespace_of(state).reservations) == ["e2"]
     assert sorted(namespace_of(state).placeable) == list(E1_KEYS)
 
 
 def test_drain_during_restart_applies_after_return() -> None:
     state = reserved_state()
-    applied(state, drain("e1"))
-    applied(state, join("e1", "e1-2"))
+    apply_ok(state, cmd.drain("e1"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert not namespace_of(state).accepts(namespace_of(state).executors["e1"])
-    applied(state, undrain("e1"))
+    apply_ok(state, cmd.undrain("e1"))
     # A name with neither an executor nor a reservation cannot be drained.
-    assert refused(state, drain("e7")).reason is c.Reason.EXECUTOR_NOT_FOUND
+    assert expect_refusal(state, cmd.drain("e7")).reason is commands.Reason.EXECUTOR_NOT_FOUND
 
 
 def test_shard_action_unreserves_only_that_shard() -> None:
     state = reserved_state()
-    applied(state, move("0", "e2"))
-    assert (shard(state).executor, shard(state).previous) == ("e2", "e1")
+    apply_ok(state, cmd.move_shard("0", target="e2"))
+    assert (shard_record(state, "0").executor, shard_record(state, "0").previous) == ("e2", "e1")
     assert reserved_keys(state) == ["2"]
-    applied(state, pin("2", "e2"))
+    apply_ok(state, cmd.pin("2", "e2"))
     assert reserved_keys(state) == []
     assert sorted(namespace_of(state).placeable) == ["2"]
 
 
 def test_park_and_retire_unreserve_shard() -> None:
     state = reserved_state()
-    applied(state, park("0"))
-    applied(state, unpark("0"))
-    applied(state, retire("2"))
+    apply_ok(state, cmd.park("0"))
+    apply_ok(state, cmd.unpark("0"))
+    apply_ok(state, cmd.retire("2"))
     assert reserved_keys(state) == []
     assert sorted(namespace_of(state).placeable) == ["0"]
 
 
 def test_pin_to_restarting_executor_keeps_reservation() -> None:
     state = reserved_state()
-    applied(state, pin("0", "e1"))
+    apply_ok(state, cmd.pin("0", "e1"))
     assert reserved_keys(state) == list(E1_KEYS)
-    applied(state, join("e1", "e1-2"))
-    assert shard(state).executor == "e1"
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
+    assert shard_record(state, "0").executor == "e1"
 
 
 # The newest version, which shards prefer during a deploy.
@@ -283,44 +276,50 @@ def newest_version(state: ClusterState) -> str:
 
 
 def test_last_joined_version_is_newest_even_in_rollback() -> None:
-    state = fleet(executors=0, shards=2)
-    applied(state, join("e1", version="v1"))
-    applied(state, join("e2", version="v1"))
+    state = state_with(executors=0, shards=2)
+    apply_ok(state, cmd.join("e1", version="v1"))
+    apply_ok(state, cmd.join("e2", version="v1"))
     assert newest_version(state) == "v1"
-    applied(state, join("e1", "e1-2", version="v2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2", version="v2"))
     assert newest_version(state) == "v2"
-    applied(state, join("e1", "e1-3", version="v1"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-3", version="v1"))
     assert newest_version(state) == "v1"
 
 
 def test_an_executor_restarting_with_its_old_version_does_not_change_the_newest_version() -> None:
-    state = fleet(executors=0, shards=4)
-    applied(state, join("e1", version="v1"))
-    assign(state, ("0", "e1"))
-    applied(state, join("e2", version="v2"))
-    applied(state, join("e1", "e1-2", version="v1"))
+    state = state_with(executors=0, shards=4)
+    apply_ok(state, cmd.join("e1", version="v1"))
+    assign_shards(state, ("0", "e1"))
+    apply_ok(state, cmd.join("e2", version="v2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2", version="v1"))
     assert newest_version(state) == "v2"
     # The same holds for an announced restart, once e1-2 has inherited the shard.
-    applied(state, c.InheritShards(namespace="ns", executor="e1", predecessor="e1-1", at_ms=0))
-    applied(
-        state,
-        update("e1", "e1-2", status=ExecutorStatus.LEAVING, back_within_s=9.0, version="v1"),
+    apply_ok(
+        state, commands.InheritShards(namespace="ns", executor="e1", predecessor="e1-1", at_ms=0)
     )
-    applied(state, close("e1", incarnation="e1-2", cause=CloseCause.LEFT, reserve_s=9.0))
-    applied(state, join("e1", "e1-3", version="v1"))
+    apply_ok(
+        state,
+        cmd.update_profile(
+            "e1", incarnation="e1-2", status=ExecutorStatus.LEAVING, back_within_s=9.0, version="v1"
+        ),
+    )
+    apply_ok(
+        state, cmd.close_incarnation("e1", incarnation="e1-2", cause=CloseCause.LEFT, reserve_s=9.0)
+    )
+    apply_ok(state, cmd.join("e1", incarnation="e1-3", version="v1"))
     assert newest_version(state) == "v2"
 
 
 def test_empty_version_is_ignored() -> None:
-    state = fleet(executors=0, shards=1)
-    applied(state, join("e1", version="v1"))
-    applied(state, join("e1", "e1-2"))
+    state = state_with(executors=0, shards=1)
+    apply_ok(state, cmd.join("e1", version="v1"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert newest_version(state) == "v1"
 
 
 def test_stale_eviction_keeps_reservation() -> None:
     state = reserved_state()
-    assert refused(state, evict("e1", "of-before")).reason is Reason.CONFLICT
+    assert expect_refusal(state, cmd.evict("e1", incarnation="of-before")).reason is Reason.CONFLICT
     assert "e1" in namespace_of(state).reservations
-    applied(state, evict("e1", namespace_of(state).reservations["e1"].incarnation))
+    apply_ok(state, cmd.evict("e1", incarnation=namespace_of(state).reservations["e1"].incarnation))
     assert not namespace_of(state).reservations

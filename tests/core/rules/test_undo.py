@@ -2,68 +2,55 @@
 
 An undo names the action's event, whose `former` field holds what the action replaced. The undo
 emits an event of its own, so undoing that redoes the action. Every undo happens at `UNDO_MS`, so an
-action with `until_ms=UNDO_MS` has expired by then. `fleet(executors, shards)` deals shards to e1,
-e2, ... in turn.
+action with `until_ms=UNDO_MS` has expired by then. `state_with(executors, shards)` deals shards to
+e1, e2, ... in turn.
 
 `start` begins a handoff, `release` acknowledges the owner's stop, and `close` removes an executor.
-With the `WARM` policy, a handoff's target warms the shard up before the owner is asked to stop.
+With the `WARMUP_POLICY` policy, a handoff's target warms the shard up before the owner is asked to
+stop.
 """
 
 from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import Pause, TargetKind
 from coordinator.core.state_machine import ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    AT_MS,
-    NS,
-    WARM,
-    applied,
-    assign,
-    close,
-    cordon,
-    drain,
-    empty,
-    epoch,
-    evict,
-    fleet,
-    join,
-    move,
+    WARMUP_POLICY,
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    epoch_of,
+    expect_refusal,
     namespace_of,
-    park,
-    pin,
-    refused,
-    release,
-    retire,
-    set_policy,
-    shard,
-    start,
-    uncordon,
-    undrain,
-    unpark,
-    unpin,
+    shard_record,
+    start_handoff,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import AT_MS, NS
 
 UNDO_MS = AT_MS + 60_000
 
 
-def apply_action(state: ClusterState, entry: c.Entry) -> Event:
+def apply_action(state: ClusterState, entry: commands.Entry) -> Event:
     """Apply an action and return its event."""
-    applied(state, entry)
+    apply_ok(state, entry)
     return next(
         event for event in reversed(list(namespace_of(state).events)) if event.former is not None
     )
 
 
-def undo(event: Event | int, reason: str = "") -> c.UndoAction:
+def undo(event: Event | int, reason: str = "") -> commands.UndoAction:
     number = event if isinstance(event, int) else event.id
-    return c.UndoAction(namespace=NS, event=number, reason=reason, by="ops", at_ms=UNDO_MS)
+    return commands.UndoAction(namespace=NS, event=number, reason=reason, by="ops", at_ms=UNDO_MS)
 
 
 def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
@@ -76,14 +63,14 @@ def apply_undo(state: ClusterState, event: Event, reason: str = "") -> Event:
 @pytest.mark.parametrize(
     ("action", "kind"),
     [
-        (drain("e1"), EventKind.DRAIN_ENDED),
-        (drain("h1", TargetKind.HOST), EventKind.DRAIN_ENDED),
-        (cordon("e1"), EventKind.CORDON_ENDED),
-        (cordon("h1", TargetKind.HOST), EventKind.CORDON_ENDED),
+        (cmd.drain("e1"), EventKind.DRAIN_ENDED),
+        (cmd.drain("h1", TargetKind.HOST), EventKind.DRAIN_ENDED),
+        (cmd.cordon("e1"), EventKind.CORDON_ENDED),
+        (cmd.cordon("h1", TargetKind.HOST), EventKind.CORDON_ENDED),
     ],
 )
-def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> None:
-    state = fleet(executors=2, shards=2)
+def test_undo_and_redo_drain_and_cordon(action: commands.Command, kind: EventKind) -> None:
+    state = state_with(executors=2, shards=2)
     event = apply_action(state, action)
     in_effect = (dict(namespace_of(state).drains), dict(namespace_of(state).cordons))
     undo_event = apply_undo(state, event, "wrong host")
@@ -107,94 +94,97 @@ def test_undo_and_redo_drain_and_cordon(action: c.Command, kind: EventKind) -> N
 
 
 def test_undo_undrain_restores_id() -> None:
-    state = fleet(executors=2, shards=2)
-    first = apply_action(state, drain("e1"))
-    event = apply_action(state, undrain("e1"))
+    state = state_with(executors=2, shards=2)
+    first = apply_action(state, cmd.drain("e1"))
+    event = apply_action(state, cmd.undrain("e1"))
     # The detail of both events is the drain's id.
     assert first.detail == event.detail
     apply_undo(state, event)
     assert namespace_of(state).drains[TargetKind.EXECUTOR, "e1"].id == first.detail
 
 
-@pytest.mark.parametrize(("begin", "end"), [(drain, undrain), (cordon, uncordon)])
+@pytest.mark.parametrize(("begin", "end"), [(cmd.drain, cmd.undrain), (cmd.cordon, cmd.uncordon)])
 def test_expired_action_is_not_restored(begin, end) -> None:
-    state = fleet(executors=2, shards=2)
-    applied(state, replace(begin("e1"), until_ms=UNDO_MS))
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, replace(begin("e1"), until_ms=UNDO_MS))
     event = apply_action(state, end("e1"))
-    outcome = refused(state, undo(event))
+    outcome = expect_refusal(state, undo(event))
     assert outcome.reason is Reason.CONFLICT
     assert "over by now" in outcome.detail
 
 
 def test_undo_and_redo_park() -> None:
-    state = fleet(executors=2, shards=2)
-    event = apply_action(state, park("0", "poison"))
-    release(state)
+    state = state_with(executors=2, shards=2)
+    event = apply_action(state, cmd.park("0", note="poison"))
+    acknowledge_release(state, "0")
     undo_event = apply_undo(state, event)
     assert undo_event.kind is EventKind.SHARD_UNPARKED
-    assert shard(state).state is ShardState.VACANT
+    assert shard_record(state, "0").state is ShardState.VACANT
     redone = apply_undo(state, undo_event)
-    assert (redone.kind, shard(state).note) == (EventKind.SHARD_PARKED, "poison")
+    assert (redone.kind, shard_record(state, "0").note) == (EventKind.SHARD_PARKED, "poison")
 
 
 def test_undo_pin_restores_previous_pin() -> None:
-    state = fleet(executors=3, shards=3)
-    first = apply_action(state, replace(pin("0", "e2", "cache"), until_ms=UNDO_MS + 1))
-    second = apply_action(state, pin("0", "e3", "wrong"))
+    state = state_with(executors=3, shards=3)
+    first = apply_action(state, replace(cmd.pin("0", "e2", note="cache"), until_ms=UNDO_MS + 1))
+    second = apply_action(state, cmd.pin("0", "e3", note="wrong"))
     event = apply_undo(state, second)
-    restored = shard(state)
+    restored = shard_record(state, "0")
     assert (event.kind, event.target) == (EventKind.SHARD_PINNED, "e2")
     assert (restored.pin, restored.pin_note, restored.pin_until_ms) == ("e2", "cache", UNDO_MS + 1)
     # The first pin can no longer be undone, because later actions changed the same pin.
-    assert "came after it" in refused(state, undo(first)).detail
+    assert "came after it" in expect_refusal(state, undo(first)).detail
     # Undoing an unpin restores the pin.
-    unpinned = apply_action(state, unpin("0"))
+    unpinned = apply_action(state, cmd.unpin("0"))
     assert apply_undo(state, unpinned).kind is EventKind.SHARD_PINNED
-    assert shard(state).pin == "e2"
+    assert shard_record(state, "0").pin == "e2"
     # Undoing a shard's first pin leaves it unpinned.
-    first_pin_of_shard_1 = apply_action(state, pin("1", "e1"))
+    first_pin_of_shard_1 = apply_action(state, cmd.pin("1", "e1"))
     assert apply_undo(state, first_pin_of_shard_1).kind is EventKind.SHARD_UNPINNED
-    assert shard(state, "1").pin is None
+    assert shard_record(state, "1").pin is None
 
 
 def test_a_pin_that_has_expired_or_whose_executor_is_gone_is_not_restored() -> None:
-    state = fleet(executors=3, shards=3)
-    applied(state, replace(pin("0", "e2"), until_ms=UNDO_MS))
-    assert "over by now" in refused(state, undo(apply_action(state, unpin("0")))).detail
-    applied(state, pin("0", "e3"))
-    unpinned = apply_action(state, unpin("0"))
-    applied(state, close("e3"))
-    assert refused(state, undo(unpinned)).reason is Reason.EXECUTOR_NOT_FOUND
+    state = state_with(executors=3, shards=3)
+    apply_ok(state, replace(cmd.pin("0", "e2"), until_ms=UNDO_MS))
+    assert "over by now" in expect_refusal(state, undo(apply_action(state, cmd.unpin("0")))).detail
+    apply_ok(state, cmd.pin("0", "e3"))
+    unpinned = apply_action(state, cmd.unpin("0"))
+    apply_ok(state, cmd.close_incarnation("e3"))
+    assert expect_refusal(state, undo(unpinned)).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_undo_finished_move_starts_handoff() -> None:
-    state = fleet(executors=2, shards=2)
-    owner = shard(state).executor
+    state = state_with(executors=2, shards=2)
+    owner = shard_record(state, "0").executor
     assert owner == "e1"
-    event = apply_action(state, move("0", "e2"))
-    release(state)
-    assert shard(state).executor == "e2"
+    event = apply_action(state, cmd.move_shard("0", target="e2"))
+    acknowledge_release(state, "0")
+    assert shard_record(state, "0").executor == "e2"
     undo_event = apply_undo(state, event, "it was fine there")
     assert (undo_event.kind, undo_event.executor, undo_event.target) == (
         EventKind.MOVE_ORDERED,
         "e2",
         "e1",
     )
-    release(state)
-    assert shard(state).executor == "e1"
+    acknowledge_release(state, "0")
+    assert shard_record(state, "0").executor == "e1"
 
 
-@pytest.mark.parametrize("policy", [Policy(), WARM])
+@pytest.mark.parametrize("policy", [Policy(), WARMUP_POLICY])
 def test_undo_open_move_aborts_handoff(policy: Policy) -> None:
-    state = fleet(executors=2, shards=2, policy=policy)
-    before = epoch(state)
-    event = apply_action(state, move("0", "e2"))
+    state = state_with(executors=2, shards=2, policy=policy)
+    before = epoch_of(state, "0")
+    event = apply_action(state, cmd.move_shard("0", target="e2"))
     undo_event = apply_undo(state, event)
     # The undo's event describes a move back, from e2 to e1.
     assert (undo_event.executor, undo_event.target) == ("e2", "e1")
-    assert (shard(state).state, shard(state).executor) == (ShardState.OWNED, "e1")
+    assert (shard_record(state, "0").state, shard_record(state, "0").executor) == (
+        ShardState.OWNED,
+        "e1",
+    )
     # Without a warm-up, the owner may already have stopped the shard, so it needs a new epoch.
-    assert (epoch(state) > before) == (policy is not WARM)
+    assert (epoch_of(state, "0") > before) == (policy is not WARMUP_POLICY)
     assert [event.kind for event in list(namespace_of(state).events)[-2:]] == [
         EventKind.MOVE_ORDERED,
         EventKind.HANDOFF_ABORTED,
@@ -202,62 +192,66 @@ def test_undo_open_move_aborts_handoff(policy: Policy) -> None:
 
 
 def test_undo_move_is_refused_after_another_move() -> None:
-    state = fleet(executors=3, shards=3)
-    event = apply_action(state, move("0", "e2"))
-    release(state)
-    start(state, "0", "e3", Cause.BALANCE)
-    release(state)
-    outcome = refused(state, undo(event))
+    state = state_with(executors=3, shards=3)
+    event = apply_action(state, cmd.move_shard("0", target="e2"))
+    acknowledge_release(state, "0")
+    start_handoff(state, "0", target="e3", cause=Cause.BALANCE)
+    acknowledge_release(state, "0")
+    outcome = expect_refusal(state, undo(event))
     assert (outcome.reason, outcome.detail) == (
         Reason.CONFLICT,
         "'0' is on 'e3' by now, not on 'e2'",
     )
-    applied(state, close("e3"))
-    assert "'0' is vacant by now" in refused(state, undo(event)).detail
+    apply_ok(state, cmd.close_incarnation("e3"))
+    assert "'0' is vacant by now" in expect_refusal(state, undo(event)).detail
 
 
 def test_undo_move_requires_previous_owner() -> None:
-    state = fleet(executors=2, shards=2, are_placed=False)
-    event = apply_action(state, move("0", "e2"))
+    state = state_with(executors=2, shards=2, are_placed=False)
+    event = apply_action(state, cmd.move_shard("0", target="e2"))
     # The moved shard had no owner to return to.
-    assert "nobody owned '0'" in refused(state, undo(event)).detail
+    assert "nobody owned '0'" in expect_refusal(state, undo(event)).detail
     # This shard had one, but that executor is gone.
-    assign(state, ("1", "e1"))
-    event = apply_action(state, move("1", "e2"))
-    release(state, "1")
-    applied(state, close("e1"))
-    assert refused(state, undo(event)).reason is Reason.EXECUTOR_NOT_FOUND
+    assign_shards(state, ("1", "e1"))
+    event = apply_action(state, cmd.move_shard("1", target="e2"))
+    acknowledge_release(state, "1")
+    apply_ok(state, cmd.close_incarnation("e1"))
+    assert expect_refusal(state, undo(event)).reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_undo_is_refused_for_retired_shard() -> None:
-    state = empty()
-    applied(state, c.DeclareShards(namespace=NS, keys=("a",)))
-    applied(state, join("e1"))
-    applied(state, join("e2"))
-    assign(state, ("a", "e1"))
+    state = state_without_executors()
+    apply_ok(state, commands.DeclareShards(namespace=NS, keys=("a",)))
+    apply_ok(state, cmd.join("e1"))
+    apply_ok(state, cmd.join("e2"))
+    assign_shards(state, ("a", "e1"))
     events = [
-        apply_action(state, pin("a", "e1")),
-        apply_action(state, unpin("a")),
-        apply_action(state, move("a", "e2")),
+        apply_action(state, cmd.pin("a", "e1")),
+        apply_action(state, cmd.unpin("a")),
+        apply_action(state, cmd.move_shard("a", target="e2")),
     ]
-    events += [apply_action(state, park("a"))]
-    release(state, "a")
-    events += [apply_action(state, unpark("a"))]
-    applied(state, retire("a"))
+    events += [apply_action(state, cmd.park("a"))]
+    acknowledge_release(state, "a")
+    events += [apply_action(state, cmd.unpark("a"))]
+    apply_ok(state, cmd.retire("a"))
     _, unpinned, moved, _, unparked = events  # the pin and the park were already reverted
     for event in (unpinned, moved, unparked):
-        assert refused(state, undo(event)).reason is Reason.SHARD_NOT_FOUND
+        assert expect_refusal(state, undo(event)).reason is Reason.SHARD_NOT_FOUND
 
 
-def pause(until_ms: int | None = None, at_ms: int = AT_MS, reason: str = "r") -> c.PauseBalancer:
-    return c.PauseBalancer(namespace=NS, reason=reason, by="me", at_ms=at_ms, until_ms=until_ms)
+def pause(
+    until_ms: int | None = None, at_ms: int = AT_MS, reason: str = "r"
+) -> commands.PauseBalancer:
+    return commands.PauseBalancer(
+        namespace=NS, reason=reason, by="me", at_ms=at_ms, until_ms=until_ms
+    )
 
 
-RESUME = c.ResumeBalancer(namespace=NS, by="me", at_ms=AT_MS)
+RESUME = commands.ResumeBalancer(namespace=NS, by="me", at_ms=AT_MS)
 
 
 def test_undo_pause_and_resume() -> None:
-    state = empty()
+    state = state_without_executors()
     event = apply_action(state, pause())
     undo_event = apply_undo(state, event)
     assert (undo_event.kind, namespace_of(state).info.pause) == (EventKind.BALANCER_RESUMED, None)
@@ -266,92 +260,101 @@ def test_undo_pause_and_resume() -> None:
 
 
 def test_undo_pause_restores_unexpired_previous_pause() -> None:
-    state = empty()
-    applied(state, pause(UNDO_MS + 1, reason="long"))
+    state = state_without_executors()
+    apply_ok(state, pause(UNDO_MS + 1, reason="long"))
     event = apply_action(state, pause(None, AT_MS + 1))
     apply_undo(state, event)
     assert namespace_of(state).info.pause == Pause(
         reason="long", by="ops", since_ms=UNDO_MS, until_ms=UNDO_MS + 1
     )
     # This time the replaced pause has expired, so the undo resumes balancing.
-    applied(state, pause(UNDO_MS, reason="short"))
+    apply_ok(state, pause(UNDO_MS, reason="short"))
     event = apply_action(state, pause(None, AT_MS + 2))
     assert apply_undo(state, event).kind is EventKind.BALANCER_RESUMED
-    applied(state, pause(UNDO_MS))
-    assert "over by now" in refused(state, undo(apply_action(state, RESUME))).detail
+    apply_ok(state, pause(UNDO_MS))
+    assert "over by now" in expect_refusal(state, undo(apply_action(state, RESUME))).detail
 
 
 def test_a_policy_change_can_be_undone_unless_the_policy_changed_again() -> None:
-    state = empty(policy=Policy(lease_ttl_s=10.0))
-    event = apply_action(state, set_policy(Policy(lease_ttl_s=5.0)))
+    state = state_without_executors(policy=Policy(lease_ttl_s=10.0))
+    event = apply_action(state, cmd.set_policy(Policy(lease_ttl_s=5.0)))
     undo_event = apply_undo(state, event, "too short")
     assert namespace_of(state).info.policy == Policy(lease_ttl_s=10.0)
     assert (undo_event.reason, undo_event.detail) == ("too short", "lease_ttl_s 5.0 -> 10.0")
     assert namespace_of(state).info.policy_version == 3
     # The undo itself changed the policy, so the same event cannot be undone again.
-    outcome = refused(state, undo(event))
+    outcome = expect_refusal(state, undo(event))
     assert outcome.reason is Reason.CONFLICT
     assert f"event {undo_event.id}" in outcome.detail
 
 
 def test_only_reversible_actions_can_be_undone() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     # No event has the id 1. Joins and evictions have events, but cannot be undone.
-    assert refused(state, undo(1)).reason is Reason.EVENT_NOT_FOUND
+    assert expect_refusal(state, undo(1)).reason is Reason.EVENT_NOT_FOUND
     joined = next(iter(namespace_of(state).events))
-    assert refused(state, undo(joined)).reason is Reason.CONFLICT
-    applied(state, evict("e1"))
+    assert expect_refusal(state, undo(joined)).reason is Reason.CONFLICT
+    apply_ok(state, cmd.evict("e1"))
     evicted = list(namespace_of(state).events)[-1]
     assert evicted.kind is EventKind.EXECUTOR_EVICTED
-    assert "no order that can be taken back" in refused(state, undo(evicted)).detail
+    assert "no order that can be taken back" in expect_refusal(state, undo(evicted)).detail
 
 
 def test_expired_action_cannot_be_undone() -> None:
-    state = fleet(executors=2, shards=2)
-    event = apply_action(state, replace(drain("e1"), until_ms=AT_MS + 1))
-    applied(state, c.ExpireActions(namespace=NS, at_ms=AT_MS + 1))
-    assert "(drain_ended) came after it" in refused(state, undo(event)).detail
+    state = state_with(executors=2, shards=2)
+    event = apply_action(state, replace(cmd.drain("e1"), until_ms=AT_MS + 1))
+    apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=AT_MS + 1))
+    assert "(drain_ended) came after it" in expect_refusal(state, undo(event)).detail
 
 
 def test_unrelated_actions_do_not_block_undo() -> None:
-    state = fleet(executors=2, shards=4)
-    event = apply_action(state, pin("0", "e1"))
-    for other in (pin("1", "e1"), park("0"), cordon("e1"), drain("e2"), pause(), move("2", "e2")):
+    state = state_with(executors=2, shards=4)
+    event = apply_action(state, cmd.pin("0", "e1"))
+    for other in (
+        cmd.pin("1", "e1"),
+        cmd.park("0"),
+        cmd.cordon("e1"),
+        cmd.drain("e2"),
+        pause(),
+        cmd.move_shard("2", target="e2"),
+    ):
         state.apply(other)
     apply_undo(state, event)
-    assert shard(state).pin is None
+    assert shard_record(state, "0").pin is None
 
 
 def test_a_dry_run_of_an_undo_changes_nothing() -> None:
-    state = fleet(executors=2, shards=2)
-    event = apply_action(state, pin("0", "e1"))
+    state = state_with(executors=2, shards=2)
+    event = apply_action(state, cmd.pin("0", "e1"))
     before = state.image()
-    assert state.check(undo(event)) == c.Applied(resource="0")
+    assert state.check(undo(event)) == commands.Applied(resource="0")
     assert state.image() == before
 
 
 def test_undo_without_effect_is_refused() -> None:
-    state = fleet(executors=2, shards=2)
-    event = apply_action(state, park("0"))
-    release(state)
+    state = state_with(executors=2, shards=2)
+    event = apply_action(state, cmd.park("0"))
+    acknowledge_release(state, "0")
     # Unpark the shard directly, so that no later event blocks the undo.
-    namespace_of(state).shards["0"] = shard(state).replace(fate=None, state=ShardState.VACANT)
+    namespace_of(state).shards["0"] = shard_record(state, "0").replace(
+        fate=None, state=ShardState.VACANT
+    )
     namespace_of(state).placeable["0"] = None
-    assert "is over" in refused(state, undo(event)).detail
+    assert "is over" in expect_refusal(state, undo(event)).detail
 
 
-@pytest.mark.parametrize(("build", "table"), [(drain, "drains"), (cordon, "cordons")])
+@pytest.mark.parametrize(("build", "table"), [(cmd.drain, "drains"), (cmd.cordon, "cordons")])
 @pytest.mark.parametrize("former_ms", [None, UNDO_MS + 1, UNDO_MS])
 def test_a_changed_expiry_is_restored_unless_it_has_passed(build, table, former_ms):
     """A host's drain or cordon that ends at `former_ms` is given a new end, which is undone."""
-    state, target = fleet(), (TargetKind.HOST, "h")
+    state, target = state_with(executors=3, shards=12), (TargetKind.HOST, "h")
     first = replace(build("h", TargetKind.HOST), until_ms=former_ms, replaces_expiry=True)
-    applied(state, first)
+    apply_ok(state, first)
     records = getattr(namespace_of(state), table)
     original, second = records[target], replace(first, until_ms=2 * UNDO_MS, reason="longer")
     # Repeating the action changes nothing, nor does a new expiry without `replaces_expiry`.
     for unchanging in (first, replace(second, replaces_expiry=False)):
-        applied(state, unchanging)
+        apply_ok(state, unchanging)
         assert records[target] is original
     event = apply_action(state, second)
     assert records[target] == replace(original, until_ms=2 * UNDO_MS)

@@ -1,7 +1,7 @@
 """In random histories, undoing an operator action at once restores the previous state.
 
-`walk(seed, state)` yields the random commands. An event can be undone if its `former` field records
-what the action replaced. A shard's `fate` says whether it is parked or being retired.
+`random_commands(seed, state)` yields the random commands. An event can be undone if its `former`
+field records what the action replaced. A shard's `fate` says whether it is parked or being retired.
 """
 
 import random
@@ -9,13 +9,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.events import Event, EventKind, position_at
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import NS, namespace_of
-from tests.core.invariants import check_invariants
-from tests.core.test_properties import initial_state, walk
+from tests.core.builders import namespace_of
+from tests.core.command_builders import NS
+from tests.core.invariants import invariant_violations
+from tests.core.random_histories import history_start_state, random_commands
 from tests.store.encoding import decode_entry, encode_entry
 
 pytestmark = pytest.mark.long
@@ -53,15 +54,18 @@ def expected_after_undo(actions: dict, event: Event) -> dict:
     return actions
 
 
-def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
+def apply_action(state: ClusterState, entry: commands.Entry) -> Event | None:
     """Apply a log entry and return its event if it can be undone."""
     position = position_at(namespace_of(state).revision)
     outcome = state.apply(decode_entry(encode_entry(entry)))
-    is_undo = isinstance(entry, c.UndoAction)
-    assert not is_undo or check_invariants(state) == []
-    if isinstance(outcome, c.Refused):
+    is_undo = isinstance(entry, commands.UndoAction)
+    assert not is_undo or invariant_violations(state) == []
+    if isinstance(outcome, commands.Refused):
         # The action expired, its executor is gone, or the shard had no owner.
-        assert not is_undo or outcome.reason in {c.Reason.CONFLICT, c.Reason.EXECUTOR_NOT_FOUND}
+        assert not is_undo or outcome.reason in {
+            commands.Reason.CONFLICT,
+            commands.Reason.EXECUTOR_NOT_FOUND,
+        }
         return None
     actions = [
         event for event in namespace_of(state).events.after(position) if event.former is not None
@@ -69,14 +73,18 @@ def apply_action(state: ClusterState, entry: c.Entry) -> Event | None:
     return actions[0] if actions else None
 
 
-def random_commands(seed: int, state: ClusterState) -> Iterator[c.Command]:
+def commands_with_undos(seed: int, state: ClusterState) -> Iterator[commands.Command]:
     # An import holds several actions, and an undo reverts only one of them.
-    skipped = (c.UndoAction, c.ImportShards, c.RestoreRecords)
-    return (command for command in walk(seed, state, STEPS) if not isinstance(command, skipped))
+    skipped = (commands.UndoAction, commands.ImportShards, commands.RestoreRecords)
+    return (
+        command
+        for command in random_commands(seed, state, STEPS)
+        if not isinstance(command, skipped)
+    )
 
 
-def undo(event: Event) -> c.UndoAction:
-    return c.UndoAction(namespace=NS, event=event.id, reason="", by="ops", at_ms=event.at_ms)
+def undo(event: Event) -> commands.UndoAction:
+    return commands.UndoAction(namespace=NS, event=event.id, reason="", by="ops", at_ms=event.at_ms)
 
 
 def test_immediate_undo_restores_state() -> None:
@@ -85,8 +93,8 @@ def test_immediate_undo_restores_state() -> None:
         # Continue beyond `SEEDS` only until the rarest kinds have occurred.
         if seed not in SEEDS and len(undos_by_kind) == REVERSIBLE_KINDS:
             break
-        state, rng = initial_state(), random.Random(seed)
-        for command in random_commands(seed, state):
+        state, rng = history_start_state(), random.Random(seed)
+        for command in commands_with_undos(seed, state):
             before = active_actions(namespace_of(state))
             shard = namespace_of(state).shards.get(getattr(command, "key", ""))
             # An action cancels a retirement that the owner requested. Undo does not resume it.
@@ -109,8 +117,8 @@ def test_immediate_undo_restores_state() -> None:
 def test_undo_can_be_undone() -> None:
     redone_count = 0
     for seed in SEEDS[:20]:
-        state = initial_state()
-        for command in random_commands(seed, state):
+        state = history_start_state()
+        for command in commands_with_undos(seed, state):
             event = apply_action(state, command)
             before = active_actions(namespace_of(state))
             undone = None if event is None else apply_action(state, undo(event))

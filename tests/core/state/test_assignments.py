@@ -4,16 +4,18 @@
 None if the executor needs its whole set. The log is limited to `LOGGED_KEYS_MAX` keys, and each
 entry counts as 20 keys more than it has. An assignment row is (key, epoch, state).
 
-`walk(seed, state)` yields a random history of commands. `assign` takes (shard, executor) pairs,
-`join("e2", "e2-2")` restarts e2 as a new incarnation, and `close` removes an executor.
+`random_commands(seed, state)` yields a random history of commands. `assign_shards` takes (shard,
+executor) pairs, `cmd.join("e2", "e2-2")` restarts e2 as a new incarnation, and `close` removes an
+executor.
 """
 
 import pytest
 
 from coordinator.core.state import assignments
 from coordinator.core.state_machine import ClusterState
-from tests.core.builders import applied, assign, close, fleet, join, namespace_of
-from tests.core.test_properties import initial_state, walk
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, assign_shards, namespace_of, state_with
+from tests.core.random_histories import history_start_state, random_commands
 
 
 @pytest.mark.parametrize("limit", [70, assignments.LOGGED_KEYS_MAX])
@@ -21,8 +23,8 @@ def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
     monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", limit)
     non_empty_deltas = 0
     for seed in range(15):
-        state, history = initial_state(), {}
-        for command in walk(seed, state):
+        state, history = history_start_state(), {}
+        for command in random_commands(seed, state):
             state.apply(command)
             namespace = namespace_of(state)
             for name, record in namespace.executors.items():
@@ -47,10 +49,10 @@ def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
 def test_no_delta_is_offered_across_a_restart_or_beyond_the_limit(monkeypatch):
     # Room for two entries, so the first of the three assignments is dropped.
     monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", 50)
-    state = fleet(executors=2, shards=4, are_placed=False)
+    state = state_with(executors=2, shards=4, are_placed=False)
     log, first = namespace_of(state).assignment_log, namespace_of(state).revision
     for key in "012":
-        assign(state, (key, "e1"))
+        assign_shards(state, (key, "e1"))
     assert log.since("e1", first) is None
     assert log.since("e1", first + 1) == [("2",), ("1",)]
     # e2 has no changes, so its delta is empty. After a snapshot is restored, or after e2 restarts,
@@ -60,10 +62,10 @@ def test_no_delta_is_offered_across_a_restart_or_beyond_the_limit(monkeypatch):
         namespace_of(ClusterState.from_image(state.image())).assignment_log.since("e2", first)
         is None
     )
-    applied(state, join("e2", "e2-2"))
+    apply_ok(state, cmd.join("e2", incarnation="e2-2"))
     assert log.since("e2", first) is None
     # A removed executor has no delta at all.
-    applied(state, close("e1"))
+    apply_ok(state, cmd.close_incarnation("e1"))
     assert log.since("e1", namespace_of(state).revision) is None
 
 

@@ -10,14 +10,14 @@ import pytest
 
 from coordinator.core.model.shard import Cause
 from coordinator.core.state.transaction import Transaction
-from tests.core.builders import fleet, namespace_of
+from tests.core.builders import namespace_of, state_with
 
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("sorted_max", [0, 2_000])
 def test_key_order_matches_sorting_under_changes(seed: int, sorted_max, monkeypatch) -> None:
     monkeypatch.setattr("coordinator.core.state.indexes.SORTED_MAX", sorted_max)
-    rng, namespace = random.Random(seed), namespace_of(fleet(executors=2, shards=30))
+    rng, namespace = random.Random(seed), namespace_of(state_with(executors=2, shards=30))
     keys, after = sorted(namespace.shards), ""
     for _ in range(400):
         # Mostly ask about e1 again, so that the cache is reused. "none" owns nothing.

@@ -1,9 +1,9 @@
 """`NamespaceState`: its queries, indexes and wake-ups, and the invariant checks that tests use.
 
 An executor's long poll wakes when its `assignments_revision` rises. `image()` copies the state for
-a snapshot, and `view()` gives the same content but reads shards lazily. `fleet(executors, shards)`
-deals shards to e1, e2, ... in turn, on hosts h1, h2, ... `start` begins a handoff and `release`
-completes it.
+a snapshot, and `view()` gives the same content but reads shards lazily. `state_with(executors,
+shards)` deals shards to e1, e2, ... in turn, on hosts h1, h2, ... `start` begins a handoff and
+`release` completes it.
 
 An overdue shard is one whose owner did not stop it in time. `placeable` holds the unassigned
 shards, `in_flight` those in a handoff, and `incoming` those moving to an executor.
@@ -18,21 +18,16 @@ from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, CloseCause, Executor, TargetKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    applied,
-    close,
-    cordon,
-    drain,
-    fleet,
-    join,
+    acknowledge_release,
+    apply_ok,
     leave_for_restart,
+    mark_release_overdue,
     namespace_of,
-    overdue,
-    pin,
-    release,
-    shard,
-    start,
-    update,
+    shard_record,
+    start_handoff,
+    state_with,
 )
 from tests.core.invariants import check_namespace
 
@@ -40,7 +35,7 @@ from tests.core.invariants import check_namespace
 
 
 def test_assignments_are_sorted_and_empty_for_unknown_executor() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     rows = namespace_of(state).assignments("e1", "e1-1")
     assert [key for key, _, _ in rows] == ["0", "2"]
     assert namespace_of(state).assignments("e1", "other") == []
@@ -48,33 +43,33 @@ def test_assignments_are_sorted_and_empty_for_unknown_executor() -> None:
 
 
 def test_indexes_follow_every_change() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     assert list(namespace_of(state).owned("e1")) == ["0"]
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     assert (list(namespace_of(state).incoming("e2")), list(namespace_of(state).in_flight)) == (
         ["0"],
         ["0"],
     )
-    release(state)
+    acknowledge_release(state, "0")
     assert sorted(namespace_of(state).owned("e2")) == ["0", "1"]
     assert list(namespace_of(state).owned("e1")) == list(namespace_of(state).incoming("e2")) == []
     assert namespace_of(state).has_owners
-    applied(state, close("e2"))
+    apply_ok(state, cmd.close_incarnation("e2"))
     assert not namespace_of(state).has_owners
     assert sorted(namespace_of(state).placeable) == ["0", "1"]
 
 
 def test_an_executors_own_drain_or_cordon_takes_precedence_over_that_of_its_host() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     record = namespace_of(state).executors["e1"]
-    for action in (drain("h1", TargetKind.HOST), cordon("h1", TargetKind.HOST)):
-        applied(state, action)
+    for action in (cmd.drain("h1", TargetKind.HOST), cmd.cordon("h1", TargetKind.HOST)):
+        apply_ok(state, action)
     assert namespace_of(state).drain_of(record) == namespace_of(state).drains[TargetKind.HOST, "h1"]
     assert (
         namespace_of(state).cordon_of(record) == namespace_of(state).cordons[TargetKind.HOST, "h1"]
     )
-    for action in (drain("e1"), cordon("e1")):
-        applied(state, action)
+    for action in (cmd.drain("e1"), cmd.cordon("e1")):
+        apply_ok(state, action)
     assert (
         namespace_of(state).drain_of(record)
         == namespace_of(state).drains[TargetKind.EXECUTOR, "e1"]
@@ -86,8 +81,8 @@ def test_an_executors_own_drain_or_cordon_takes_precedence_over_that_of_its_host
 
 
 def test_the_target_of_a_drain_or_cordon_covers_one_executor_or_all_on_a_host() -> None:
-    state = fleet(executors=2, shards=0)
-    applied(state, join("e3", host="h1"))
+    state = state_with(executors=2, shards=0)
+    apply_ok(state, cmd.join("e3", host="h1"))
     names = {
         target: [record.id for record in namespace_of(state).covered(target)]
         for target in (
@@ -100,11 +95,11 @@ def test_the_target_of_a_drain_or_cordon_covers_one_executor_or_all_on_a_host() 
 
 
 def test_overdue_shards_are_listed_by_key_for_their_owner_alone() -> None:
-    state = fleet(executors=2, shards=6)
+    state = state_with(executors=2, shards=6)
     for key in ("4", "0", "2"):
-        start(state, key, "e2")
+        start_handoff(state, key, target="e2")
     for key in ("4", "0"):
-        overdue(state, key)
+        mark_release_overdue(state, key)
     assert namespace_of(state).overdue_of("e1") == ["0", "4"]
     assert namespace_of(state).overdue_of("e2") == []
 
@@ -113,31 +108,33 @@ def test_overdue_shards_are_listed_by_key_for_their_owner_alone() -> None:
 
 
 def test_only_the_executors_whose_sets_change_are_woken() -> None:
-    state = fleet(executors=3, shards=3)
+    state = state_with(executors=3, shards=3)
     before = {e: namespace_of(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     after = {e: namespace_of(state).assignments_revision(e) for e in ("e1", "e2", "e3")}
     assert after["e1"] > before["e1"]
     assert after["e3"] == before["e3"]
 
 
-@pytest.mark.parametrize("action", [pin("0", "e2"), update("e1", zone="b"), drain("e1")])
+@pytest.mark.parametrize(
+    "action", [cmd.pin("0", "e2"), cmd.update_profile("e1", zone="b"), cmd.drain("e1")]
+)
 def test_a_pin_a_profile_update_or_a_drain_does_not_by_itself_wake_the_owner(
     action: object,
 ) -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     before = namespace_of(state).assignments_revision("e1")
-    applied(state, action)  # type: ignore[arg-type]
+    apply_ok(state, action)  # type: ignore[arg-type]
     assert namespace_of(state).assignments_revision("e1") == before
 
 
 def test_superseded_or_closed_executor_is_woken() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     before = namespace_of(state).revision
-    applied(state, join("e1", "e1-2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert namespace_of(state).assignments_revision("e1") > before
     before = namespace_of(state).revision
-    applied(state, close("e2"))
+    apply_ok(state, cmd.close_incarnation("e2"))
     assert namespace_of(state).assignments_revision("e2") > before
 
 
@@ -145,9 +142,9 @@ def test_superseded_or_closed_executor_is_woken() -> None:
 
 
 def test_a_restore_rebuilds_indexes_and_starts_change_tracking_at_its_revision() -> None:
-    state = fleet(executors=2, shards=4)
-    start(state, "0", "e2")
-    applied(state, pin("1", "e2"))
+    state = state_with(executors=2, shards=4)
+    start_handoff(state, "0", target="e2")
+    apply_ok(state, cmd.pin("1", "e2"))
     twin = NamespaceState.from_image(namespace_of(state).image())
     assert check_namespace(twin) == []
     assert list(twin.in_flight) == ["0"]
@@ -186,25 +183,25 @@ def violations_with(state: ClusterState, *shards: Shard) -> list[str]:
     ],
 )
 def test_invariants_detect_inconsistent_shard(changes: dict[str, object], expected: str) -> None:
-    state = fleet(executors=2, shards=2)
-    wrong = shard(state).replace(**changes)
+    state = state_with(executors=2, shards=2)
+    wrong = shard_record(state, "0").replace(**changes)
     assert any(expected in message for message in violations_with(state, wrong))
 
 
 def test_invariants_detect_duplicate_epoch() -> None:
-    state = fleet(executors=1, shards=2)
-    twice = shard(state, "1").replace(epoch=shard(state, "0").epoch)
+    state = state_with(executors=1, shards=2)
+    twice = shard_record(state, "1").replace(epoch=shard_record(state, "0").epoch)
     assert any("share an epoch" in message for message in violations_with(state, twice))
 
 
 def test_invariants_detect_stale_index() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     namespace_of(state).placeable["9"] = None
     assert check_namespace(namespace_of(state)) == ["index placeable disagrees with the tables"]
 
 
 def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
-    state = fleet(executors=2, shards=0)
+    state = state_with(executors=2, shards=0)
     # Three corruptions: e1 is its own predecessor, the registered e2 is recorded as closed, and the
     # lease bound is below the policy's lease.
     namespace_of(state).executors["e1"] = replace(
@@ -221,7 +218,7 @@ def test_invariants_detect_invalid_executor_and_lease_bound() -> None:
 
 
 def test_invariants_detect_invalid_reservation() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     leave_for_restart(state, "e1")
     namespace = namespace_of(state)
     # Register e1 again without ending its reservation, and open a claim window.
@@ -234,12 +231,12 @@ def test_invariants_detect_invalid_reservation() -> None:
 
 
 def test_invariants_detect_invalid_event_ids() -> None:
-    state = fleet(executors=2, shards=0)
+    state = state_with(executors=2, shards=0)
     ring = namespace_of(state).events
     # Append every event a second time.
     ring.load([*ring])
     assert check_namespace(namespace_of(state)) == ["events share ids or are out of order"]
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     late = Event(id=position_at(99), at_ms=0, kind=EventKind.EXECUTOR_JOINED)
     namespace_of(state).events.load([late])
     assert check_namespace(namespace_of(state)) == [f"event {late.id} has a future revision"]
@@ -249,8 +246,8 @@ def test_invariants_detect_invalid_event_ids() -> None:
 
 
 def test_tables_returns_the_shard_table_and_every_index_of_keys() -> None:
-    state = fleet(executors=2, shards=4)
-    start(state, "0", "e2")
+    state = state_with(executors=2, shards=4)
+    start_handoff(state, "0", target="e2")
     keys = sorted(key for table in namespace_of(state).tables() for key in table)
     # All four keys are in the shard table and in the owner index. The moving shard 0 is also in
     # `in_flight` and in its target's `incoming`.
@@ -258,8 +255,8 @@ def test_tables_returns_the_shard_table_and_every_index_of_keys() -> None:
 
 
 def test_cluster_view_ignores_later_changes() -> None:
-    state = fleet(executors=2, shards=4)
+    state = state_with(executors=2, shards=4)
     before, view = state.image(), state.view()
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     assert tuple(view.namespaces[0].shards) == before.namespaces[0].shards
     assert view.next_revision == before.next_revision

@@ -9,7 +9,13 @@ import pytest
 from coordinator.core.commands import PrepareShards
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.prepared import SLICE_SHARDS
-from tests.core.builders import applied, bootstrapped, create, empty, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import (
+    apply_ok,
+    namespace_of,
+    state_without_executors,
+    state_without_namespaces,
+)
 
 
 @pytest.mark.parametrize(
@@ -20,17 +26,22 @@ def test_creation_does_not_depend_on_preparation(counts, left):
 
     The creation uses up the cache unless that is larger than the namespace.
     """
-    state, expected = bootstrapped(), empty(shards=300, is_recovering=True)
+    state, expected = (
+        state_without_namespaces(),
+        state_without_executors(shards=300, is_recovering=True),
+    )
     for count in counts:
-        assert state.check(PrepareShards(count=count)) == applied(state, PrepareShards(count=count))
-    assert state.image() == bootstrapped().image()
-    applied(state, create(NamespaceKind.FIXED, 300))
+        assert state.check(PrepareShards(count=count)) == apply_ok(
+            state, PrepareShards(count=count)
+        )
+    assert state.image() == state_without_namespaces().image()
+    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=300))
     assert state.image() == expected.image()
     assert [*namespace_of(state).placeable] == [*namespace_of(expected).placeable]
     assert len(state.prepared.shards) == left
 
 
 def test_one_command_prepares_at_most_two_slices_however_far_behind_the_node_is():
-    state = bootstrapped()
-    applied(state, PrepareShards(count=10**9))
+    state = state_without_namespaces()
+    apply_ok(state, PrepareShards(count=10**9))
     assert len(state.prepared.shards) == 2 * SLICE_SHARDS

@@ -3,7 +3,7 @@
 `changes_after(namespace, revision)` returns the changes since a revision, or the whole table
 (`is_snapshot`) for None or a revision that it cannot serve. `owners` maps keys to (executor,
 epoch), `moving` maps them to handoff targets, and `removed` lists the keys that have no route any
-more. `fleet(executors, shards)` deals shards to e1, e2, ... in turn.
+more. `state_with(executors, shards)` deals shards to e1, e2, ... in turn.
 
 `start` begins a handoff, `release` acknowledges the owner's stop of shard 0, and `close` removes an
 executor. Executor e1 runs on host h1. A table's `executors` holds the executor records that a
@@ -15,36 +15,31 @@ import pytest
 from coordinator.core.model.types import NamespaceKind, TargetKind
 from coordinator.core.state.changes import ChangeRing
 from coordinator.core.state.routing import changes_after, is_routable, snapshot_slices
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    WARM,
-    applied,
-    close,
-    cordon,
-    drain,
-    epoch,
-    fleet,
+    WARMUP_POLICY,
+    acknowledge_release,
+    apply_ok,
+    epoch_of,
     namespace_of,
-    park,
-    release,
-    retire,
-    shard,
-    start,
-    unpark,
+    shard_record,
+    start_handoff,
+    state_with,
 )
 
 
 def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -> None:
-    state = fleet(executors=2, shards=3)
+    state = state_with(executors=2, shards=3)
     table = changes_after(namespace_of(state), None)
     assert table.is_snapshot
     assert table.revision == namespace_of(state).revision
-    assert table.owners == {key: (f"e{int(key) % 2 + 1}", epoch(state, key)) for key in "012"}
+    assert table.owners == {key: (f"e{int(key) % 2 + 1}", epoch_of(state, key)) for key in "012"}
     assert list(table.executors) == ["e1", "e2"]
     assert (table.moving, table.parked, table.removed) == ({}, [], [])
 
 
 def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     delta = changes_after(namespace_of(state), namespace_of(state).revision)
     assert not delta.is_snapshot
     assert (delta.owners, delta.executors, delta.removed) == ({}, {}, [])
@@ -52,62 +47,66 @@ def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
 
 @pytest.mark.parametrize("shift", [-10_000, 1])
 def test_a_reader_too_far_behind_or_ahead_gets_the_whole_table(shift: int) -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     assert changes_after(namespace_of(state), namespace_of(state).revision + shift).is_snapshot
 
 
 @pytest.mark.parametrize("warmup", [True, False])
 def test_handoff_lists_owner_and_target(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
-    state = fleet(executors=2, shards=2, policy=WARM) if warmup else fleet(executors=2, shards=2)
+    state = (
+        state_with(executors=2, shards=2, policy=WARMUP_POLICY)
+        if warmup
+        else state_with(executors=2, shards=2)
+    )
     revision = namespace_of(state).revision
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     delta = changes_after(namespace_of(state), revision)
-    assert delta.owners == {"0": ("e1", epoch(state))}
+    assert delta.owners == {"0": ("e1", epoch_of(state, "0"))}
     assert delta.moving == {"0": "e2"}
     assert list(delta.executors) == ["e1", "e2"]
 
 
 def test_delta_contains_only_moved_shard() -> None:
-    state = fleet(executors=2, shards=4)
-    start(state, "0", "e2")
+    state = state_with(executors=2, shards=4)
+    start_handoff(state, "0", target="e2")
     revision = namespace_of(state).revision
-    release(state)
+    acknowledge_release(state, "0")
     delta = changes_after(namespace_of(state), revision)
-    assert delta.owners == {"0": ("e2", epoch(state))}
+    assert delta.owners == {"0": ("e2", epoch_of(state, "0"))}
     assert delta.moving == {}
 
 
 def test_park_is_visible_immediately() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     revision = namespace_of(state).revision
-    applied(state, park("0"))
+    apply_ok(state, cmd.park("0"))
     assert changes_after(namespace_of(state), revision).parked == ["0"]
-    release(state)
+    acknowledge_release(state, "0")
     assert changes_after(namespace_of(state), None).parked == ["0"]
     revision = namespace_of(state).revision
-    applied(state, unpark("0"))
+    apply_ok(state, cmd.unpark("0"))
     delta = changes_after(namespace_of(state), revision)
     # The shard is no longer parked, and has no owner yet.
     assert (delta.parked, delta.removed) == ([], ["0"])
 
 
 def test_retirement_is_visible_immediately() -> None:
-    state = fleet(executors=1, shards=1, kind=NamespaceKind.OPEN)
+    state = state_with(executors=1, shards=1, kind=NamespaceKind.OPEN)
     revision = namespace_of(state).revision
-    assert is_routable(shard(state))
-    applied(state, retire("0"))
-    assert not is_routable(shard(state))
+    assert is_routable(shard_record(state, "0"))
+    apply_ok(state, cmd.retire("0"))
+    assert not is_routable(shard_record(state, "0"))
     assert changes_after(namespace_of(state), revision).removed == ["0"]
-    release(state)
+    acknowledge_release(state, "0")
     assert changes_after(namespace_of(state), revision).removed == ["0"]
     # A whole table simply omits the shard.
     assert changes_after(namespace_of(state), None).removed == []
 
 
 def test_only_deltas_list_unowned_shards() -> None:
-    state = fleet(executors=1, shards=2)
+    state = state_with(executors=1, shards=2)
     revision = namespace_of(state).revision
-    applied(state, close("e1"))
+    apply_ok(state, cmd.close_incarnation("e1"))
     delta = changes_after(namespace_of(state), revision)
     assert delta.removed == ["0", "1"]
     assert delta.executors == {}
@@ -115,10 +114,10 @@ def test_only_deltas_list_unowned_shards() -> None:
 
 
 def test_host_action_updates_all_its_executors() -> None:
-    state = fleet(executors=2, shards=2)
-    for action in (cordon("h1", TargetKind.HOST), drain("h1", TargetKind.HOST)):
+    state = state_with(executors=2, shards=2)
+    for action in (cmd.cordon("h1", TargetKind.HOST), cmd.drain("h1", TargetKind.HOST)):
         revision = namespace_of(state).revision
-        applied(state, action)
+        apply_ok(state, action)
         assert list(changes_after(namespace_of(state), revision).executors) == ["e1"]
 
 
@@ -156,11 +155,11 @@ def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> Non
 
 
 def test_slices_ignore_later_changes() -> None:
-    state = fleet(executors=2, shards=10)
+    state = state_with(executors=2, shards=10)
     full = changes_after(namespace_of(state), None)
     # `snapshot_slices` yields the whole table in parts. The park comes before any part is read.
     slices = snapshot_slices(namespace_of(state), size=4)
-    applied(state, park("3"))
+    apply_ok(state, cmd.park("3"))
     owner_slices = [rows.owners for rows in slices]
     assert [len(chunk) for chunk in owner_slices] == [4, 4, 2]
     assert owner_slices[0] | owner_slices[1] | owner_slices[2] == full.owners

@@ -20,12 +20,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.shard import Cause, Fate, Marks, Shard, ShardState, Strike, StrikeKind
 from coordinator.core.model.types import CloseCause, NamespaceKind, Placement
 from coordinator.core.state.strike_index import LISTED_CRASHES_MIN, StrikeIndex, crashes_of
-from tests.core.builders import NS, applied, empty, join, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_without_executors
+from tests.core.command_builders import NS
 
 pytestmark = pytest.mark.long
 
@@ -141,18 +143,19 @@ def calls_per_step_after_a_crash(shards: int) -> int:
 
     Returns the highest count among the leader's next three steps.
     """
-    state = empty(kind=NamespaceKind.OPEN)
+    state = state_without_executors(kind=NamespaceKind.OPEN)
     for name in ("e1", "e2", "e3"):
-        applied(state, join(name))
+        apply_ok(state, cmd.join(name))
     for first in range(0, shards, 1_000):
         keys = tuple(f"{number}" for number in range(first, first + 1_000))
-        applied(state, c.DeclareShards(namespace=NS, keys=keys))
+        apply_ok(state, commands.DeclareShards(namespace=NS, keys=keys))
         # One shard keeps its owner, or the leader would first wait for more executors to join.
         placements = tuple(Placement(key, "e2" if key == "0" else "e1") for key in keys)
-        applied(
-            state, c.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0)
+        apply_ok(
+            state,
+            commands.AssignShards(namespace=NS, placements=placements, cause=Cause.PLACED, at_ms=0),
         )
-    close = c.CloseIncarnation(
+    close = commands.CloseIncarnation(
         namespace=NS,
         executor="e1",
         incarnation="e1-1",
@@ -161,12 +164,12 @@ def calls_per_step_after_a_crash(shards: int) -> int:
         at_ms=0,
         is_crash=True,
     )
-    applied(state, close)
+    apply_ok(state, close)
     # An executor's shards are removed in batches, and its record goes with the last batch.
     while "e1" in namespace_of(state).executors:
-        applied(
+        apply_ok(
             state,
-            c.ContinueRemoval(
+            commands.ContinueRemoval(
                 namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=0
             ),
         )
@@ -187,7 +190,7 @@ def calls_per_step_after_a_crash(shards: int) -> int:
         most = max(most, calls)
         assert step.commands
         for command in step.commands:
-            controller.record_outcome(command, applied(state, command), state, 1.0)
+            controller.record_outcome(command, apply_ok(state, command), state, 1.0)
     return most
 
 

@@ -16,7 +16,9 @@ import pytest
 from coordinator.core.commands import Reason
 from coordinator.core.tracking import admission
 from coordinator.core.tracking.admission import MEMORY_S, Admission
-from tests.core.builders import NS, applied, close, fleet, join, leave_for_restart, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, leave_for_restart, namespace_of, state_with
+from tests.core.command_builders import NS
 from tests.core.heartbeats import build_heartbeat
 
 
@@ -25,7 +27,7 @@ class Leader:
 
     def __init__(self):
         self.state, self.admission, self.now, self.busy_s = (
-            fleet(executors=10, shards=10),
+            state_with(executors=10, shards=10),
             Admission(),
             0.0,
             0.0,
@@ -103,17 +105,17 @@ def test_time_as_a_follower_does_not_count():
 
 def test_a_full_cluster_replaces_an_executor_that_ended():
     leader = Leader().run(seconds=10, busy=1.0)
-    applied(leader.state, close("e1"))
+    apply_ok(leader.state, cmd.close_incarnation("e1"))
     assert leader.run(seconds=10, busy=1.0).count_admitted() == 1
 
 
 def test_a_full_cluster_admits_returning_executors():
     leader = Leader().run(seconds=10, busy=1.0)
-    applied(leader.state, close("e1"))
+    apply_ok(leader.state, cmd.close_incarnation("e1"))
     leave_for_restart(leader.state, "e2")
     # Two others take the places of e1, which was lost, and e2, which is restarting.
     for name in ("x", "y"):
-        applied(leader.state, join(name))
+        apply_ok(leader.state, cmd.join(name))
     assert leader.refusal() is not None
     assert [leader.refusal(name, incarnation="next") for name in ("e1", "e2", "e3")] == [None] * 3
     # Processes that already had a lease, or that claim shards, are admitted too.

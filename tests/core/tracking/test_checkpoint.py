@@ -16,7 +16,7 @@ from itertools import pairwise
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.load_checkpoint import (
     CHUNK_BYTES,
     LoadCheckpoint,
@@ -27,7 +27,8 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.loads import checkpoint
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S, LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from tests.core.builders import NS, applied, balancer, empty, namespace_of
+from tests.core.builders import apply_ok, balancer_policy, namespace_of, state_without_executors
+from tests.core.command_builders import NS
 from tests.core.controller_world import World, fast_balancing_policy
 
 HORIZON_S = 240.0
@@ -44,7 +45,7 @@ def build_world(shards: int = 40, **policy: float) -> World:
     return World(
         executors=4,
         shards=shards,
-        policy=replace(fast_balancing_policy(), balancer=balancer(**fields).balancer),
+        policy=replace(fast_balancing_policy(), balancer=balancer_policy(**fields).balancer),
         load_of=uneven_load,
     )
 
@@ -55,28 +56,28 @@ def leader_loads(world: World) -> dict[str, float]:
 
 def test_a_checkpoint_is_written_each_minute_if_there_are_new_reports() -> None:
     world = build_world().run_for(2 * PERIOD_S + 5)
-    assert len(world.leader_commands(c.RecordLoads)) == 2
+    assert len(world.leader_commands(commands.RecordLoads)) == 2
     for member in world.executors.values():
         member.is_partitioned = True
     cut_off_at = world.now
     world.run_for(2 * PERIOD_S)
     # One more checkpoint may save the reports that arrived before the executors were cut off.
-    assert len(world.leader_commands(c.RecordLoads, since=cut_off_at)) <= 1
+    assert len(world.leader_commands(commands.RecordLoads, since=cut_off_at)) <= 1
 
 
 def test_a_large_checkpoint_completes_within_its_period() -> None:
-    state = empty(kind=NamespaceKind.OPEN)
+    state = state_without_executors(kind=NamespaceKind.OPEN)
     keys = [f"{'k' * 240}{number}" for number in range(900)]
-    applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
+    apply_ok(state, commands.DeclareShards(namespace=NS, keys=tuple(keys)))
     loads = LoadTracker(horizon_s=HORIZON_S, interval_s=2.0)
     loads.record_loads("e1", dict.fromkeys(keys, 1.0), owned=keys, now=0.0)
     checkpointer = LoadCheckpointer.begin(namespace_of(state), 0.0)
     now, sent_at = 0.0, []
     while namespace_of(state).saved_loads.complete is None:
         for command in checkpointer.write(namespace_of(state), loads, now, at_ms=7):
-            assert isinstance(command, c.RecordLoads)
+            assert isinstance(command, commands.RecordLoads)
             sent_at.append(now)
-            applied(state, command)
+            apply_ok(state, command)
             checkpointer.record_outcome(command, now, is_applied=True)
         now += 0.1
     saved = namespace_of(state).saved_loads.complete
@@ -94,9 +95,9 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(checkpoint, "CHUNKS_MAX", 2)
-    state = empty(kind=NamespaceKind.OPEN)
+    state = state_without_executors(kind=NamespaceKind.OPEN)
     keys = [f"{'k' * 240}{number}" for number in range(900)]
-    applied(state, c.DeclareShards(namespace=NS, keys=tuple(keys)))
+    apply_ok(state, commands.DeclareShards(namespace=NS, keys=tuple(keys)))
     chunks = list(checkpoint._chunk_keys(namespace_of(state)))
     assert [is_last for _, is_last in chunks] == [False, True]
     assert 0 < sum(len(chunk) for chunk, _ in chunks) < len(keys)

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.balancing.effects import AFTER_MIN_S
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalancerMode, Policy
@@ -35,7 +35,7 @@ from coordinator.core.tracking.decisions import (
     replay_plan,
     simulate_plan,
 )
-from tests.core.builders import set_policy
+from tests.core import command_builders as cmd
 from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
 from tests.core.planner.fleets import fleet_with_loads
 
@@ -195,7 +195,7 @@ def test_a_dry_run_is_logged_and_measured_without_moving() -> None:
     world = world_with_overloaded_e1(BalancerMode.DRY_RUN)
     started_at = world.now
     world.run_for(40 + AFTER_MIN_S)
-    assert world.leader_commands(c.StartHandoffs, since=started_at) == []
+    assert world.leader_commands(commands.StartHandoffs, since=started_at) == []
     assert world.shards_moved_since(started_at) == []
     oldest = world.soft_state.balancer.decisions.all()[-1]
     assert oldest.is_dry
@@ -218,9 +218,9 @@ def loads_and_capacities(world: World) -> tuple[dict[str, float], dict[str, floa
 def test_a_dry_run_that_is_switched_on_makes_the_moves() -> None:
     world = world_with_overloaded_e1(BalancerMode.DRY_RUN).run_for(seconds=40)
     started_at = world.now
-    world.apply_command(set_policy(fast_balancing_policy(Policy())))  # the default mode is ON
+    world.apply_command(cmd.set_policy(fast_balancing_policy(Policy())))  # the default mode is ON
     world.run_for(seconds=30)
-    assert world.leader_commands(c.StartHandoffs, since=started_at)
+    assert world.leader_commands(commands.StartHandoffs, since=started_at)
 
 
 def test_a_large_namespace_logs_decisions_without_inputs(

@@ -1,7 +1,7 @@
 """Which heartbeats the leader accepts, and what it must commit before it responds.
 
 `validate_heartbeat` returns None to accept, a `Refused`, or the `RequiredAction` that must come
-first. `record_heartbeat` returns whether it renewed the lease. `fleet(executors, shards)` has
+first. `record_heartbeat` returns whether it renewed the lease. `state_with(executors, shards)` has
 executors e1, e2, … with incarnations e1-1, e2-1, …, and `build_heartbeat()` is from e1 and has no
 shard list.
 
@@ -11,44 +11,39 @@ opens one. A *profile* is what an executor says about itself, such as its zone.
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.types import CloseCause
 from coordinator.core.tracking.heartbeat import RequiredAction
-from tests.core.builders import (
-    applied,
-    epoch,
-    evict,
-    fleet,
-    namespace_of,
-    profile,
-)
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, epoch_of, namespace_of, state_with
+from tests.core.command_builders import executor_profile
 from tests.core.controller_world import ReportedShard
 from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
 
 
 def test_a_claim_window_requires_one_shard_list_from_each_executor() -> None:
-    state = force_recovery(fleet(executors=1, shards=1))
+    state = force_recovery(state_with(executors=1, shards=1))
     soft = new_soft_state(state)
     refused = soft.validate_heartbeat(namespace_of(state), build_heartbeat())
-    assert isinstance(refused, c.Refused)
+    assert isinstance(refused, commands.Refused)
     assert refused.reason is Reason.RECOVERING
     # Once e1 has listed its shards, it may omit the list again.
-    with_list = build_heartbeat(shards={"0": ReportedShard(epoch=epoch(state), load=None)})
+    with_list = build_heartbeat(shards={"0": ReportedShard(epoch=epoch_of(state, "0"), load=None)})
     assert soft.validate_heartbeat(namespace_of(state), with_list) is None
     assert soft.record_heartbeat(namespace_of(state), with_list)
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
     # Outside a claim window, no list is required.
     assert (
-        new_soft_state(fleet(executors=1, shards=1)).validate_heartbeat(
-            namespace_of(fleet(executors=1, shards=1)), build_heartbeat()
+        new_soft_state(state_with(executors=1, shards=1)).validate_heartbeat(
+            namespace_of(state_with(executors=1, shards=1)), build_heartbeat()
         )
         is None
     )
 
 
 def test_a_joining_process_needs_no_shard_list() -> None:
-    state = force_recovery(fleet(executors=1, shards=0))
+    state = force_recovery(state_with(executors=1, shards=0))
     soft = new_soft_state(state)
     first = build_heartbeat(joining=True)
     assert soft.validate_heartbeat(namespace_of(state), first) is None
@@ -57,12 +52,12 @@ def test_a_joining_process_needs_no_shard_list() -> None:
 
 
 def test_a_registered_incarnation_is_accepted() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     assert new_soft_state(state).validate_heartbeat(namespace_of(state), build_heartbeat()) is None
 
 
 def test_an_unknown_incarnation_is_refused_unless_its_heartbeat_asks_to_join() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     soft = new_soft_state(state)
     assert (
         soft.validate_heartbeat(
@@ -77,32 +72,32 @@ def test_an_unknown_incarnation_is_refused_unless_its_heartbeat_asks_to_join() -
     # Without `joining`, the leader treats the sender as an incarnation whose lease has expired.
     unknown = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9"))
     assert 'send "joining": true in the first heartbeat' in unknown.detail
-    assert isinstance(unknown, c.Refused)
+    assert isinstance(unknown, commands.Refused)
     assert (unknown.reason, unknown.cause) == (Reason.INCARNATION_CLOSED, "expired")
 
 
 def test_a_profile_change_is_committed_before_the_response() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     verdict = new_soft_state(state).validate_heartbeat(
-        namespace_of(state), build_heartbeat(profile=profile("e1", zone="b"))
+        namespace_of(state), build_heartbeat(profile=executor_profile("e1", zone="b"))
     )
     assert verdict is RequiredAction.UPDATE
 
 
 def test_a_closed_incarnation_is_refused_with_its_cause() -> None:
-    state = fleet(executors=2, shards=0)
-    applied(state, evict("e1"))
+    state = state_with(executors=2, shards=0)
+    apply_ok(state, cmd.evict("e1"))
     soft = new_soft_state(state)
     # The cause is found with or without an entry in the table of closed incarnations.
     for closed in ({("e1", "e1-1"): CloseCause.EVICTED}, {}):
         namespace_of(state).closed = dict(closed)
         verdict = soft.validate_heartbeat(namespace_of(state), build_heartbeat(joining=True))
-        assert isinstance(verdict, c.Refused)
+        assert isinstance(verdict, commands.Refused)
         assert verdict.cause == "evicted"
 
 
 def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_nothing() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     soft = new_soft_state(state)
     soft.leases.close("e1", "e1-1")
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat()) is RequiredAction.WAIT
@@ -112,10 +107,10 @@ def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_noth
 
 
 def test_an_older_sequence_is_stale_and_a_repeat_is_not() -> None:
-    state = fleet(executors=1, shards=0)
+    state = state_with(executors=1, shards=0)
     soft = new_soft_state(state)
     assert soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=5))
     stale = soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=4))
-    assert isinstance(stale, c.Refused)
+    assert isinstance(stale, commands.Refused)
     assert stale.reason is Reason.STALE_SEQUENCE
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=5)) is None

@@ -1,6 +1,6 @@
 """How the loads and signals in heartbeats reach the leader's soft state.
 
-In `fleet(executors, shards)`, shard "0" belongs to e1, "1" to the next executor, and so on.
+In `state_with(executors, shards)`, shard "0" belongs to e1, "1" to the next executor, and so on.
 `report(s0=2.0)` lists shard "0" with a load of 2. `start` begins a handoff and `release` completes
 it. An executor in `reports.steady` owned every shard that it last reported, so its next report may
 take a fast path. A *stray* is a shard that an executor reports but does not own. *Signals*, such as
@@ -19,15 +19,14 @@ import pytest
 
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.loads.tracker import ProcessSignals
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    applied,
-    fleet,
-    join,
+    acknowledge_release,
+    apply_ok,
     namespace_of,
-    release,
-    retire,
-    shard,
-    start,
+    shard_record,
+    start_handoff,
+    state_with,
 )
 from tests.core.controller_world import ReportedShard, World, fast_balancing_policy
 from tests.core.heartbeats import (
@@ -39,7 +38,7 @@ from tests.core.heartbeats import (
 
 
 def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> None:
-    state = fleet(executors=1, shards=2)
+    state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state),
@@ -54,7 +53,7 @@ def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> N
 
 
 def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
-    state = fleet(executors=1, shards=2)
+    state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state),
@@ -70,12 +69,12 @@ def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
 
 
 def test_a_shard_that_is_stopped_for_a_handoff_keeps_its_load() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0}))
     )
-    start(state, "0", "e2")
+    start_handoff(state, "0", target="e2")
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(sequence=2, shards={}, received_at=NOW + 2)
     )
@@ -83,7 +82,7 @@ def test_a_shard_that_is_stopped_for_a_handoff_keeps_its_load() -> None:
 
 
 def test_a_newly_assigned_shard_missing_from_the_report_is_unmeasured() -> None:
-    state = fleet(executors=1, shards=2)
+    state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0}))
@@ -92,7 +91,7 @@ def test_a_newly_assigned_shard_missing_from_the_report_is_unmeasured() -> None:
 
 
 def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat("e1", shards=reported_loads({"0": 1.0, "1": 99.0}))
@@ -101,7 +100,7 @@ def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
 
 
 def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
     moved = min(namespace_of(state).owned("e1"))
     unchanged_report = {
@@ -116,8 +115,8 @@ def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored
     # `steady` records the revision of the assignments that the report matched.
     assert soft.reports.steady == {"e1": namespace_of(state).assignments_revision("e1")}
     # The shard moves to e2, but e1 goes on reporting it.
-    start(state, moved, "e2")
-    release(state, moved)
+    start_handoff(state, moved, target="e2")
+    acknowledge_release(state, moved)
     assert moved not in namespace_of(state).owned("e1")
     # An entry is (key, mean, weight), so any accepted report would change it.
     before = soft.loads.entries([moved])
@@ -136,7 +135,7 @@ def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored
 
 
 def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(process=ProcessSignals(backlog=3)))
     assert soft.loads.process("e1") == ProcessSignals(backlog=3)
@@ -145,9 +144,9 @@ def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
 
 
 def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
-    applied(state, join("e1", "e1-2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     soft.record_heartbeat(
         namespace_of(state), build_heartbeat(incarnation="e1-2", process=ProcessSignals(backlog=3))
     )
@@ -156,7 +155,7 @@ def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> N
 
 
 def test_resetting_an_executor_forgets_its_reported_keys() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 1.0})))
     soft.reports.reset("e1")
@@ -164,7 +163,7 @@ def test_resetting_an_executor_forgets_its_reported_keys() -> None:
 
 
 def test_the_garbage_collector_does_not_track_reported_keys() -> None:
-    state = fleet(executors=1, shards=3)
+    state = state_with(executors=1, shards=3)
     soft = new_soft_state(state)
     for sequence in (1, 2):
         shards = reported_loads({"0": 1.0, "1": 1.0, "2": 1.0})
@@ -188,13 +187,13 @@ def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
     soft = world.soft_state
     assert len(soft.loads) == 4
     for key in ("0", "1"):
-        world.apply_command(retire(key))
+        world.apply_command(cmd.retire(key))
     world.run_for(seconds=5)
     assert sorted(soft.loads.means()) == ["2", "3"]
 
 
 def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
-    state = fleet(executors=1, shards=1)
+    state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     (own_key,) = namespace_of(state).owned("e1")
     equal_copy = "".join([*own_key])  # as decoded from a request
@@ -210,15 +209,15 @@ def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int) -> None:
-    rng, state = random.Random(seed), fleet(executors=3, shards=30)
+    rng, state = random.Random(seed), state_with(executors=3, shards=30)
     fast, general = new_soft_state(state), new_soft_state(state)
     keys = [*namespace_of(state).shards]
     known_assignments: dict[str, list[str]] = {name: [] for name in namespace_of(state).executors}
     for turn in range(1, 80):
         name, key = rng.choice([*known_assignments]), rng.choice(keys)
-        if rng.random() < 0.4 and shard(state, key).executor != name:
-            start(state, key, name)
-            release(state, key)
+        if rng.random() < 0.4 and shard_record(state, key).executor != name:
+            start_handoff(state, key, target=name)
+            acknowledge_release(state, key)
         if rng.random() < 0.7:  # otherwise it has not received its new assignments yet
             known_assignments[name] = [*namespace_of(state).owned(name)]
         held = {

@@ -2,22 +2,22 @@
 
 The report interval is how long an executor may omit an unchanged list: by default 10 s (five
 heartbeats), or 0 if the leader needs the list now. Shard keys are single digits, so "01" lists
-shards "0" and "1", which e1 owns in `fleet(1, 2)`. None omits the list. The leader
+shards "0" and "1", which e1 owns in `state_with(1, 2)`. None omits the list. The leader
 needs every list in a claim window, the period of a recovery in which it collects claims.
 """
 
 import pytest
 
 from coordinator.core.tracking.loads.tracker import LoadTracker
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    applied,
-    balancer,
-    fleet,
-    held,
+    acknowledge_release,
+    apply_ok,
+    balancer_policy,
+    duties_by_key,
     namespace_of,
-    release,
-    set_policy,
-    start,
+    start_handoff,
+    state_with,
 )
 from tests.core.controller_world import ReportedShard
 from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
@@ -36,7 +36,7 @@ def send_heartbeat_and_get_interval(state, soft, executor="e1", keys=None):
     ("keys", "interval_s"), [("01", 10.0), (None, 0.0), ("0", 0.0), ("012", 0.0), ("02", 0.0)]
 )
 def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_s):
-    state = fleet(executors=1, shards=2)
+    state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
     assert send_heartbeat_and_get_interval(state, soft, keys=keys) == interval_s
     # A heartbeat without a list leaves the interval as it was.
@@ -44,24 +44,26 @@ def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_
 
 
 def test_a_claim_window_needs_every_list():
-    state = force_recovery(fleet(executors=1, shards=2))
+    state = force_recovery(state_with(executors=1, shards=2))
     assert send_heartbeat_and_get_interval(state, new_soft_state(state), keys="01") == 0.0
 
 
 def test_a_short_smoothing_horizon_shortens_the_report_interval():
-    state = fleet(executors=1, shards=2)
-    applied(state, set_policy(balancer(smoothing_horizon_s=60.0)))
+    state = state_with(executors=1, shards=2)
+    apply_ok(state, cmd.set_policy(balancer_policy(smoothing_horizon_s=60.0)))
     # The leader wants 20 reports per smoothing horizon: 60 s / 20.
     assert send_heartbeat_and_get_interval(state, new_soft_state(state), keys="01") == 3.0
 
 
 def test_a_moved_shard_counts_as_starting_until_its_new_owner_lists_it():
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
     # e2 lists its assigned shards, then receives shard "0" through a handoff.
-    assert send_heartbeat_and_get_interval(state, soft, "e2", keys=held(state, "e2")) == 10.0
-    start(state, "0", "e2")
-    release(state, "0")
+    assert (
+        send_heartbeat_and_get_interval(state, soft, "e2", keys=duties_by_key(state, "e2")) == 10.0
+    )
+    start_handoff(state, "0", target="e2")
+    acknowledge_release(state, "0")
     assert send_heartbeat_and_get_interval(state, soft, "e2") == 0.0
     # Shard "0" has moved to e2, and counts as starting until e2 lists it.
     assert [*soft.starts.keys()] == ["0"]

@@ -10,17 +10,17 @@ in which the leader rebuilds ownership from what executors report.
 of shards that were stopped after a lost lease. A *run* is one ownership of a shard.
 
 `guard.evidence(state)` describes the evidence found, and is empty if there is none. `guard.ignored`
-has the assignments that their executors never started. `applied` and `refused` apply a command and
-assert that outcome, `epoch(state)` is the epoch of shard "0", and `release` acknowledges its stop.
-The last two tests use `World`, which simulates a leader and its executors (`members`) in virtual
-time.
+has the assignments that their executors never started. `apply_ok` and `expect_refusal` apply a
+command and assert that outcome, `epoch(state)` is the epoch of shard "0", and `release`
+acknowledges its stop. The last two tests use `World`, which simulates a leader and its executors
+(`members`) in virtual time.
 """
 
 from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.restart import plan_ignored_assignments
 from coordinator.core.model import ownership_history
@@ -30,31 +30,23 @@ from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.tracking.claims import rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.restart import CHECK_S, IGNORED_HEARTBEATS, RestartGuard
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    NS,
-    applied,
-    assign,
-    close_window,
-    create,
-    declare,
-    empty,
-    epoch,
-    fleet,
-    join,
-    move,
+    acknowledge_release,
+    apply_ok,
+    assign_shards,
+    close_claim_window,
+    epoch_of,
+    expect_refusal,
     namespace_of,
-    park,
-    profile,
-    refused,
-    release,
-    retire,
-    set_policy,
+    state_with,
+    state_without_executors,
 )
+from tests.core.command_builders import NS, executor_profile
 from tests.core.controller_world import WALL_MS, ReportedShard, World
-from tests.core.rules.test_force_new_cluster import claim
 
-RECOVER = c.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
-CLOSE = c.CloseWindow(namespace=NS, created_revision=1, at_ms=1)
+RECOVER = commands.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
+CLOSE = commands.CloseWindow(namespace=NS, created_revision=1, at_ms=1)
 
 
 def restart_cluster():
@@ -62,7 +54,7 @@ def restart_cluster():
 
     e1 owns shard "0" under epoch 1,000 and e2 owns "1" under 1,001, so 1,002 was never issued.
     """
-    state, guard = fleet(executors=2, shards=2), RestartGuard(has_journal=True)
+    state, guard = state_with(executors=2, shards=2), RestartGuard(has_journal=True)
     guard.begin(state, now=0.0)
     return state, guard
 
@@ -74,8 +66,8 @@ def build_heartbeat(state, **changes):
         incarnation="e1-1",
         sequence=1,
         joining=False,
-        profile=profile(),
-        shards={"0": ReportedShard(epoch=epoch(state), load=None)},
+        profile=executor_profile(),
+        shards={"0": ReportedShard(epoch=epoch_of(state, "0"), load=None)},
         received_at=1.0,
         at_ms=WALL_MS,
     )
@@ -130,29 +122,29 @@ def test_a_heartbeat_is_renewed_unless_it_is_evidence_of_lost_entries(changes, e
 
 
 def move_shard(state):
-    applied(state, move("0", "e2"))
-    release(state)
+    apply_ok(state, cmd.move_shard("0", target="e2"))
+    acknowledge_release(state, "0")
 
 
 def retire_shard(state):
-    applied(state, retire("0"))
-    release(state)
+    apply_ok(state, cmd.retire("0"))
+    acknowledge_release(state, "0")
 
 
 def retire_and_declare_again(state):
     retire_shard(state)
-    applied(state, declare("0"))
+    apply_ok(state, cmd.declare_shards("0"))
 
 
 def park_shard(state):
-    applied(state, park("0"))
-    release(state)
+    apply_ok(state, cmd.park("0"))
+    acknowledge_release(state, "0")
 
 
 def recreate_namespace(state):
-    applied(state, c.DeleteNamespace(namespace=NS, force=True))
-    applied(state, create(NamespaceKind.FIXED, 2))
-    close_window(state)
+    apply_ok(state, commands.DeleteNamespace(namespace=NS, force=True))
+    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=2))
+    close_claim_window(state)
 
 
 @pytest.mark.parametrize("is_stopping", [True, False])
@@ -162,13 +154,13 @@ def recreate_namespace(state):
 def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping):
     """e1 still reports shard "0": as running if its stop hangs, or else in `last_held`."""
     state, guard = (
-        fleet(executors=2, shards=2, kind=NamespaceKind.OPEN),
+        state_with(executors=2, shards=2, kind=NamespaceKind.OPEN),
         RestartGuard(has_journal=True),
     )
     late_heartbeat = (
         build_heartbeat(state)
         if is_stopping
-        else build_heartbeat(state, shards={}, last_held={"0": epoch(state)})
+        else build_heartbeat(state, shards={}, last_held={"0": epoch_of(state, "0")})
     )
     end_run(state)
     guard.begin(state, now=0.0)
@@ -188,11 +180,14 @@ def test_a_run_since_the_restart_is_evidence_only_if_another_executor_reports_it
     The ownership history is bounded, and a run that was dropped from it is no evidence.
     """
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", history_size)
-    state, guard = empty(shards=2, kind=NamespaceKind.OPEN), RestartGuard(has_journal=True)
+    state, guard = (
+        state_without_executors(shards=2, kind=NamespaceKind.OPEN),
+        RestartGuard(has_journal=True),
+    )
     guard.begin(state, now=0.0)
     for name in ("e1", "e2"):
-        applied(state, join(name))
-    assign(state, ("0", "e1"), ("1", "e2"))
+        apply_ok(state, cmd.join(name))
+    assign_shards(state, ("0", "e1"), ("1", "e2"))
     late_heartbeat = build_heartbeat(state, executor=executor, incarnation=f"{executor}-1")
     retire_shard(state)
     guard.check_heartbeat(namespace_of(state), late_heartbeat)
@@ -205,18 +200,18 @@ def test_a_lost_epoch_is_evidence_although_a_new_entry_has_reused_it():
         state, shards={"1": ReportedShard(epoch=state.next_epoch, load=None)}
     )
     # The restart of e2 assigns shard "1" again, under the epoch that e1 reports for it.
-    applied(state, join("e2", "e2-2", dead="e2-1"))
-    assert epoch(state, "1") == lost_epoch_report.shards["1"].epoch
+    apply_ok(state, cmd.join("e2", incarnation="e2-2", predecessor_dead="e2-1"))
+    assert epoch_of(state, "1") == lost_epoch_report.shards["1"].epoch
     assert not guard.check_heartbeat(namespace_of(state), lost_epoch_report)
 
 
 def test_an_epoch_above_the_owners_is_evidence_on_a_node_that_caught_up_late():
-    state, guard = fleet(executors=2, shards=2), RestartGuard(has_journal=True)
+    state, guard = state_with(executors=2, shards=2), RestartGuard(has_journal=True)
     lost_epoch_report = build_heartbeat(
         state, shards={"1": ReportedShard(epoch=state.next_epoch, load=None)}
     )
     # A new entry uses up the lost epoch before the guard begins, so the epoch counter is past it.
-    applied(state, join("e1", "e1-2", dead="e1-1"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
     guard.begin(state, now=0.0)
     assert not guard.check_heartbeat(
         namespace_of(state), replace(lost_epoch_report, incarnation="e1-2")
@@ -226,7 +221,10 @@ def test_an_epoch_above_the_owners_is_evidence_on_a_node_that_caught_up_late():
 @pytest.mark.parametrize(("ahead", "is_evidence"), [(-5, False), (5, True), (1 << 30, False)])
 def test_in_a_claim_window_only_an_epoch_slightly_ahead_is_evidence(ahead, is_evidence):
     """An epoch behind the counter is known, and one far ahead of it is from another cluster."""
-    state, guard = empty(shards=2, is_recovering=True), RestartGuard(has_journal=True)
+    state, guard = (
+        state_without_executors(shards=2, is_recovering=True),
+        RestartGuard(has_journal=True),
+    )
     guard.begin(state, now=0.0)
     guard.check_heartbeat(
         namespace_of(state), build_heartbeat(state, last_held={"1": state.next_epoch + ahead})
@@ -236,8 +234,8 @@ def test_in_a_claim_window_only_an_epoch_slightly_ahead_is_evidence(ahead, is_ev
 
 def test_an_expired_lease_from_before_a_policy_change_is_no_evidence():
     state, guard = restart_cluster()
-    applied(state, set_policy(Policy(lease_ttl_s=8.0)))
-    expired = build_heartbeat(state, lease_s=60.0, shards={}, last_held={"0": epoch(state)})
+    apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=8.0)))
+    expired = build_heartbeat(state, lease_s=60.0, shards={}, last_held={"0": epoch_of(state, "0")})
     assert guard.check_heartbeat(namespace_of(state), expired)
     # The same lease is evidence if the executor still runs shards under it.
     assert not guard.check_heartbeat(namespace_of(state), build_heartbeat(state, lease_s=60.0))
@@ -261,7 +259,7 @@ def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     state, guard = restart_cluster()
     # e1 may have released "0" in a lost entry, and would then never start it under that epoch.
     # It reports no shards in IGNORED_HEARTBEATS heartbeats after the hold.
-    other_epoch = epoch(state, "1")
+    other_epoch = epoch_of(state, "1")
     for _ in range(IGNORED_HEARTBEATS):
         assert not plan_ignored_assignments(guard, WALL_MS)
         assert guard.check_heartbeat(
@@ -269,15 +267,15 @@ def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
         )
     assert not guard.evidence(state)
     for command in plan_ignored_assignments(guard, WALL_MS):
-        applied(state, command)
+        apply_ok(state, command)
     # The new epoch comes from the wall clock (Unix seconds << 20), so it exceeds any lost epoch.
-    assert epoch(state) > WALL_MS // 1000 << 20
-    assert epoch(state, "1") == other_epoch
+    assert epoch_of(state, "0") > WALL_MS // 1000 << 20
+    assert epoch_of(state, "1") == other_epoch
 
 
 def test_an_unreported_shard_in_a_handoff_gets_no_new_epoch():
     state, guard = restart_cluster()
-    applied(state, move("0", "e2"))
+    apply_ok(state, cmd.move_shard("0", target="e2"))
     for _ in range(IGNORED_HEARTBEATS):
         assert guard.check_heartbeat(
             namespace_of(state), build_heartbeat(state, shards={}, received_at=11.0)
@@ -299,27 +297,27 @@ def test_a_restart_allows_only_one_recovery_and_only_for_a_while():
     # CHECK_S counts from the end of the hold, at 10.1 s.
     assert not guard.is_checking(state, now=CHECK_S + 11.0)
     # Only the first recovery takes effect (`created`), and it ends the search for evidence.
-    assert applied(state, RECOVER).created
-    assert not applied(state, replace(RECOVER, cluster_id="3")).created
+    assert apply_ok(state, RECOVER).created
+    assert not apply_ok(state, replace(RECOVER, cluster_id="3")).created
     assert not guard.evidence(state)
     assert not guard.is_checking(state, now=1.0)
 
 
 def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     """After this kind of recovery, a claim window is first sealed: open, but closed to claims."""
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     for command in (RECOVER, CLOSE, replace(CLOSE, only_seals=True)):
-        applied(state, command)
+        apply_ok(state, command)
         # The window is still open after each command, even after the plain CLOSE.
         assert namespace_of(state).info.window
     # Claims of epoch 9,999 are refused, from a known executor and from a joining one.
-    refused(state, claim("e1", "1", 9_999))
-    assert refused(state, replace(join("e9"), claimed=9_999)).cause == "expired"
+    expect_refusal(state, cmd.adopt_claims("e1", ("1", 9_999)))
+    assert expect_refusal(state, replace(cmd.join("e9"), claimed=9_999)).cause == "expired"
     # A heartbeat is accepted, but its claim to the shard of e2 is rejected.
     late_heartbeat = build_heartbeat(
         state,
         shards={
-            "0": ReportedShard(epoch=epoch(state), load=None),
+            "0": ReportedShard(epoch=epoch_of(state, "0"), load=None),
             "1": ReportedShard(epoch=9_999, load=None),
         },
     )
@@ -351,5 +349,5 @@ def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
     # The window has closed, and the leader raised the epoch counter only once. It did so for a
     # plausible claim: the counter is nowhere near 2**53.
     assert world.namespace.info.window is None
-    assert len(world.leader_commands(c.RaiseEpochFloor)) == 1
+    assert len(world.leader_commands(commands.RaiseEpochFloor)) == 1
     assert world.state.next_epoch < ceiling + EPOCH_MARGIN

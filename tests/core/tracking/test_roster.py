@@ -4,9 +4,9 @@
 `is_open` means that an executor may receive shards, `is_source` that it may give some up, and
 `in_flight` counts its handoffs.
 
-`fleet(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0", "1",
-…, which they own in turn. The other builders create the commands that they are named after, and
-`applied` applies one. `start` and `abort` begin and cancel a handoff.
+`state_with(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0",
+"1", …, which they own in turn. The other builders create the commands that they are named after,
+and `apply_ok` applies one. `start` and `abort_handoff` begin and cancel a handoff.
 """
 
 from dataclasses import replace
@@ -17,22 +17,14 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.planner import run_to_completion
 from coordinator.core.tracking.roster import Roster
 from coordinator.core.tracking.soft_state import SoftState
+from tests.core import command_builders as cmd
 from tests.core.builders import (
-    abort,
-    applied,
-    balancer,
-    cordon,
-    drain,
-    evict,
-    fleet,
-    join,
-    leaving,
+    abort_handoff,
+    apply_ok,
+    balancer_policy,
     namespace_of,
-    set_policy,
-    start,
-    uncordon,
-    undrain,
-    update,
+    start_handoff,
+    state_with,
 )
 
 
@@ -44,7 +36,7 @@ class PlannerView(NamedTuple):
 
 
 def test_the_cached_roster_matches_a_fresh_one_after_each_kind_of_change() -> None:
-    state = fleet(executors=4, shards=8)
+    state = state_with(executors=4, shards=8)
     soft = SoftState(namespace_of(state), 0.0)
 
     def check_roster(now: float = 1.0) -> dict[str, PlannerView]:
@@ -65,40 +57,40 @@ def test_the_cached_roster_matches_a_fresh_one_after_each_kind_of_change() -> No
     assert check_roster() == initial
     # A handoff counts at both ends until it is aborted.
     key = next(iter(namespace_of(state).owned("e1")))
-    start(state, key, "e2")
+    start_handoff(state, key, target="e2")
     assert [check_roster()[name].in_flight for name in ("e1", "e2", "e3")] == [1, 1, 0]
-    abort(state, key)
+    abort_handoff(state, key)
     assert check_roster() == initial
     # A cordon or a drain closes the executor until it is undone.
-    for begin, end in ((cordon, uncordon), (drain, undrain)):
-        applied(state, begin("e1"))
+    for begin, end in ((cmd.cordon, cmd.uncordon), (cmd.drain, cmd.undrain)):
+        apply_ok(state, begin("e1"))
         assert not check_roster()["e1"].is_open
-        applied(state, end("e1"))
+        apply_ok(state, end("e1"))
         assert check_roster() == initial
     # A new capacity is picked up.
-    applied(state, update("e2", capacity=2.0))
+    apply_ok(state, cmd.update_profile("e2", capacity=2.0))
     assert check_roster()["e2"].capacity == 2.0
     # A leaving executor that will be back soon keeps its shards as a reservation.
-    applied(state, leaving("e3", back_within_s=30.0))
+    apply_ok(state, cmd.announce_leaving("e3", back_within_s=30.0))
     view = check_roster()["e3"]
     assert (view.is_open, view.is_source) == (False, False)
     # Once the policy allows no reservations, it must give them up.
-    applied(state, set_policy(replace(balancer(), return_window_s=0.0)))
+    apply_ok(state, cmd.set_policy(replace(balancer_policy(), return_window_s=0.0)))
     view = check_roster()["e3"]
     assert (view.is_open, view.is_source) == (False, True)
     # An evicted executor takes no part in moves.
-    applied(state, evict("e4"))
+    apply_ok(state, cmd.evict("e4"))
     view = check_roster()["e4"]
     assert (view.is_open, view.is_source) == (False, False)
     # A name is closed while its new incarnation waits to replace the old one.
-    applied(state, join("e1", "e1-2"))
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert not check_roster()["e1"].is_open
     # Much later, every executor has missed its heartbeats, which closes it.
     assert not any(view.is_open for view in check_roster(now=1e4).values())
 
 
 def test_a_removed_executor_leaves_the_roster() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = SoftState(namespace_of(state), 0.0)
     build_fleet(namespace_of(state), soft, now=1.0)
     del namespace_of(state).executors["e2"]

@@ -18,19 +18,22 @@ the retry times of the shards that the leader parked.
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState, StrikeKind
 from coordinator.core.tracking.failures import parks
 from coordinator.core.tracking.starts import START_TIMEOUT_S
-from tests.core.builders import balancer, drain, move, park, pin
+from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 
 
 def probes(world):
     """The (shard, target) of each start probe so far."""
-    moves = (move for command in world.leader_commands(c.StartHandoffs) for move in command.moves)
+    moves = (
+        move for command in world.leader_commands(commands.StartHandoffs) for move in command.moves
+    )
     return [(move.key, move.target) for move in moves if move.note.startswith("probe")]
 
 
@@ -43,7 +46,7 @@ def start_stalled_drain():
     )
     for name in ("e2", "e3"):
         world.executors[name].starts_slowly = set(world.namespace.owned("e1"))
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     assert world.run_for(seconds=10).shard_counts["e1"] == 2
     return world
 
@@ -64,7 +67,7 @@ def test_a_hung_start_frees_its_slot_after_the_start_timeout():
 
 def test_parking_a_starting_shard_frees_its_slot():
     world = start_stalled_drain()
-    world.apply_command(park(min(world.soft_state.starts.keys())))
+    world.apply_command(cmd.park(min(world.soft_state.starts.keys())))
     # One of the two waiting shards takes the freed slot and leaves e1.
     assert world.run_for(seconds=3).shard_counts["e1"] == 1
 
@@ -114,7 +117,7 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
         member.fails_to_start.clear()
     # The longest retry delay is 30 s. Afterwards, the 24 shards spread evenly over 3 executors.
     # No shard was parked as poison.
-    assert world.run_until_settled(within_s=31).leader_commands(c.ParkPoison) == []
+    assert world.run_until_settled(within_s=31).leader_commands(commands.ParkPoison) == []
     assert set(world.run_for(seconds=60).shard_counts.values()) == {8}
 
 
@@ -125,7 +128,7 @@ def world_with_broken_shard(symptom="fails_to_start", policy=None):
         getattr(member, symptom).add("0")
         # A crashed executor is back after 1 s, and proves that its predecessor is dead.
         member.restarts_after_s, member.proves_predecessor_dead = 1.0, True
-    world.apply_command(move("0", "e2"))
+    world.apply_command(cmd.move_shard("0", target="e2"))
     return world
 
 
@@ -164,26 +167,28 @@ def test_retrying_a_poison_shard_costs_one_crash():
 
 def test_an_operators_park_is_never_retried():
     world = world_with_broken_shard().run_for(seconds=3)
-    world.apply_command(park("0"))
+    world.apply_command(cmd.park("0"))
     assert is_parked(world.run_for(seconds=150))
-    assert world.leader_commands(c.UnparkShard) == []
+    assert world.leader_commands(commands.UnparkShard) == []
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
 def test_no_probe_is_sent_while_the_balancer_is_off_or_in_a_dry_run(mode):
-    assert probes(world_with_broken_shard(policy=balancer(mode=mode)).run_for(seconds=60)) == []
+    assert (
+        probes(world_with_broken_shard(policy=balancer_policy(mode=mode)).run_for(seconds=60)) == []
+    )
 
 
 def test_a_pinned_shard_is_not_used_as_a_probe():
     world = world_with_broken_shard()
     for key, owner in world.owners.items():
         if key != "0":
-            world.apply_command(pin(key, owner))
+            world.apply_command(cmd.pin(key, owner))
     assert probes(world.run_for(seconds=60)) == []
 
 
 def test_a_probe_waits_for_a_move_budget_that_the_user_configured():
-    world = world_with_broken_shard(policy=balancer(budget_window_s=3600.0))
+    world = world_with_broken_shard(policy=balancer_policy(budget_window_s=3600.0))
     # Use up the budget.
     world.soft_state.balancer.budget.take(moves=2, shards=12, now=world.now)
     assert probes(world.run_for(seconds=40)) == []

@@ -5,8 +5,8 @@ They cover handoffs, balancing passes and the time that shards are *vacant*, or 
 others. A handoff ends as `ARRIVED` if its target got the shard, and as `OTHERWISE` if not.
 `World` simulates one leader and its executors in virtual time.
 
-`fleet(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0", "1",
-…, which they own in turn. `stats.handoffs` and `stats.passes` are histograms of durations:
+`state_with(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0",
+"1", …, which they own in turn. `stats.handoffs` and `stats.passes` are histograms of durations:
 `total_s` is their sum, and `cumulative()` returns (upper bound, count up to it) per bucket. A
 pass's *outcome* is a label, such as "level". A plan is *blocked* if the fleet is uneven but the
 planner may not improve it. `stats.plan` is the latest plan.
@@ -18,13 +18,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.histogram import LONG_S, SHORT_S, Histogram
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold
 from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, vacant_count
-from tests.core.builders import AT_MS, NS, ack, applied, close, drain, epoch, fleet, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, epoch_of, namespace_of, state_with
+from tests.core.command_builders import AT_MS, NS
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.planner.fleets import plan_fine_tuning
 
@@ -52,18 +54,18 @@ def test_every_duration_is_counted_once_and_buckets_never_fall(
 
 
 def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
-    state = fleet(executors=2, shards=1)
+    state = state_with(executors=2, shards=1)
     source, target = (
         ("e1", "e2") if namespace_of(state).shards["0"].executor == "e1" else ("e2", "e1")
     )
-    move = HandoffStart("0", epoch(state), target, Cause.BALANCE)
+    move = HandoffStart("0", epoch_of(state, "0"), target, Cause.BALANCE)
     stats = LeaderStats()
     assert stats.oldest_handoff_s(5.0) == 0.0
-    applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
+    apply_ok(state, commands.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
     stats.record_handoff(namespace_of(state), move, now=10.0)
     stats.update_handoffs(namespace_of(state), open_now=[("0", move.epoch)], now=10.5)
     assert stats.oldest_handoff_s(11.0) == 1.0
-    applied(state, ack(source, released=[("0", move.epoch)]))
+    apply_ok(state, cmd.acknowledge(source, released=[("0", move.epoch)]))
     stats.update_handoffs(namespace_of(state), open_now=[], now=12.0)
     assert stats.handoffs.total_s == 2.0
     assert stats.handoff_ends == {HandoffEnd.ARRIVED: 1}
@@ -71,7 +73,7 @@ def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
 
 
 def test_a_refused_handoff_is_not_counted_and_one_with_a_lost_target_is_not_timed() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     stats = LeaderStats()
     # Neither of these handoffs is in the state, as if their commands had been refused.
     stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), now=1.0)
@@ -82,10 +84,10 @@ def test_a_refused_handoff_is_not_counted_and_one_with_a_lost_target_is_not_time
     assert stats.handoff_ends == {}
     owner = namespace_of(state).shards["0"].executor or ""
     target = "e1" if owner == "e2" else "e2"
-    move = HandoffStart("0", epoch(state), target, Cause.BALANCE)
-    applied(state, c.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
+    move = HandoffStart("0", epoch_of(state, "0"), target, Cause.BALANCE)
+    apply_ok(state, commands.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
     stats.update_handoffs(namespace_of(state), open_now=[("0", move.epoch)], now=3.0)
-    applied(state, close(target))  # the target is lost during the handoff
+    apply_ok(state, cmd.close_incarnation(target))  # the target is lost during the handoff
     stats.update_handoffs(namespace_of(state), open_now=[], now=4.0)
     assert stats.handoff_ends == {HandoffEnd.OTHERWISE: 1}
     assert stats.handoffs.total_s == 0.0
@@ -158,7 +160,7 @@ def test_a_leader_times_the_handoffs_of_a_drain_and_the_vacancies_of_a_failover(
     stats = controller.soft_state(world.namespace, world.now).stats
     # Drain e1. Each handoff is counted, and they take less than 5 s on average.
     drained_shards = len(world.namespace.owned("e1"))
-    world.apply_command(drain("e1"))
+    world.apply_command(cmd.drain("e1"))
     world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=60.0)
     world.run_for(seconds=2.0)
     assert stats.handoff_ends[HandoffEnd.ARRIVED] >= drained_shards > 0

@@ -5,8 +5,8 @@ reported for two heartbeat intervals (4 s by default), so that a report that mer
 handoff does not count. The leader then commits `NoteStrays`, which records an event and names the
 `other` executor that runs the shard, if any.
 
-In a `fleet` of two executors, e1 owns the even shards, e2 the odd ones, and "x" does not exist.
-`World` simulates one leader and its executors in virtual time.
+In a `state_with` of two executors, e1 owns the even shards, e2 the odd ones, and "x" does not
+exist. `World` simulates one leader and its executors in virtual time.
 
 `reported(*keys)` builds the strays of one heartbeat, under epoch 7. `soft.reports.keys` has all
 keys that each executor last listed. In a world, `members` are the executors, `owners` maps shards
@@ -18,14 +18,16 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.controller.strays import NOTED_MAX, find_strays, plan_strays
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.strays import STRAYS_MAX, StrayTracker
-from tests.core.builders import AT_MS, applied, fleet, move, namespace_of
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_with
+from tests.core.command_builders import AT_MS
 from tests.core.controller_world import World, fast_balancing_policy
 
 NO_BALANCING = fast_balancing_policy(
@@ -55,7 +57,7 @@ def confirmed_strays(
 
 
 def test_a_stray_is_confirmed_after_two_intervals() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     tracker.record_report("e1", reported("x"), at=10.0)
     assert confirmed_strays(state, tracker, now=10.0) == []
     tracker.record_report("e1", reported("x"), at=13.9)
@@ -65,7 +67,7 @@ def test_a_stray_is_confirmed_after_two_intervals() -> None:
 
 
 def test_a_clean_report_resets_the_timer() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     for at, strays in ((10.0, reported("x")), (12.0, {}), (14.0, reported("x"))):
         tracker.record_report("e1", strays, at)
     assert confirmed_strays(state, tracker, now=14.0) == []
@@ -73,14 +75,14 @@ def test_a_clean_report_resets_the_timer() -> None:
 
 
 def test_another_epoch_resets_the_timer() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     tracker.record_report("e1", reported("x", epoch=7), at=10.0)
     tracker.record_report("e1", reported("x", epoch=8), at=14.0)
     assert confirmed_strays(state, tracker, now=14.0) == []
 
 
 def test_a_heartbeat_without_shards_repeats_the_last_report() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     tracker.record_report("e1", reported("x"), at=10.0)
     tracker.repeat_report("e1", 14.0)
     tracker.repeat_report("e2", 14.0)  # it has no report to repeat
@@ -88,7 +90,7 @@ def test_a_heartbeat_without_shards_repeats_the_last_report() -> None:
 
 
 def test_invalid_keys_are_ignored() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         # Only the last key is valid: a key has 1 to 256 bytes and no line break.
         tracker.record_report("e1", reported("", "a\nb", "x" * 257, "x" * 256), at)
@@ -96,7 +98,7 @@ def test_invalid_keys_are_ignored() -> None:
 
 
 def test_reports_expire_after_one_lease() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         tracker.record_report("e1", reported("x"), at)
     assert confirmed_strays(state, tracker, now=24.0) == [("e1", "x", 7)]
@@ -104,7 +106,7 @@ def test_reports_expire_after_one_lease() -> None:
 
 
 def test_a_shard_owned_by_now_is_not_a_stray() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     for at in (10.0, 14.0):
         tracker.record_report("e1", reported("0", "1"), at)
     # e1 owns "0", so only "1" is a stray.
@@ -112,7 +114,7 @@ def test_a_shard_owned_by_now_is_not_a_stray() -> None:
 
 
 def test_a_leader_stall_does_not_confirm_a_stray() -> None:
-    state, tracker = fleet(executors=2, shards=2), StrayTracker()
+    state, tracker = state_with(executors=2, shards=2), StrayTracker()
     tracker.record_report("e1", reported("x"), at=10.0)
     # The leader itself did not run for 20 s, so only 1 s counts between the two reports.
     tracker.add_pause(20.0)
@@ -152,8 +154,8 @@ def soft_state_with(state: ClusterState, *reports: tuple[str, str]) -> SoftState
 
 
 def test_the_owner_is_named_as_the_other_holder_only_if_it_reports_the_shard() -> None:
-    state = fleet(executors=2, shards=2)
-    applied(state, move("0", "e2"))
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, cmd.move_shard("0", target="e2"))
     owner = namespace_of(state).shards["0"].executor
     other = "e2" if owner == "e1" else "e1"
     soft = soft_state_with(state, (other, "0"))
@@ -163,7 +165,7 @@ def test_the_owner_is_named_as_the_other_holder_only_if_it_reports_the_shard() -
 
 
 def test_the_other_holder_is_found_for_each_shard() -> None:
-    state = fleet(executors=2, shards=6)
+    state = state_with(executors=2, shards=6)
     soft = soft_state_with(state, ("e2", "0"), ("e2", "2"), ("e2", "4"))
     soft.reports.keys["e1"] = ("0", "4")
     result = {stray.key: stray.other for stray in find_strays(namespace_of(state), soft, 14.0)}
@@ -171,7 +173,7 @@ def test_the_other_holder_is_found_for_each_shard() -> None:
 
 
 def test_two_strays_of_an_unowned_shard_name_each_other() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = soft_state_with(state, ("e1", "x"), ("e2", "x"))
     assert [(s.executor, s.other) for s in find_strays(namespace_of(state), soft, 14.0)] == [
         ("e1", "e2"),
@@ -180,13 +182,13 @@ def test_two_strays_of_an_unowned_shard_name_each_other() -> None:
 
 
 def test_each_stray_is_reported_once_in_bounded_commands() -> None:
-    state = fleet(executors=2, shards=2)
+    state = state_with(executors=2, shards=2)
     soft = soft_state_with(state, *(("e1", f"x{n}") for n in range(NOTED_MAX + 1)))
     counts = []
     for _ in range(3):
         for command in plan_strays(namespace_of(state), soft, 14.0, AT_MS):
-            assert isinstance(command, c.NoteStrays)
-            counts.append(applied(state, command).count)
+            assert isinstance(command, commands.NoteStrays)
+            counts.append(apply_ok(state, command).count)
     # One command holds at most NOTED_MAX strays. The third round had nothing left to report.
     assert counts == [NOTED_MAX, 1]
     events = [
@@ -199,7 +201,7 @@ def test_each_stray_is_reported_once_in_bounded_commands() -> None:
 
 
 def hand_off(world: World, key: str, target: str) -> None:
-    world.apply_command(move(key, target))
+    world.apply_command(cmd.move_shard(key, target=target))
     world.run_until_settled()
 
 
@@ -216,11 +218,11 @@ def test_a_shard_that_runs_after_its_release_is_reported_once_by_each_leader() -
     assert (event.shard, event.executor, event.target) == ("0", owner, target)
     # While the stray persists, the same leader does not report it again.
     world.run_for(seconds=10)
-    assert len(world.leader_commands(c.NoteStrays)) == 1
+    assert len(world.leader_commands(commands.NoteStrays)) == 1
     # A new leader reports it again.
     world.elect_leader()
     world.run_for(seconds=6)
-    assert len(world.leader_commands(c.NoteStrays)) == 2
+    assert len(world.leader_commands(commands.NoteStrays)) == 2
     # Once the executor stops the shard, the stray is gone.
     world.executors[owner].keeps_running = set()
     world.run_for(seconds=3)
@@ -232,10 +234,12 @@ def test_a_stop_that_outlasts_its_lease_is_reported() -> None:
     world = World(executors=3, shards=6, policy=NO_BALANCING).run_until_settled()
     owner = world.owners["0"] or ""
     world.executors[owner].hangs_stopping = {"0"}  # its stop never completes
-    world.apply_command(move("0", next(name for name in world.executors if name != owner)))
-    world.run_until(lambda w: bool(w.leader_commands(c.NoteStrays)), within_s=20)
+    world.apply_command(
+        cmd.move_shard("0", target=next(name for name in world.executors if name != owner))
+    )
+    world.run_until(lambda w: bool(w.leader_commands(commands.NoteStrays)), within_s=20)
     assert world.owners["0"] != owner
-    (command,) = world.leader_commands(c.NoteStrays)
+    (command,) = world.leader_commands(commands.NoteStrays)
     assert [(stray.key, stray.executor) for stray in command.strays] == [("0", owner)]
 
 
@@ -255,7 +259,7 @@ def apply_harmless_event(world: World, rng: random.Random) -> None:
         case 4:
             member.fails_to_start ^= {key}
         case _:
-            world.state.apply(move(key, member.name))
+            world.state.apply(cmd.move_shard(key, target=member.name))
 
 
 @pytest.mark.parametrize("first_seed", range(4))
@@ -271,4 +275,4 @@ def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(first_seed:
         for _ in range(40):
             apply_harmless_event(world, rng)
             world.run_for(seconds=rng.choice((0.1, 0.3, 1.0, 2.0)))
-        assert world.leader_commands(c.NoteStrays) == [], seed
+        assert world.leader_commands(commands.NoteStrays) == [], seed
