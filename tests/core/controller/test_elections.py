@@ -39,7 +39,7 @@ class FlappingWorld(World):
         self.timers, self.term, self.term_s = ClusterTimers(), 0, term_s
         self.elect_leader()
 
-    def elect(self):
+    def elect_leader(self):
         self.term += 1
         self.timers.observe(self.state, self.term, self.now)
         self.controller = Controller(self.state, self.now, self.timers)
