@@ -239,7 +239,7 @@ def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
 def test_explanations_and_measured_results_use_shard_counts_if_no_load_is_reported():
     # e1 owns all 12 shards and reports no load. Then e2 joins, and a rebalance is requested.
     world = running_world(
-        executors=1, capacity=1.0, load=lambda _: None, policy=fast_balancing_policy()
+        executors=1, capacity=1.0, load_of=lambda _: None, policy=fast_balancing_policy()
     )
     world.add_executor("e2")
     world.run_for(seconds=1)
