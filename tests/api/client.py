@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,7 +17,7 @@ from yarl import URL
 
 from coordinator.api import APP_CONTEXT
 from coordinator.node import Node
-from tests.api.nodes import RUNNING_NODES
+from tests.api.nodes import RUNNING_NODES, cluster_settings, running_nodes
 from tests.api.responses import ApiResponse, check_response
 from tests.claim_window import close_claim_window
 from tests.waiting import until
@@ -26,6 +26,10 @@ TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
 """Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
 NAMESPACES_KEPT = 50
 """A client deletes its oldest namespace beyond this, so that the metrics list all of them."""
+
+
+def namespace_name(ns_path: str) -> str:
+    return ns_path.removeprefix("/v1/namespaces/")
 
 
 @dataclass(slots=True)
@@ -46,24 +50,38 @@ class ApiClient:
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> ApiResponse:
-        sent = dict(headers or {})
+        all_headers = dict(headers or {})
         if body is not None:
             data = json.dumps(body).encode()
         if data is not None:
-            sent.setdefault("Content-Type", "application/json")
+            all_headers.setdefault("Content-Type", "application/json")
         async with self.session.request(
-            method, URL(self.base_url + path, encoded=True), data=data, headers=sent
+            method, URL(self.base_url + path, encoded=True), data=data, headers=all_headers
         ) as response:
-            reply = ApiResponse(response.status, response.headers, await response.read())
+            result = ApiResponse(response.status, response.headers, await response.read())
         # The nodes share this loop, so a slow schema check could cause an election.
-        await asyncio.to_thread(check_response, method, path, reply)
-        return reply
+        await asyncio.to_thread(check_response, method, path, result)
+        return result
 
     async def get(self, path: str, **headers: str) -> ApiResponse:
         return await self.request("GET", path, headers=headers)
 
     async def post(self, path: str, body: Any = None, **headers: str) -> ApiResponse:
         return await self.request("POST", path, {} if body is None else body, headers=headers)
+
+    async def get_until(self, path: str, condition: Callable[[Any], object]) -> Any:
+        """Repeat a GET until its body meets the condition, and return that body."""
+        body = None
+
+        async def is_met() -> object:
+            nonlocal body
+            response = await self.get(path)
+            assert response.status == 200, response.raw
+            body = response.body
+            return condition(body)
+
+        await until(is_met)
+        return body
 
     async def create_namespace(
         self,
@@ -91,14 +109,14 @@ class ApiClient:
         """Delete the oldest namespace, so that the shared node does not fill up."""
         if len(self._namespace_paths) >= NAMESPACES_KEPT:
             path = self._namespace_paths.pop(0)
-            name = path.rpartition("/")[2]
+            name = namespace_name(path)
             response = await self.request("DELETE", f"{path}?confirm={name}&force=true")
             assert response.status in {204, 404}, response.raw
 
     async def heartbeat(
         self, ns_path: str, executor: str, sequence: int = 1, **fields: Any
     ) -> ApiResponse:
-        """Send a heartbeat as the incarnation `<executor>-a`. Sequence 1 joins by default."""
+        """Send a heartbeat, by default as the incarnation `<executor>-a`. Sequence 1 joins."""
         body = {
             "incarnation": f"{executor}-a",
             "sequence": sequence,
@@ -110,6 +128,7 @@ class ApiClient:
         return await self.post(f"{ns_path}/executors/{executor}/heartbeat", body)
 
     async def join(self, ns_path: str, *executors: str, **fields: Any) -> None:
+        """Send the first heartbeat of each executor."""
         for executor in executors:
             response = await self.heartbeat(ns_path, executor, **fields)
             assert response.status == 200, response.raw
@@ -147,6 +166,15 @@ async def api_client(node: Node) -> AsyncIterator[ApiClient]:
         yield ApiClient(node.settings.api_url, session)
 
 
+@contextlib.asynccontextmanager
+async def ready_node_and_client(extra_toml: str = "") -> AsyncIterator[tuple[Node, ApiClient]]:
+    """Run a single-node cluster with additional settings, and yield once it is ready."""
+    settings = cluster_settings(extra_toml=extra_toml)
+    async with running_nodes(*settings) as (node,), api_client(node) as client:
+        await wait_until_ready(client)
+        yield node, client
+
+
 async def wait_for_polls(client: ApiClient, count: int) -> None:
     """Wait until exactly `count` requests are waiting in the client's node."""
     (node,) = (item for item in RUNNING_NODES if item.settings.api_url == client.base_url)
@@ -156,13 +184,8 @@ async def wait_for_polls(client: ApiClient, count: int) -> None:
 async def wait_until_ready(client: ApiClient) -> None:
     """Wait until the node is ready and can reach a leader."""
 
-    async def is_ready() -> bool:
-        return (await client.get("/readyz")).status == 200
+    async def is_ok(path: str) -> bool:
+        return (await client.get(path)).status == 200
 
-    await until(is_ready)
-    await until(lambda: _can_read_linearizably(client))
-
-
-async def _can_read_linearizably(client: ApiClient) -> bool:
-    response = await client.get("/v1/namespaces?consistency=linearizable")
-    return response.status == 200
+    await until(lambda: is_ok("/readyz"))
+    await until(lambda: is_ok("/v1/namespaces?consistency=linearizable"))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import re
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -16,29 +17,30 @@ from tests.api.responses import ApiResponse
 VARYING_HEADERS = {"date", "x-request-id", "x-leader-contact-seconds"}
 
 
-def count_fast_path(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[bool]:
-    """Return live counts of the requests that the fast path accepts (True) and declines (False)."""
-    counts: Counter[bool] = Counter()
+def count_fast_path_requests(node: Node, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Return live counts of the requests that the fast path "accepted" and "declined"."""
+    counts: Counter[str] = Counter()
     fast_path = node.app[FAST_PATH]
     take = fast_path.take
 
-    def counting(*args: Any) -> Any:
-        is_taken = take(*args)
-        counts[is_taken is not None] += 1
-        return is_taken
+    def take_and_count(*args: Any) -> Any:
+        result = take(*args)
+        counts["declined" if result is None else "accepted"] += 1
+        return result
 
-    monkeypatch.setattr(fast_path, "take", counting)
+    monkeypatch.setattr(fast_path, "take", take_and_count)
     return counts
 
 
-def escaped(path: str) -> str:
-    """Percent-encode one letter of a URL path, so that the fast path declines the request."""
-    parts = path.split("/")
-    parts[-2] = f"%{ord(parts[-2][0]):02X}{parts[-2][1:]}"
-    return "/".join(parts)
+def via_ordinary_path(url: str) -> str:
+    """Return an equivalent URL with one percent-encoded letter, which the fast path declines."""
+    path, separator, query = url.partition("?")
+    *start, segment, last = path.split("/")
+    encoded = f"%{ord(segment[0]):02X}{segment[1:]}"
+    return "/".join([*start, encoded, last]) + separator + query
 
 
-def comparable(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
+def comparable_parts(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
     """Return the status, the body and the headers that do not vary between requests."""
     headers = {
         name: text for name, text in response.headers.items() if name.lower() not in VARYING_HEADERS
@@ -46,9 +48,21 @@ def comparable(response: ApiResponse) -> tuple[int, bytes, dict[str, str]]:
     return response.status, response.raw, headers
 
 
-def raw_get(path: str, name: str) -> bytes:
-    """Return the bytes of a GET request whose request ID is `name`."""
-    return f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nX-Request-Id: {name}\r\n\r\n".encode()
+def encode_get(path: str, *, request_id: str, host: str = "127.0.0.1") -> bytes:
+    return f"GET {path} HTTP/1.1\r\nHost: {host}\r\nX-Request-Id: {request_id}\r\n\r\n".encode()
+
+
+def encode_heartbeat(
+    ns_path: str, *, sequence: int, request_id: str, address: str = "e1:1", body_bytes: int = 0
+) -> bytes:
+    """Return a heartbeat of e1, after `ApiClient.join`. Spaces pad its body to `body_bytes`."""
+    fields = {"incarnation": "e1-a", "sequence": sequence, "host": "h1", "address": address}
+    body = json.dumps(fields).ljust(body_bytes)
+    return (
+        f"POST {ns_path}/executors/e1/heartbeat HTTP/1.1\r\nHost: 127.0.0.1\r\n"
+        f"X-Request-Id: {request_id}\r\nContent-Type: application/json\r\n"
+        f"Content-Length: {len(body)}\r\n\r\n{body}"
+    ).encode()
 
 
 @contextlib.asynccontextmanager
@@ -64,7 +78,7 @@ async def raw_connection(
             await writer.wait_closed()
 
 
-async def read_request_ids(reader: asyncio.StreamReader, count: int) -> list[str]:
+async def read_ids_of_ok_responses(reader: asyncio.StreamReader, count: int) -> list[str]:
     """Read `count` responses, assert that each is a 200, and return their request ids."""
     ids = []
     async with asyncio.timeout(20):
@@ -72,9 +86,9 @@ async def read_request_ids(reader: asyncio.StreamReader, count: int) -> list[str
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
             assert head.startswith("HTTP/1.1 200 "), head
             length = re.search(r"Content-Length: (\d+)", head)
-            name = re.search(r"X-Request-Id: (\S+)", head)
+            request_id = re.search(r"X-Request-Id: (\S+)", head)
             assert length is not None
-            assert name is not None
+            assert request_id is not None
             await reader.readexactly(int(length[1]))
-            ids.append(name[1])
+            ids.append(request_id[1])
     return ids

@@ -1,5 +1,6 @@
 """HTTP responses of a node, and the check that the OpenAPI document describes them."""
 
+import functools
 import gzip
 import json
 from collections.abc import Mapping
@@ -8,8 +9,6 @@ from typing import Any
 
 import msgspec
 from openapi_schema_validator import OAS31Validator
-from referencing import Registry, Resource
-from referencing.jsonschema import DRAFT202012
 
 from coordinator.api.dispatch.route import Route
 from coordinator.api.http.problems import PROBLEM_TYPE
@@ -17,10 +16,7 @@ from coordinator.api.openapi import document, error_reasons
 from coordinator.api.routes import ROUTES
 
 OPENAPI_DOCUMENT: dict[str, Any] = json.loads(document(ROUTES))
-REGISTRY: Registry[Any] = Registry().with_resource(
-    "urn:api", Resource(OPENAPI_DOCUMENT, specification=DRAFT202012)
-)
-_VALIDATORS: dict[str, OAS31Validator] = {}
+_SCHEMAS = OPENAPI_DOCUMENT["components"]["schemas"]
 
 
 @dataclass(slots=True)
@@ -45,6 +41,16 @@ class ApiResponse:
         is_problem = self.headers.get("Content-Type") == PROBLEM_TYPE
         return json.loads(self.raw)["reason"] if is_problem else None
 
+    @property
+    def text(self) -> str:
+        return self.raw.decode()
+
+    @property
+    def invalid_field(self) -> str:
+        """The field or parameter that the first validation error names."""
+        path: str = self.body["errors"][0]["path"]
+        return path
+
 
 def find_route(method: str, path: str) -> Route | None:
     """The route that a request goes to."""
@@ -64,7 +70,7 @@ def check_response(method: str, path: str, response: ApiResponse) -> None:
         return
     if response.reason is not None:
         assert response.reason in error_reasons(route), (method, path, response.raw)
-        validate("#/components/schemas/Problem", response.body)
+        _assert_matches_schema(response, _problem_validator())
         assert response.body["status"] == response.status
         assert response.body["instance"] == response.headers["X-Request-Id"]
         return
@@ -77,19 +83,34 @@ def check_response(method: str, path: str, response: ApiResponse) -> None:
     media = response.headers["Content-Type"].partition(";")[0]
     if route.response is not None:
         assert media in content, (method, path, media)
-        pointer = f"#/paths/{route.path.replace('~', '~0').replace('/', '~1')}"
-        pointer += f"/{route.method.lower()}/responses/{response.status}"
-        pointer += f"/content/{media.replace('/', '~1')}/schema"
-        validate(pointer, response.body)
+        validator = _response_validator(route.path, route.method, response.status, media)
+        _assert_matches_schema(response, validator)
 
 
-def validate(pointer: str, instance: Any) -> None:
-    """Assert that a value matches the schema at this pointer into the OpenAPI document."""
-    validator = _VALIDATORS.get(pointer)
-    if validator is None:
-        quoted = pointer.replace("{", "%7B").replace("}", "%7D")
-        validator = _VALIDATORS[pointer] = OAS31Validator(
-            {"$ref": f"urn:api{quoted}"}, registry=REGISTRY
-        )
-    errors = [f"{error.json_path}: {error.message}" for error in validator.iter_errors(instance)]
-    assert errors == [], (pointer, instance)
+def _assert_matches_schema(response: ApiResponse, validator: OAS31Validator) -> None:
+    errors = validator.iter_errors(response.body)
+    assert [f"{error.json_path}: {error.message}" for error in errors] == [], response.body
+
+
+@functools.cache
+def _problem_validator() -> OAS31Validator:
+    return OAS31Validator(_inline_references(_SCHEMAS["Problem"]))
+
+
+@functools.cache
+def _response_validator(path: str, method: str, status: int, media: str) -> OAS31Validator:
+    response = OPENAPI_DOCUMENT["paths"][path][method.lower()]["responses"][str(status)]
+    return OAS31Validator(_inline_references(response["content"][media]["schema"]))
+
+
+def _inline_references(schema: Any) -> Any:
+    """Replace each `$ref` by its target, which the validator would look up for every value."""
+    if isinstance(schema, list):
+        return [_inline_references(item) for item in schema]
+    if not isinstance(schema, dict):
+        return schema
+    inlined = {key: _inline_references(value) for key, value in schema.items()}
+    if "$ref" in inlined:
+        name = inlined.pop("$ref").removeprefix("#/components/schemas/")
+        inlined.setdefault("allOf", []).append(_inline_references(_SCHEMAS[name]))
+    return inlined

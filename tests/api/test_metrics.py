@@ -5,7 +5,7 @@ namespace. `value_of` returns None if a series is absent. `api.look_up_owner` lo
 waits until it is assigned.
 
 `api.join` and `api.heartbeat` simulate executors, and `api.acknowledge_releases` acknowledges their
-pending stops. `ns_path.rpartition("/")[2]` is the namespace's name.
+pending stops. `namespace_name(ns_path)` is the namespace's name.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from coordinator.metrics.definitions import PREFIX
 from coordinator.metrics.namespaces import listed_executors
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.client import ApiClient, api_client, namespace_name, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.metrics.promtool import PROMTOOL, needs_promtool
 from tests.waiting import until
@@ -33,7 +33,7 @@ Samples = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
 async def scrape(api: ApiClient) -> Samples:
-    text = (await api.get("/metrics")).raw.decode()
+    text = (await api.get("/metrics")).text
     return {
         (sample.name.removeprefix(PREFIX), frozenset(sample.labels.items())): sample.value
         for family in parse_metrics(text)
@@ -56,7 +56,7 @@ async def test_executor_load_is_absent_when_unknown(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await api.create_namespace(lease_ttl_s=60)
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2", "e3")
     await api.post(f"{ns_path}/executors/e3/cordon", {"reason": "it stays empty"})
     owned = {key: await api.look_up_owner(ns_path, key) for key in "0123"}
@@ -105,7 +105,7 @@ async def test_executor_load_is_absent_when_unknown(
 async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
     """Drained executors are excluded, so that a drain does not look like imbalance."""
     ns_path = await api.create_namespace(balancer={"mode": "off"})
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2", "e3")
     held: dict[str, dict[str, Any]] = {}
     for key in "abcd":
@@ -150,8 +150,8 @@ async def test_executors_needed_requires_a_high_mark(api: ApiClient):
         assert (await api.heartbeat(ns_path, "e1", sequence=2, shards=shards)).status == 200
     samples = await scrape(api)
     # A load of 1.2 on executors of capacity 1 that are to be half full.
-    assert value_of(samples, "executors_needed", namespace=marked.rpartition("/")[2]) == 3
-    assert value_of(samples, "executors_needed", namespace=plain.rpartition("/")[2]) is None
+    assert value_of(samples, "executors_needed", namespace=namespace_name(marked)) == 3
+    assert value_of(samples, "executors_needed", namespace=namespace_name(plain)) is None
 
 
 async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
@@ -198,7 +198,7 @@ async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: A
 
 async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
     ns_path = await api.create_namespace("fixed", shard_count=3)
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
 
     async def scrape_if_unassigned_for_a_while() -> Samples | None:
         samples = await scrape(api)
@@ -226,7 +226,7 @@ async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
 
 async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
     ns_path = await api.create_namespace("fixed", shard_count=2)
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1")
     await api.look_up_owner(ns_path, "0")
     await api.post(f"{ns_path}/shards/0/pin", {"executor": "e1", "reason": "r"})
@@ -264,7 +264,7 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
         assert (await api.heartbeat(ns_path, long_name)).status == 200
         await api.get(f"{ns_path}/shards/{'k' * 200}{number}/owner?create=false")
         await api.get(f"/nowhere/{number}")
-    text = (await api.get("/metrics")).raw.decode()
+    text = (await api.get("/metrics")).text
     # One namespace and at most five executors add series. The keys and paths add none.
     assert len(text.splitlines()) - before < 200
     assert "kkkk" not in text
@@ -287,7 +287,7 @@ async def test_batched_and_threaded_scrape_has_the_same_series(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await api.create_namespace("fixed", shard_count=8, lease_ttl_s=60)
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2", "e3", "e4", "e5")
     samples = await scrape(api)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 2)
@@ -307,7 +307,7 @@ async def test_executor_removed_during_a_scrape_has_no_series(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await api.create_namespace()
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2")
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 1)
 
@@ -347,8 +347,8 @@ async def test_followers_omit_leader_only_metrics():
         await until(is_replicated)
         (leader,) = [node for node in nodes if node.leader.is_leading]
         for node in nodes:
-            async with api_client(node) as caller:
-                samples = await scrape(caller)
+            async with api_client(node) as client:
+                samples = await scrape(client)
             is_leader = node is leader
             assert value_of(samples, "raft_is_leader") == is_leader
             assert value_of(samples, "raft_members") == 3

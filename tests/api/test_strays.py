@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.client import ApiClient
+from tests.api.client import ApiClient, namespace_name
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -44,8 +44,8 @@ async def keep_heartbeating(api: ApiClient, ns_path: str, held: dict[str, dict[s
 
 
 async def gauge(api: ApiClient, ns_path: str, name: str) -> float:
-    text = (await api.get("/metrics")).raw.decode()
-    line = f'shard_coordinator_{name}{{namespace="{ns_path.rpartition("/")[2]}"}} '
+    text = (await api.get("/metrics")).text
+    line = f'shard_coordinator_{name}{{namespace="{namespace_name(ns_path)}"}} '
     return float(text.partition(line)[2].partition("\n")[0])
 
 

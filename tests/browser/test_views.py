@@ -4,7 +4,7 @@ The tests cover labels, utilisation bars, colours, sorting, narrow screens and r
 `#map` is the canvas with one column per executor. `LOADS` gives each executor's shards and their
 loads; with a capacity of 2, the utilisation of `e1` is 0.7 / 2 = 0.35.
 
-`create_namespace_with_loads` creates a namespace with each shard pinned to its executor, and
+`create_namespace_with_pinned_loads` creates a namespace with each shard pinned to its executor, and
 returns its API path. `window(url)` opens a browser tab, `table(tab, id)` reads a table as {first
 cell: {heading: text}}, and `overflowing(tab)` lists the elements that are wider than their box.
 `axe` is the source of an accessibility checker. `high_mark` is the policy's highest acceptable
@@ -18,7 +18,7 @@ import pytest_asyncio
 
 from shard_coordinator import Operator
 from tests.api.client import ApiClient, api_client, wait_until_ready
-from tests.api.loads import create_namespace_with_loads
+from tests.api.namespaces import create_namespace_with_pinned_loads
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.browser.conftest import Screenshot, Window
 from tests.browser.page import (
@@ -56,7 +56,7 @@ async def api() -> AsyncIterator[ApiClient]:
 @pytest_asyncio.fixture(loop_scope="session")
 async def url(api: ApiClient) -> str:
     """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
-    name = (await create_namespace_with_loads(api, LOADS, capacity=2.0)).rpartition("/")[2]
+    name = (await create_namespace_with_pinned_loads(api, LOADS, capacity=2.0)).rpartition("/")[2]
     async with Operator(api.base_url) as operator:
         await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
     return f"{api.base_url}/#ns={name}"
@@ -120,7 +120,7 @@ async def test_bars_are_scaled_to_capacity(
     """
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
     name = (
-        await create_namespace_with_loads(api, shards, capacity, high_mark=high_mark)
+        await create_namespace_with_pinned_loads(api, shards, capacity, high_mark=high_mark)
     ).rpartition("/")[2]
     tab = await open_dashboard(window, f"{api.base_url}/#ns={name}")
     assert await bar_widths(tab) == widths

@@ -19,7 +19,7 @@ import pytest
 from coordinator.consensus import Overloaded
 from coordinator.core.commands import Outcome
 from coordinator.node import Node
-from tests.api.client import ApiClient
+from tests.api.client import ApiClient, namespace_name
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -196,7 +196,7 @@ async def test_an_eviction_that_names_an_incarnation_spares_the_next_one(api: Ap
 async def test_an_eviction_retried_after_the_executor_has_gone_still_succeeds(api: ApiClient):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
-    key = {"Idempotency-Key": f"evict-{ns_path.rpartition('/')[2]}"}
+    key = {"Idempotency-Key": f"evict-{namespace_name(ns_path)}"}
     for _ in range(2):
         response = await api.post(f"{ns_path}/executors/e1/evict", {"force": True}, **key)
         assert (response.status, response.body["evicted"]) == (200, True)
@@ -463,8 +463,8 @@ async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(api
     moving_shard = await until(get_shard_if_moving)
     assert (moving_shard["next_why"], moving_shard["next"]) == ("balance", "e2")
     assert 0 < moving_shard["cooldown_left_s"] <= 60
-    metrics = (await api.get("/metrics")).raw.decode()
-    name = ns_path.rpartition("/")[2]
+    metrics = (await api.get("/metrics")).text
+    name = namespace_name(ns_path)
     assert f'shard_coordinator_moves_total{{namespace="{name}",reason="balance"}} 2.0' in metrics
 
 
@@ -566,7 +566,7 @@ async def test_dry_run_describes_the_action_and_changes_nothing(
 
 async def test_a_dry_run_of_a_namespace_action_changes_nothing(api: ApiClient):
     ns_path = await api.create_namespace()
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     created = await api.request("PUT", f"{ns_path}-b?dry_run=true", {"kind": "open"})
     assert created.body["creates"]
     assert (await api.get(f"{ns_path}-b")).reason == "namespace_not_found"
@@ -633,7 +633,7 @@ async def test_idempotency_key_is_at_most_128_printable_bytes(api: ApiClient):
     assert response.status == 200
     for key in ("k" * 129, "", "\xe4", "a\tb"):
         response = await api.post(f"{ns_path}/executors/e1/uncordon", **{"Idempotency-Key": key})
-        assert response.body["errors"][0]["path"] == "Idempotency-Key", key
+        assert response.invalid_field == "Idempotency-Key", key
 
 
 @pytest.mark.parametrize(

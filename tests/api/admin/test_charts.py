@@ -31,8 +31,12 @@ from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.node import Node
 from coordinator.runtime.clock import Clock
-from tests.api.client import ApiClient
-from tests.api.loads import create_namespace_with_loads, create_uneven_namespace, report_unit_loads
+from tests.api.client import ApiClient, namespace_name
+from tests.api.namespaces import (
+    create_namespace_with_pinned_loads,
+    create_uneven_namespace,
+    report_lasting_event_loop_lag,
+)
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -138,7 +142,7 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
     # Each shard is named after its load. With one or two cells per executor, the column of e2
     # omits k7, which must still be listed among the four heaviest shards.
     loads = {"e1": [1, 2, 3, 4, 6], "e2": [5, 7, 8, 9], "e3": [0.5]}
-    ns_path = await create_namespace_with_loads(
+    ns_path = await create_namespace_with_pinned_loads(
         api, {name: {f"k{n}": n for n in keys} for name, keys in loads.items()}
     )
     assert (await get_placement(api, ns_path))["heaviest"] == [
@@ -150,9 +154,7 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
 async def test_a_saturated_executor_is_marked(api: ApiClient):
     ns_path = await create_uneven_namespace(api)
     # Lasting event loop lag marks an executor as saturated: it has more work than it can do.
-    # `create_uneven_namespace` has already sent heartbeats 1 and 2.
-    for sequence in (3, 4, 5):
-        await report_unit_loads(api, ns_path, "e1", sequence, event_loop_lag_s=0.5)
+    await report_lasting_event_loop_lag(api, ns_path, "e1")
     result = {
         item["executor"]: item["saturated"]
         for item in (await get_placement(api, ns_path))["executors"]
@@ -171,7 +173,7 @@ async def test_placement_of_an_empty_namespace(api: ApiClient):
 
 async def test_series_joins_replicated_and_recent_points(api: ApiClient, node: Node):
     ns_path = await create_uneven_namespace(api)
-    state = node.store.state.namespaces[ns_path.rpartition("/")[2]]
+    state = node.store.state.namespaces[namespace_name(ns_path)]
     # One old point in the replicated checkpoint. The leader adds points for the present.
     old_point = BalancePoint(
         at_ms=1_000, hottest=3.0, mean=2.0, coldest=1.0, spread=0.5, executors=4

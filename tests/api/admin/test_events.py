@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from coordinator.node import Node
-from tests.api.client import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, namespace_name, wait_for_polls
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -157,10 +157,10 @@ async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: No
     cursor = (await get_events(api, ns_path))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=1s"))
     await asyncio.sleep(0.1)
-    before = node.store.state.namespaces[ns_path.rpartition("/")[2]].revision
+    before = node.store.state.namespaces[namespace_name(ns_path)].revision
     # A new address is a replicated change that records no event.
     await api.heartbeat(ns_path, "e1", sequence=2, address="elsewhere:1")
-    assert node.store.state.namespaces[ns_path.rpartition("/")[2]].revision > before
+    assert node.store.state.namespaces[namespace_name(ns_path)].revision > before
     assert (await waiting).status == 304
 
 
@@ -183,7 +183,7 @@ async def test_expired_or_foreign_cursor_reports_missed_events(api: ApiClient, n
     foreign = await get_events(api, ns_path, "?after=elsewhere:5")
     assert foreign["missed"]
     assert len(foreign["events"]) == 3  # the whole log: two joins and one placement
-    ring = node.store.state.namespaces[ns_path.rpartition("/")[2]].events
+    ring = node.store.state.namespaces[namespace_name(ns_path)].events
     first = (await get_events(api, ns_path))["events"][0]["id"]
     cluster_id = page["cursor"].partition(":")[0]
     assert not (await get_events(api, ns_path, f"?after={cluster_id}:0"))["missed"]
@@ -205,5 +205,5 @@ async def test_deleting_the_namespace_ends_a_poll(api: ApiClient):
     cursor = (await get_events(api, ns_path))["cursor"]
     waiting = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=10s"))
     await wait_for_polls(api, count=1)
-    await api.request("DELETE", f"{ns_path}?confirm={ns_path.rpartition('/')[2]}")
+    await api.request("DELETE", f"{ns_path}?confirm={namespace_name(ns_path)}")
     assert (await asyncio.wait_for(waiting, 2)).reason == "namespace_not_found"

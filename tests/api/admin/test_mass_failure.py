@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.api.client import ApiClient
+from tests.api.client import ApiClient, namespace_name
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -55,7 +55,7 @@ async def test_alarm_appears_in_every_status_response(
     api: ApiClient, caplog: pytest.LogCaptureFixture, outage: str
 ):
     ns_path = outage
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     result = (await api.get(f"{ns_path}/mass-failure")).body
     assert (result["silent"], result["total"]) == (3, 4)
     assert sorted(result["executors"]) == ["e1", "e2", "e3"]
@@ -70,7 +70,7 @@ async def test_alarm_appears_in_every_status_response(
     assert (await api.get(f"{ns_path}/balance")).body["skipped"] == "mass_failure"
     (event,) = (await api.get(f"{ns_path}/events?kind=mass_failure_raised")).body["events"]
     assert event["detail"] == "3 of 4 executors are silent"
-    metrics = (await api.get("/metrics")).raw.decode()
+    metrics = (await api.get("/metrics")).text
     assert f'shard_coordinator_mass_failure{{namespace="{name}"}} 1.0' in metrics
     assert f'shard_coordinator_executors_silent{{namespace="{name}"}}' in metrics
     assert await owners(api, ns_path) == {"e1", "e2", "e3", "e4"}

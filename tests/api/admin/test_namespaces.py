@@ -7,7 +7,7 @@ policy version.
 
 import pytest
 
-from tests.api.client import ApiClient
+from tests.api.client import ApiClient, namespace_name
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -60,7 +60,7 @@ async def test_invalid_namespace_reports_the_field(
 ):
     response = await api.request("PUT", "/v1/namespaces/never", body)
     assert (response.status, response.reason) == (422, "invalid")
-    assert response.body["errors"][0]["path"] == path
+    assert response.invalid_field == path
     assert (await api.get("/v1/namespaces/never")).reason == "namespace_not_found"
 
 
@@ -84,7 +84,7 @@ async def test_patch_is_validated_against_unchanged_fields(api: ApiClient):
     ns_path = await api.create_namespace(heartbeat_interval_s=4)
     # The heartbeat interval may be at most half of the lease.
     response = await api.request("PATCH", ns_path, {"policy": {"lease_ttl_s": 7}})
-    assert response.body["errors"][0]["path"] == "policy.heartbeat_interval_s"
+    assert response.invalid_field == "policy.heartbeat_interval_s"
 
 
 async def test_if_match_guards_a_patch(api: ApiClient):
@@ -103,10 +103,10 @@ async def test_if_match_guards_a_patch(api: ApiClient):
 
 async def test_deletion_requires_confirmation(api: ApiClient):
     ns_path = await api.create_namespace()
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     for query in ("", "?confirm=other"):
         response = await api.request("DELETE", ns_path + query)
-        assert response.body["errors"][0]["path"] == "confirm"
+        assert response.invalid_field == "confirm"
     assert (await api.request("DELETE", f"{ns_path}?confirm={name}")).status == 204
     assert (await api.get(ns_path)).reason == "namespace_not_found"
     assert (
@@ -116,7 +116,7 @@ async def test_deletion_requires_confirmation(api: ApiClient):
 
 async def test_a_namespace_with_executors_is_deleted_by_force_only(api: ApiClient):
     ns_path = await api.create_namespace()
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1")
     response = await api.request("DELETE", f"{ns_path}?confirm={name}")
     assert (response.status, response.reason) == (409, "namespace_not_empty")
@@ -125,7 +125,7 @@ async def test_a_namespace_with_executors_is_deleted_by_force_only(api: ApiClien
 
 async def test_recreated_namespace_has_higher_revisions(api: ApiClient):
     ns_path = await api.create_namespace()
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     before = (await api.get(ns_path)).body["cursor"]
     await api.request("DELETE", f"{ns_path}?confirm={name}")
@@ -135,5 +135,5 @@ async def test_recreated_namespace_has_higher_revisions(api: ApiClient):
 
 async def test_invalid_name_is_rejected(api: ApiClient):
     response = await api.request("PUT", "/v1/namespaces/UPPER", {"kind": "open"})
-    assert response.body["errors"][0]["path"] == "namespace"
+    assert response.invalid_field == "namespace"
     assert (await api.get("/v1/namespaces/UPPER")).reason == "invalid"

@@ -25,8 +25,8 @@ import pytest
 from coordinator.leader.plan_worker import BusyError, PlanWorker
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.client import ApiClient
-from tests.api.loads import create_uneven_namespace, report_unit_loads
+from tests.api.client import ApiClient, namespace_name
+from tests.api.namespaces import create_uneven_namespace, report_lasting_event_loop_lag
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -141,8 +141,7 @@ async def test_a_saturated_executor_makes_the_capacity_estimate_a_lower_bound(ap
     ns_path = await create_uneven_namespace(api)
     assert not (await api.get(f"{ns_path}/balance/capacity")).body["lower_bound"]
     # Lasting event loop lag marks an executor as saturated.
-    for sequence in (3, 4, 5):
-        await report_unit_loads(api, ns_path, "e1", sequence, event_loop_lag_s=0.5)
+    await report_lasting_event_loop_lag(api, ns_path, "e1")
     response = (await api.get(f"{ns_path}/balance/capacity")).body
     assert (response["lower_bound"], response["saturated"]) == (True, ["e1"])
     assert [row["executors"] for row in response["table"]] == [1, 2, 3, 4, 5]
@@ -183,7 +182,7 @@ async def test_dry_run_mode_records_decisions_and_moves_nothing(api: ApiClient, 
         api, mode="dry_run", interval_s=0.05, move_budget_ratio=1.0
     )
     before = await get_owners(api, ns_path)
-    state = node.store.state.namespaces[ns_path.rpartition("/")[2]]
+    state = node.store.state.namespaces[namespace_name(ns_path)]
     soft = node.leader.current().soft_state(state, 0.0)
     soft.balancer.next_pass_at = soft.balancer.tuning_from = 0.0  # skip the warm-up
     history = await until(lambda: get_history_if_it_has_decisions(api, ns_path))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.api.admin.crashing_executors import EXECUTORS, CrashingExecutors
-from tests.api.client import ApiClient
+from tests.api.client import ApiClient, namespace_name
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -45,8 +45,8 @@ async def test_a_crashing_shard_is_parked_with_a_reason_until_it_is_undrained(ap
         (event,) = (await api.get(f"{ns_path}/events?kind=shard_parked")).body["events"]
         assert (event["shard"], event["cause"]) == ("7", "poison")
         assert event["detail"] == shard["parked"]
-        text = (await api.get("/metrics")).raw.decode()
-        name = ns_path.rpartition("/")[2]
+        text = (await api.get("/metrics")).text
+        name = namespace_name(ns_path)
         assert f'shard_coordinator_shards_parked_for_poison{{namespace="{name}"}} 1.0' in text
 
         # Repair the shard: from now on, no key crashes an executor.
@@ -70,4 +70,4 @@ async def test_the_poison_threshold_accepts_null_and_five_but_not_one(api: ApiCl
     changed = await api.request("PATCH", ns_path, {"policy": {"poison_threshold": 5}})
     assert changed.body["policy"]["poison_threshold"] == 5
     response = await api.request("PATCH", ns_path, {"policy": {"poison_threshold": 1}})
-    assert response.body["errors"][0]["path"] == "policy.poison_threshold"
+    assert response.invalid_field == "policy.poison_threshold"

@@ -13,7 +13,8 @@ from math import inf
 import pytest
 
 from coordinator.core.controller.controller import Controller, Step
-from tests.api.loads import create_uneven_namespace
+from tests.api.client import namespace_name
+from tests.api.namespaces import create_uneven_namespace
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -36,7 +37,7 @@ async def test_reads_do_not_change_soft_state(api, node, monkeypatch):
     # A step now returns no commands and asks to run again in 1 s. Stalls extend no timers.
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
-    soft = node.leader.current()._soft_states[path.rpartition("/")[2]]
+    soft = node.leader.current()._soft_states[namespace_name(path)]
     # Make periodic work overdue, so that a read that did it would be noticed: taking a utilisation
     # sample, computing the hashing baseline, and forgetting a version that no executor runs.
     soft.balancer.running_pass = soft.samples.running_baseline = soft.samples.baseline = None

@@ -5,7 +5,7 @@ For each role, the token `any-<role>` covers all namespaces and `mine-<role>` on
 authorized one may still fail: only 401 and 403 count as denials.
 
 `ROUTES` is the node's route table, and a route's `audience` is the kind of client that it is
-meant for. `keys[label]` is the secret token with that label, and `keys.bearer(label)` its
+meant for. `tokens[label]` is the secret token with that label, and `tokens.bearer(label)` its
 `Authorization` header.
 """
 
@@ -77,20 +77,20 @@ def needs_no_token(route: Route) -> bool:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def keys(tmp_path_factory: pytest.TempPathFactory) -> TokensFile:
+async def tokens(tmp_path_factory: pytest.TempPathFactory) -> TokensFile:
     """For each role, a token for all namespaces and one for the namespace `mine`."""
-    keys = write_tokens_file(tmp_path_factory.mktemp("keys"))
+    tokens = write_tokens_file(tmp_path_factory.mktemp("keys"))
     for role in Role:
-        keys.add(f"any-{role}", role=role.value)
+        tokens.add(f"any-{role}", role=role.value)
         if role is not Role.METRICS:
-            keys.add(f"mine-{role}", role=role.value, namespaces=["mine"])
-    return keys
+            tokens.add(f"mine-{role}", role=role.value, namespaces=["mine"])
+    return tokens
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(keys: TokensFile) -> AsyncIterator[Node]:
+async def node(tokens: TokensFile) -> AsyncIterator[Node]:
     async with running_nodes(
-        *cluster_settings(extra_toml=keys.settings_toml + NAMESPACE_SETTINGS)
+        *cluster_settings(extra_toml=tokens.settings_toml + NAMESPACE_SETTINGS)
     ) as (only,):
         await until(lambda: {"mine", "other"} <= only.store.state.namespaces.keys())
         yield only
@@ -105,9 +105,9 @@ def path_of(route: Route, namespace: str = "mine") -> str:
 class Client:
     """Sends requests with a chosen token."""
 
-    def __init__(self, node: Node, session: aiohttp.ClientSession, keys: TokensFile) -> None:
+    def __init__(self, node: Node, session: aiohttp.ClientSession, tokens: TokensFile) -> None:
         self.base_url, self.session = node.settings.api_url, session
-        self.valid_tokens = frozenset(keys.secrets.values())
+        self.valid_tokens = frozenset(tokens.secrets.values())
 
     async def request(
         self, method: str, path: str, token: str | None
@@ -130,9 +130,9 @@ class Client:
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def client(node: Node, keys: TokensFile) -> AsyncIterator[Client]:
+async def client(node: Node, tokens: TokensFile) -> AsyncIterator[Client]:
     async with aiohttp.ClientSession() as session:
-        yield Client(node, session, keys)
+        yield Client(node, session, tokens)
 
 
 def routes_deletes_last() -> Iterator[Route]:
@@ -141,12 +141,14 @@ def routes_deletes_last() -> Iterator[Route]:
 
 
 async def test_unauthenticated_requests_get_the_same_error_everywhere(
-    node: Node, keys: TokensFile, client: Client
+    node: Node, tokens: TokensFile, client: Client
 ):
     access, responses = node.app[APP_CONTEXT].access, set()
 
     # A valid token with its last character changed.
-    invalid_token = keys["any-operator"][:-1] + ("A" if keys["any-operator"][-1] != "A" else "B")
+    invalid_token = tokens["any-operator"][:-1] + (
+        "A" if tokens["any-operator"][-1] != "A" else "B"
+    )
     for route in routes_deletes_last():
         access._failures = FailureCounter()  # or repeated failures would turn 401 into 429
         for namespace in ("mine", "absent"):
@@ -163,10 +165,10 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
     assert "mine" not in body
 
 
-async def test_each_role_can_use_exactly_its_routes(keys: TokensFile, client: Client):
+async def test_each_role_can_use_exactly_its_routes(tokens: TokensFile, client: Client):
     for route in routes_deletes_last():
         for role in Role:
-            status, body = await client.request(route.method, path_of(route), keys[f"any-{role}"])
+            status, body = await client.request(route.method, path_of(route), tokens[f"any-{role}"])
             if role in allowed_roles(route):
                 assert status not in {401, 403}, (route.method, route.path, role, body)
             else:
@@ -175,13 +177,13 @@ async def test_each_role_can_use_exactly_its_routes(keys: TokensFile, client: Cl
 
 
 async def test_namespace_scope_is_enforced_without_revealing_what_exists(
-    keys: TokensFile, client: Client
+    tokens: TokensFile, client: Client
 ):
     for route in routes_deletes_last():
         if needs_no_token(route):
             continue
         for role in set(Role) - {Role.METRICS}:
-            token = keys[f"mine-{role}"]
+            token = tokens[f"mine-{role}"]
             if "namespace" not in route.variables:
                 status, _ = await client.request(route.method, path_of(route), token)
                 # A scoped token may use a cluster-wide route only if it filters its response.
@@ -203,9 +205,9 @@ async def test_namespace_scope_is_enforced_without_revealing_what_exists(
             assert (status == 403) is (role not in allowed_roles(route)), (route.path, role, body)
 
 
-async def test_namespace_lists_are_filtered_by_scope(keys: TokensFile, client: Client):
+async def test_namespace_lists_are_filtered_by_scope(tokens: TokensFile, client: Client):
     async def shown(label: str) -> set[str]:
-        headers = keys.bearer(label)
+        headers = tokens.bearer(label)
         async with client.session.get(
             f"{client.base_url}/v1/namespaces", headers=headers
         ) as response:
@@ -216,9 +218,9 @@ async def test_namespace_lists_are_filtered_by_scope(keys: TokensFile, client: C
 
 
 async def test_lookup_creates_shards_for_routers_but_not_viewers(
-    node: Node, keys: TokensFile, client: Client
+    node: Node, tokens: TokensFile, client: Client
 ):
-    operator = keys.bearer("any-operator")
+    operator = tokens.bearer("any-operator")
     ns_path = f"{client.base_url}/v1/namespaces/open"
     definition = {"kind": "open", "policy": {"initial_hold_s": 0}}
     async with client.session.put(ns_path, json=definition, headers=operator) as response:
@@ -232,19 +234,19 @@ async def test_lookup_creates_shards_for_routers_but_not_viewers(
 
     # A viewer's lookup creates no shard, and may not ask for that.
     path = "/v1/namespaces/open/shards/fresh/owner"
-    assert (await client.request("GET", path, keys["any-viewer"]))[0] == 404
-    status, body = await client.request("GET", f"{path}?create=true", keys["any-viewer"])
+    assert (await client.request("GET", path, tokens["any-viewer"]))[0] == 404
+    status, body = await client.request("GET", f"{path}?create=true", tokens["any-viewer"])
     assert (status, body["detail"]) == (403, "create=true needs the 'create' permission")
 
     # A batch lookup succeeds for both roles, but only the router's creates the shard.
     for role, found in (("viewer", []), ("router", ["batched"])):
         async with client.session.post(
-            f"{ns_path}/owners", json={"keys": ["batched"]}, headers=keys.bearer(f"any-{role}")
+            f"{ns_path}/owners", json={"keys": ["batched"]}, headers=tokens.bearer(f"any-{role}")
         ) as response:
             assert response.status == 200
             assert [*node.store.state.namespaces["open"].shards] == found
     assert "fresh" not in node.store.state.namespaces["open"].shards
 
     # Once a router's lookup has created the shard, the viewer finds it.
-    assert (await client.request("GET", path, keys["any-router"]))[0] == 200
-    assert (await client.request("GET", path, keys["any-viewer"]))[0] == 200
+    assert (await client.request("GET", path, tokens["any-router"]))[0] == 200
+    assert (await client.request("GET", path, tokens["any-viewer"]))[0] == 200

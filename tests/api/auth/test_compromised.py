@@ -50,11 +50,11 @@ class CompromisedCluster:
 
     node: Node
     api: ApiClient
-    keys: TokensFile
+    tokens: TokensFile
     sequence: int = 1
 
     async def request(self, label: str, method: str, path: str, body: Any = None) -> ApiResponse:
-        return await self.api.request(method, path, body, headers=self.keys.bearer(label))
+        return await self.api.request(method, path, body, headers=self.tokens.bearer(label))
 
     async def heartbeat(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
         """Send a heartbeat with the token `label`, by default for the executor of that name."""
@@ -81,20 +81,20 @@ class CompromisedCluster:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
-    keys = write_tokens_file(tmp_path, boss={"role": "operator"})
+    tokens = write_tokens_file(tmp_path, boss={"role": "operator"})
     for name in ("bad", "good"):
-        keys.add(
+        tokens.add(
             name, role="executor", namespaces=["mine"], executors=[name], hosts=[name],
             capacity_max=2.0,
         )  # fmt: skip
     async with contextlib.AsyncExitStack() as stack:
         (node,) = await stack.enter_async_context(
-            running_nodes(*cluster_settings(extra_toml=keys.settings_toml + NAMESPACE_SETTINGS))
+            running_nodes(*cluster_settings(extra_toml=tokens.settings_toml + NAMESPACE_SETTINGS))
         )
         api = await stack.enter_async_context(api_client(node))
         await until(lambda: "mine" in node.store.state.namespaces)
         await close_claim_window([node], "mine")
-        created = CompromisedCluster(node, api, keys)
+        created = CompromisedCluster(node, api, tokens)
         for name in ("bad", "good"):
             assert (await created.heartbeat(name, joining=True)).status == 200
         for key in range(8):
@@ -123,9 +123,11 @@ async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster)
     response = await cluster.request(
         "bad", "GET", f"{NS}/executors/bad/assignments?incarnation=bad-1"
     )
-    assert {line["key"] for line in response.body["assignments"]} == set(cluster.held_by("bad"))
+    assert {assignment["key"] for assignment in response.body["assignments"]} == set(
+        cluster.held_by("bad")
+    )
     # The attacker's own assignments reveal nothing about the other executor.
-    assert "good" not in response.raw.decode()
+    assert "good" not in response.text
 
 
 async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):

@@ -4,7 +4,7 @@
 tokens file that the nodes need to start. The bytes `16 03 01` begin a TLS record, so a client that
 sends only those stalls in its handshake.
 
-In `write_tokens_file(folder, boss=...)`, `boss` is the label of a token, and `keys.bearer(label)`
+In `write_tokens_file(folder, boss=...)`, `boss` is the label of a token, and `tokens.bearer(label)`
 is its `Authorization` header. `running_nodes` starts nodes and stops them on exit. A node's
 `_listener.count` is its number of open connections, and `held_back` the number that throttling has
 queued.
@@ -58,10 +58,10 @@ def folder(certificate_dir: Path, tmp_path: Path) -> Path:
 
 @BOTH_LOOPS
 def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: Runner):
-    keys = write_tokens_file(folder, boss={"role": "operator"})
+    tokens = write_tokens_file(folder, boss={"role": "operator"})
 
     async def get_status(node: Node, session: aiohttp.ClientSession) -> int:
-        headers = keys.bearer("boss")
+        headers = tokens.bearer("boss")
         async with session.get(
             f"{node.settings.api_url}/v1/namespaces", headers=headers
         ) as response:
@@ -227,8 +227,8 @@ def test_failed_handshakes_throttle_the_address(
 
 
 def test_listed_client_certificate_needs_no_token(folder: Path):
-    keys = write_tokens_file(folder)
-    keys.path.write_text('[certificates]\n"router.example" = { role = "router" }\n')
+    tokens = write_tokens_file(folder)
+    tokens.path.write_text('[certificates]\n"router.example" = { role = "router" }\n')
 
     async def status(url: str, certificate: str, ca_folder: Path, method: str = "GET") -> int:
         context = ssl.create_default_context(cafile=folder / "ca.pem")
@@ -261,9 +261,9 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
 
 
 def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
-    keys = write_tokens_file(folder, boss={"role": "operator"})
-    keys.path.write_text(
-        keys.path.read_text() + '[certificates]\n"boss.example" = { role = "operator" }\n'
+    tokens = write_tokens_file(folder, boss={"role": "operator"})
+    tokens.path.write_text(
+        tokens.path.read_text() + '[certificates]\n"boss.example" = { role = "operator" }\n'
     )
 
     async def scenario() -> None:
@@ -289,7 +289,7 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
             def paused_by() -> str:
                 return leader.store.state.namespaces["jobs"].info.pause.by  # type: ignore[union-attr]
 
-            assert (await pause_balancer(follower, **keys.bearer("boss"))).status == 200
+            assert (await pause_balancer(follower, **tokens.bearer("boss"))).status == 200
             assert paused_by() == "boss"
             # With only a certificate, the follower refers the client to the leader.
             reply = await pause_balancer(follower)
@@ -312,13 +312,13 @@ async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
     folder: Path, caplog: pytest.LogCaptureFixture, days: int, left_days: float
 ):
     make_certificates(folder, "localhost", days=days)
-    keys = write_tokens_file(folder, eye={"role": "metrics"})
+    tokens = write_tokens_file(folder, eye={"role": "metrics"})
     async with (
         running_nodes(*tls_cluster_settings(folder)) as (node,),
         tls_session(folder) as session,
     ):
         url = f"{node.settings.api_url}/metrics"
-        async with session.get(url, headers=keys.bearer("eye")) as response:
+        async with session.get(url, headers=tokens.bearer("eye")) as response:
             text = await response.text()
         name = "shard_coordinator_api_certificate_left_seconds "
         (left,) = [line.removeprefix(name) for line in text.splitlines() if line.startswith(name)]

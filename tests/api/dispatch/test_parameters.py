@@ -49,7 +49,7 @@ async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient)
             f"{path_of(route)}?{parameter.name}=%E2%80%AE%20nothing,%20of%20any%20kind%00",
         )
         assert (response.status, response.reason) == (422, "invalid"), (route.path, parameter.name)
-        assert response.body["errors"][0]["path"] == parameter.name
+        assert response.invalid_field == parameter.name
 
 
 @pytest.mark.asyncio(loop_scope="session")
@@ -59,7 +59,7 @@ async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
             response = await api.request(
                 route.method, path_of(route), headers={"Idempotency-Key": "k" * 129}
             )
-            assert response.body["errors"][0]["path"] == "Idempotency-Key", route.path
+            assert response.invalid_field == "Idempotency-Key", route.path
 
 
 @pytest.mark.parametrize(("route", "parameter"), PARAMETERS)

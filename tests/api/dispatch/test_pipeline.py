@@ -30,7 +30,12 @@ from coordinator.consensus import (
     TooLarge,
 )
 from coordinator.node import Node, StartError
-from tests.api.client import ApiClient, api_client, wait_for_polls, wait_until_ready
+from tests.api.client import (
+    ApiClient,
+    namespace_name,
+    ready_node_and_client,
+    wait_for_polls,
+)
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
 from tests.waiting import until
@@ -247,12 +252,8 @@ async def limited_api() -> AsyncIterator[ApiClient]:
     body_timeout_s = 0.3
     shutdown_timeout_s = 1
     """
-    async with (
-        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
-        api_client(node) as caller,
-    ):
-        await wait_until_ready(caller)
-        yield caller
+    async with ready_node_and_client(extra_toml=limits) as (_, api):
+        yield api
 
 
 async def test_slow_first_header_is_aborted(limited_api: ApiClient):
@@ -299,17 +300,13 @@ async def test_total_size_of_incoming_bodies_is_limited():
         b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n"
     )
     limits = "[limits]\nbody_bytes = 16777216"
-    async with (
-        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
-        api_client(node) as caller,
-    ):
-        await wait_until_ready(caller)
-        ns_path = await caller.create_namespace()
-        name = ns_path.rpartition("/")[2].encode()
+    async with ready_node_and_client(extra_toml=limits) as (_, api):
+        ns_path = await api.create_namespace()
+        name = namespace_name(ns_path).encode()
         async with contextlib.AsyncExitStack() as stack:
             readers = []
             for _ in range(4):
-                port = int(caller.base_url.rpartition(":")[2])
+                port = int(api.base_url.rpartition(":")[2])
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 stack.callback(writer.close)
                 # Each 5 MiB body lacks its last byte, so the node has to keep it in memory.
@@ -320,7 +317,7 @@ async def test_total_size_of_incoming_bodies_is_limited():
             done, others = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
             assert [item.result().split()[1] for item in done] == [b"429"]
             assert (
-                await caller.heartbeat(ns_path, "e1")
+                await api.heartbeat(ns_path, "e1")
             ).status == 200  # small bodies arrive in one read
             for item in others:
                 item.cancel()
@@ -330,8 +327,8 @@ async def test_total_size_of_incoming_bodies_is_limited():
         body = b'{"incarnation":"e1-1","sequence":2}' + b" " * (15 << 20)
 
         async def is_accepted() -> bool:
-            path = f"{caller.base_url}{ns_path}/executors/e1/heartbeat"
-            async with caller.session.post(
+            path = f"{api.base_url}{ns_path}/executors/e1/heartbeat"
+            async with api.session.post(
                 path, data=io.BytesIO(body), headers=json_headers
             ) as response:
                 return response.status != 429
@@ -386,12 +383,11 @@ async def test_waiting_lookups_use_long_poll_slots(limited_api: ApiClient):
 
 
 async def test_a_stopping_node_releases_its_long_polls_at_once():
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
-        await wait_until_ready(caller)
-        ns_path = await caller.create_namespace()
-        cursor = (await caller.get(f"{ns_path}/routing")).body["cursor"]
+    async with ready_node_and_client() as (node, api):
+        ns_path = await api.create_namespace()
+        cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
         polls = [
-            asyncio.ensure_future(caller.get(f"{ns_path}/routing?after={cursor}&wait=60s"))
+            asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cursor}&wait=60s"))
             for _ in range(20)
         ]
         await until(lambda: node.app[APP_CONTEXT].polls.count == len(polls))
@@ -405,9 +401,8 @@ async def test_a_stopping_node_releases_its_long_polls_at_once():
 
 
 async def test_shutdown_closes_silent_connections():
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
-        await wait_until_ready(caller)
-        idle = asyncio.ensure_future(RawClient(caller.base_url).exchange())
+    async with ready_node_and_client() as (node, api):
+        idle = asyncio.ensure_future(RawClient(api.base_url).exchange())
         await asyncio.sleep(0.05)
         started_at = time.monotonic()
         await node.stop()

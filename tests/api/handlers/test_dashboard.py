@@ -28,7 +28,7 @@ async def test_the_page_and_its_assets_are_served(api: ApiClient):
     page = await api.get("/")
     assert page.headers["Content-Type"] == "text/html; charset=utf-8"
     assert page.raw == assets()["index.html"].body
-    loaded = re.findall(r'(?:src|href)="(assets/[^"]+)"', page.raw.decode())
+    loaded = re.findall(r'(?:src|href)="(assets/[^"]+)"', page.text)
     assert loaded
     for path in loaded:
         assert (await api.get(f"/{path}")).status == 200, path
@@ -185,11 +185,11 @@ async def test_every_node_allows_every_cluster_origin():
             for node in nodes:
                 await until(lambda node=node: lists_all_nodes(node, urls))
         for node in nodes:
-            async with api_client(node) as caller:
-                policy = (await caller.get("/")).headers["Content-Security-Policy"]
+            async with api_client(node) as client:
+                policy = (await client.get("/")).headers["Content-Security-Policy"]
                 assert set(urls) <= set(policy.partition("connect-src")[2].split())
                 for url in urls:
-                    response = await caller.get("/v1/cluster", Origin=url)
+                    response = await client.get("/v1/cluster", Origin=url)
                     assert response.headers["Access-Control-Allow-Origin"] == url
 
 

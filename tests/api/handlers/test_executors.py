@@ -87,7 +87,7 @@ async def test_msgpack_load_must_be_a_number_within_range(api: ApiClient, load: 
         data=msgspec.msgpack.encode(body),
         headers={"Content-Type": "application/msgpack"},
     )
-    assert response.body["errors"][0]["path"] == "shards[...].load"
+    assert response.invalid_field == "shards[...].load"
 
 
 async def test_unknown_incarnation_without_joining_is_closed(api: ApiClient):
@@ -159,7 +159,7 @@ async def test_invalid_heartbeat_names_the_field(
     ns_path = await api.create_namespace()
     response = await api.heartbeat(ns_path, "e1", **fields)
     assert (response.status, response.reason) == (422, "invalid"), response.raw
-    assert response.body["errors"][0]["path"] == path
+    assert response.invalid_field == path
     assert (await api.get(f"{ns_path}/executors")).body["executors"] == []
 
 
@@ -222,7 +222,7 @@ async def test_invalid_name_cannot_join(api: ApiClient, executor: str):
     ns_path = await api.create_namespace()
     body = {"incarnation": "a", "sequence": 1, "joining": True}
     response = await api.post(f"{ns_path}/executors/{executor}/heartbeat", body)
-    assert response.body["errors"][0]["path"] == "executor"
+    assert response.invalid_field == "executor"
 
 
 async def test_assignments_are_always_the_full_set(api: ApiClient):
@@ -234,9 +234,14 @@ async def test_assignments_are_always_the_full_set(api: ApiClient):
 
     await until(has_all_shards)
     response = await get_assignments(api, ns_path, "e1")
-    assert [line["key"] for line in response.body["assignments"]] == ["0", "1", "2", "3"]
-    assert {line["state"] for line in response.body["assignments"]} == {"run"}
-    assert len({line["epoch"] for line in response.body["assignments"]}) == 4
+    assert [assignment["key"] for assignment in response.body["assignments"]] == [
+        "0",
+        "1",
+        "2",
+        "3",
+    ]
+    assert {assignment["state"] for assignment in response.body["assignments"]} == {"run"}
+    assert len({assignment["epoch"] for assignment in response.body["assignments"]}) == 4
     assert int(response.headers["X-Revision"]) > 0
     assert float(response.headers["X-Leader-Contact-Seconds"]) >= 0
 
@@ -259,7 +264,7 @@ async def test_an_assignment_poll_ends_when_its_assignments_change(api: ApiClien
     assert not poll.done()
     await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     response = await poll
-    assert [line["key"] for line in response.body["assignments"]] == ["a"]
+    assert [assignment["key"] for assignment in response.body["assignments"]] == ["a"]
 
 
 async def test_an_assignment_poll_ignores_other_executors(api: ApiClient):
@@ -289,7 +294,7 @@ async def test_poll_without_changes_times_out_with_no_body(api: ApiClient):
 async def test_assignments_require_a_known_incarnation(api: ApiClient):
     ns_path = await api.create_namespace()
     missing = await api.get(f"{ns_path}/executors/e1/assignments")
-    assert missing.body["errors"][0]["path"] == "incarnation"
+    assert missing.invalid_field == "incarnation"
     assert (await get_assignments(api, ns_path, "e1")).reason == "executor_not_found"
 
 
@@ -335,7 +340,7 @@ async def test_invalid_acknowledgement_names_the_field(api: ApiClient):
     ns_path = await api.create_namespace()
     body = {"incarnation": "x", "released": [{"key": "", "epoch": 1}]}
     response = await api.post(f"{ns_path}/executors/e1/acks", body)
-    assert response.body["errors"][0]["path"] == "released[0].key"
+    assert response.invalid_field == "released[0].key"
 
 
 async def test_deregistering_reassigns_shards_at_once(api: ApiClient):
@@ -452,9 +457,7 @@ async def test_deregistering_another_incarnation_is_rejected(api: ApiClient):
     assert (await api.request("DELETE", f"{ns_path}/executors/e9?incarnation=x")).reason == (
         "executor_not_found"
     )
-    assert (await api.request("DELETE", f"{ns_path}/executors/e1")).body["errors"][0]["path"] == (
-        "incarnation"
-    )
+    assert (await api.request("DELETE", f"{ns_path}/executors/e1")).invalid_field == ("incarnation")
 
 
 async def test_a_leaving_executor_is_drained_by_handoff(api: ApiClient):
@@ -498,8 +501,8 @@ async def test_reported_loads_appear_in_the_balance_status(api: ApiClient):
 
     await until(has_all_shards)
     held = {
-        line["key"]: {"epoch": line["epoch"], "load": 0.01}
-        for line in (await get_assignments(api, ns_path, "e1")).body["assignments"]
+        assignment["key"]: {"epoch": assignment["epoch"], "load": 0.01}
+        for assignment in (await get_assignments(api, ns_path, "e1")).body["assignments"]
     }
     assert (await api.heartbeat(ns_path, "e1", sequence=2, shards=held)).status == 200
     body = (await api.get(f"{ns_path}/executors/e1")).body

@@ -27,7 +27,7 @@ class Pods:
         self.folder, self.dns = folder, dns
         self.ports = free_ports(6)
         self.stacks = [contextlib.AsyncExitStack() for _ in range(3)]
-        self.nodes, self.callers = {}, {}
+        self.nodes, self.clients = {}, {}
 
     async def replace(self, number, ip):
         """Restart node `number` at `ip` without updating DNS, and return a client of it."""
@@ -46,8 +46,8 @@ class Pods:
             {},
         )
         (self.nodes[number],) = await stack.enter_async_context(running_nodes(settings))
-        self.callers[number] = await stack.enter_async_context(api_client(self.nodes[number]))
-        return self.callers[number]
+        self.clients[number] = await stack.enter_async_context(api_client(self.nodes[number]))
+        return self.clients[number]
 
 
 @pytest.fixture
@@ -57,17 +57,17 @@ async def pods(tmp_path, monkeypatch):
         for number in range(3):
             created.dns.records[f"n{number}.test"] = "127.0.0.1"
             await created.replace(number, "127.0.0.1")
-        for caller in created.callers.values():
-            await wait_until_ready(caller)
+        for client in created.clients.values():
+            await wait_until_ready(client)
         yield created
     finally:
         for stack in created.stacks:
             await stack.aclose()
 
 
-async def failing_checks(caller):
+async def failing_checks(client):
     """Return the names of the readiness checks that the node fails."""
-    lines = (await caller.get("/readyz?verbose")).raw.decode().splitlines()
+    lines = (await client.get("/readyz?verbose")).text.splitlines()
     return [line.removeprefix("[-] ") for line in lines if line.startswith("[-]")]
 
 
@@ -102,5 +102,5 @@ async def test_a_broken_link_between_followers_does_not_end_readiness(pods):
     # Point every name at an unused address, so that the aborted link cannot reconnect.
     pods.dns.records.update(dict.fromkeys(pods.dns.records, "127.0.0.2"))
     pods.nodes[first].consensus._links.up[f"n{second}"].abort()
-    await wait_until_ready(pods.callers[first])
+    await wait_until_ready(pods.clients[first])
     assert pods.nodes[first].consensus.status().missing_links == (f"n{second}",)

@@ -14,7 +14,7 @@ import asyncio
 
 import pytest
 
-from tests.api.client import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, namespace_name, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -73,7 +73,7 @@ async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClie
     cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     poll = asyncio.create_task(api.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
     await wait_for_polls(api, count=1)
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     assert (await api.request("DELETE", f"{ns_path}?confirm={name}")).status == 204
     assert (await api.request("PUT", ns_path, {"kind": "open"})).status == 201
     assert (await poll).reason in {"recovering", "namespace_not_found"}
@@ -94,7 +94,7 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     await wait_until_window_closes(api, ns_path)
     assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e1"
     assignments = await api.get(f"{ns_path}/executors/e1/assignments?incarnation=e1-a")
-    assert [line["key"] for line in assignments.body["assignments"]] == ["a", "b"]
+    assert [assignment["key"] for assignment in assignments.body["assignments"]] == ["a", "b"]
     kinds = [event["kind"] for event in (await api.get(f"{ns_path}/events")).body["events"]]
     assert {"claims_adopted", "claims_closed"} <= set(kinds)
 
@@ -117,8 +117,8 @@ async def test_a_large_report_is_adopted_in_several_commits(api: ApiClient):
     shards = {f"shard-{number:05}": {"epoch": 7} for number in range(3_000)}
     assert (await survivor_heartbeat(api, ns_path, "e1", shards=shards)).status == 200
     assert (await api.get(ns_path)).body["shards"] == 3_000
-    metrics = (await api.get("/metrics")).raw.decode()
-    name = ns_path.rpartition("/")[2]
+    metrics = (await api.get("/metrics")).text
+    name = namespace_name(ns_path)
     assert f'claims_total{{namespace="{name}",outcome="adopted"}} 3000.0' in metrics
     assert f'claims_open{{namespace="{name}"}} 1.0' in metrics
 

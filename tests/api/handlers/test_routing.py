@@ -16,7 +16,7 @@ import gzip
 import msgspec
 import pytest
 
-from tests.api.client import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, namespace_name, wait_for_polls
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -37,7 +37,7 @@ async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
     assert owner.pop("epoch") > 2**20  # epochs start at the cluster's creation time << 20
     cursor = owner.pop("cursor")
     assert owner == {
-        "namespace": ns_path.rpartition("/")[2],
+        "namespace": namespace_name(ns_path),
         "key": "a",
         "executor": "e1",
         "address": "e1:1",
@@ -76,7 +76,7 @@ async def test_invalid_key_creates_no_shard(api: ApiClient, sent: str):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     response = await api.get(f"{ns_path}/shards/{sent}/owner")
-    assert response.body["errors"][0]["path"] == "key"
+    assert response.invalid_field == "key"
     assert (await api.get(f"{ns_path}/shards")).body["total"] == 0
 
 
@@ -141,7 +141,7 @@ async def test_a_lookup_accepts_linearizable_consistency_and_rejects_unknown_lev
     response = await api.get(f"{ns_path}/shards/a/owner?consistency=linearizable")
     assert response.body["executor"] == "e1"
     reply = await api.get(f"{ns_path}/shards/a/owner?consistency=eventual")
-    assert reply.body["errors"][0]["path"] == "consistency"
+    assert reply.invalid_field == "consistency"
 
 
 async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):
@@ -246,16 +246,16 @@ async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(api: ApiC
 async def test_malformed_cursor_is_rejected(api: ApiClient, cursor: str):
     ns_path = await api.create_namespace()
     response = await api.get(f"{ns_path}/routing?after={cursor}")
-    assert response.body["errors"][0]["path"] == "after"
+    assert response.invalid_field == "after"
 
 
 async def test_a_wait_requires_a_cursor_and_a_bounded_duration(api: ApiClient):
     ns_path = await api.create_namespace()
-    assert (await api.get(f"{ns_path}/routing?wait=1s")).body["errors"][0]["path"] == "wait"
+    assert (await api.get(f"{ns_path}/routing?wait=1s")).invalid_field == "wait"
     cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     for wait in ("301s", "6m", "-1", "soon"):
         response = await api.get(f"{ns_path}/routing?after={cursor}&wait={wait}")
-        assert response.body["errors"][0]["path"] == "wait"
+        assert response.invalid_field == "wait"
 
 
 async def test_the_table_comes_in_msgpack_when_asked_for(api: ApiClient):
@@ -306,7 +306,7 @@ async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
     cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     poll = asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
     await wait_for_polls(api, count=1)
-    await api.request("DELETE", f"{ns_path}?confirm={ns_path.rpartition('/')[2]}")
+    await api.request("DELETE", f"{ns_path}?confirm={namespace_name(ns_path)}")
     assert (await poll).reason == "namespace_not_found"
 
 

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
 from coordinator.metrics.definitions import METRICS, PREFIX
-from tests.api.client import ApiClient, wait_for_polls
+from tests.api.client import ApiClient, namespace_name, wait_for_polls
 from tests.api.responses import OPENAPI_DOCUMENT
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -25,8 +25,8 @@ async def test_single_node_is_live_ready_and_leader(api: ApiClient, path: str):
     assert (await api.get(path)).raw == b"ok\n"
     for query in ("?verbose", "?verbose=true"):
         verbose = await api.get(path + query)
-        assert verbose.raw.decode().splitlines()[-1] == "ok"
-        assert all(line.startswith("[+] ") for line in verbose.raw.decode().splitlines()[:-1])
+        assert verbose.text.splitlines()[-1] == "ok"
+        assert all(line.startswith("[+] ") for line in verbose.text.splitlines()[:-1])
     assert (await api.request("HEAD", path)).status == 200
 
 
@@ -34,7 +34,7 @@ async def test_single_node_is_live_ready_and_leader(api: ApiClient, path: str):
 async def test_every_problem_type_has_a_page(api: ApiClient, reason: str):
     response = await api.get(f"/problems/{reason}")
     assert response.status == 200
-    assert response.raw.decode().startswith(reason)
+    assert response.text.startswith(reason)
 
 
 async def test_an_unknown_problem_has_no_page(api: ApiClient):
@@ -72,15 +72,15 @@ async def test_every_route_specific_reason_is_documented():
 async def test_metrics_are_prometheus_text_and_openmetrics_when_asked_for(api: ApiClient):
     response = await api.get("/metrics")
     assert response.headers["Content-Type"].startswith("text/plain")
-    assert list(parse_text(response.raw.decode()))
+    assert list(parse_text(response.text))
     modern = await api.get("/metrics", Accept="application/openmetrics-text; version=1.0.0")
     assert modern.headers["Content-Type"].startswith("application/openmetrics-text")
-    assert list(parse_openmetrics(modern.raw.decode()))
+    assert list(parse_openmetrics(modern.text))
 
 
 async def scrape_metrics(api: ApiClient) -> dict[tuple[str, tuple[str, ...]], float]:
     """Return each sample's value by its name without the prefix and by its label values."""
-    text = (await api.get("/metrics")).raw.decode()
+    text = (await api.get("/metrics")).text
     return {
         (sample.name.removeprefix(PREFIX), tuple(sample.labels.values())): sample.value
         for family in parse_text(text)
@@ -90,7 +90,7 @@ async def scrape_metrics(api: ApiClient) -> dict[tuple[str, tuple[str, ...]], fl
 
 async def test_metrics_reflect_the_state(api: ApiClient):
     ns_path = await api.create_namespace("fixed", shard_count=4)
-    name = ns_path.rpartition("/")[2]
+    name = namespace_name(ns_path)
     await api.join(ns_path, "e1")
     for key in "0123":
         await api.look_up_owner(ns_path, key)
@@ -122,7 +122,7 @@ async def test_metrics_match_their_definitions_and_contain_no_shard_keys(api: Ap
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     await api.look_up_owner(ns_path, "a-very-unusual-key")
-    text = (await api.get("/metrics")).raw.decode()
+    text = (await api.get("/metrics")).text
     assert "a-very-unusual-key" not in text
     families = {family.name: family for family in parse_text(text)}
     own = {name for name in families if name.startswith(PREFIX)}
@@ -180,7 +180,7 @@ async def test_member_move_requires_valid_addresses(
 ):
     response = await api.post("/v1/cluster/members", member)
     assert (response.status, response.reason) == (422, "invalid")
-    assert response.body["errors"][0]["path"] == path
+    assert response.invalid_field == path
 
 
 async def test_a_member_that_runs_is_not_moved_and_the_formats_are_shown(api: ApiClient):
@@ -199,4 +199,4 @@ async def test_single_node_cannot_transfer_leadership(api: ApiClient):
     same = await api.post("/v1/cluster/transfer-leadership", {"to": "n1"})
     assert (same.status, same.body["leader"]) == (200, "n1")
     unknown = await api.post("/v1/cluster/transfer-leadership", {"to": "n2"})
-    assert unknown.body["errors"][0]["path"] == "to"
+    assert unknown.invalid_field == "to"

@@ -1,12 +1,12 @@
 """Followers forward requests to the leader, or serve them from their own state.
 
-Most tests share a cluster of three real nodes; a *caller* is an HTTP client of one node. A
+Most tests share a cluster of three real nodes; a *client* is an HTTP client of one node. A
 forwarded request carries `HOP_HEADER`, and a request with that header is never forwarded again. The
 last tests run a `Forwarder` against a fake leader that fails.
 
-`caller.create_namespace()` creates a namespace and returns its URL path. `join` and `heartbeat`
+`client.create_namespace()` creates a namespace and returns its URL path. `join` and `heartbeat`
 simulate an executor with the incarnation `<executor>-a`, and `owner` looks up a shard, which
-creates it if it is new. `caller.base_url` is the node's URL. `/leader` responds with 200 only on
+creates it if it is new. `client.base_url` is the node's URL. `/leader` responds with 200 only on
 the leader.
 """
 
@@ -46,35 +46,35 @@ class Cluster:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster() -> AsyncIterator[Cluster]:
-    async with three_nodes() as (nodes, callers):
-        leader = await until(lambda: leader_of(*callers))
-        yield Cluster(nodes, leader, [caller for caller in callers if caller is not leader])
+    async with three_nodes() as (nodes, clients):
+        leader = await until(lambda: leader_of(*clients))
+        yield Cluster(nodes, leader, [client for client in clients if client is not leader])
 
 
 @contextlib.asynccontextmanager
 async def three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running_nodes(*cluster_settings(count=3)))
-        callers = [await stack.enter_async_context(api_client(node)) for node in nodes]
-        for caller in callers:
-            await wait_until_ready(caller)
-        yield nodes, callers
+        clients = [await stack.enter_async_context(api_client(node)) for node in nodes]
+        for client in clients:
+            await wait_until_ready(client)
+        yield nodes, clients
 
 
-async def leader_of(*callers: ApiClient) -> ApiClient | None:
+async def leader_of(*clients: ApiClient) -> ApiClient | None:
     """Return the client whose node is the leader, if it is among these."""
-    leading = [caller for caller in callers if (await caller.get("/leader")).status == 200]
+    leading = [client for client in clients if (await client.get("/leader")).status == 200]
     return leading[0] if leading else None
 
 
 async def test_every_node_names_the_leader(cluster: Cluster):
-    for caller in (cluster.leader, *cluster.followers):
-        assert (await caller.get("/livez")).headers["X-Leader"] == cluster.leader.base_url
-        body = (await caller.get("/v1/cluster")).body
+    for client in (cluster.leader, *cluster.followers):
+        assert (await client.get("/livez")).headers["X-Leader"] == cluster.leader.base_url
+        body = (await client.get("/v1/cluster")).body
         assert body["leader_api"] == cluster.leader.base_url
         assert {node["node"] for node in body["nodes"]} == {"n1", "n2", "n3"}
         assert [node["role"] for node in body["nodes"]].count("leader") == 1
-    assert [(await caller.get("/leader")).status for caller in cluster.followers] == [503, 503]
+    assert [(await client.get("/leader")).status for client in cluster.followers] == [503, 503]
 
 
 async def test_any_node_accepts_leader_requests(cluster: Cluster):
@@ -192,8 +192,8 @@ async def test_events_are_the_same_on_every_node_and_a_follower_wakes_its_watche
     ns_path = await cluster.leader.create_namespace()
     await cluster.leader.join(ns_path, "e1", "e2")
     pages = [
-        (await caller.get(f"{ns_path}/events?consistency=linearizable")).body
-        for caller in (cluster.leader, *cluster.followers)
+        (await client.get(f"{ns_path}/events?consistency=linearizable")).body
+        for client in (cluster.leader, *cluster.followers)
     ]
     assert pages[0] == pages[1] == pages[2]
     cursor = pages[0]["cursor"]
@@ -263,16 +263,16 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     await follower.post("/v1/cluster/transfer-leadership", {"to": old})
     await until(lambda: leader_of(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})
-    assert unknown.body["errors"][0]["path"] == "to"
+    assert unknown.invalid_field == "to"
 
 
 async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_members():
     settings = cluster_settings(count=3)
-    async with running_nodes(*settings) as (node, _, stopped), api_client(node) as caller:
-        await wait_until_ready(caller)
+    async with running_nodes(*settings) as (node, _, stopped), api_client(node) as client:
+        await wait_until_ready(client)
         await stopped.stop()
         await asyncio.sleep(0.1)
-        await wait_until_ready(caller)
+        await wait_until_ready(client)
 
         # n3 may not take the Raft address of n2.
         duplicate = {
@@ -280,16 +280,16 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
             "raft": settings[0].node.peers["n2"],
             "api": "http://127.0.0.1:9",
         }
-        response = await caller.post("/v1/cluster/members", duplicate)
+        response = await client.post("/v1/cluster/members", duplicate)
         assert (response.status, response.reason) == (409, "conflict")
         assert "is the address of n2" in response.body["detail"]
 
         # A move to unused addresses can be repeated. The URL's trailing slash is removed.
         member = {"node": "n3", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9/"}
-        dry = await caller.post("/v1/cluster/members?dry_run=true", member)
+        dry = await client.post("/v1/cluster/members?dry_run=true", member)
         assert (dry.body["dry_run"], dry.body["creates"]) == (True, True)
         for _ in range(2):
-            moved = await caller.post("/v1/cluster/members", member)
+            moved = await client.post("/v1/cluster/members", member)
             (moved_member,) = [item for item in moved.body["nodes"] if item["node"] == "n3"]
             assert (moved_member["address"], moved_member["api"]) == (
                 "127.0.0.1:9",
@@ -297,7 +297,7 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
             )
         # Without `raft`, only the API URL changes.
         api_only = {"node": "n3", "api": "http://127.0.0.1:10"}
-        reply = await caller.post("/v1/cluster/members", api_only)
+        reply = await client.post("/v1/cluster/members", api_only)
         (moved_member,) = [item for item in reply.body["nodes"] if item["node"] == "n3"]
         assert (moved_member["address"], moved_member["api"]) == (
             "127.0.0.1:9",
@@ -307,16 +307,16 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
 
 async def test_leader_requests_fail_without_a_quorum():
     (first, *_) = cluster_settings(count=3)
-    async with running_nodes(first) as (node,), api_client(node) as caller:
-        assert (await caller.get("/livez")).status == 200
-        readiness = await caller.get("/readyz?verbose")
+    async with running_nodes(first) as (node,), api_client(node) as client:
+        assert (await client.get("/livez")).status == 200
+        readiness = await client.get("/readyz?verbose")
         assert readiness.status == 503
         assert b"[-] leader known" in readiness.raw
         for pending_request in (
-            caller.request("PUT", "/v1/namespaces/n", {"kind": "open"}),
-            caller.heartbeat("/v1/namespaces/n", "e1"),
-            caller.get("/v1/namespaces/n/balance"),
-            caller.get("/v1/namespaces?consistency=linearizable"),
+            client.request("PUT", "/v1/namespaces/n", {"kind": "open"}),
+            client.heartbeat("/v1/namespaces/n", "e1"),
+            client.get("/v1/namespaces/n/balance"),
+            client.get("/v1/namespaces?consistency=linearizable"),
         ):
             response = await pending_request
             assert (response.status, response.reason) == (503, "no_leader")
@@ -328,35 +328,35 @@ async def test_leader_requests_fail_without_a_quorum():
             "/v1/namespaces/n/routing",
             "/v1/namespaces/n/shards/a/owner",
         ):
-            assert (await caller.get(path)).reason == "recovering"
-        body = (await caller.get("/v1/cluster")).body
+            assert (await client.get(path)).reason == "recovering"
+        body = (await client.get("/v1/cluster")).body
         assert (body["cluster_id"], body["has_quorum"]) == (None, False)
 
 
 async def test_remaining_nodes_serve_after_the_leader_is_lost():
-    async with three_nodes() as (nodes, callers):
-        leader = await until(lambda: leader_of(*callers))
+    async with three_nodes() as (nodes, clients):
+        leader = await until(lambda: leader_of(*clients))
         ns_path = await leader.create_namespace()
         await leader.join(ns_path, "e1")
         owner = await leader.look_up_owner(ns_path, "a")
-        survivors = [caller for caller in callers if caller is not leader]
-        stopping = asyncio.ensure_future(nodes[callers.index(leader)].stop())
+        survivors = [client for client in clients if client is not leader]
+        stopping = asyncio.ensure_future(nodes[clients.index(leader)].stop())
         while (new := await leader_of(*survivors)) is None:
             # During the election, the remaining nodes serve reads from their own state.
-            for caller in survivors:
-                (executor,) = (await caller.get(f"{ns_path}/executors")).body["executors"]
+            for client in survivors:
+                (executor,) = (await client.get(f"{ns_path}/executors")).body["executors"]
                 assert executor["shards"] == 1
-                assert (await caller.get(f"{ns_path}/shards/a")).body["executor"] == "e1"
-                assert (await caller.get(f"{ns_path}/shards/b")).reason == "shard_not_found"
+                assert (await client.get(f"{ns_path}/shards/a")).body["executor"] == "e1"
+                assert (await client.get(f"{ns_path}/shards/b")).reason == "shard_not_found"
         await stopping
-        for caller in survivors:
-            assert (await caller.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
-            response = await until(partial(heartbeat_if_accepted, caller, ns_path))
+        for client in survivors:
+            assert (await client.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
+            response = await until(partial(heartbeat_if_accepted, client, ns_path))
             assert response.headers["X-Leader"] == new.base_url
 
 
-async def heartbeat_if_accepted(caller: ApiClient, ns_path: str) -> ApiResponse | None:
-    response = await caller.heartbeat(ns_path, "e1", sequence=2, incarnation="e1-a")
+async def heartbeat_if_accepted(client: ApiClient, ns_path: str) -> ApiResponse | None:
+    response = await client.heartbeat(ns_path, "e1", sequence=2, incarnation="e1-a")
     return response if response.status == 200 else None
 
 

@@ -29,14 +29,14 @@ from tests.waiting import until
 @pytest.fixture
 async def api_partition(tmp_path):
     """Three nodes whose leader accepts no new API connections, and a client of a follower."""
-    keys = write_tokens_file(tmp_path, boss={"role": "operator"}, executor={"role": "executor"})
-    async with running_nodes(*cluster_settings(count=3, extra_toml=keys.settings_toml)) as nodes:
+    tokens = write_tokens_file(tmp_path, boss={"role": "operator"}, executor={"role": "executor"})
+    async with running_nodes(*cluster_settings(count=3, extra_toml=tokens.settings_toml)) as nodes:
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])
         leader._listener._acceptor.close()
         follower = next(node for node in nodes if node is not leader)
         async with api_client(follower) as operator, api_client(follower) as executor:
-            operator.session.headers.update(keys.bearer("boss"))
-            executor.session.headers.update(keys.bearer("executor"))
+            operator.session.headers.update(tokens.bearer("boss"))
+            executor.session.headers.update(tokens.bearer("executor"))
             await wait_until_ready(operator)
             ns_path = await operator.create_namespace()
             await executor.join(ns_path, "e1")
@@ -46,7 +46,7 @@ async def api_partition(tmp_path):
                 operator=operator,
                 executor=executor,
                 ns_path=ns_path,
-                keys=keys,
+                tokens=tokens,
             )
 
 
@@ -207,7 +207,7 @@ async def test_a_tls_request_is_not_sent_over_a_plaintext_link(api_partition):
 @pytest.mark.long
 async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
     make_certificates(tmp_path, "localhost", "n1", "n2", "n3")
-    keys = write_tokens_file(tmp_path, boss={"role": "operator"})
+    tokens = write_tokens_file(tmp_path, boss={"role": "operator"})
 
     def with_peer_tls(settings):
         stem = tmp_path / settings.node.name
@@ -221,5 +221,5 @@ async def test_a_tls_request_is_sent_over_a_tls_link(tmp_path):
         follower, _, leader = sorted(nodes, key=lambda node: node.leader.is_leading)
         leader._listener._acceptor.close()
         url = f"{follower.settings.api_url}/v1/namespaces/jobs/hosts/h/drain"
-        async with session.post(url, json={}, headers=keys.bearer("boss")) as response:
+        async with session.post(url, json={}, headers=tokens.bearer("boss")) as response:
             assert (await response.json())["by"] == "boss"

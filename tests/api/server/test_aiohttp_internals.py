@@ -22,7 +22,7 @@ from coordinator.api.server.aiohttp_internals import HANDLER_NAMES, TESTED_RELEA
 from coordinator.logs.fields import parse_record
 from tests.api.client import api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
-from tests.api.raw_http import count_fast_path
+from tests.api.raw_http import count_fast_path_requests
 from tests.supply.lock import project_requirements
 
 MODULES = [
@@ -71,20 +71,22 @@ def test_the_server_extra_allows_updates_and_the_lock_file_has_a_tested_release(
     assert any(f"aiohttp=={release} " in lock for release in TESTED_RELEASES)
 
 
-async def serve_an_executor(monkeypatch) -> Counter[bool]:
+async def serve_an_executor(monkeypatch) -> Counter[str]:
     """Run a node through a join and a lookup.
 
     Return how many requests the fast path accepted (True) and declined (False). The result is empty
     if the fast path is off.
     """
     async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
-        fast_path_counts = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path_requests(node, monkeypatch)
         await wait_until_ready(api)
         ns_path = await api.create_namespace()
         await api.join(ns_path, "e1")
         assert (await api.look_up_owner(ns_path, "7"))["executor"] == "e1"
         assert (await api.get(f"{ns_path}/shards/7/owner")).status == 200
-        assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(fast_path_counts[True])
+        assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(
+            fast_path_counts["accepted"]
+        )
     return fast_path_counts
 
 
@@ -97,7 +99,7 @@ async def test_a_tested_release_uses_the_fast_path_unless_the_option_turns_it_of
     monkeypatch, caplog, pytestconfig
 ):
     fast_path_counts = await serve_an_executor(monkeypatch)
-    assert bool(fast_path_counts[True]) is not pytestconfig.getoption("--public-aiohttp")
+    assert bool(fast_path_counts["accepted"]) is not pytestconfig.getoption("--public-aiohttp")
     assert warnings_in(caplog) == []
 
 

@@ -1,14 +1,14 @@
 """Long polls on the fast path behave like those on the ordinary path.
 
 `fast_path_counts` counts the requests that the fast path accepted (True) and declined (False). The
-fast path accepts only a `Host` header that the ordinary path has already checked. `raw_get(path,
+fast path accepts only a `Host` header that the ordinary path has already checked. `encode_get(path,
 id)` builds a request with that request ID, and `wait_for_polls(api, n)` waits until the node has
 exactly n open polls.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
-namespace. `comparable` reduces a response to its status, body and stable headers.
-`read_request_ids` reads responses from a raw connection, asserts that each is a 200, and returns
-their request IDs.
+namespace. `comparable_parts` reduces a response to its status, body and stable headers.
+`read_ids_of_ok_responses` reads responses from a raw connection, asserts that each is a 200, and
+returns their request IDs.
 """
 
 import asyncio
@@ -23,15 +23,21 @@ from coordinator.api import APP_CONTEXT, FAST_PATH
 from coordinator.api.server import connection
 from coordinator.api.server.fast_path import PendingRequest
 from coordinator.node import Node
-from tests.api.client import ApiClient, api_client, wait_for_polls, wait_until_ready
+from tests.api.client import (
+    ApiClient,
+    api_client,
+    ready_node_and_client,
+    wait_for_polls,
+    wait_until_ready,
+)
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.raw_http import (
-    comparable,
-    count_fast_path,
-    escaped,
+    comparable_parts,
+    count_fast_path_requests,
+    encode_get,
     raw_connection,
-    raw_get,
-    read_request_ids,
+    read_ids_of_ok_responses,
+    via_ordinary_path,
 )
 from tests.api.tokens_file import write_tokens_file
 
@@ -48,15 +54,9 @@ async def prepare_polls(api: ApiClient) -> tuple[str, str, str]:
     return ns_path, f"{assignments_url}&after={cursor}", f"{ns_path}/routing?after={routing_cursor}"
 
 
-def via_ordinary_path(path: str) -> str:
-    """Return an equivalent URL with a percent-encoded letter, which the fast path declines."""
-    raw_path, _, query = path.partition("?")
-    return f"{escaped(raw_path)}?{query}"
-
-
 @pytest.mark.parametrize("which", ["assignments", "routing"])
 async def test_both_paths_send_the_same_304(
-    api: ApiClient, node: Node, fast_path_counts: Counter[bool], which: str
+    api: ApiClient, node: Node, fast_path_counts: Counter[str], which: str
 ):
     _, assignments_url, routing_url = await prepare_polls(api)
     path = f"{assignments_url if which == 'assignments' else routing_url}&wait=50ms"
@@ -66,19 +66,19 @@ async def test_both_paths_send_the_same_304(
     before = response_counts[route, 304]
     fast_path_counts.clear()
     fast = await api.get(path, **{"X-Request-Id": "mine"})
-    assert fast_path_counts == {True: 1}
+    assert fast_path_counts == {"accepted": 1}
     assert response_counts[route, 304] == before + 1
     ordinary = await api.get(via_ordinary_path(path), **{"X-Request-Id": "mine"})
-    assert fast_path_counts == {True: 1, False: 1}
+    assert fast_path_counts == {"accepted": 1, "declined": 1}
     assert fast.status == 304
-    assert comparable(fast) == comparable(ordinary)
+    assert comparable_parts(fast) == comparable_parts(ordinary)
     assert set(fast.headers) == set(ordinary.headers)
     assert fast.headers["X-Request-Id"] == "mine"
     assert node.app[APP_CONTEXT].polls.count == 0
 
 
 async def test_change_ends_the_poll_with_a_full_response(
-    api: ApiClient, node: Node, fast_path_counts: Counter[bool]
+    api: ApiClient, node: Node, fast_path_counts: Counter[str]
 ):
     ns_path, assignments_url, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
@@ -87,10 +87,10 @@ async def test_change_ends_the_poll_with_a_full_response(
         for path in (assignments_url, routing_url)
     ]
     await wait_for_polls(api, count=2)
-    assert fast_path_counts == {True: 2}
+    assert fast_path_counts == {"accepted": 2}
     await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     assignments, routing = await asyncio.gather(*polls)
-    assert [line["key"] for line in assignments.body["assignments"]] == ["a"]
+    assert [assignment["key"] for assignment in assignments.body["assignments"]] == ["a"]
     assert routing.status == 200
     assert routing.body["cursor"] != routing_url.partition("after=")[2]
     assert node.app[APP_CONTEXT].polls.count == 0
@@ -109,19 +109,19 @@ async def test_change_ends_the_poll_with_a_full_response(
     ],
 )
 async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
-    api: ApiClient, fast_path_counts: Counter[bool], query: str
+    api: ApiClient, fast_path_counts: Counter[str], query: str
 ):
     _, _, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
     response = await api.get(routing_url + query)
-    assert fast_path_counts == {False: 1}
+    assert fast_path_counts == {"declined": 1}
     assert (response.status, response.reason) in {(304, None), (422, "invalid")}
     ordinary = await api.get(via_ordinary_path(routing_url + query))
     assert (response.status, response.reason) == (ordinary.status, ordinary.reason)
 
 
 async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
-    api: ApiClient, fast_path_counts: Counter[bool]
+    api: ApiClient, fast_path_counts: Counter[str]
 ):
     ns_path, assignments_url, _ = await prepare_polls(api)
     await api.heartbeat(ns_path, "e1", incarnation="e1-b", joining=True)
@@ -131,7 +131,7 @@ async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
     assert (await api.get(f"{unknown}&wait=50ms")).reason == "executor_not_found"
     nameless = assignments_url.replace("incarnation=e1-a&", "")
     assert (await api.get(f"{nameless}&wait=50ms")).reason == "invalid"
-    assert fast_path_counts == {False: 3}
+    assert fast_path_counts == {"declined": 3}
 
 
 async def test_fast_path_bug_is_logged_and_falls_back(
@@ -158,7 +158,7 @@ async def test_fast_path_bug_is_logged_and_falls_back(
 async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
     _, assignments_url, routing_url = await prepare_polls(api)
     async with raw_connection(node) as (_, writer):
-        writer.write(raw_get(f"{assignments_url}&wait=60s", "a"))
+        writer.write(encode_get(f"{assignments_url}&wait=60s", request_id="a"))
         await wait_for_polls(api, count=1)
     await wait_for_polls(api, count=0)
     poll = asyncio.ensure_future(api.get(f"{routing_url}&wait=60s"))
@@ -168,7 +168,7 @@ async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
 
 
 async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
-    api: ApiClient, node: Node, fast_path_counts: Counter[bool]
+    api: ApiClient, node: Node, fast_path_counts: Counter[str]
 ):
     ns_path, _, routing_url = await prepare_polls(api)
     await api.get(f"{ns_path}/routing", Host="127.0.0.1")  # the fast path needs a known Host
@@ -176,22 +176,22 @@ async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
     async with raw_connection(node) as (reader, writer):
         # A request behind an open poll moves that poll to the ordinary path, and is answered
         # second.
-        writer.write(raw_get(f"{routing_url}&wait=60s", "a"))
+        writer.write(encode_get(f"{routing_url}&wait=60s", request_id="a"))
         await wait_for_polls(api, count=1)
-        assert fast_path_counts == {True: 1}
-        writer.write(raw_get(f"{ns_path}/routing", "b"))
+        assert fast_path_counts == {"accepted": 1}
+        writer.write(encode_get(f"{ns_path}/routing", request_id="b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await wait_for_polls(api, count=1)  # now on the ordinary path
         await api.post(f"{ns_path}/shards", {"keys": ["a"]})
-        assert await read_request_ids(reader, count=2) == ["a", "b"]
+        assert await read_ids_of_ok_responses(reader, count=2) == ["a", "b"]
 
         # A disconnect frees the poll even if another request is queued behind it.
         await api.look_up_owner(ns_path, "a")  # or its assignment would end the next poll
         cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
-        writer.write(raw_get(f"{ns_path}/routing?after={cursor}&wait=60s", "c"))
+        writer.write(encode_get(f"{ns_path}/routing?after={cursor}&wait=60s", request_id="c"))
         await wait_for_polls(api, count=1)
-        writer.write(raw_get(f"{ns_path}/routing", "d"))
+        writer.write(encode_get(f"{ns_path}/routing", request_id="d"))
         await writer.drain()
     await wait_for_polls(api, count=0)
 
@@ -200,16 +200,17 @@ async def test_a_poll_may_wait_for_longer_than_a_connection_may_be_idle(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr(connection, "KEEPALIVE_S", 0.15)
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
-        await wait_until_ready(api)
+    async with ready_node_and_client() as (node, api):
         _, _, routing_url = await prepare_polls(api)
-        fast_path_counts = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path_requests(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(
-                raw_get(f"{routing_url}&wait=1s", "a").replace(b"127.0.0.1", host_of(node))
+                encode_get(f"{routing_url}&wait=1s", request_id="a").replace(
+                    b"127.0.0.1", host_of(node)
+                )
             )
             assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 304 ")
-            assert fast_path_counts == {True: 1}
+            assert fast_path_counts == {"accepted": 1}
             async with asyncio.timeout(20):
                 assert await reader.read() == b"", "the connection closes once it is idle"
 
@@ -222,16 +223,12 @@ def host_of(node: Node) -> bytes:
 
 async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
     limits = "[limits]\nwatch_waiters = 1"
-    async with (
-        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
-        api_client(node) as api,
-    ):
-        await wait_until_ready(api)
+    async with ready_node_and_client(extra_toml=limits) as (node, api):
         _, assignments_url, routing_url = await prepare_polls(api)
-        fast_path_counts = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path_requests(node, monkeypatch)
         poll = asyncio.ensure_future(api.get(f"{assignments_url}&wait=60s"))
         await wait_for_polls(api, count=1)
-        assert fast_path_counts == {True: 1}
+        assert fast_path_counts == {"accepted": 1}
         assert (await api.get(f"{routing_url}&wait=60s")).reason == "too_many_waiters"
         poll.cancel()
         await wait_for_polls(api, count=0)
@@ -240,24 +237,24 @@ async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
 async def test_revoked_token_gets_401_when_the_poll_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    keys = write_tokens_file(tmp_path, router={"role": "router"}, boss={"role": "operator"})
+    tokens = write_tokens_file(tmp_path, router={"role": "router"}, boss={"role": "operator"})
     async with (
-        running_nodes(*cluster_settings(extra_toml=keys.settings_toml)) as (node,),
+        running_nodes(*cluster_settings(extra_toml=tokens.settings_toml)) as (node,),
         api_client(node) as api,
     ):
-        api.session.headers.update(keys.bearer("boss"))
+        api.session.headers.update(tokens.bearer("boss"))
         await wait_until_ready(api)
         ns_path, _, routing_url = await prepare_polls(api)
-        fast_path_counts = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path_requests(node, monkeypatch)
         poll_that_times_out = asyncio.ensure_future(
-            api.get(f"{routing_url}&wait=2s", **keys.bearer("router"))
+            api.get(f"{routing_url}&wait=2s", **tokens.bearer("router"))
         )
         poll_for_change = asyncio.ensure_future(
-            api.get(f"{routing_url}&wait=60s", **keys.bearer("router"))
+            api.get(f"{routing_url}&wait=60s", **tokens.bearer("router"))
         )
         await wait_for_polls(api, count=2)
-        assert fast_path_counts == {True: 2}
-        keys.revoke("router")
+        assert fast_path_counts == {"accepted": 2}
+        tokens.revoke("router")
         node.reload()
         assert (await poll_that_times_out).status == 401
         await api.post(f"{ns_path}/shards", {"keys": ["a"]})
@@ -265,8 +262,7 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
 
 
 async def test_shutdown_ends_polls_with_503():
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
-        await wait_until_ready(api)
+    async with ready_node_and_client() as (node, api):
         _, assignments_url, routing_url = await prepare_polls(api)
         polls = [
             asyncio.ensure_future(api.get(f"{path}&wait=60s"))
@@ -283,7 +279,7 @@ async def test_shutdown_ends_polls_with_503():
 @pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
 @pytest.mark.parametrize("coding", ["identity", "gzip"])
 async def test_both_paths_send_the_same_changes(
-    api: ApiClient, fast_path_counts: Counter[bool], accept: str, coding: str
+    api: ApiClient, fast_path_counts: Counter[str], accept: str, coding: str
 ):
     ns_path, assignments_url, routing_url = await prepare_polls(api)
     keys = [f"shard-{number}" for number in range(100)]
@@ -294,13 +290,13 @@ async def test_both_paths_send_the_same_changes(
         fast_path_counts.clear()
         fast = await api.get(f"{path}&wait=5s", **headers)
         ordinary = await api.get(via_ordinary_path(f"{path}&wait=5s"), **headers)
-        assert fast_path_counts == {True: 1, False: 1}
+        assert fast_path_counts == {"accepted": 1, "declined": 1}
         assert "shard-99" in str(fast.body)
-        assert comparable(fast) == comparable(ordinary)
+        assert comparable_parts(fast) == comparable_parts(ordinary)
 
 
 async def test_pending_requests_are_freed_without_garbage_collection(
-    api: ApiClient, fast_path_counts: Counter[bool]
+    api: ApiClient, fast_path_counts: Counter[str]
 ):
     ns_path, _, routing_url = await prepare_polls(api)
     fast_path_counts.clear()
@@ -309,7 +305,7 @@ async def test_pending_requests_are_freed_without_garbage_collection(
     try:
         await api.heartbeat(ns_path, "e1")
         await api.get(f"{routing_url}&wait=10ms")
-        assert fast_path_counts == {True: 2}
+        assert fast_path_counts == {"accepted": 2}
         # A `PendingRequest` is the fast path's record of a waiting request. With the collector
         # off, one that was part of a reference cycle would still exist.
         assert not [item for item in gc.get_objects(0) if type(item) is PendingRequest]
@@ -337,9 +333,11 @@ async def test_all_routers_are_answered_before_any_polls_again(
         async with raw_connection(node) as (reader, writer):
             for name in ("first", "again") if polls_again else ("first",):
                 writer.write(
-                    raw_get(f"{routing_url}&wait=60s", name).replace(b"127.0.0.1", host_of(node))
+                    encode_get(f"{routing_url}&wait=60s", request_id=name).replace(
+                        b"127.0.0.1", host_of(node)
+                    )
                 )
-                order.extend(await read_request_ids(reader, count=1))
+                order.extend(await read_ids_of_ok_responses(reader, count=1))
 
     # One router disconnects after its first response. The other five poll again.
     routers = asyncio.gather(*[router(polls_again=number > 0) for number in range(6)])

@@ -1,15 +1,15 @@
 """The fast path sends the same responses as the ordinary path, in order, or falls back to it.
 
 `fast_path_counts` counts the requests that the fast path accepted (True) and declined (False). An
-accepted request can still fall back later, for example to commit a change. `escaped(path)` forces
-the ordinary path. A heartbeat is answered only after a quorum has confirmed the leader, which
-`DelayedConfirmations` lets a test postpone.
+accepted request can still fall back later, for example to commit a change.
+`via_ordinary_path(path)` forces the ordinary path. A heartbeat is answered only after a quorum has
+confirmed the leader, which `DelayedConfirmations` lets a test postpone.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace. Helpers for comparing and ordering responses:
-- `comparable` reduces a response to its status, body and the headers that do not vary.
-- `raw_get(path, id)` returns the bytes of a GET request with that request ID.
-- `read_request_ids` reads responses, asserts that each is a 200, and returns their request IDs.
+- `comparable_parts` reduces a response to its status, body and the headers that do not vary.
+- `encode_get(path, id)` returns the bytes of a GET request with that request ID.
+- `read_ids_of_ok_responses` asserts that each response is a 200, and returns their request IDs.
 """
 
 import asyncio
@@ -26,15 +26,21 @@ from coordinator.api import APP_CONTEXT
 from coordinator.api.handlers import executors
 from coordinator.consensus import Confirmation
 from coordinator.node import Node
-from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.client import (
+    ApiClient,
+    api_client,
+    namespace_name,
+    ready_node_and_client,
+    wait_until_ready,
+)
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.raw_http import (
-    comparable,
-    count_fast_path,
-    escaped,
+    comparable_parts,
+    count_fast_path_requests,
+    encode_get,
     raw_connection,
-    raw_get,
-    read_request_ids,
+    read_ids_of_ok_responses,
+    via_ordinary_path,
 )
 from tests.api.responses import ApiResponse
 from tests.api.tokens_file import write_tokens_file
@@ -58,21 +64,21 @@ async def _is_owned(api: ApiClient, ns_path: str) -> bool:
 
 @pytest.mark.parametrize("query", ["", "?consistency=local", "?consistency=linearizable"])
 async def test_both_paths_return_the_same_owner(
-    api: ApiClient, fast_path_counts: Counter[bool], query: str
+    api: ApiClient, fast_path_counts: Counter[str], query: str
 ):
     ns_path = await create_owned_shard(api)
     fast_path_counts.clear()
     fast = await api.get(f"{ns_path}/shards/7/owner{query}")
-    assert fast_path_counts == {True: 1}
-    ordinary = await api.get(f"{escaped(f'{ns_path}/shards/7/owner')}{query}")
-    assert fast_path_counts == {True: 1, False: 1}
-    assert comparable(fast) == comparable(ordinary)
+    assert fast_path_counts == {"accepted": 1}
+    ordinary = await api.get(f"{via_ordinary_path(f'{ns_path}/shards/7/owner')}{query}")
+    assert fast_path_counts == {"accepted": 1, "declined": 1}
+    assert comparable_parts(fast) == comparable_parts(ordinary)
     assert set(fast.headers) == set(ordinary.headers)
 
 
 @pytest.mark.parametrize("media", ["application/json", "application/msgpack"])
 async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
-    api: ApiClient, node: Node, fast_path_counts: Counter[bool], media: str
+    api: ApiClient, node: Node, fast_path_counts: Counter[str], media: str
 ):
     ns_path = await create_owned_shard(api)
     encode = msgspec.json.encode if media == "application/json" else msgspec.msgpack.encode
@@ -90,13 +96,13 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     before = stats.responses[route, 200], heartbeat_counts["ok"]
     fast_path_counts.clear()
     fast = await send_heartbeat(sequence=2, path=path)
-    assert fast_path_counts == {True: 1}
+    assert fast_path_counts == {"accepted": 1}
     assert (stats.responses[route, 200], heartbeat_counts["ok"]) == (before[0] + 1, before[1] + 1)
-    ordinary = await send_heartbeat(sequence=3, path=escaped(path))
-    assert fast_path_counts == {True: 1, False: 1}
-    assert comparable(fast) == comparable(ordinary)
+    ordinary = await send_heartbeat(sequence=3, path=via_ordinary_path(path))
+    assert fast_path_counts == {"accepted": 1, "declined": 1}
+    assert comparable_parts(fast) == comparable_parts(ordinary)
     assert fast.headers["X-Request-Id"] == ordinary.headers["X-Request-Id"] == "mine"
-    view = node.app[APP_CONTEXT].leader.view(ns_path.rpartition("/")[2])
+    view = node.app[APP_CONTEXT].leader.view(namespace_name(ns_path))
     assert view is not None
     _, soft_state = view
     # The reported load has reached the leader's soft state.
@@ -104,15 +110,17 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
 
 
 async def test_commits_and_errors_fall_back_with_their_body(
-    api: ApiClient, fast_path_counts: Counter[bool]
+    api: ApiClient, fast_path_counts: Counter[str]
 ):
     ns_path = await api.create_namespace()
     joined = await api.heartbeat(ns_path, "e1")
-    assert (joined.status, fast_path_counts[True]) == (200, 0), (
+    assert (joined.status, fast_path_counts["accepted"]) == (200, 0), (
         "a join skips the fast path, which would cost it a second confirmation"
     )
     moved = await api.heartbeat(ns_path, "e1", sequence=2, joining=False, address="elsewhere:1")
-    assert (moved.status, fast_path_counts[True]) == (200, 1), "accepted, then fell back to commit"
+    assert (moved.status, fast_path_counts["accepted"]) == (200, 1), (
+        "accepted, then fell back to commit"
+    )
     response = await api.get(f"{ns_path}/executors/e1")
     assert response.body["address"] == "elsewhere:1"
 
@@ -137,12 +145,12 @@ async def test_commits_and_errors_fall_back_with_their_body(
     ],
 )
 async def test_unsupported_headers_use_the_ordinary_path(
-    api: ApiClient, fast_path_counts: Counter[bool], header: dict[str, str]
+    api: ApiClient, fast_path_counts: Counter[str], header: dict[str, str]
 ):
     ns_path = await create_owned_shard(api)
     fast_path_counts.clear()
     await api.get(f"{ns_path}/shards/7/owner", **header)
-    assert fast_path_counts == {False: 1}
+    assert fast_path_counts == {"declined": 1}
 
 
 # Ordering on one connection
@@ -198,35 +206,40 @@ class DelayedConfirmations:
 
 async def test_pipelined_responses_keep_their_order(api: ApiClient, node: Node):
     ns_path = await create_owned_shard(api)
-    fast_url, ordinary_url = f"{ns_path}/shards/7/owner", escaped(f"{ns_path}/shards/7/owner")
+    fast_url, ordinary_url = (
+        f"{ns_path}/shards/7/owner",
+        via_ordinary_path(f"{ns_path}/shards/7/owner"),
+    )
     async with raw_connection(node) as (reader, writer):
         # Four requests in one write.
         writer.write(
             raw_heartbeat(ns_path, sequence=2, request_id="a")
-            + raw_get(fast_url, "b")
-            + raw_get(ordinary_url, "c")
+            + encode_get(fast_url, request_id="b")
+            + encode_get(ordinary_url, request_id="c")
             + raw_heartbeat(ns_path, sequence=3, request_id="d")
         )
-        assert await read_request_ids(reader, count=4) == ["a", "b", "c", "d"]
+        assert await read_ids_of_ok_responses(reader, count=4) == ["a", "b", "c", "d"]
 
         # Three separate writes. The node gets to run before the last one.
         for number, sent in enumerate(
             (
                 raw_heartbeat(ns_path, sequence=4, request_id="e"),
-                raw_get(ordinary_url, "f"),
-                raw_get(fast_url, "g"),
+                encode_get(ordinary_url, request_id="f"),
+                encode_get(fast_url, request_id="g"),
             )
         ):
             writer.write(sent)
             await writer.drain()
             if number == 1:
                 await asyncio.sleep(0)
-        assert await read_request_ids(reader, count=3) == ["e", "f", "g"]
-        content = raw_heartbeat(ns_path, sequence=5, request_id="h") + raw_get(fast_url, "i")
+        assert await read_ids_of_ok_responses(reader, count=3) == ["e", "f", "g"]
+        content = raw_heartbeat(ns_path, sequence=5, request_id="h") + encode_get(
+            fast_url, request_id="i"
+        )
         for at in range(0, len(content), 50):  # headers and bodies in pieces
             writer.write(content[at : at + 50])
             await asyncio.sleep(0)
-        assert await read_request_ids(reader, count=2) == ["h", "i"]
+        assert await read_ids_of_ok_responses(reader, count=2) == ["h", "i"]
 
 
 async def test_request_with_a_cached_header_falls_back_with_its_own_body(
@@ -242,7 +255,7 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(
             for sequence in (2, 3):  # the first needs a commit, the second fills the cache
                 sent = raw_heartbeat(ns_path, 1_000 * number + sequence, "same")
                 writer.write(sent.replace(b"e1:1", b"e:%02d" % number))
-                assert await read_request_ids(reader, count=1) == ["same"]
+                assert await read_ids_of_ok_responses(reader, count=1) == ["same"]
             assert (await api.get(f"{ns_path}/executors/e1")).body["address"] == f"e:{number:02}"
 
 
@@ -268,7 +281,7 @@ async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
     policy = {"lease_ttl_s": 60.0, "heartbeat_interval_s": interval_s}
     assert (await api.request("PATCH", ns_path, {"policy": policy})).status == 200
     monkeypatch.setattr(executors, "LARGE_FLEET", large_from)
-    path = {"namespace": ns_path.rpartition("/")[2], "executor": "e1"}
+    path = {"namespace": namespace_name(ns_path), "executor": "e1"}
     assert executors.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(delay_s)
 
 
@@ -280,18 +293,18 @@ async def test_request_behind_a_pending_one_waits_its_turn(
     async with raw_connection(node) as (reader, writer):
         writer.write(raw_heartbeat(ns_path, sequence=2, request_id="a"))
         await until(confirmations.has_pending)
-        writer.write(raw_get(f"{ns_path}/shards/7/owner", "b"))
+        writer.write(encode_get(f"{ns_path}/shards/7/owner", request_id="b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await confirmations.release()
-        assert await read_request_ids(reader, count=2) == ["a", "b"]
+        assert await read_ids_of_ok_responses(reader, count=2) == ["a", "b"]
 
 
 async def test_lease_is_not_renewed_before_leadership_is_confirmed(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await create_owned_shard(api)
-    view = node.app[APP_CONTEXT].leader.view(ns_path.rpartition("/")[2])
+    view = node.app[APP_CONTEXT].leader.view(namespace_name(ns_path))
     assert view is not None
     _, soft_state = view
     confirmations = DelayedConfirmations(node, monkeypatch)
@@ -302,7 +315,7 @@ async def test_lease_is_not_renewed_before_leadership_is_confirmed(
         await until(confirmations.has_pending)
         assert dict(soft_state.reports.sequences) == sequences
         await confirmations.release()
-        assert await read_request_ids(reader, count=1) == ["a"]
+        assert await read_ids_of_ok_responses(reader, count=1) == ["a"]
     assert soft_state.reports.sequences["e1", "e1-a"] == 2
 
 
@@ -325,18 +338,14 @@ async def test_disconnect_cancels_the_pending_confirmation(
 @pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["same address", "new address to commit"])
 async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyPatch, address: str):
     limits = "[limits]\nshutdown_timeout_s = 60"  # longer than the read timeout
-    async with (
-        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
-        api_client(node) as caller,
-    ):
-        await wait_until_ready(caller)
-        ns_path = await create_owned_shard(caller)
+    async with ready_node_and_client(extra_toml=limits) as (node, api):
+        ns_path = await create_owned_shard(api)
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(
-                raw_get(f"{ns_path}/shards/7/owner", "first")
+                encode_get(f"{ns_path}/shards/7/owner", request_id="first")
             )  # its Host is known from then on
-            assert await read_request_ids(reader, count=1) == ["first"]
+            assert await read_ids_of_ok_responses(reader, count=1) == ["first"]
             writer.write(
                 raw_heartbeat(ns_path, sequence=2, request_id="a").replace(
                     b"e1:1", address.encode()
@@ -347,7 +356,7 @@ async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyP
             await asyncio.sleep(0.05)
             assert not stopping.done()
             await confirmations.release()
-            assert await read_request_ids(reader, count=1) == ["a"]
+            assert await read_ids_of_ok_responses(reader, count=1) == ["a"]
             await asyncio.wait_for(stopping, 20)
 
 
@@ -355,16 +364,12 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
     monkeypatch: pytest.MonkeyPatch,
 ):
     limits = "[limits]\nshutdown_timeout_s = 60"
-    async with (
-        running_nodes(*cluster_settings(extra_toml=limits)) as (node,),
-        api_client(node) as caller,
-    ):
-        await wait_until_ready(caller)
-        ns_path = await create_owned_shard(caller)
+    async with ready_node_and_client(extra_toml=limits) as (node, api):
+        ns_path = await create_owned_shard(api)
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
-            writer.write(raw_get(f"{ns_path}/shards/7/owner", "first"))
-            assert await read_request_ids(reader, count=1) == ["first"]
+            writer.write(encode_get(f"{ns_path}/shards/7/owner", request_id="first"))
+            assert await read_ids_of_ok_responses(reader, count=1) == ["first"]
 
             # The incomplete second request must get no response.
             writer.write(
@@ -387,7 +392,7 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
 async def test_only_authorized_requests_are_taken_and_denials_count_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    keys = write_tokens_file(
+    tokens = write_tokens_file(
         tmp_path,
         router={"role": "router"},
         slow={"role": "router", "requests_per_s": 1000},
@@ -395,43 +400,43 @@ async def test_only_authorized_requests_are_taken_and_denials_count_once(
         boss={"role": "operator"},
     )
     async with (
-        running_nodes(*cluster_settings(extra_toml=keys.settings_toml)) as (node,),
-        api_client(node) as caller,
+        running_nodes(*cluster_settings(extra_toml=tokens.settings_toml)) as (node,),
+        api_client(node) as api,
     ):
-        caller.session.headers.update(keys.bearer("boss"))
-        await wait_until_ready(caller)
-        ns_path = await create_owned_shard(caller)
+        api.session.headers.update(tokens.bearer("boss"))
+        await wait_until_ready(api)
+        ns_path = await create_owned_shard(api)
         path = f"{ns_path}/shards/7/owner"
-        fast_path_counts = count_fast_path(node, monkeypatch)
+        fast_path_counts = count_fast_path_requests(node, monkeypatch)
         rejections = node.store.stats.rejected
 
         async def look_up(**headers: str) -> tuple[int, bool]:
             """Return the status, and whether the fast path accepted the request."""
             fast_path_counts.clear()
-            response = await caller.get(path, **headers)
-            return response.status, fast_path_counts[True] == 1
+            response = await api.get(path, **headers)
+            return response.status, fast_path_counts["accepted"] == 1
 
-        assert await look_up(**keys.bearer("router")) == (200, True)
+        assert await look_up(**tokens.bearer("router")) == (200, True)
         # A token with a rate limit always takes the ordinary path.
-        assert await look_up(**keys.bearer("slow")) == (200, False)
-        assert await look_up(**keys.bearer("narrow")) == (403, False)
+        assert await look_up(**tokens.bearer("slow")) == (200, False)
+        assert await look_up(**tokens.bearer("narrow")) == (403, False)
         assert rejections["forbidden"] == 1
         assert await look_up(Authorization="Bearer shc_unknown") == (401, False)
         assert await look_up(Authorization="Basic eA==") == (401, False)
         assert rejections["unknown_credential"] == 2
-        response = await caller.get(path, **keys.bearer("router"))
+        response = await api.get(path, **tokens.bearer("router"))
         assert response.headers["X-Cluster-Id"]
-        keys.revoke("router")
+        tokens.revoke("router")
         node.reload()
 
         async def is_unknown() -> bool:
-            return await look_up(**keys.bearer("router")) == (401, False)
+            return await look_up(**tokens.bearer("router")) == (401, False)
 
         await until(is_unknown)
 
 
 async def test_many_assignments_fall_back_with_the_same_response(
-    api: ApiClient, fast_path_counts: Counter[bool], monkeypatch: pytest.MonkeyPatch
+    api: ApiClient, fast_path_counts: Counter[str], monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await create_owned_shard(api)
     await api.look_up_owner(ns_path, "8")
@@ -441,6 +446,6 @@ async def test_many_assignments_fall_back_with_the_same_response(
     # e1 has two shards, which is now more than the fast path will list.
     monkeypatch.setattr(executors, "FAST_SHARDS_MAX", 1)
     deferred = await api.get(path)
-    assert fast_path_counts == {True: 1, False: 1}
+    assert fast_path_counts == {"accepted": 1, "declined": 1}
     assert [entry["key"] for entry in deferred.body["assignments"]] == ["7", "8"]
-    assert comparable(fast) == comparable(deferred)
+    assert comparable_parts(fast) == comparable_parts(deferred)
