@@ -1,5 +1,6 @@
 """HTTP servers with scripted responses, for errors that a healthy node does not produce."""
 
+import asyncio
 import inspect
 import json
 from collections.abc import AsyncIterator, Callable
@@ -21,16 +22,28 @@ def ok(body: Any, **headers: str) -> Handler:
     )
 
 
-def problem(status: int, reason: str, *, retry_after: str | None = None, **extra: Any) -> Handler:
+def problem(
+    status: int,
+    reason: str,
+    *,
+    retry_after: str | None = None,
+    request_id: str = "r-1",
+    **extra: Any,
+) -> Handler:
     """Return a handler that responds with an error in the API's problem format."""
     body = {"reason": reason, "status": status, "detail": f"because {reason}", **extra}
-    headers = {"X-Request-Id": "r-1"} | ({"Retry-After": retry_after} if retry_after else {})
+    headers = {"X-Request-Id": request_id} | ({"Retry-After": retry_after} if retry_after else {})
     return lambda _: web.Response(
         status=status,
         text=json.dumps(body),
         content_type="application/problem+json",
         headers=headers,
     )
+
+
+async def never_respond(_request: web.Request) -> None:
+    """A handler that keeps the request open, like a frozen node or a long poll without changes."""
+    await asyncio.Event().wait()
 
 
 @dataclass

@@ -6,8 +6,7 @@ use a subprocess.
 
 `cluster` is one real node that the tests share, `namespace` is an empty open namespace of the
 test's own, and `operator` is a client of that node. `executor.wait(seconds)` returns whether the
-executor has ended within that time. `router.owner(key)` reads the local routing table, `lookup`
-asks the node, and `refresh` updates the table now.
+executor has ended within that time.
 """
 
 import asyncio
@@ -21,32 +20,37 @@ import pytest
 
 import shard_coordinator
 from shard_coordinator import blocking
-from tests.ports import free_port
+from tests.client.transports import url_without_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-def public_names(kind):
-    return {name for name in vars(kind) if not name.startswith("_")}
+def public_names(cls):
+    return {name for name in vars(cls) if not name.startswith("_")}
 
 
-async def test_every_async_method_has_a_blocking_version():
-    assert public_names(shard_coordinator.Operator) - {"connection"} <= public_names(
-        blocking.Operator
-    )
-    for kind, facade in (
-        (shard_coordinator.Operator, blocking.Operator),
-        (shard_coordinator.Router, blocking.Router),
-    ):
-        for name, method in inspect.getmembers(kind, inspect.iscoroutinefunction):
-            if not name.startswith("_"):
-                assert inspect.signature(getattr(facade, name)) == inspect.signature(method)
-                assert getattr(facade, name).__doc__ == method.__doc__
-        assert inspect.signature(facade) == inspect.signature(kind)
-    assert public_names(shard_coordinator.Router) - {"cursor"} <= public_names(blocking.Router)
-    assert public_names(shard_coordinator.Executor) <= public_names(blocking.Executor)
-    assert inspect.signature(blocking.Executor) == inspect.signature(shard_coordinator.Executor)
+@pytest.mark.parametrize(
+    ("class_name", "async_only_names"),
+    [("Operator", {"connection"}), ("Router", {"cursor"}), ("Executor", set())],
+)
+async def test_a_blocking_class_has_the_arguments_and_members_of_the_async_one(
+    class_name, async_only_names
+):
+    async_class = getattr(shard_coordinator, class_name)
+    blocking_class = getattr(blocking, class_name)
+    assert inspect.signature(blocking_class) == inspect.signature(async_class)
+    assert public_names(async_class) - async_only_names <= public_names(blocking_class)
+
+
+@pytest.mark.parametrize("class_name", ["Operator", "Router"])
+async def test_blocking_methods_have_the_signatures_and_docstrings_of_the_async_ones(class_name):
+    async_class = getattr(shard_coordinator, class_name)
+    for name, async_method in inspect.getmembers(async_class, inspect.iscoroutinefunction):
+        if not name.startswith("_"):
+            blocking_method = getattr(getattr(blocking, class_name), name)
+            assert inspect.signature(blocking_method) == inspect.signature(async_method)
+            assert blocking_method.__doc__ == async_method.__doc__
 
 
 async def test_a_thread_runs_an_executor_and_routes_to_it(cluster, namespace):
@@ -120,7 +124,7 @@ async def test_a_failed_join_raises_on_enter(cluster):
             on_start=lambda _: None,
             on_stop=lambda _: None,
         ):
-            raise AssertionError("it has not joined")
+            raise AssertionError("the block must not run")
 
     with pytest.raises(shard_coordinator.NotFound):
         await asyncio.to_thread(work)
@@ -157,7 +161,7 @@ async def test_a_blocking_call_from_an_async_callback_raises_instead_of_deadlock
 
 
 async def run_program(program, *arguments):
-    """Run a program in a subprocess and return its output."""
+    """Run a program in a subprocess and return its lines of output."""
     result = await asyncio.to_thread(
         subprocess.run,
         [sys.executable, "-W", "ignore", "-c", textwrap.dedent(program), *arguments],
@@ -176,31 +180,31 @@ async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(clu
         import os, sys
         from shard_coordinator import blocking
 
-        before = blocking.Operator([sys.argv[1]])
-        before.namespaces()
+        operator = blocking.Operator([sys.argv[1]])
+        operator.namespaces()
         router = blocking.Router([sys.argv[1]], namespace="any")
         executor = blocking.Executor([sys.argv[1]], namespace="any", name="e",
                                      on_start=print, on_stop=print)
         # Even calls that only read local state must raise: the child's copy is never updated.
-        asked = [before.namespaces, lambda: router.owner("a"), lambda: router.is_stale,
+        calls = [operator.namespaces, lambda: router.owner("a"), lambda: router.is_stale,
                  lambda: len(router), lambda: executor.lease_state, lambda: executor.owned("a"),
                  executor.wait]
         if os.fork() == 0:
             refused = 0
-            for ask in asked:
+            for call in calls:
                 try:
-                    ask()
+                    call()
                 except blocking.ForkedError as error:
                     refused += 1
                     text = error
             print("child:", text, flush=True)
-            print("refused:", refused == len(asked), flush=True)
+            print("refused:", refused == len(calls), flush=True)
             with blocking.Operator([sys.argv[1]]) as own:
                 print("own:", len(own.namespaces()) > 0, flush=True)
             os._exit(0)
         os.wait()
-        print("parent:", len(before.namespaces()) > 0)
-        before.close()
+        print("parent:", len(operator.namespaces()) > 0)
+        operator.close()
         """,
         cluster.endpoints[0],
     )
@@ -230,18 +234,19 @@ async def test_run_until_signalled_returns_the_signal_and_the_executor_exits_cle
 
 async def test_ctrl_c_interrupts_a_blocking_call():
     output = await run_program(
-        f"""
-        import os, signal, threading, time
+        """
+        import os, signal, sys, threading, time
         from shard_coordinator import blocking
 
-        router = blocking.Router(["http://127.0.0.1:{free_port()}"], namespace="jobs")
+        router = blocking.Router([sys.argv[1]], namespace="jobs")
         threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
         began = time.monotonic()
         try:
             router.lookup("a", timeout_s=30)
         except KeyboardInterrupt:
             print("interrupted", time.monotonic() - began < 10)
-        """
+        """,
+        url_without_server(),
     )
     assert output[0] == "interrupted True"
 

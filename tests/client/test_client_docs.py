@@ -2,11 +2,10 @@
 
 Each block has a name after its language, as in "python router". The tests supply the functions that
 a block leaves to the reader, and run it against a `LocalCluster` (an in-process coordinator on
-virtual time). Shell blocks run against a real node.
+virtual time). Shell blocks run against the real node of the `cluster` fixture.
 
-`cluster.place({key: executor})` creates shards and moves them to those executors, and
-`cluster.owners()` maps each key to its executor. `cluster.down()` and `up()` stop and resume the
-coordinator. `executor.owned(key)` returns the shard's handle, or None if it does not run there.
+`cluster.place({key: executor})` creates shards and moves them to those executors.
+`executor.owned(key)` returns the shard's handle, or None if it does not run there.
 """
 
 import asyncio
@@ -15,6 +14,7 @@ import os
 import re
 import shlex
 import signal
+import types
 from pathlib import Path
 
 import pytest
@@ -24,80 +24,69 @@ from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
 from tests.client.callback_log import noop
-from tests.client.cluster import session_loop_fixture
 
 PAGE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
-PYTHON = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
-SHELL = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
+PYTHON_BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
+SHELL_BLOCKS = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 
 
 def run_block(name, **variables):
     """Execute a code block and return its globals."""
-    exec(compile(PYTHON[name], f"client.md:{name}", "exec"), variables)  # noqa: S102 - our own page
+    exec(compile(PYTHON_BLOCKS[name], f"client.md:{name}", "exec"), variables)  # noqa: S102 - our own page
     return variables
 
 
 def test_every_code_block_is_tested():
-    assert PAGE.count("```") == 2 * (len(PYTHON) + len(SHELL))
-    assert set(PYTHON) == {"executor", "router", "switchboard", "ending", "test", "fallback"}
-    assert set(SHELL) == {"create", "first-day", "look", "switch-on"}
+    assert PAGE.count("```") == 2 * (len(PYTHON_BLOCKS) + len(SHELL_BLOCKS))
+    assert set(PYTHON_BLOCKS) == {"executor", "router", "switchboard", "ending", "test", "fallback"}
+    assert set(SHELL_BLOCKS) == {"create", "first-day", "look", "switch-on"}
 
 
-class Queue:
-    """A fake job queue that records the epoch of each job."""
+class FakeJobQueue:
+    """Yields `job_count` jobs and then waits for ever. Records the epoch of each job."""
 
-    def __init__(self, key, jobs, done):
-        self.key, self._jobs, self._done = key, jobs, done
+    def __init__(self, job_count):
+        self.job_count = job_count
+        self.epochs = []
         self.is_closed = False
 
-    def __aiter__(self):
-        return self
+    async def __aiter__(self):
+        for _ in range(self.job_count):
+            yield types.SimpleNamespace(do=self._do_job)
+        await asyncio.Event().wait()
 
-    async def __anext__(self):
-        while not self._jobs.get(self.key):  # noqa: ASYNC110 - it waits for ever
-            await asyncio.sleep(1)
-        self._jobs[self.key].pop()
-        return self
-
-    async def do(self, epoch):
-        self._done.append((self.key, epoch))
+    async def _do_job(self, epoch):
+        self.epochs.append(epoch)
 
     async def close(self):
         self.is_closed = True
 
 
 async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
-    jobs, done, queues = {"acme": [1, 2], "beta": [3]}, [], []
+    acme, beta = FakeJobQueue(job_count=2), FakeJobQueue(job_count=1)
+    unopened_queues = {"acme": acme, "beta": beta}
 
     async def open_queue(key):
-        queues.append(Queue(key, jobs, done))
-        return queues[-1]
+        return unopened_queues.pop(key)
 
-    page = run_block("executor", open_queue=open_queue)
+    # The block's `run_jobs` runs an executor, which does the jobs in the queue of each shard.
+    run_jobs = run_block("executor", open_queue=open_queue)["run_jobs"]
     async with LocalCluster(namespace="jobs") as cluster:
-        running = asyncio.create_task(page["run_jobs"](cluster.endpoints, "a", "a:80"))
+        running = asyncio.create_task(run_jobs(cluster.endpoints, "a", "a:80"))
         await cluster.settle()
         await cluster.declare("acme", "beta")
-        await cluster.until(lambda: len(done) == 3)
-        assert sorted(key for key, _ in done) == ["acme", "acme", "beta"]
+        await cluster.until(lambda: len(acme.epochs) == 2 and len(beta.epochs) == 1)
         # The jobs got real epochs, which derive from the clock and are therefore large.
-        assert all(epoch > 1 << 40 for _, epoch in done)
+        assert all(epoch > 1 << 40 for epoch in acme.epochs + beta.epochs)
         os.kill(os.getpid(), signal.SIGTERM)
         await running
-        assert len(queues) == 2
-        assert all(queue.is_closed for queue in queues)
+        assert acme.is_closed
+        assert beta.is_closed
         assert cluster.owners() == {}
 
 
 def new_executor(cluster, name):
-    return Executor(
-        cluster.endpoints,
-        namespace=cluster.namespace,
-        name=name,
-        address=f"{name}:80",
-        on_start=noop,
-        on_stop=noop,
-    )
+    return cluster.executor(name, address=f"{name}:80", on_start=noop, on_stop=noop)
 
 
 async def test_the_caller_finds_the_owner_before_and_after_a_move():
@@ -114,17 +103,17 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
             return processes[address].owned(tenant) is not None
 
         # The block's `submit` calls the owner, and looks for another while `call` returns False.
-        page = run_block("router", call=call)
-        await page["submit"](router, "new", 1)
-        assert cluster.owners()["new"] == calls[-1][0]  # the "a" of the address "a:80"
+        submit = run_block("router", call=call)["submit"]
+        await submit(router, "new", job=1)
+        assert calls[-1] == cluster.owners()["new"] + ":80"
         await cluster.place({"acme": "a"})
-        await page["submit"](router, "acme", 1)
+        await submit(router, "acme", job=1)
         assert calls[-1] == "a:80"
         moving = asyncio.create_task(cluster.move("acme", "b"))
         await asyncio.sleep(0)
-        await page["submit"](router, "acme", 2)
+        await submit(router, "acme", job=2)
         await moving
-        await page["submit"](router, "acme", 3)
+        await submit(router, "acme", job=3)
         assert calls[-1] == "b:80"
 
 
@@ -163,9 +152,10 @@ async def test_the_switchboard_example_serves_or_forwards():
                 raise Misdirected(tenant)
             return f"{tenant} {question} {address}"
 
-        page = run_block("switchboard", answer=answer, forward=forward)
-        assert await page["ask"](a, router, "acme", "?") == "acme ? here"
-        assert await page["ask"](a, router, "beta", "?") == "beta ? b:80"
+        # The block's `ask` calls `answer` for a local shard, and `forward` for a remote one.
+        ask = run_block("switchboard", answer=answer, forward=forward)["ask"]
+        assert await ask(a, router, "acme", "?") == "acme ? here"
+        assert await ask(a, router, "beta", "?") == "beta ? b:80"
 
 
 class Service:
@@ -191,22 +181,19 @@ class Service:
 
 
 async def test_the_example_test_passes():
-    (test,) = [
-        function
-        for name, function in run_block("test", Service=Service).items()
-        if name.startswith("test_")
-    ]
+    example_test = run_block("test", Service=Service)["test_failover_and_outage"]
+    # As with the kit's pytest fixture, the cluster is not entered. It starts on first use.
     cluster = LocalCluster()
     try:
-        await test(cluster)
+        await example_test(cluster)
     finally:
         await cluster.__aexit__(None, None, None)
 
 
 async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
-    fleet = {name: f"{name}:80" for name in ("a", "b", "c")}
+    addresses = {name: f"{name}:80" for name in ("a", "b", "c")}
     # Replace the page's folder with a temporary one.
-    source = PYTHON["fallback"].replace("/var/lib/tenants", str(tmp_path))
+    source = PYTHON_BLOCKS["fallback"].replace("/var/lib/tenants", str(tmp_path))
     page = {}
     exec(compile(source, "client.md:fallback", "exec"), page)  # noqa: S102
     policy = {"initial_placement": "hash", "initial_hold_s": 60, "balancer": {"mode": "dry_run"}}
@@ -214,60 +201,56 @@ async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(LocalCluster(namespace="tenants", policy=policy))
         cluster.down()
-        router = await stack.enter_async_context(page["hashing_router"](cluster.endpoints, fleet))
-        before = {key: router.owner(key) for key in keys}
+        router = await stack.enter_async_context(
+            page["hashing_router"](cluster.endpoints, addresses)
+        )
+        hashed = {key: router.owner(key) for key in keys}
         # Epoch 0 marks an owner that was chosen by hashing.
-        assert all(isinstance(owner, Owner) and owner.epoch == 0 for owner in before.values())
+        assert all(isinstance(owner, Owner) and owner.epoch == 0 for owner in hashed.values())
         cluster.up()
-        for name in fleet:
+        for name in addresses:
             await stack.enter_async_context(new_executor(cluster, name))
             await cluster.advance(20)
         await cluster.operator().declare_shards("tenants", keys)
         await cluster.until(lambda: len(cluster.owners()) == len(keys), within_s=120)
         await cluster.settle()
         for key in keys:
-            now = router.owner(key)
-            assert now is not None
-            assert now.epoch > 0
+            placed = router.owner(key)
+            assert placed is not None
+            assert placed.epoch > 0
             # The coordinator placed each shard where the router had hashed it.
-            assert (now.executor, now.address) == (before[key].executor, before[key].address)
+            assert (placed.executor, placed.address) == (hashed[key].executor, hashed[key].address)
 
 
-@session_loop_fixture()
-async def shell(cluster):
-    """Run a shell block and return its output."""
-
-    async def run(name):
-        printed = ""
-        for line in (
-            SHELL[name].replace("\\\n", "").replace("$API", cluster.endpoints[0]).splitlines()
-        ):
-            command, *args = shlex.split(line, comments=True)
-            assert command == "shardctl"
-            result = await asyncio.to_thread(cli_run.run_shardctl, *args)
-            assert result.status == 0, result.err
-            printed += result.out
-        return printed
-
-    yield run
+async def run_shell_block(name, api_url):
+    """Run the `shardctl` commands of a shell block, and return their output."""
+    script = SHELL_BLOCKS[name].replace("\\\n", "").replace("$API", api_url)
+    output = ""
+    for line in script.splitlines():
+        command, *args = shlex.split(line, comments=True)
+        assert command == "shardctl"
+        result = await asyncio.to_thread(cli_run.run_shardctl, *args)
+        assert result.status == 0, result.err
+        output += result.out
+    return output
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_the_commands_do_what_the_guide_says(shell, operator, tmp_path, monkeypatch):
+async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "placement.csv").write_text("key,executor\nacme,worker-1\n")
     # This block creates the open namespace "jobs" and the fixed one "sessions".
-    await shell("create")
+    await run_shell_block("create", cluster.endpoints[0])
     assert (await operator.namespace("jobs")).kind == "open"
     assert (await operator.namespace("sessions")).shard_count == 256
     # This one creates "tenants" with the balancer in dry-run mode, and imports placement.csv.
-    await shell("first-day")
+    await run_shell_block("first-day", cluster.endpoints[0])
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "dry_run"
     assert [shard.executor for shard in await operator.export_shards("tenants")] == ["worker-1"]
     # These two show the balancer's status and plan, and then switch it on.
-    assert "spread" in (await shell("look")).lower()
-    await shell("switch-on")
+    assert "spread" in (await run_shell_block("look", cluster.endpoints[0])).lower()
+    await run_shell_block("switch-on", cluster.endpoints[0])
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "on"
 

@@ -1,17 +1,13 @@
 """`Connection`, the kit's HTTP client: choice of node, retries, timeouts and error types.
 
-`scripted_server(...)` starts a real server that gives the listed responses in order and repeats the
-last; `ok` is a success and `problem` an API error. `send` retries until its timeout, and `once`
-makes one attempt. Delays between retries are recorded and skipped.
+`send` retries until its timeout, and `once` makes one attempt. `calls` builds the requests.
 
-`calls` builds the kit's requests. `X_Leader=` sets the header in which a node names the leader, and
-`connection.leader` is the URL that the client believes in. `problem(status, reason)` has the detail
-"because REASON" and the request ID "r-1". `node.received_headers(name)` lists that header of every
-request that the server received.
+`scripted_server(...)` starts a real server that gives the listed responses in order and repeats the
+last. `ok` is a success, in which `X_Leader=` sets the header that names the leader. `problem` is an
+API error.
 """
 
 import asyncio
-import random
 import time
 
 import pytest
@@ -20,51 +16,44 @@ from aiohttp import web
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import Connection
 from shard_coordinator.transport import Response, TransportFailed
-from tests.client.scripted import ok, problem, scripted_server
-from tests.ports import free_port
+from tests.client.scripted import never_respond, ok, problem, scripted_server
+from tests.client.transports import FirstEndpointRng, url_without_server
 
 NAMESPACES = {"namespaces": [{"namespace": "jobs"}]}
 READ = calls.namespaces()
 WRITE = calls.delete_namespace("jobs", force=False)
 
 
-class FakeSleep:
-    """A fake sleep that records delays and advances a fake clock."""
+class SkippedDelays:
+    """Records the delays between retries, and advances a clock instead of sleeping."""
 
     def __init__(self):
-        self.taken = []
+        self.seconds = []
 
     def now(self):
-        return time.monotonic() + sum(self.taken)
+        return time.monotonic() + sum(self.seconds)
 
-    async def __call__(self, seconds):
-        self.taken.append(seconds)
+    async def sleep(self, seconds):
+        self.seconds.append(seconds)
         await asyncio.sleep(0)
 
 
-class FirstEndpoint(random.Random):
-    """A random generator that selects the first endpoint."""
-
-    def randrange(self, *_):
-        return 0
-
-
-def connect(*urls, **options):
-    """Return a connection that starts at the first URL, and the `FakeSleep` with its delays."""
-    waits = FakeSleep()
-    connection = Connection(
-        list(urls), "secret", rng=FirstEndpoint(7), sleep=waits, monotonic=waits.now, **options
+def connect(*urls, delays=None, **options):
+    """Return a connection that starts at the first URL and does not wait between retries."""
+    delays = delays or SkippedDelays()
+    return Connection(
+        list(urls),
+        token="secret",
+        rng=FirstEndpointRng(7),
+        sleep=delays.sleep,
+        monotonic=delays.now,
+        **options,
     )
-    return connection, waits
-
-
-def dead_url():
-    return f"http://127.0.0.1:{free_port()}"
 
 
 async def test_a_response_is_decoded_and_unknown_fields_are_ignored():
     body = {"namespaces": [{"namespace": "jobs", "invented": 1}], "more": True}
-    async with scripted_server(ok(body)) as node, connect(node.url)[0] as connection:
+    async with scripted_server(ok(body)) as node, connect(node.url) as connection:
         result = await connection.send(READ, timeout_s=5)
     assert [view.namespace for view in result.namespaces] == ["jobs"]
     assert node.received_headers("Authorization") == ["Bearer secret"]
@@ -72,20 +61,20 @@ async def test_a_response_is_decoded_and_unknown_fields_are_ignored():
 
 async def test_a_dead_node_is_replaced_by_a_live_one_permanently():
     async with scripted_server(ok(NAMESPACES)) as node:
-        connection, waits = connect(dead_url(), node.url)
-        async with connection:
+        delays = SkippedDelays()
+        async with connect(url_without_server(), node.url, delays=delays) as connection:
             await connection.send(READ, timeout_s=5)
             await connection.send(READ, timeout_s=5)
     # Only the first request needed a retry, and it switched nodes almost at once.
-    assert len(waits.taken) == 1
-    assert waits.taken[0] <= 0.05
+    assert len(delays.seconds) == 1
+    assert delays.seconds[0] <= 0.05
 
 
 async def test_writes_go_directly_to_the_known_leader():
     async with (
         scripted_server(ok({})) as leader,
         scripted_server(ok(NAMESPACES, X_Leader=leader.url)) as follower,
-        connect(follower.url)[0] as connection,
+        connect(follower.url) as connection,
     ):
         await connection.send(calls.cluster(), timeout_s=5)
         await connection.send(WRITE, timeout_s=5)
@@ -95,14 +84,15 @@ async def test_writes_go_directly_to_the_known_leader():
 
 
 async def test_a_dead_leader_is_forgotten_although_followers_still_name_it():
-    dead = dead_url()
-    async with scripted_server(ok(NAMESPACES, X_Leader=dead)) as follower:
-        connection, _ = connect(follower.url)
-        async with connection:
-            await connection.send(calls.cluster(), timeout_s=5)
-            assert connection.leader == dead
-            await connection.send(WRITE, timeout_s=5)
-            assert connection.leader is None
+    dead = url_without_server()
+    async with (
+        scripted_server(ok(NAMESPACES, X_Leader=dead)) as follower,
+        connect(follower.url) as connection,
+    ):
+        await connection.send(calls.cluster(), timeout_s=5)
+        assert connection.leader == dead
+        await connection.send(WRITE, timeout_s=5)
+        assert connection.leader is None
 
 
 @pytest.mark.parametrize(
@@ -112,7 +102,7 @@ async def test_a_dead_leader_is_forgotten_although_followers_still_name_it():
 async def test_transient_errors_are_retried_with_the_same_idempotency_key(status, reason):
     async with (
         scripted_server(problem(status, reason), problem(status, reason), ok({})) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         await connection.send(WRITE, timeout_s=30)
     keys = node.received_headers("Idempotency-Key")
@@ -122,7 +112,7 @@ async def test_transient_errors_are_retried_with_the_same_idempotency_key(status
 
 
 async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
-    async with scripted_server(ok({})) as node, connect(node.url)[0] as connection:
+    async with scripted_server(ok({})) as node, connect(node.url) as connection:
         await connection.send(WRITE, timeout_s=5)
         await connection.send(WRITE, timeout_s=5)
         await connection.send(READ, timeout_s=5)
@@ -132,14 +122,14 @@ async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
 
 
 @pytest.mark.parametrize(
-    ("status", "reason", "kind"),
+    ("status", "reason", "error_class"),
     [
         (401, "unauthenticated", errors.Unauthenticated),
         (403, "forbidden", errors.Forbidden),
         (404, "namespace_not_found", errors.NotFound),
         (409, "namespace_not_empty", errors.Conflict),
         (409, "shard_parked", errors.ShardParked),
-        (409, "a_reason_of_tomorrow", errors.Conflict),
+        (409, "reason_of_a_later_release", errors.Conflict),
         (412, "precondition_failed", errors.PreconditionFailed),
         (413, "too_large", errors.Invalid),
         (422, "invalid", errors.Invalid),
@@ -147,18 +137,16 @@ async def test_each_write_has_its_own_idempotency_key_and_reads_have_none():
         (500, "internal", errors.Unavailable),
     ],
 )
-async def test_a_rejection_raises_immediately_with_its_details(status, reason, kind):
-    errors = [{"path": "a.b", "message": "no"}]
-    async with (
-        scripted_server(problem(status, reason, errors=errors)) as node,
-        connect(node.url)[0] as connection,
-    ):
-        with pytest.raises(kind) as raised:
+async def test_a_rejection_raises_immediately_with_its_details(status, reason, error_class):
+    field_errors = [{"path": "a.b", "message": "no"}]
+    rejection = problem(status, reason, detail="why", request_id="r-7", errors=field_errors)
+    async with scripted_server(rejection) as node, connect(node.url) as connection:
+        with pytest.raises(error_class) as raised:
             await connection.send(WRITE, timeout_s=30)
     error = raised.value
-    assert type(error) is kind
-    assert (error.reason, error.status, error.request_id) == (reason, status, "r-1")
-    assert error.detail == f"because {reason}"
+    assert type(error) is error_class
+    assert (error.reason, error.status, error.request_id) == (reason, status, "r-7")
+    assert error.detail == "why"
     assert error.errors == (("a.b", "no"),)
     assert "a.b: no" in str(error)
     assert len(node.requests) == 1
@@ -167,7 +155,7 @@ async def test_a_rejection_raises_immediately_with_its_details(status, reason, k
 async def test_a_closed_incarnation_is_raised_with_its_cause():
     async with (
         scripted_server(problem(409, "incarnation_closed", cause="superseded")) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         with pytest.raises(errors.IncarnationClosed) as closed:
             await connection.once(READ, timeout_s=5)
@@ -176,16 +164,16 @@ async def test_a_closed_incarnation_is_raised_with_its_cause():
 
 async def test_retry_after_is_honoured():
     async with scripted_server(problem(503, "no_leader", retry_after="3"), ok(NAMESPACES)) as node:
-        connection, waits = connect(node.url)
-        async with connection:
+        delays = SkippedDelays()
+        async with connect(node.url, delays=delays) as connection:
             await connection.send(READ, timeout_s=30)
-    assert 3.0 <= waits.taken[0] <= 4.5  # up to 50 % jitter
+    assert 3.0 <= delays.seconds[0] <= 4.5  # up to 50 % jitter
 
 
 async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
     async with (
         scripted_server(problem(503, "no_leader", retry_after_s=60)) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         with pytest.raises(errors.NoLeader):
             await connection.send(READ, timeout_s=5)
@@ -194,47 +182,45 @@ async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
 
 async def test_retries_end_at_the_deadline_with_the_last_error():
     async with scripted_server(problem(503, "shard_unassigned")) as node:
-        connection, waits = connect(node.url)
-        async with connection:
+        delays = SkippedDelays()
+        async with connect(node.url, delays=delays) as connection:
             with pytest.raises(errors.Unassigned):
                 await connection.send(calls.owner("jobs", "a"), timeout_s=2)
     assert 2 <= len(node.requests) <= 11  # one attempt, and a budget of 10 retries
-    assert sum(waits.taken) < 2
+    assert sum(delays.seconds) < 2
 
 
 async def test_the_retry_budget_limits_retries_during_an_outage():
-    connection, waits = connect(dead_url())
-    async with connection:
+    delays = SkippedDelays()
+    async with connect(url_without_server(), delays=delays) as connection:
         for _ in range(30):
             with pytest.raises(errors.Unreachable):
                 await connection.send(READ, timeout_s=1)
     # The budget allows 10 retries, plus one per five requests and one per two seconds.
-    assert len(waits.taken) < 40
+    assert len(delays.seconds) < 40
 
 
 async def test_a_refused_connection_raises_unreachable():
-    async with connect(dead_url())[0] as connection:
+    async with connect(url_without_server()) as connection:
         with pytest.raises(errors.Unreachable) as raised:
             await connection.once(READ, timeout_s=2)
     assert raised.value.status is None
 
 
-async def hang(_):
-    await asyncio.sleep(30)
-
-
 async def test_a_hung_node_is_abandoned_after_one_attempt_timeout():
-    async with scripted_server(hang) as slow, scripted_server(ok(NAMESPACES)) as node:
-        connection, _ = connect(slow.url, node.url, attempt_timeout_s=0.2)
-        async with connection:
-            await connection.send(READ, timeout_s=10)
+    async with (
+        scripted_server(never_respond) as slow,
+        scripted_server(ok(NAMESPACES)) as node,
+        connect(slow.url, node.url, attempt_timeout_s=0.2) as connection,
+    ):
+        await connection.send(READ, timeout_s=10)
     assert len(slow.requests) == 1
 
 
 async def test_a_write_with_a_lost_response_has_an_unknown_outcome():
     async with (
-        scripted_server(hang) as slow,
-        connect(slow.url, attempt_timeout_s=0.2)[0] as connection,
+        scripted_server(never_respond) as slow,
+        connect(slow.url, attempt_timeout_s=0.2) as connection,
     ):
         with pytest.raises(errors.OutcomeUnknown):
             await connection.send(WRITE, timeout_s=0.3)
@@ -242,15 +228,15 @@ async def test_a_write_with_a_lost_response_has_an_unknown_outcome():
 
 async def test_a_read_with_a_lost_response_times_out():
     async with (
-        scripted_server(hang) as slow,
-        connect(slow.url, attempt_timeout_s=0.2)[0] as connection,
+        scripted_server(never_respond) as slow,
+        connect(slow.url, attempt_timeout_s=0.2) as connection,
     ):
         with pytest.raises(errors.TimedOut):
             await connection.send(READ, timeout_s=0.3)
 
 
 async def test_a_write_that_was_never_sent_has_a_known_outcome():
-    async with connect(dead_url())[0] as connection:
+    async with connect(url_without_server()) as connection:
         with pytest.raises(errors.Unreachable):
             await connection.send(WRITE, timeout_s=0.3)
 
@@ -259,7 +245,7 @@ async def test_a_write_that_was_never_sent_has_a_known_outcome():
 async def test_an_unexpected_body_raises_bad_answer(body):
     async with (
         scripted_server(lambda _: web.Response(text=body)) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         with pytest.raises(errors.BadAnswer):
             await connection.send(READ, timeout_s=5)
@@ -268,7 +254,7 @@ async def test_an_unexpected_body_raises_bad_answer(body):
 async def test_an_error_without_a_problem_document_keeps_its_status():
     async with (
         scripted_server(lambda _: web.Response(status=404, text="<html>")) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         with pytest.raises(errors.NotFound) as missing:
             await connection.send(READ, timeout_s=5)
@@ -280,7 +266,7 @@ async def test_redirects_are_not_followed():
         moved = {"Location": elsewhere.url}
         async with (
             scripted_server(lambda _: web.Response(status=302, headers=moved)) as node,
-            connect(node.url)[0] as connection,
+            connect(node.url) as connection,
         ):
             with pytest.raises(errors.ShardCoordinatorError):
                 await connection.send(READ, timeout_s=5)
@@ -291,7 +277,7 @@ async def test_an_oversized_response_is_rejected(monkeypatch):
     monkeypatch.setattr("shard_coordinator.transport.BODY_BYTES_MAX", 1_000)
     async with (
         scripted_server(lambda _: web.Response(body=b" " * 2_000)) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         with pytest.raises(errors.Unreachable, match="larger than"):
             await connection.once(READ, timeout_s=5)
@@ -301,7 +287,7 @@ async def test_an_oversized_response_is_rejected(monkeypatch):
 async def test_any_shard_key_arrives_unchanged(key):
     async with (
         scripted_server(problem(404, "shard_not_found")) as node,
-        connect(node.url)[0] as connection,
+        connect(node.url) as connection,
     ):
         with pytest.raises(errors.NotFound):
             await connection.send(calls.shard("jobs", key), timeout_s=5)
@@ -313,6 +299,7 @@ async def test_any_shard_key_arrives_unchanged(key):
 async def test_a_custom_transport_needs_only_request_and_close():
     class CustomTransport:
         tries = 0
+        is_closed = False
 
         async def request(self, *_, **__):
             self.tries += 1
@@ -321,10 +308,9 @@ async def test_a_custom_transport_needs_only_request_and_close():
             return Response(200, {}, b'{"namespaces": []}')
 
         async def close(self):
-            self.tries = -1
+            self.is_closed = True
 
     transport = CustomTransport()
-    connection, _ = connect("http://nowhere", transport=transport)
-    async with connection:
+    async with connect("http://nowhere", transport=transport) as connection:
         assert (await connection.send(READ, timeout_s=5)).namespaces == []
-    assert transport.tries == -1  # set by `close`
+    assert transport.is_closed

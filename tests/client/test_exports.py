@@ -14,27 +14,25 @@ def test_every_exported_name_exists_and_is_documented():
 
 
 def test_every_error_is_exported_and_in_the_class_tree_of_the_errors_docstring():
-    kinds = {
+    error_names = {
         name
         for name, value in vars(errors).items()
         if isinstance(value, type) and issubclass(value, errors.ShardCoordinatorError)
     }
-    assert kinds <= set(shard_coordinator.__all__)
-    drawn = {word for word in errors.__doc__.replace("─", " ").split() if word in kinds}
-    assert drawn == kinds
+    assert error_names <= set(shard_coordinator.__all__)
+    assert error_names <= set(errors.__doc__.replace("─", " ").split())
 
 
 def packages_loaded_by(statement):
-    code = f"import sys; {statement}; print(*sorted({{m.partition('.')[0] for m in sys.modules}}))"
+    code = f"import sys; {statement}; print(*sys.modules)"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=True
     )
-    return set(result.stdout.split())
+    return {module.partition(".")[0] for module in result.stdout.split()}
 
 
 def test_importing_the_kit_loads_neither_server_nor_command_line():
-    added_by_kit = packages_loaded_by("import shard_coordinator") - packages_loaded_by(
-        "import aiohttp, msgspec"
-    )
+    loaded_by_dependencies = packages_loaded_by("import aiohttp, msgspec")
+    added_by_kit = packages_loaded_by("import shard_coordinator") - loaded_by_dependencies
     assert not added_by_kit & {"click", "coordinator", "msgpack", "pysyncobj", "rich", "uvloop"}
     assert added_by_kit - set(sys.stdlib_module_names) <= {"shard_coordinator"}

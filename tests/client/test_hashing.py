@@ -34,9 +34,9 @@ def test_every_key_has_a_shard_that_exists(key, count):
 
 
 def test_client_hashing_matches_the_coordinators_first_placement():
-    fleet = [f"e{number}" for number in range(7)]
+    executors = [f"e{number}" for number in range(7)]
     keys = [f"tenant-{number}" for number in range(200)]
-    assert {key: hashed(key, sorted(fleet)) for key in keys} == hash_place(keys, fleet)
+    assert {key: hashed(key, sorted(executors)) for key in keys} == hash_place(keys, executors)
 
 
 def test_a_count_of_zero_is_rejected():

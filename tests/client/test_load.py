@@ -10,9 +10,10 @@ CPU time of a window in which no section was open is *unattributed*. A *handle* 
 """
 
 import asyncio
-import math
 import threading
 import time
+from collections import Counter
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given
@@ -35,52 +36,63 @@ class ManualClocks:
 
 
 # Multiples of a power of two, so that the clocks of the test themselves do not round.
-seconds = st.integers(0, 40_000).map(lambda ticks: ticks / 1024)
-# A step is an action, a shard number, and the wall and CPU seconds that pass before the action.
-steps = st.lists(
-    st.tuples(
-        st.sampled_from(["open", "close", "read"]),
-        st.integers(0, 5),
-        seconds,
-        seconds,
-    ),
-    max_size=60,
+SHARD_KEYS = [f"s{number}" for number in range(6)]
+
+
+class Step(NamedTuple):
+    """An action on a shard's section, and the time that passes before it."""
+
+    action: str
+    key: str
+    wall_s: float
+    cpu_s: float
+
+
+# Multiples of a power of two, so that the clocks of the test themselves do not round.
+SECONDS = st.integers(0, 40_000).map(lambda ticks: ticks / 1024)
+STEPS = st.builds(
+    Step,
+    action=st.sampled_from(["open", "close", "read"]),
+    key=st.sampled_from(SHARD_KEYS),
+    wall_s=SECONDS,
+    cpu_s=SECONDS,
 )
 
 
-@given(steps)
+def assert_cpu_is_split_by_open_time(window, cpu_s, open_s_by_key):
+    assert window.cpu_s == pytest.approx(cpu_s, rel=1e-9, abs=1e-9)
+    accounted_s = sum(window.shares.values()) + window.unattributed_s
+    assert accounted_s == pytest.approx(cpu_s, rel=1e-9, abs=1e-9)
+    total_open_s = sum(open_s_by_key.values())
+    for key in SHARD_KEYS:
+        expected = cpu_s * open_s_by_key[key] / total_open_s if total_open_s else 0.0
+        assert window.shares.get(("", key), 0.0) == pytest.approx(expected, rel=1e-6, abs=1e-9)
+
+
+@given(st.lists(STEPS, max_size=60))
 def test_shares_sum_to_process_cpu_in_proportion_to_open_time(steps):
     clocks = ManualClocks()
-    open_sections = [0] * 6
-    open_s_by_shard = [0.0] * 6
-    window_cpu_s = windows_wall_s = 0.0
-    # Model each shard's open time per window, and compare at every "read". The added last step
-    # reads the final window.
-    for event, shard, wall_s, cpu_s in [*steps, ("read", 0, 1.0, 3.0)]:
-        clocks.advance(wall_s, cpu_s)
-        window_cpu_s += cpu_s
-        for index, count in enumerate(open_sections):
-            open_s_by_shard[index] += count * wall_s
-        if event == "open":
-            clocks.recorder.busy(f"s{shard}").__enter__()
-            open_sections[shard] += 1
-        elif event == "close" and open_sections[shard]:
-            clocks.recorder.busy(f"s{shard}").__exit__(None, None, None)
-            open_sections[shard] -= 1
-        elif event == "read":
+    began_at = clocks.now
+    open_sections = Counter()
+    window_cpu_s, open_s_by_key = 0.0, Counter()  # what the current window should show
+    all_windows_wall_s = 0.0
+    for step in [*steps, Step("read", key="", wall_s=1.0, cpu_s=3.0)]:
+        clocks.advance(step.wall_s, step.cpu_s)
+        window_cpu_s += step.cpu_s
+        for key, count in open_sections.items():
+            open_s_by_key[key] += count * step.wall_s
+        if step.action == "open":
+            clocks.recorder.busy(step.key).__enter__()
+            open_sections[step.key] += 1
+        elif step.action == "close" and open_sections[step.key]:
+            clocks.recorder.busy(step.key).__exit__(None, None, None)
+            open_sections[step.key] -= 1
+        elif step.action == "read":
             window = clocks.recorder.window()
-            total = sum(open_s_by_shard)
-            assert math.isclose(window.cpu_s, window_cpu_s, abs_tol=1e-9)
-            accounted_s = sum(window.shares.values()) + window.unattributed_s
-            assert abs(accounted_s - window_cpu_s) <= 1e-9 * (1.0 + window_cpu_s)
-            for index, open_s in enumerate(open_s_by_shard):
-                share = window.shares.get(("", f"s{index}"), 0.0)
-                expected = window_cpu_s * open_s / total if total else 0.0
-                assert math.isclose(share, expected, rel_tol=1e-6, abs_tol=1e-9)
-            window_cpu_s, open_s_by_shard = 0.0, [0.0] * 6
-            windows_wall_s += window.wall_s
-    # The windows cover all the time since the clock's start at 100.
-    assert math.isclose(windows_wall_s, clocks.now - 100.0, abs_tol=1e-6)
+            assert_cpu_is_split_by_open_time(window, window_cpu_s, open_s_by_key)
+            window_cpu_s, open_s_by_key = 0.0, Counter()
+            all_windows_wall_s += window.wall_s
+    assert all_windows_wall_s == pytest.approx(clocks.now - began_at, rel=1e-9, abs=1e-6)
 
 
 def test_an_idle_window_is_unattributed():
@@ -135,7 +147,7 @@ def test_an_exception_closes_the_section():
     assert clocks.recorder.window().shares == pytest.approx({("", "a"): 0.5, ("", "b"): 0.5})
 
 
-def test_handles_and_unreported_loads_are_bounded(monkeypatch):
+def test_the_cache_of_handles_is_bounded(monkeypatch):
     monkeypatch.setattr("shard_coordinator.load.HANDLES_MAX", 3)
     clocks = ManualClocks()
     # Ten short sections overflow the cache. The one that is still open keeps its load.
@@ -146,7 +158,11 @@ def test_handles_and_unreported_loads_are_bounded(monkeypatch):
         clocks.advance(wall_s=1.0, cpu_s=1.0)
     assert len(clocks.recorder._handles) <= 3
     assert clocks.recorder.window().shares["", "kept"] == pytest.approx(1.0)
-    # Nothing takes the loads of the namespace "nobody", and only three of them are stored.
+
+
+def test_the_loads_of_a_namespace_that_nobody_takes_are_bounded(monkeypatch):
+    monkeypatch.setattr("shard_coordinator.load.HANDLES_MAX", 3)
+    clocks = ManualClocks()
     for number in range(10):
         with clocks.recorder.busy(f"s{number}", "nobody"):
             clocks.advance(wall_s=1.0, cpu_s=1.0)
@@ -182,10 +198,16 @@ async def test_tasks_that_interleave_on_one_loop_share_by_the_time_they_were_ope
     )
 
 
+def burn_cpu(wall_s):
+    end = time.perf_counter() + wall_s
+    while time.perf_counter() < end:
+        pass
+
+
 def test_shares_are_consistent_with_real_clocks():
     recorder = LoadRecorder()
     with recorder.busy("a"):
-        burn(0.02)
+        burn_cpu(wall_s=0.02)
     window = recorder.window()
     assert 0.0 < window.shares["", "a"] == pytest.approx(window.cpu_s)
     assert window.wall_s >= 0.02
@@ -213,9 +235,3 @@ def test_concurrent_threads_leave_no_section_open():
     with clocks.recorder.busy("last"):
         clocks.advance(wall_s=1.0)
     assert clocks.recorder.window().shares["", "last"] == pytest.approx(1.0)
-
-
-def burn(wall_s):
-    end = time.perf_counter() + wall_s
-    while time.perf_counter() < end:
-        pass

@@ -1,12 +1,9 @@
 """Clients fall back to the members that the cluster advertises, and stay with that cluster.
 
 Every response lists the cluster's nodes in `X-Members`. Before a client sends its token to such an
-address, it probes `/livez` to check that the same cluster answers there. The tests simulate the
+address, it probes `/livez` to check that the same cluster responds there. The tests simulate the
 hosts in front of one `LocalCluster` (an in-process coordinator on virtual time). The host "service"
 is a load balancer.
-
-`hosts.clients(...)` runs an executor and a router. A test then changes the simulated network and
-calls `assert_clients_work(key)`, where the key is a new shard that is named after the step.
 """
 
 import asyncio
@@ -31,9 +28,11 @@ class Hosts:
     """A transport that serves one node under the name of each member. Other hosts time out."""
 
     def __init__(self, cluster, members):
-        self.cluster, self.inner = cluster, cluster.transport()
-        self.members, self.leader = members, members[0]
-        self.scheme = "https"
+        self.cluster = cluster
+        self.inner = cluster.transport()
+        self.members = members
+        self.leader = members[0]
+        self.advertised_scheme = "https"
         self.down = set()
         self.balancer_targets = itertools.cycle(members)  # where "service" forwards to
         self.handlers_by_host = {}  # functions that respond in place of the node
@@ -41,91 +40,102 @@ class Hosts:
 
     async def request(self, method, url, *, timeout_s, **options):
         host = urlsplit(url).hostname
-        target = url.split(host, 1)[1]
+        path = url.removeprefix(f"{urlsplit(url).scheme}://{host}")
         if "Authorization" in options["headers"]:
             self.token_recipients.append(host)
         if host in self.handlers_by_host:
-            return await self.handlers_by_host[host](method, target, timeout_s=timeout_s, **options)
-        host = next(self.balancer_targets) if host == "service" else host
-        deadline = asyncio.get_running_loop().time() + timeout_s
+            return await self.handlers_by_host[host](method, path, timeout_s=timeout_s, **options)
+        if host == "service":
+            host = next(self.balancer_targets)
+        deadline = self.cluster.now() + timeout_s
         if self.is_up(host):
-            response = await self.serve(method, target, timeout_s=timeout_s, **options)
-        # Checked again, because the host may have gone down during a long poll.
-        if not self.is_up(host):
-            await asyncio.sleep(deadline - asyncio.get_running_loop().time())
-            raise TransportFailed("no response", was_sent=True, has_timed_out=True)
-        members = ", ".join(f"{self.scheme}://{name}" for name in self.members)
-        hints = {"x-leader": f"{self.scheme}://{self.leader}", "x-members": members}
-        return Response(response.status, {**response.headers, **hints}, response.body)
-
-    def is_up(self, host):
-        return host in self.members and host not in self.down
-
-    async def serve(self, method, target, **options):
-        return await self.inner.request(method, self.cluster.endpoints[0] + target, **options)
+            response = await self.send_to_node(method, path, timeout_s=timeout_s, **options)
+            if self.is_up(host):  # it may have gone down during a long poll
+                return self.with_advertised_addresses(response)
+        await asyncio.sleep(deadline - self.cluster.now())
+        raise TransportFailed("no response", was_sent=True, has_timed_out=True)
 
     async def close(self):
         pass
 
-    def options(self, seed):
+    def is_up(self, host):
+        return host in self.members and host not in self.down
+
+    async def send_to_node(self, method, path, **options):
+        return await self.inner.request(method, self.cluster.url + path, **options)
+
+    def with_advertised_addresses(self, response):
+        scheme = self.advertised_scheme
+        addresses = {
+            "x-leader": f"{scheme}://{self.leader}",
+            "x-members": ", ".join(f"{scheme}://{name}" for name in self.members),
+        }
+        return Response(response.status, {**response.headers, **addresses}, response.body)
+
+    def fail_over(self, *, dead, new_leader):
+        self.down = {dead}
+        self.leader = new_leader
+
+    def client_options(self, seed=0):
         return {"transport": self, "token": "secret", "rng": random.Random(seed)}
 
-    @contextlib.asynccontextmanager
-    async def clients(self, hosts, seed=0):
-        """Run an executor and a router that are configured with these hosts.
 
-        Yields a check that, 15 s later, a new shard with the given key is started and routed, and
-        that no shard has stopped.
-        """
-        urls, stopped = [f"https://{host}" for host in hosts], []
-        options = {"namespace": self.cluster.namespace, **self.options(seed)}
+@contextlib.asynccontextmanager
+async def run_clients(hosts, endpoints, seed=0):
+    """Run an executor and a router that are configured with the host names in `endpoints`.
 
-        async def on_stop(shard):
-            stopped.append(shard)
+    Yields a check that, 15 s later, a new shard starts and is routed, and that none has stopped.
+    """
+    urls = [f"https://{host}" for host in endpoints]
+    options = {"namespace": hosts.cluster.namespace, **hosts.client_options(seed)}
+    new_keys = (f"key-{number}" for number in itertools.count())
+    stopped = []
 
-        callbacks = {"on_start": noop, "on_stop": on_stop}
-        async with (
-            Executor(urls, name="e", leave_timeout_s=1, **callbacks, **options) as executor,
-            Router(urls, **options) as router,
-            self.cluster.router() as direct,
-        ):
+    async def on_stop(shard):
+        stopped.append(shard)
 
-            async def assert_clients_work(key):
-                await asyncio.sleep(15)
-                await direct.lookup(key)
-                await asyncio.sleep(1)
-                assert key in executor.running()
-                assert router.owner(key) is not None
-                assert not router.is_stale
-                assert not stopped
+    executor = Executor(
+        urls, name="e", on_start=noop, on_stop=on_stop, leave_timeout_s=1, **options
+    )
+    async with executor, Router(urls, **options) as router, hosts.cluster.router() as direct_router:
 
-            await assert_clients_work("first")
-            yield assert_clients_work
+        async def assert_clients_work():
+            await asyncio.sleep(15)
+            key = next(new_keys)
+            await direct_router.lookup(key)  # creates the shard, bypassing the simulated hosts
+            await asyncio.sleep(1)
+            assert key in executor.running()
+            assert router.owner(key) is not None
+            assert not router.is_stale
+            assert not stopped
+
+        await assert_clients_work()
+        yield assert_clients_work
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_clients_keep_working_while_every_configured_member_is_replaced(seed):
     async with LocalCluster(policy=POLICY) as cluster:
-        hosts = Hosts(cluster, OLD)
-        async with hosts.clients(OLD, seed) as assert_clients_work:
+        hosts = Hosts(cluster, members=OLD)
+        async with run_clients(hosts, OLD, seed) as assert_clients_work:
             # Replace one old member at a time, until no configured address is left.
             for count in (1, 2, 3):
                 hosts.members = OLD[count:] + NEW[:count]
                 hosts.leader = hosts.members[0]
-                await assert_clients_work(f"replaced-{count}")
+                await assert_clients_work()
             # The clients also survive an election among members that they only learned of.
-            hosts.down, hosts.leader = {hosts.leader}, NEW[2]
-            await assert_clients_work("elected")
+            hosts.fail_over(dead="new1", new_leader="new3")
+            await assert_clients_work()
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_clients_of_a_service_that_still_routes_to_a_lost_leader_keep_their_shards(seed):
     async with LocalCluster(policy=POLICY) as cluster:
-        hosts = Hosts(cluster, OLD)
-        async with hosts.clients(["service"], seed) as assert_clients_work:
-            hosts.down, hosts.leader = {"old1"}, "old2"
+        hosts = Hosts(cluster, members=OLD)
+        async with run_clients(hosts, ["service"], seed) as assert_clients_work:
+            hosts.fail_over(dead="old1", new_leader="old2")
             hosts.balancer_targets = itertools.repeat("old1")
-            await assert_clients_work("elected")
+            await assert_clients_work()
 
 
 async def test_clients_that_cannot_reach_the_members_stay_with_their_load_balancers():
@@ -134,14 +144,14 @@ async def test_clients_that_cannot_reach_the_members_stay_with_their_load_balanc
         raise TransportFailed("no response", was_sent=False)
 
     async with LocalCluster(policy=POLICY) as cluster:
-        hosts = Hosts(cluster, OLD)
+        hosts = Hosts(cluster, members=OLD)
         hosts.handlers_by_host = dict.fromkeys(OLD, firewall)
-        async with hosts.clients(["service"]) as assert_clients_work:
+        async with run_clients(hosts, ["service"]) as assert_clients_work:
             # The load balancer is unreachable for 3 s, which makes the clients try the members.
             hosts.handlers_by_host["service"] = firewall
             await asyncio.sleep(3)
             del hosts.handlers_by_host["service"]
-            await assert_clients_work("again")
+            await assert_clients_work()
         assert set(hosts.token_recipients) == {"service"}
 
 
@@ -150,58 +160,57 @@ async def web_server(*_, **__):
     return Response(200, {}, b"ok\n")
 
 
-async def cluster_with_other_tokens(_method, target, **_):
+async def cluster_with_other_tokens(_method, path, **_):
     """Another cluster, which rejects the client's token."""
-    if target in ("/livez", "/readyz"):
+    if path in ("/livez", "/readyz"):
         return Response(200, {"x-cluster-hash": "other"}, b"ok\n")
     return error_response(401, "unauthenticated")
 
 
-async def other_cluster(method, target, **options):
+async def other_cluster(method, path, **options):
     """Another cluster, which accepts the token but lacks the namespace."""
-    response = await cluster_with_other_tokens(method, target, **options)
-    hints = {"x-cluster-id": "other", "x-leader": "https://old1", "x-members": "https://old1"}
-    missing = Response(404, hints, error_response(404, "namespace_not_found").body)
-    return response if response.status == 200 else missing
+    if path in ("/livez", "/readyz"):
+        return await cluster_with_other_tokens(method, path, **options)
+    headers = {"x-cluster-id": "other", "x-leader": "https://old1", "x-members": "https://old1"}
+    return Response(404, headers, error_response(404, "namespace_not_found").body)
 
 
-@pytest.mark.parametrize("stranger", [web_server, cluster_with_other_tokens, other_cluster])
-async def test_a_reused_address_of_a_member_gets_no_token(stranger):
+@pytest.mark.parametrize("other_server", [web_server, cluster_with_other_tokens, other_cluster])
+async def test_a_reused_address_of_a_member_gets_no_token(other_server):
     async with LocalCluster(policy=POLICY) as cluster:
-        hosts = Hosts(cluster, [*OLD, *NEW])
-        # Four of the six advertised addresses now belong to a stranger. Only old1 and new3 are
-        # real.
+        hosts = Hosts(cluster, members=[*OLD, *NEW])
+        # Four of the six advertised addresses now belong to another server, all but old1 and new3.
         hosts.balancer_targets = itertools.repeat("old1")
-        hosts.handlers_by_host = dict.fromkeys(["old2", "old3", "new1", "new2"], stranger)
-        async with hosts.clients(["service"]) as assert_clients_work:
-            hosts.down, hosts.leader = {"old1"}, "new3"
-            await assert_clients_work("elected")
+        hosts.handlers_by_host = dict.fromkeys(["old2", "old3", "new1", "new2"], other_server)
+        async with run_clients(hosts, ["service"]) as assert_clients_work:
+            hosts.fail_over(dead="old1", new_leader="new3")
+            await assert_clients_work()
         # The token went only to the load balancer and the two real members.
         assert set(hosts.token_recipients) == {"service", "old1", "new3"}
 
 
 @pytest.mark.parametrize("endpoints", [["old1"], ["service"], OLD])
-@pytest.mark.parametrize("stranger", [cluster_with_other_tokens, other_cluster])
-async def test_another_cluster_at_an_address_in_use_stops_no_shard(stranger, endpoints):
+@pytest.mark.parametrize("other_server", [cluster_with_other_tokens, other_cluster])
+async def test_another_cluster_at_an_address_in_use_stops_no_shard(other_server, endpoints):
     async with LocalCluster(policy=POLICY) as cluster:
-        hosts = Hosts(cluster, OLD)
-        async with hosts.clients(endpoints) as assert_clients_work:
+        hosts = Hosts(cluster, members=OLD)
+        async with run_clients(hosts, endpoints) as assert_clients_work:
             # Another cluster takes over two addresses that the clients may be using.
-            hosts.handlers_by_host = dict.fromkeys(["old1", "service"], stranger)
+            hosts.handlers_by_host = dict.fromkeys(["old1", "service"], other_server)
             hosts.leader = "old2"
-            await assert_clients_work("reused")
+            await assert_clients_work()
             # During the next election, the clients do not send their token to the reused address.
             hosts.token_recipients.clear()
-            hosts.down, hosts.leader = {"old2"}, "old3"
-            await assert_clients_work("elected")
+            hosts.fail_over(dead="old2", new_leader="old3")
+            await assert_clients_work()
             assert "old1" not in hosts.token_recipients
 
 
 async def test_a_tls_client_does_not_fall_back_to_members_with_plain_http():
     async with LocalCluster() as cluster:
-        hosts = Hosts(cluster, OLD)
-        hosts.scheme = "http"
-        operator = Operator("https://old1", **hosts.options(seed=0))
+        hosts = Hosts(cluster, members=OLD)
+        hosts.advertised_scheme = "http"
+        operator = Operator("https://old1", **hosts.client_options())
         await operator.cluster()
         hosts.down = {"old1"}
         with pytest.raises(errors.Unavailable):
@@ -209,21 +218,21 @@ async def test_a_tls_client_does_not_fall_back_to_members_with_plain_http():
         assert set(hosts.token_recipients) == {"old1"}
 
 
-@pytest.mark.parametrize("has_former_node", [False, True])
+@pytest.mark.parametrize(("has_former_node", "attempts"), [(False, 1), (True, 10)])
 async def test_a_client_switches_to_a_new_cluster_when_its_former_cluster_is_gone_or_leaderless(
-    has_former_node,
+    has_former_node, attempts
 ):
     async with LocalCluster() as cluster:
-        hosts = Hosts(cluster, OLD)
-        operator = Operator("https://service", **hosts.options(seed=0))
+        hosts = Hosts(cluster, members=OLD)
+        operator = Operator("https://service", **hosts.client_options())
         former_id = (await operator.cluster()).cluster_id
-        # The headers by which a probe recognizes a node of the former cluster.
-        health = (await hosts.serve("GET", "/livez", headers={}, body=None, timeout_s=1)).headers
+        # By the headers of this response, a client recognizes a node of the former cluster.
+        probe = await hosts.send_to_node("GET", "/livez", headers={}, body=None, timeout_s=1)
 
-        async def leaderless(_method, target, **_):
+        async def leaderless(_method, path, **_):
             """A surviving node of the former cluster, which is alive but has no leader."""
-            if target in ("/livez", "/readyz"):
-                return Response(200 if target == "/livez" else 503, health)
+            if path in ("/livez", "/readyz"):
+                return Response(200 if path == "/livez" else 503, probe.headers)
             return Response(503, {"x-cluster-id": former_id}, error_response(503, "no_leader").body)
 
         hosts.handlers_by_host = dict.fromkeys(
@@ -231,7 +240,7 @@ async def test_a_client_switches_to_a_new_cluster_when_its_former_cluster_is_gon
         )
         hosts.handlers_by_host["service"] = other_cluster
         # While a node of the former cluster still responds, the client needs several attempts.
-        for _ in range(10 if has_former_node else 1):
+        for _ in range(attempts):
             with contextlib.suppress(errors.ShardCoordinatorError):
                 await operator.namespaces()
             await asyncio.sleep(1)

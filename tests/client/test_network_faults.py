@@ -10,7 +10,6 @@ or is overdue. `transfer_leadership` serves as an arbitrary write.
 """
 
 import asyncio
-import random
 import ssl
 
 import pytest
@@ -20,16 +19,10 @@ from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
 from tests.client.callback_log import noop
 from tests.client.fake_coordinator import error_response
+from tests.client.transports import FirstEndpointRng
 from tests.waiting import until
 
 LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"
-
-
-class FirstNode(random.Random):
-    """A random generator that selects the first endpoint."""
-
-    def randrange(self, *_):
-        return 0
 
 
 class Network:
@@ -39,7 +32,7 @@ class Network:
         self.cluster, self.inner = cluster, cluster.transport()
         self.close = self.inner.close
         self.frozen = set()
-        self.heartbeats = []
+        self.heartbeat_addresses = []
 
     async def request(self, method, url, *, timeout_s, **options):
         base = LEADER if url.startswith(LEADER) else FOLLOWER
@@ -47,18 +40,24 @@ class Network:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         if url.endswith("/heartbeat"):
-            self.heartbeats.append(base)
+            self.heartbeat_addresses.append(base)
         response = await self.inner.request(method, target, timeout_s=timeout_s, **options)
         if base in self.frozen:
             await asyncio.sleep(deadline - loop.time())
             raise TransportFailed("frozen", was_sent=True, has_timed_out=True)
         return Response(response.status, {**response.headers, "x-leader": LEADER}, response.body)
 
-    def client(self, kind, *endpoints, **options):
-        if kind is Executor:
-            options |= {"name": "e", "on_start": noop, "on_stop": noop, "leave_timeout_s": 1}
-        namespace = self.cluster.namespace
-        return kind(endpoints, namespace=namespace, transport=self, rng=FirstNode(0), **options)
+    def new_executor(self, *endpoints, **options):
+        options |= self._client_options()
+        return Executor(
+            endpoints, name="e", on_start=noop, on_stop=noop, leave_timeout_s=1, **options
+        )
+
+    def new_router(self, *endpoints):
+        return Router(endpoints, **self._client_options())
+
+    def _client_options(self):
+        return {"namespace": self.cluster.namespace, "transport": self, "rng": FirstEndpointRng(0)}
 
 
 @pytest.mark.parametrize("lease_s", [3, 10, 60])
@@ -67,17 +66,17 @@ async def test_long_polls_switch_from_a_frozen_follower_to_the_leader_within_a_l
     async with LocalCluster(policy=policy) as cluster:
         network = Network(cluster)
         async with (
-            network.client(Executor, FOLLOWER, LEADER) as executor,
-            network.client(Router, FOLLOWER, LEADER) as router,
-            cluster.router() as other,
+            network.new_executor(FOLLOWER, LEADER) as executor,
+            network.new_router(FOLLOWER, LEADER) as router,
+            cluster.router() as direct_router,
         ):
-            # `other` bypasses the simulated network. Its lookups create shards.
-            await other.lookup("a")
+            # `direct_router` bypasses the simulated network. Its lookups create shards.
+            await direct_router.lookup("a")
             await until(lambda: executor.running() and router.owner("a"))
             # The clients' long polls hang at the follower. Before a lease has passed, they must
             # have learned of shard "b" from the leader.
             network.frozen.add(FOLLOWER)
-            await other.lookup("b")
+            await direct_router.lookup("b")
             await asyncio.sleep(0.95 * lease_s)
             assert "b" in executor.running()
             assert router.owner("b") is not None
@@ -94,7 +93,7 @@ async def test_a_router_that_starts_on_a_frozen_node_is_ready_within_a_lease():
     async with LocalCluster() as cluster:
         network = Network(cluster)
         network.frozen.add(FOLLOWER)
-        async with network.client(Router, FOLLOWER, LEADER) as router:
+        async with network.new_router(FOLLOWER, LEADER) as router:
             await router.ready(timeout_s=10)
             assert not router.is_stale
 
@@ -104,12 +103,12 @@ async def test_an_advertised_leader_is_used_only_once_it_is_reachable():
     async with LocalCluster(policy=policy) as cluster:
         network, states = Network(cluster), []
         network.frozen.add(LEADER)
-        async with network.client(Executor, FOLLOWER, on_lease=states.append):
+        async with network.new_executor(FOLLOWER, on_lease=states.append):
             await asyncio.sleep(70)  # long enough for two probes of the leader to fail
-            assert set(network.heartbeats) == {FOLLOWER}
+            assert set(network.heartbeat_addresses) == {FOLLOWER}
             network.frozen.clear()
             await asyncio.sleep(35)  # an unreachable address is probed every 30 s
-            assert network.heartbeats[-1] == LEADER
+            assert network.heartbeat_addresses[-1] == LEADER
             assert states == [LeaseState.CONNECTED]  # the lease was never suspended
 
 
@@ -128,22 +127,22 @@ class ScriptedTransport:
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_client_with_a_tls_context_follows_the_leader_without_probing_it_first():
     redirect = Response(503, {"x-leader": LEADER}, error_response(503, "no_leader").body)
-    script = ScriptedTransport(redirect, Response(200, {}, b"{}"))
+    transport = ScriptedTransport(redirect, Response(200, {}, b"{}"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    await Operator(FOLLOWER, transport=script, tls=tls).transfer_leadership()
+    await Operator(FOLLOWER, transport=transport, tls=tls).transfer_leadership()
     # The request after the redirect is the write itself, not a probe.
-    assert script.urls[1:] == [f"{LEADER}/v1/cluster/transfer-leadership"]
+    assert transport.urls[1:] == [f"{LEADER}/v1/cluster/transfer-leadership"]
 
 
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("status", [502, 503, 504])
 async def test_a_proxy_error_is_retried_and_leaves_the_outcome_unknown(status):
-    script = ScriptedTransport(Response(status, {}, b"<html>"))
-    operator = Operator(FOLLOWER, transport=script)
+    transport = ScriptedTransport(Response(status, {}, b"<html>"))
+    operator = Operator(FOLLOWER, transport=transport)
     with pytest.raises(errors.OutcomeUnknown):
         await operator.transfer_leadership()
-    assert len(script.idempotency_keys) > 1  # several attempts
-    assert len(set(script.idempotency_keys)) == 1  # all with the same key
+    assert len(transport.idempotency_keys) > 1  # several attempts
+    assert len(set(transport.idempotency_keys)) == 1  # all with the same key
     # A read changes nothing, so its error is only that the node is unreachable.
     with pytest.raises(errors.Unreachable, match="proxy"):
         await operator.cluster()

@@ -1,12 +1,10 @@
 """The methods of `Operator`, the kit's client for the operator routes.
 
-Most tests share one real node, and each has an empty open `namespace` of its own. Tests of retries
-use `scripted_server(...)`, a server that gives the listed responses in order.
+Most tests share one real node, `cluster`, which is named "n1". `operator` is its client, and
+`namespace` is an empty open namespace of the test's own. `drain_shard` parks a shard, and
+`undrain_shard` unparks it.
 
-`cluster` is that node, named "n1", and `operator` is its client.
-`CallbackLog().new_executor(endpoints, namespace, "e1")` creates an executor with the address
-"e1:80" on the host "host-e1". Its `running()` maps the keys that it runs to their epochs.
-`drain_shard` parks a shard, and `undrain_shard` unparks it. Among the scripted responses, `ok` is a
+Tests of retries use `scripted_server(...)`, which gives the listed responses in order: `ok` is a
 success and `problem` an API error.
 """
 
@@ -16,12 +14,42 @@ import re
 import pytest
 from aiohttp import web
 
-from shard_coordinator import Conflict, Invalid, NotFound, Operator, PreconditionFailed, TimedOut
-from tests.client.callback_log import CallbackLog
+from shard_coordinator import (
+    Conflict,
+    Executor,
+    Invalid,
+    NotFound,
+    Operator,
+    PreconditionFailed,
+    TimedOut,
+)
+from tests.client.callback_log import noop
+from tests.client.cluster import session_loop_fixture
 from tests.client.scripted import ok, problem, scripted_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+def new_executor(cluster, namespace, name):
+    return Executor(
+        cluster.endpoints,
+        namespace=namespace,
+        name=name,
+        host=f"host-{name}",
+        on_start=noop,
+        on_stop=noop,
+        leave_timeout_s=0.1,  # the last executor has no handoff target to wait for
+    )
+
+
+@session_loop_fixture()
+async def e1(cluster, namespace, operator):
+    """The executor "e1", which runs the namespace's only shard, "a"."""
+    await operator.declare_shards(namespace, ["a"])
+    async with new_executor(cluster, namespace, "e1") as executor:
+        await until(executor.running)
+        yield executor
 
 
 async def test_a_namespace_is_created_read_updated_and_deleted(operator, namespace):
@@ -106,94 +134,95 @@ async def test_balancer_previews_and_explanations_work_without_executors(operato
     assert (await operator.shard(namespace, "a")).why_no_move
 
 
-async def test_events_are_read_filtered_and_watched(operator, namespace):
-    await operator.declare_shards(namespace, ["bad", "good"])
-    first_page = await operator.events(namespace)
-    assert (await operator.events(namespace, after=first_page.cursor)).events == []
-    # A long poll returns the events after its cursor.
+async def test_a_poll_returns_the_events_after_its_cursor(operator, namespace):
+    await operator.declare_shards(namespace, ["bad"])
+    cursor = (await operator.events(namespace)).cursor
+    assert (await operator.events(namespace, after=cursor)).events == []
     await operator.drain_shard(namespace, "bad", reason="poison")
-    page = await operator.events(namespace, after=first_page.cursor, wait_s=5.0)
-    assert [(e.kind, e.shard, e.reason) for e in page.events] == [("shard_parked", "bad", "poison")]
+    (event,) = (await operator.events(namespace, after=cursor, wait_s=5.0)).events
+    assert (event.kind, event.shard, event.reason) == ("shard_parked", "bad", "poison")
 
-    async def act():
+
+async def test_a_watch_yields_later_events_of_the_requested_kinds(operator, namespace):
+    await operator.declare_shards(namespace, ["bad", "good"])
+    await operator.drain_shard(namespace, "bad", reason="poison")
+    cursor = (await operator.events(namespace)).cursor
+
+    async def cause_events():
         await operator.undrain_shard(namespace, "bad")
-        await operator.pause_balance(namespace, reason="x")
+        await operator.pause_balance(namespace, reason="an event of another kind")
         await operator.drain_shard(namespace, "good", reason="poison")
 
-    # A watch yields later events of the requested kinds only, so not the pause.
-    acting = asyncio.ensure_future(act())
+    task = asyncio.create_task(cause_events())
     events = []
     kinds = ("shard_parked", "shard_unparked")
-    async for later in operator.watch_events(namespace, after=page.cursor, kinds=kinds):
-        events += [(event.kind, event.shard) for event in later.events]
+    async for page in operator.watch_events(namespace, after=cursor, kinds=kinds):
+        events += [(event.kind, event.shard) for event in page.events]
         if len(events) >= 2:
             break
-    await acting
+    await task
     assert events == [("shard_unparked", "bad"), ("shard_parked", "good")]
 
 
 async def test_watch_starts_with_retained_events_and_retries():
-    waits = []
+    delays = []
 
     async def sleep(seconds):
-        waits.append(seconds)
+        delays.append(seconds)
 
-    page = {"events": [{"id": 7, "kind": "executor_lost"}], "cursor": "c:9", "missed": True}
-    not_modified = lambda _: web.Response(status=304)  # noqa: E731 - a line of a script
-    script = (
-        problem(503, "no_leader"),
-        ok(page),
-        not_modified,
-        problem(503, "no_leader"),
-        ok(page),
-    )
-    async with scripted_server(*script) as node, Operator([node.url], sleep=sleep) as operator:
+    def not_modified(_request):
+        return web.Response(status=304)
+
+    page = ok({"events": [{"id": 7, "kind": "executor_lost"}], "cursor": "c:9", "missed": True})
+    no_leader = problem(503, "no_leader")
+    async with (
+        scripted_server(no_leader, page, not_modified, no_leader, page) as node,
+        Operator([node.url], sleep=sleep) as operator,
+    ):
         pages = operator.watch_events("jobs", kinds=("executor_lost",))
         first, second = await anext(pages), await anext(pages)
         await pages.aclose()
     assert first == second
     # `missed`, the server's mark that it no longer has some events, reaches the caller.
     assert first.missed
-    assert len(waits) == 2  # one backoff for each 503
+    assert len(delays) == 2  # one backoff for each 503
     # The first request has no cursor. Once a page has arrived, requests poll after its cursor.
     assert node.requests[0].query_string == "kind=executor_lost"
     for request in node.requests[2:]:
         assert re.fullmatch(r"after=c:9&wait=[0-9.]+s&kind=executor_lost", request.query_string)
 
 
-async def test_a_pin_is_undone_once_and_past_owners_and_expiries_are_shown(
-    cluster, operator, namespace
-):
-    await operator.declare_shards(namespace, ["a"])
-    async with CallbackLog().new_executor(cluster.endpoints, namespace, "e1") as executor:
-        await until(executor.running)
-        await operator.pin_shard(namespace, "a", "e1", reason="oops", expires_in_s=600.0)
-        # A pin shows its reason and its expiry.
-        pinned = await operator.shard(namespace, "a")
-        assert pinned.pin_reason == "oops"
-        assert pinned.pinned_until is not None
-        # `orders` selects the events that record operator actions.
-        (action,) = (await operator.events(namespace, orders=True, shard="a")).events
-        # The pin can be undone once. A second undo and an unknown event are refused.
-        undone = await operator.undo(namespace, action.id, reason="wrong shard")
-        assert (undone.undoes, undone.kind) == (action.id, "shard_unpinned")
-        with pytest.raises(Conflict):
-            await operator.undo(namespace, action.id)
-        with pytest.raises(NotFound) as missing:
-            await operator.undo(namespace, 1)
-        assert missing.value.reason == "event_not_found"
-        # With `at`, the field `then` holds the owner at that time.
-        shard = await operator.shard(namespace, "a", at=action.at)
-        assert shard.pinned is None
-        assert (shard.then.executor, shard.then.epoch) == ("e1", shard.epoch)
-        # A cordon shows its reason, its expiry and its target.
-        cordoned = await operator.cordon_executor(
-            namespace, "e1", reason="sick", expires_in_s=600.0
-        )
-        assert cordoned.cordon.reason == "sick"
-        assert cordoned.cordon.until is not None
-        host = await operator.cordon_host(namespace, "host-e1", expires_in_s=600.0)
-        assert host.cordon.target == "host/host-e1"
+@pytest.mark.usefixtures("e1")
+async def test_a_pin_shows_its_reason_and_expiry_and_can_be_undone_once(operator, namespace):
+    await operator.pin_shard(namespace, "a", "e1", reason="oops", expires_in_s=600.0)
+    pinned = await operator.shard(namespace, "a")
+    assert pinned.pin_reason == "oops"
+    assert pinned.pinned_until is not None
+    # `orders` selects the events that record operator actions.
+    (action,) = (await operator.events(namespace, orders=True, shard="a")).events
+    undone = await operator.undo(namespace, action.id, reason="wrong shard")
+    assert (undone.undoes, undone.kind) == (action.id, "shard_unpinned")
+    with pytest.raises(Conflict):
+        await operator.undo(namespace, action.id)
+    # With `at`, the field `then` holds the owner at that time.
+    shard = await operator.shard(namespace, "a", at=action.at)
+    assert shard.pinned is None
+    assert (shard.then.executor, shard.then.epoch) == ("e1", shard.epoch)
+
+
+async def test_an_unknown_event_cannot_be_undone(operator, namespace):
+    with pytest.raises(NotFound) as missing:
+        await operator.undo(namespace, 1)
+    assert missing.value.reason == "event_not_found"
+
+
+@pytest.mark.usefixtures("e1")
+async def test_a_cordon_shows_its_reason_expiry_and_target(operator, namespace):
+    cordoned = await operator.cordon_executor(namespace, "e1", reason="sick", expires_in_s=600.0)
+    assert cordoned.cordon.reason == "sick"
+    assert cordoned.cordon.until is not None
+    host = await operator.cordon_host(namespace, "host-e1", expires_in_s=600.0)
+    assert host.cordon.target == "host/host-e1"
 
 
 async def test_proceeding_without_a_mass_failure_changes_nothing(operator, namespace):
@@ -227,58 +256,52 @@ async def test_unknown_targets_raise_not_found(operator, namespace):
         await operator.cordon_executor(namespace, "nobody")
 
 
-async def test_cordons_moves_and_pins_take_effect_and_can_be_reversed(cluster, operator, namespace):
-    callback_log = CallbackLog()
-    await operator.declare_shards(namespace, ["a"])
-    first = callback_log.new_executor(cluster.endpoints, namespace, "e1")
-    async with first, callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
-        await until(lambda: first.running() or second.running())
-        # Cordon and uncordon an executor, then its host.
+@pytest.mark.usefixtures("e1")
+async def test_cordons_of_an_executor_and_of_its_host_can_be_reversed(cluster, operator, namespace):
+    async with new_executor(cluster, namespace, "e2"):
         assert (await operator.cordon_executor(namespace, "e1")).status == "cordoned"
         assert (await operator.uncordon_executor(namespace, "e1")).status == "active"
         assert (await operator.cordon_host(namespace, "host-e1")).status == "cordoned"
-        result = await operator.executors(namespace, host="host-e1", status="cordoned")
-        assert [view.executor for view in result] == ["e1"]
+        listed = await operator.executors(namespace, host="host-e1", status="cordoned")
+        assert [view.executor for view in listed] == ["e1"]
         assert (await operator.uncordon_host(namespace, "host-e1")).executors == ["e1"]
-        # Move the shard to e1, then pin and unpin it. It stays there.
-        await operator.move_shard(namespace, "a", "e1", reason="test")
-        await until(first.running)
-        pinned = await operator.pin_shard(namespace, "a", "e1", reason="test")
-        assert pinned.pinned == "e1"
+
+
+@pytest.mark.usefixtures("e1")
+async def test_a_moved_shard_stays_when_it_is_pinned_and_unpinned(cluster, operator, namespace):
+    async with new_executor(cluster, namespace, "e2") as e2:
+        await operator.move_shard(namespace, "a", "e2", reason="test")
+        await until(e2.running)
+        assert (await operator.pin_shard(namespace, "a", "e2", reason="test")).pinned == "e2"
         assert (await operator.unpin_shard(namespace, "a")).pinned is None
-        listed = [view.key async for view in operator.shards(namespace, executor="e1")]
-        assert listed == ["a"]
+        assert [view.key async for view in operator.shards(namespace, executor="e2")] == ["a"]
 
 
-async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, namespace):
-    callback_log = CallbackLog()
-    await operator.declare_shards(namespace, ["a"])
-    async with callback_log.new_executor(cluster.endpoints, namespace, "e1") as first:
-        await until(first.running)
-        # No other executor could take the shard, so the drain needs `force` and stays blocked.
-        with pytest.raises(Conflict, match="would_overload"):
-            await operator.drain_executor(namespace, "e1", reason="test")
-        drain = await operator.drain_executor(namespace, "e1", reason="test", force=True)
-        assert [view.id for view in await operator.drains(namespace)] == [drain.id]
-        with pytest.raises(TimedOut, match="1 shards left, blocked"):
-            await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
-        # Once e2 has joined, the drain completes and reports its progress.
-        progress = []
-        async with callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
-            final = await operator.wait_drained(
-                namespace, drain.id, timeout_s=10, on_progress=progress.append
-            )
-            assert (final.state, final.shards_left) == ("drained", 0)
-            assert progress[-1] == final
-            assert first.running() == {}
-            await until(second.running)
-            # Undrain e1 and drain the host of e2, so that the shard returns to e1.
-            view = await operator.undrain_executor(namespace, "e1")
-            assert (view.status, view.drain) == ("active", None)
-            host = await operator.drain_host(namespace, "host-e2", reason="test")
-            await operator.wait_drained(namespace, host.id, timeout_s=10)
-            assert (await operator.undrain_host(namespace, "host-e2")).status == "active"
-            await until(first.running)
+async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, namespace, e1):
+    # No other executor could take the shard, so the drain needs `force` and stays blocked.
+    with pytest.raises(Conflict, match="would_overload"):
+        await operator.drain_executor(namespace, "e1", reason="test")
+    drain = await operator.drain_executor(namespace, "e1", reason="test", force=True)
+    assert [view.id for view in await operator.drains(namespace)] == [drain.id]
+    with pytest.raises(TimedOut, match="1 shards left, blocked"):
+        await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
+    # Once e2 has joined, the drain completes and reports its progress.
+    progress = []
+    async with new_executor(cluster, namespace, "e2") as e2:
+        final = await operator.wait_drained(
+            namespace, drain.id, timeout_s=10, on_progress=progress.append
+        )
+        assert (final.state, final.shards_left) == ("drained", 0)
+        assert progress[-1] == final
+        assert e1.running() == {}
+        await until(e2.running)
+        # Undrain e1 and drain the host of e2, so that the shard returns to e1.
+        view = await operator.undrain_executor(namespace, "e1")
+        assert (view.status, view.drain) == ("active", None)
+        host_drain = await operator.drain_host(namespace, "host-e2", reason="test")
+        await operator.wait_drained(namespace, host_drain.id, timeout_s=10)
+        assert (await operator.undrain_host(namespace, "host-e2")).status == "active"
+        await until(e1.running)
 
 
 async def test_waiting_for_a_drain_survives_an_outage():

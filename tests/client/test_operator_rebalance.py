@@ -1,17 +1,9 @@
 """`Operator.balance_now`, plan previews and balancer status, on a `LocalCluster` in virtual time.
 
-`balance_now` requests an *urgent* rebalance, and with `wait=True` waits for its end. `by` says
-whether shards are weighed by load or by count. An executor is *saturated* from 95 % of its
-capacity, and *quiet* up to 25 %; the balancer takes no load off a quiet one by itself.
-
-A what-if plans a rebalance for another number of executors or another policy, without moving
-anything. A pass's `stopped` is the reason why it made no further move. `cluster.elect()` replaces
-the leader.
-
-The policy's `start_gap` is the imbalance, as a fraction of the mean load, at which automatic
-balancing starts. `quiet_mark` is the utilisation up to which an executor is quiet.
-`join_ramp_ratio` 1 lets a new executor take its whole share at once. `operator.balance` returns the
-balancer's status, and `balance_plan` the moves that it would make.
+`balance_now` requests an *urgent* rebalance, and with `wait=True` waits for its end. `balance`
+returns the balancer's status, in which `last_pass.stopped` is the reason why it made no further
+move. `balance_plan` and `what_if` plan moves without making them. `by` says whether shards are
+weighed by load or by count.
 """
 
 import asyncio
@@ -22,32 +14,34 @@ import pytest
 
 from shard_coordinator import Conflict, TimedOut
 from shard_coordinator.testing import LocalCluster
+from tests.client.callback_log import noop
 
 NS = "jobs"
 
 
 @contextlib.asynccontextmanager
-async def uneven_cluster(load=None, **options):
+async def uneven_cluster(load=None, **executor_options):
     """Yield a cluster and its operator, with 12 shards on executor "a" and none on "b".
 
-    Each shard reports `load`. The huge `start_gap` prevents automatic moves. Moves run one at a
-    time and a start takes 3 s, so a rebalance can be observed in progress.
+    Each shard reports `load`. Moves run one at a time and a start takes 3 s, so a rebalance can be
+    observed in progress.
     """
+    policy = {
+        # Automatic balancing starts at an imbalance of `start_gap` times the mean, so never here.
+        "balancer": {"start_gap": 9.0, "max_in_flight": 1},
+        "join_ramp_ratio": 1.0,  # a new executor may take its whole share at once
+    }
 
     async def start(shard):
         await asyncio.sleep(3)
         if load is not None:
             shard.set_load(load)
 
-    async def stop(*_):
-        pass
-
     async with LocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
-        policy = {"balancer": {"start_gap": 9.0, "max_in_flight": 1}, "join_ramp_ratio": 1.0}
         await cluster.create_namespace(NS, shard_count=12, policy=policy)
         for name in ("a", "b"):
             executor = cluster.executor(
-                name=name, namespace=NS, on_start=start, on_stop=stop, **options
+                name=name, namespace=NS, on_start=start, on_stop=noop, **executor_options
             )
             await stack.enter_async_context(executor)
             await cluster.advance(25)
@@ -70,7 +64,7 @@ async def test_waiting_for_a_rebalance_survives_an_election(load, by):
         plan = await operator.balance_plan(NS)
         assert plan.urgent is True
         assert plan.by == by
-        await cluster.elect()
+        await cluster.elect()  # replaces the leader
         # The wait returns the status from the new leader, which has a higher Raft term.
         assert (await waiting).term > before.term
         assert shard_counts(cluster) == {"a": 6, "b": 6}
@@ -110,7 +104,7 @@ async def test_what_if_uses_the_weights_of_the_tried_policy():
 
 
 async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
-    # Six shards fill an executor, so both are saturated once the shards are even.
+    # An executor is *saturated* from 95 % of its capacity. Six shards fill each of these.
     async with uneven_cluster(load=1.0, capacity=6.0) as (cluster, operator):
         await operator.balance_now(NS, wait=True)
         # Routine balancing pauses after an overload. Wait until it has made a pass again.
@@ -118,21 +112,23 @@ async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
         view = await operator.balance(NS)
         assert (view.saturated, view.last_pass.stopped) == (["a", "b"], "saturated")
         assert (await operator.capacity(NS)).saturated == ["a", "b"]
-        assert [hold.kind for hold in await operator.holds() if hold.namespace == NS] == [
-            "saturated"
-        ]
+        holds = [hold.kind for hold in await operator.holds() if hold.namespace == NS]
+        assert holds == ["saturated"]
 
 
 async def test_a_silent_executor_is_marked():
     async with uneven_cluster() as (cluster, operator):
-        cluster.cut("b")
+        cluster.cut("b")  # drops its requests
         await cluster.advance(7)
         # Only "b" is silent: it has sent no heartbeat for more than half of its 10 s lease.
-        assert [executor.silent for executor in await operator.executors(NS)] == [False, True]
+        is_silent = {view.executor: view.silent for view in await operator.executors(NS)}
+        assert is_silent == {"a": False, "b": True}
         cluster.heal("b")
 
 
 async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
+    # An executor is *quiet* up to the utilisation `quiet_mark`, by default 25 %. The balancer takes
+    # no load off a quiet executor by itself.
     async with uneven_cluster(load=1.0, capacity=100.0) as (cluster, operator):
         # Restore the default gap. Now only the low utilisation of "a", 12 %, prevents moves.
         await operator.change_policy(NS, {"balancer": {"start_gap": 0.2}})

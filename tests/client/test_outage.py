@@ -28,21 +28,19 @@ SPIKE_RATIO_MAX = 3.0
 """Limit on the request rate after an election, relative to the steady rate."""
 
 
-async def start_fleet(stack, cluster, executors, routers):
-    """Start a fleet with its joins spread over one poll interval."""
-    members = [
+async def start_clients(stack, cluster, executor_count, router_count):
+    """Start executors and routers, each kind spread over 5 s to stagger their polls."""
+    executors = [
         cluster.executor(f"e{number}", on_start=noop, on_stop=noop, leave_timeout_s=0.1)
-        for number in range(executors)
+        for number in range(executor_count)
     ]
-    for executor in members:
-        await stack.enter_async_context(executor)
-        await cluster.advance(5.0 / executors)
-    clients = [cluster.router() for _ in range(routers)]
-    for router in clients:
-        await stack.enter_async_context(router)
-        await cluster.advance(5.0 / routers)
-    await cluster.until(lambda: all(router.is_ready for router in clients))
-    return members, clients
+    routers = [cluster.router() for _ in range(router_count)]
+    for clients in (executors, routers):
+        for client in clients:
+            await stack.enter_async_context(client)
+            await cluster.advance(5.0 / len(clients))
+    await cluster.until(lambda: all(router.is_ready for router in routers))
+    return executors, routers
 
 
 @pytest.mark.parametrize("on_lease_loss", ["stop", "continue"])
@@ -50,7 +48,7 @@ async def test_routes_and_owners_survive_ten_minutes_without_a_coordinator(on_le
     keys = [f"tenant-{number}" for number in range(20)]
     policy = {"initial_hold_s": 0, "on_lease_loss": on_lease_loss, "balancer": {"mode": "off"}}
     async with LocalCluster(policy=policy) as cluster, contextlib.AsyncExitStack() as stack:
-        executors, routers = await start_fleet(stack, cluster, executors=6, routers=4)
+        executors, routers = await start_clients(stack, cluster, executor_count=6, router_count=4)
         await cluster.declare(*keys)
         await cluster.settle()
         owners = cluster.owners()
@@ -60,14 +58,16 @@ async def test_routes_and_owners_survive_ten_minutes_without_a_coordinator(on_le
             await cluster.advance(OUTAGE_S / 20)
             for router in routers:
                 assert {key: router.owner(key).executor for key in keys} == owners
-        acting = sum(executor.owned(key) is not None for executor in executors for key in keys)
+        active_shard_count = sum(
+            executor.owned(key) is not None for executor in executors for key in keys
+        )
         if on_lease_loss == "stop":
             assert {executor.lease_state for executor in executors} == {LeaseState.LOST}
-            assert acting == 0
+            assert active_shard_count == 0
             assert not any(executor.running() for executor in executors)
         else:
             assert {executor.lease_state for executor in executors} == {LeaseState.CONTINUED}
-            assert acting == len(keys)
+            assert active_shard_count == len(keys)
         cluster.up()
         await cluster.advance(25)
         assert {executor.lease_state for executor in executors} == {LeaseState.CONNECTED}
@@ -77,32 +77,32 @@ async def test_routes_and_owners_survive_ten_minutes_without_a_coordinator(on_le
 
 
 @pytest.mark.parametrize(
-    ("executors", "routers"), [(30, 30), pytest.param(1000, 1000, marks=pytest.mark.slow)]
+    ("executor_count", "router_count"), [(30, 30), pytest.param(1000, 1000, marks=pytest.mark.slow)]
 )
 @pytest.mark.timeout(600)
-async def test_an_election_causes_no_request_spike(executors, routers):
+async def test_an_election_causes_no_request_spike(executor_count, router_count):
     """The only error is `no_leader`, and the request rate stays near normal."""
     async with (
         LocalCluster(time_limit_s=7200) as cluster,
         contextlib.AsyncExitStack() as stack,
     ):
-        await start_fleet(stack, cluster, executors, routers)
-        await cluster.declare(*(f"tenant-{number}" for number in range(executors)))
-        by_second, refused = Counter(), Counter()
+        await start_clients(stack, cluster, executor_count, router_count)
+        await cluster.declare(*(f"tenant-{number}" for number in range(executor_count)))
+        requests_by_second, errors_by_reason = Counter(), Counter()
 
         def observe(_request, response):
-            by_second[int(cluster.now())] += 1
+            requests_by_second[int(cluster.now())] += 1
             if response is not None and response.status >= 500:
-                refused[json.loads(response.body)["reason"]] += 1
+                errors_by_reason[json.loads(response.body)["reason"]] += 1
 
         # The simulated network calls `observe` after every request.
         cluster.wire.observe = observe
         await cluster.advance(STEADY_S)
-        steady_per_s = sum(by_second.values()) / STEADY_S
-        by_second.clear()
-        await cluster.elect(1.5)
+        steady_per_s = sum(requests_by_second.values()) / STEADY_S
+        requests_by_second.clear()
+        await cluster.elect(seconds=1.5)
         await cluster.advance(STEADY_S)
         cluster.wire.observe = lambda _request, _response: None
-        assert set(refused) == {"no_leader"}
+        assert set(errors_by_reason) == {"no_leader"}
         # The busiest second during and after the election.
-        assert max(by_second.values()) <= SPIKE_RATIO_MAX * steady_per_s, (by_second, steady_per_s)
+        assert max(requests_by_second.values()) <= SPIKE_RATIO_MAX * steady_per_s

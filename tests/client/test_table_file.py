@@ -25,7 +25,7 @@ from shard_coordinator.table import RoutingTable
 from shard_coordinator.table_file import read_table, write_table
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import CallbackLog, noop
-from tests.ports import free_port
+from tests.client.transports import url_without_server
 from tests.waiting import until
 
 TABLE = RoutingAnswer(
@@ -36,7 +36,7 @@ TABLE = RoutingAnswer(
     moving={"a": "e2"},
     parked=["bad"],
 )
-FLEET = {"e1": "10.0.0.1:1", "e2": "10.0.0.2:1", "e3": "10.0.0.3:1"}
+FALLBACK_FLEET = {"e1": "10.0.0.1:1", "e2": "10.0.0.2:1", "e3": "10.0.0.3:1"}
 
 
 def loaded_table(**options):
@@ -100,21 +100,21 @@ def test_a_write_that_fails_leaves_the_older_table_and_no_other_file(tmp_path):
 
 
 def test_only_unknown_keys_fall_back_to_hashing():
-    routes = loaded_table(fallback_fleet=FLEET)
-    assert (routes.owner("a").executor, routes.owner("a").epoch) == ("e1", 5)
-    owner = routes.owner("unknown")
-    expected = hashed("unknown", sorted(FLEET))
-    assert (owner.executor, owner.epoch, owner.address) == (expected, 0, FLEET[expected])
-    assert routes.owner("bad") is None  # parked shards have no fallback
+    table = loaded_table(fallback_fleet=FALLBACK_FLEET)
+    assert (table.owner("a").executor, table.owner("a").epoch) == ("e1", 5)
+    owner = table.owner("unknown")
+    expected = hashed("unknown", sorted(FALLBACK_FLEET))
+    assert (owner.executor, owner.epoch, owner.address) == (expected, 0, FALLBACK_FLEET[expected])
+    assert table.owner("bad") is None  # parked shards have no fallback
 
 
 def test_a_key_whose_owner_is_not_in_the_fallback_fleet_is_hashed():
     # The table gives "b" to e2, which this fleet lacks. "a" is on e1 and keeps its entry.
-    routes = loaded_table(fallback_fleet={"e1": "10.0.0.1:1"})
-    assert routes.owner("b").executor == "e1"
-    assert routes.owner("b").epoch == 0
-    assert routes.owner("a").executor == "e1"
-    assert routes.owner("a").epoch == 5
+    table = loaded_table(fallback_fleet={"e1": "10.0.0.1:1"})
+    assert table.owner("b").executor == "e1"
+    assert table.owner("b").epoch == 0
+    assert table.owner("a").executor == "e1"
+    assert table.owner("a").epoch == 5
 
 
 @given(st.text(st.characters(codec="utf-8"), max_size=20), st.integers(1, 9))
@@ -139,11 +139,11 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
     await operator.declare_shards(namespace, ["a", "b"])
     async with (
         callback_log.new_executor(cluster.endpoints, namespace, "e1"),
-        Router(cluster.endpoints, namespace=namespace, table_file=path) as routes,
+        Router(cluster.endpoints, namespace=namespace, table_file=path) as router,
     ):
-        await until(lambda: len(routes) == 2)
-        expected = routes.owners()
-    dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
+        await until(lambda: len(router) == 2)
+        expected = router.owners()
+    dead_endpoints = [url_without_server()]
     async with Router(dead_endpoints, namespace=namespace, table_file=path) as restarted:
         await restarted.ready(timeout_s=5)
         assert restarted.is_stale

@@ -5,13 +5,12 @@ responses again, and reads from a lagging node, while the server restarts or is 
 cluster. After a normal poll the table must equal the server's, and within one cluster it must never
 go back.
 
-`history_start_state()` is a cluster with one namespace (`namespace_of`), three executors and three
-shards, and `random_commands` yields random commands for it. A node answers a poll with a *delta* if
-its change history (`ring`) reaches back to the router's cursor, and otherwise with a *snapshot*,
-the whole table. `RoutingCache` builds these responses for the HTTP API.
+A node responds to a poll with a *delta* if its change history reaches back to the router's cursor,
+and otherwise with a *snapshot*, the whole table.
 """
 
 import random
+from collections import Counter
 
 import msgspec
 
@@ -40,124 +39,105 @@ ACTION_WEIGHTS = {
 }
 
 
+def decode_response(body: bytes) -> RoutingAnswer:
+    return msgspec.json.decode(body, type=RoutingAnswer)
+
+
 class Server:
-    """Builds routing responses from the real state, for a series of clusters."""
+    """Builds routing responses from a real state with one namespace, as the HTTP API does."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
-        self._clusters = 0
+        self._cluster_number = 0
         self.replace_cluster()
 
     def replace_cluster(self) -> None:
-        """Replace the cluster with an empty one, whose revisions start again."""
-        self._clusters += 1
-        self._set_state(history_start_state())
-        self.behind, self.responses = self._copy(), []
-        self._history = random_commands(self._seed * 1000 + self._clusters, self.state, STEPS)
+        """Start a new cluster, whose revisions begin again."""
+        self._cluster_number += 1
+        self._set_state(history_start_state(), seed=self._seed * 1000 + self._cluster_number)
+        self.past_bodies: list[bytes] = []
+        self.freeze_lagging_node()
 
     def restart(self) -> None:
         """Restore from a snapshot, which discards the change history."""
-        self._set_state(self._copy())
-        self._history = random_commands(self._seed, self.state, STEPS)
+        self._set_state(self._copy_state(), seed=self._seed)
 
-    def change(self) -> None:
-        """Apply a random command, which may be rejected."""
-        command = next(self._history, None)
+    def apply_random_command(self) -> None:
+        command = next(self._commands, None)
         if command is not None:
-            self.state.apply(command)
+            self._state.apply(command)
 
-    def lag(self) -> None:
-        """Copy the state for a lagging node, which responds when `is_behind` is set."""
-        self.behind = self._copy()
+    def freeze_lagging_node(self) -> None:
+        """Give the lagging node the current state, which it keeps until the next call."""
+        self._lagging_state = self._copy_state()
 
-    async def respond(self, cursor: str | None, *, is_behind: bool = False) -> bytes:
-        """Return the response body for a reader at this cursor."""
-        cluster_id, _, revision = (cursor or "").partition(":")
-        own_id = f"c{self._clusters}"
-        namespace = namespace_of(self.behind if is_behind else self.state)
-        after = int(revision) if cluster_id == own_id else None
-        table = await RoutingCache().get(
-            namespace, own_id, RoutingCacheKey(after, as_msgpack=False, as_gzip=False)
-        )
-        self.responses.append(table.body)
-        return table.body
+    async def respond(self, cursor, *, from_lagging_node: bool = False) -> RoutingAnswer:
+        cluster_id = f"c{self._cluster_number}"
+        namespace = namespace_of(self._lagging_state if from_lagging_node else self._state)
+        after = cursor.revision if cursor and cursor.cluster_id == cluster_id else None
+        cache_key = RoutingCacheKey(after, as_msgpack=False, as_gzip=False)
+        encoded = await RoutingCache().get(namespace, cluster_id, cache_key)
+        self.past_bodies.append(encoded.body)
+        return decode_response(encoded.body)
 
-    def expected_view(self) -> object:
-        """The full table according to the state."""
-        now = namespace_of(self.state)
-        changes = changes_after(now, None)
-        owners = {
-            key: (executor, epoch, changes.moving.get(key), now.executors[executor].profile.address)
-            for key, (executor, epoch) in changes.owners.items()
-        }
-        return owners, sorted(changes.parked)
+    def assert_equals(self, table: RoutingTable) -> None:
+        """Check the table's owners and parked keys against the current state."""
+        namespace = namespace_of(self._state)
+        expected = changes_after(namespace, None)
+        assert table.owners().keys() == expected.owners.keys()
+        for key, owner in table.owners().items():
+            assert (owner.executor, owner.epoch) == expected.owners[key]
+            assert owner.moving_to == expected.moving.get(key)
+            assert owner.address == namespace.executors[owner.executor].profile.address
+        assert table.snapshot().parked == sorted(expected.parked)
 
-    def _copy(self) -> ClusterState:
-        return decode_snapshot([*encode_snapshot(self.state.image())])
+    def _copy_state(self) -> ClusterState:
+        return decode_snapshot([*encode_snapshot(self._state.image())])
 
-    def _set_state(self, state: ClusterState) -> None:
-        self.state = state
+    def _set_state(self, state: ClusterState, seed: int) -> None:
+        self._state = state
+        self._commands = random_commands(seed, state, STEPS)
         namespace_of(state).ring._names_max = CHANGE_HISTORY_MAX
 
 
-def view_of(table: RoutingTable) -> object:
-    """Return the owners and parked keys, in the form of `Server.expected_view`."""
-    snapshot = table.snapshot()
-    assert snapshot is not None
-    owners = {
-        key: (owner.executor, owner.epoch, owner.moving_to, owner.address)
-        for key, owner in table.owners().items()
-    }
-    return owners, snapshot.parked
-
-
-def apply_response(table: RoutingTable, body: bytes) -> bool:
-    return table.apply(msgspec.json.decode(body, type=RoutingAnswer))
+def apply_and_assert_no_rollback(table: RoutingTable, response: RoutingAnswer) -> None:
+    before = table.cursor
+    table.apply(response)
+    if before is not None and before.cluster_id == table.cursor.cluster_id:
+        assert table.cursor.revision >= before.revision
 
 
 async def test_the_routers_table_converges_to_the_servers() -> None:
-    responses_by_kind = {"snapshot": 0, "delta": 0}
+    responses_by_kind = Counter()
     for seed in range(SEEDS):
         rng = random.Random(seed)
         server, table = Server(seed), RoutingTable()
-        for _ in range(STEPS):
-            (action,) = rng.choices([*ACTION_WEIGHTS], [*ACTION_WEIGHTS.values()])
+        for action in rng.choices(list(ACTION_WEIGHTS), list(ACTION_WEIGHTS.values()), k=STEPS):
             match action:
                 case "change":
-                    server.change()
+                    server.apply_random_command()
                 case "read":
-                    cursor = None if table.cursor is None else str(table.cursor)
-                    body = await server.respond(cursor)
-                    responses_by_kind[msgspec.json.decode(body, type=RoutingAnswer).kind] += 1
-                    assert apply_response(table, body)
-                    assert view_of(table) == server.expected_view()
+                    response = await server.respond(table.cursor)
+                    responses_by_kind[response.kind] += 1
+                    assert table.apply(response)
+                    server.assert_equals(table)
                     # Forgetting executors that own nothing must not change any owner.
                     table.prune()
-                    assert view_of(table) == server.expected_view()
-                case "repeat an old response" if server.responses:
-                    before = table.cursor
-                    apply_response(table, rng.choice(server.responses))
-                    assert before is None or not _has_gone_back(before, table)
+                    server.assert_equals(table)
+                case "repeat an old response" if server.past_bodies:
+                    response = decode_response(rng.choice(server.past_bodies))
+                    apply_and_assert_no_rollback(table, response)
                 case "let a node lag":
-                    server.lag()
+                    server.freeze_lagging_node()
                 case "read from the lagging node":
-                    before = table.cursor
-                    await server.respond(None if before is None else str(before), is_behind=True)
-                    apply_response(table, server.responses[-1])
-                    assert before is None or not _has_gone_back(before, table)
+                    response = await server.respond(table.cursor, from_lagging_node=True)
+                    apply_and_assert_no_rollback(table, response)
                 case "restart":
                     server.restart()
                 case "replace the cluster":
                     server.replace_cluster()
-        cursor = None if table.cursor is None else str(table.cursor)
-        assert apply_response(table, await server.respond(cursor))
-        assert view_of(table) == server.expected_view()
+        assert table.apply(await server.respond(table.cursor))
+        server.assert_equals(table)
     # Both kinds of response were exercised, and snapshots not only as each seed's first response.
     assert responses_by_kind["delta"] > SEEDS
     assert responses_by_kind["snapshot"] > 2 * SEEDS
-
-
-def _has_gone_back(before, table: RoutingTable) -> bool:
-    now = table.cursor
-    assert now is not None
-    return now.cluster_id == before.cluster_id and now.revision < before.revision

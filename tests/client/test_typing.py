@@ -10,7 +10,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 
 # By description, a line of user code that mypy must reject.
-WRONG = {
+WRONG_LINES = {
     "an epoch is not a string": "shard.epoch.upper()",
     "an owner may be missing": "router.owner('orders').address",
     "a misspelt option": "Executor([], namespace='n', name='e', on_begin=print)",
@@ -48,8 +48,9 @@ def test_type_errors_are_reported(tmp_path):
         "def f(router: Router, shard: Shard) -> None:",
     ]
     wrong = tmp_path / "wrong.py"
-    wrong.write_text("\n".join([*head, *(f"    {line}" for line in WRONG.values()), ""]))
+    wrong.write_text("\n".join([*head, *(f"    {line}" for line in WRONG_LINES.values()), ""]))
     output = run_mypy(wrong).stdout.splitlines()
     error_lines = {int(line.split(":")[1]) for line in output if ": error:" in line}
     # Every wrong line has an error, and no other line does.
-    assert error_lines == {len(head) + 1 + at for at in range(len(WRONG))}, output
+    first_wrong_line = len(head) + 1
+    assert error_lines == set(range(first_wrong_line, first_wrong_line + len(WRONG_LINES))), output
