@@ -8,9 +8,10 @@ from dataclasses import replace
 from typing import Any
 
 from coordinator.core import commands
+from coordinator.core.model.events import Event, EventKind, position_at
 from coordinator.core.model.policy import BalancerPolicy, HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause, Shard
-from coordinator.core.model.types import Claim, CloseCause, HandoffStart, NamespaceKind, Placement
+from coordinator.core.model.types import Claim, CloseCause, HandoffStart, NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from tests.core import command_builders as cmd
@@ -101,6 +102,31 @@ def duties_by_key(state: ClusterState, executor: str, *, incarnation: str = "") 
     return {key: duty for key, _epoch, duty in assignments}
 
 
+def unassigned_keys(state: ClusterState) -> list[str]:
+    return sorted(namespace_of(state).placeable)
+
+
+def executor_status(state: ClusterState, executor: str) -> str:
+    namespace = namespace_of(state)
+    return namespace.status_of(namespace.executors[executor])
+
+
+def all_events(state: ClusterState) -> list[Event]:
+    return list(namespace_of(state).events)
+
+
+def event_kinds(state: ClusterState) -> list[EventKind]:
+    return [event.kind for event in namespace_of(state).events]
+
+
+def last_event(state: ClusterState) -> Event:
+    return all_events(state)[-1]
+
+
+def events_after_revision(state: ClusterState, revision: int) -> list[Event]:
+    return list(namespace_of(state).events.after(position_at(revision)))
+
+
 # Changing a state. The `count` of an `Applied` outcome is the number of shards that it affected.
 
 
@@ -110,6 +136,13 @@ def apply_ok(state: ClusterState, entry: commands.Entry) -> commands.Applied:
     assert isinstance(outcome, commands.Applied), outcome
     assert invariant_violations(state) == []
     return outcome
+
+
+def apply_and_get_events(state: ClusterState, *entries: commands.Entry) -> list[Event]:
+    revision = namespace_of(state).revision
+    for entry in entries:
+        apply_ok(state, entry)
+    return events_after_revision(state, revision)
 
 
 def expect_refusal(state: ClusterState, entry: commands.Entry) -> commands.Refused:
@@ -139,13 +172,7 @@ def leave_for_restart(
 
 def assign_shards(state: ClusterState, *placements: tuple[str, str]) -> commands.Applied:
     """Each placement is a shard key and its executor."""
-    command = commands.AssignShards(
-        namespace=NS,
-        placements=tuple(Placement(key, executor) for key, executor in placements),
-        cause=Cause.PLACED,
-        at_ms=AT_MS,
-    )
-    return apply_ok(state, command)
+    return apply_ok(state, cmd.assign_shards(*placements))
 
 
 def start_handoff(

@@ -8,7 +8,7 @@ import random
 from tests.rig.ceilings import CeilingCase
 
 
-def skewed_case(shards, executors, seed=0):
+def skewed_ceiling_case(shards: int, executors: int, seed: int = 0) -> CeilingCase:
     """Return a case whose loads and memory sizes are log-normal and independent.
 
     One shard needs 0.8 of the mean memory per executor, which makes it hard to place.
@@ -23,7 +23,7 @@ def skewed_case(shards, executors, seed=0):
     return CeilingCase.with_derived_ceiling(loads, dict(zip(keys, sizes, strict=True)), executors)
 
 
-def lower_bound(case):
+def best_hottest_to_mean(case: CeilingCase) -> float:
     """Return a lower bound on the hottest executor's load, as a multiple of the mean.
 
     The hottest executor carries at least the mean, and at least the heaviest shard.

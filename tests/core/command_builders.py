@@ -10,6 +10,7 @@ from typing import Any
 
 from coordinator.core import commands
 from coordinator.core.model.policy import Policy
+from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import (
     Claim,
     CloseCause,
@@ -116,6 +117,23 @@ def close_incarnation(
     )
 
 
+def continue_removal(
+    executor: str,
+    *,
+    incarnation: str = "",
+    new_owners: Iterable[tuple[str, str]] = (),
+    at_ms: int = AT_MS,
+) -> commands.ContinueRemoval:
+    """Reassigns the next batch of a closed incarnation's shards."""
+    return commands.ContinueRemoval(
+        namespace=NS,
+        executor=executor,
+        incarnation=incarnation or first_incarnation(executor),
+        placements=tuple(Placement(key, new_owner) for key, new_owner in new_owners),
+        at_ms=at_ms,
+    )
+
+
 def end_reservation(executor: str, *, incarnation: str = "") -> commands.EndReservation:
     return commands.EndReservation(
         namespace=NS,
@@ -167,6 +185,22 @@ def acknowledge(
         prepared=_to_claims(prepared),
         failed=_to_claims(failed),
         at_ms=AT_MS,
+    )
+
+
+def assign_shards(*placements: tuple[str, str], at_ms: int = AT_MS) -> commands.AssignShards:
+    """Each placement is a shard key and its executor."""
+    return commands.AssignShards(
+        namespace=NS,
+        placements=tuple(Placement(key, executor) for key, executor in placements),
+        cause=Cause.PLACED,
+        at_ms=at_ms,
+    )
+
+
+def import_shards(*rows: commands.ImportedShard, wait_until_ms: int = 0) -> commands.ImportShards:
+    return commands.ImportShards(
+        namespace=NS, shards=rows, wait_until_ms=wait_until_ms, by="ops", at_ms=AT_MS
     )
 
 
@@ -222,3 +256,22 @@ def cordon(target: str, kind: TargetKind = TargetKind.EXECUTOR) -> commands.Star
 
 def uncordon(target: str, kind: TargetKind = TargetKind.EXECUTOR) -> commands.EndCordon:
     return commands.EndCordon(namespace=NS, kind=kind, target=target)
+
+
+def pause_balancer(
+    *, reason: str = "maintenance", at_ms: int = AT_MS, until_ms: int | None = None
+) -> commands.PauseBalancer:
+    return commands.PauseBalancer(
+        namespace=NS, reason=reason, by="ops", at_ms=at_ms, until_ms=until_ms
+    )
+
+
+def undo(event_id: int, *, reason: str = "", at_ms: int = AT_MS) -> commands.UndoAction:
+    return commands.UndoAction(namespace=NS, event=event_id, reason=reason, by="ops", at_ms=at_ms)
+
+
+def with_idempotency_key(
+    command: commands.Command, key: str = "key", *, request_digest: str = "digest"
+) -> commands.Once:
+    """`request_digest` identifies the request, so that a key's reuse for another one is noticed."""
+    return commands.Once(key=key, digest=request_digest, command=command)

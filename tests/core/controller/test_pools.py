@@ -41,7 +41,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy
 from tests.core.command_builders import NS
 from tests.core.controller_world import WALL_MS, World, fast_balancing_policy
-from tests.core.limit_checks import checked_assignments, needless_wait
+from tests.core.limit_checks import check_limits_on_commit, find_needless_wait
 
 EU_POOL = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
 ROAMING_POOL = replace(
@@ -51,7 +51,7 @@ ROAMING_POOL = replace(
 
 @pytest.fixture(autouse=True)
 def check_every_assignment():
-    with checked_assignments(pytest.fail):
+    with check_limits_on_commit(pytest.fail):
         yield
 
 
@@ -269,7 +269,7 @@ def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override
         "d": None,
     }
     # Once the wait for "late" is over, no shard waits although an executor has room for it.
-    assert needless_wait(world.run_for(seconds=6).namespace) is None
+    assert find_needless_wait(world.run_for(seconds=6).namespace) is None
 
 
 def test_a_full_cold_executor_trades_light_shards_for_load():

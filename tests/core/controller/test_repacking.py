@@ -11,14 +11,14 @@ from coordinator.core import commands
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import NamespaceKind
 from tests.core import command_builders as cmd
-from tests.core.ceiling_cases import lower_bound, skewed_case
+from tests.core.ceiling_cases import best_hottest_to_mean, skewed_ceiling_case
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.limit_checks import checked_assignments
+from tests.core.limit_checks import check_limits_on_commit
 
 
 @pytest.fixture(autouse=True)
 def _checked():
-    with checked_assignments(pytest.fail):
+    with check_limits_on_commit(pytest.fail):
         yield
 
 
@@ -102,7 +102,7 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
 @pytest.mark.parametrize("seed", [0, 5])  # seed 5 needs repacking
 def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     # Random loads and memory sizes, with one shard that is hard to fit under the ceiling.
-    case = skewed_case(shards=53, executors=4, seed=seed)
+    case = skewed_ceiling_case(shards=53, executors=4, seed=seed)
     # The tiny gaps make the balancer act on load differences of 0.6 % of the mean.
     policy = fast_balancing_policy(
         Policy(max_memory_per_executor=case.ceiling), start_gap=0.006, stop_gap=0.006
@@ -114,4 +114,4 @@ def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
     world.run_for(seconds=10).apply_command(cmd.declare_shards(*case.loads))
     assert None not in world.run_for(seconds=30).owners.values()
     # The load is also balanced to within 5 % of the best possible.
-    assert case.hottest_to_mean(world.owners) < 1.05 * lower_bound(case)
+    assert case.hottest_to_mean(world.owners) < 1.05 * best_hottest_to_mean(case)

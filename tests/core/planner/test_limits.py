@@ -32,7 +32,7 @@ from coordinator.core.planner import (
     plan_pass,
     whatif,
 )
-from tests.core.ceiling_cases import lower_bound, skewed_case
+from tests.core.ceiling_cases import best_hottest_to_mean, skewed_ceiling_case
 from tests.rig.ceilings import balance
 
 OPTIONS = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=100)
@@ -139,9 +139,9 @@ def test_resizing_a_scenario_adds_and_keeps_executors_in_the_pool_that_needs_roo
 
 @pytest.mark.parametrize(("shards", "executors"), [(53, 4), (1350, 8), (1350, 20)])
 def test_skewed_loads_under_a_memory_ceiling_end_near_the_lower_bound(shards, executors):
-    # `skewed_case` generates shards with uneven loads and memory sizes, and `balance` runs the
+    # The case has shards with uneven loads and memory sizes, and `balance` runs the
     # planner on them.
-    case = skewed_case(shards, executors)
+    case = skewed_ceiling_case(shards, executors)
     final_placement = balance(case)[0]
     # The hottest executor is within 5 % of a load that no placement can get below.
-    assert case.hottest_to_mean(final_placement) <= 1.05 * lower_bound(case)
+    assert case.hottest_to_mean(final_placement) <= 1.05 * best_hottest_to_mean(case)

@@ -3,9 +3,9 @@
 No assignment may break a limit. After the faults, a shard may lack an owner or stay in the wrong
 place only if no eligible executor has room for it.
 
-`checked_assignments` checks the first rule at every assignment. `needless_wait` checks the second,
-and describes a shard that waits although an executor has room. In a pool, `when_empty` says whether
-its shards wait or run anywhere while it has no executor.
+`check_limits_on_commit` checks the first rule at every assignment. `find_needless_wait` checks the
+second, and describes a shard that waits although an executor has room. In a pool, `when_empty` says
+whether its shards wait or run anywhere while it has no executor.
 """
 
 import random
@@ -15,7 +15,7 @@ from math import ceil
 
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.shard import Shard
-from tests.core.limit_checks import checked_assignments, needless_wait
+from tests.core.limit_checks import check_limits_on_commit, find_needless_wait
 from tests.sim.system import rules
 from tests.sim.system.config import BOOT_S, SimConfig, draw_config
 from tests.sim.system.convergence import ConvergenceChecker
@@ -61,13 +61,13 @@ class LimitedConvergenceChecker(ConvergenceChecker):
         return shard.fate is None  # neither parked nor retired
 
     def unmet_condition(self) -> str | None:
-        # `may_wait` accepts any unassigned shard. `needless_wait` then checks that none could run.
+        # `may_wait` accepts any unassigned shard. The next line checks that none could run.
         if unmet := super().unmet_condition():
             return unmet
         leader, namespace = self.leader(), self.namespace()
         now = next(p.machine.monotonic() for p in self._nodes.values() if p.node is leader)
         soft = leader.leader.current().soft_state(namespace, now)
-        return needless_wait(namespace, backed_off(namespace, soft, now))
+        return find_needless_wait(namespace, backed_off(namespace, soft, now))
 
 
 class LimitedScenario(Scenario):
@@ -104,5 +104,5 @@ def run_seed(
     """Run one seed with the named rules disabled."""
     with rules.left_out(without):
         scenario = LimitedScenario(seed, only)
-        with checked_assignments(scenario.checker.fail):
+        with check_limits_on_commit(scenario.checker.fail):
             return scenario.run()
