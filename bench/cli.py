@@ -13,7 +13,7 @@ import uvloop
 
 from tests.rig.results import Table, print_progress
 
-LOG_LINES: Final = 15
+LOG_TAIL_LINES: Final = 15
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,19 +39,19 @@ def make_parser(name: str, description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def add_rounds(parser: argparse.ArgumentParser, default: int = 3) -> None:
+def add_rounds_option(parser: argparse.ArgumentParser, default: int = 3) -> None:
     """Add the `--rounds` option."""
-    parser.add_argument("--rounds", type=positive, default=default, help=f"default {default}")
+    parser.add_argument("--rounds", type=positive_int, default=default, help=f"default {default}")
 
 
-def positive(text: str) -> int:
+def positive_int(text: str) -> int:
     """Parse an option's value as an integer above 0."""
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"expected a whole number above 0, got {text!r}")
     return int(text)
 
 
-def new_folder(root: Path) -> Path:
+def create_round_folder(root: Path) -> Path:
     """Create a folder for the files of one round."""
     return Path(tempfile.mkdtemp(dir=root))
 
@@ -84,5 +84,5 @@ def print_result(result: Result, *, as_json: bool) -> int:
 
 def _print_log_tails(folder: Path) -> None:
     for path in sorted(folder.rglob("*.log"), key=lambda log: log.stat().st_mtime):
-        for line in path.read_text(errors="replace").splitlines()[-LOG_LINES:]:
+        for line in path.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]:
             print_progress(f"{path.stem}: {line}")

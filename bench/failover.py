@@ -1,11 +1,15 @@
 """Measures the outage after the leader or an executor is lost, counted from the failure.
 
-Three nodes with journals serve simulated executors under the default lease, while clients write
-through every node. Each round kills the leader, freezes the next one, and then crashes an executor.
-The other nodes notice a kill from its closed connections; a freeze looks like a lost machine.
+Three nodes with journals serve simulated executors under the default lease. Background clients
+write through every node all the time. Each round has three failures:
 
-The run fails if an acknowledged write is lost, a term has two leaders, or the loss of a leader ends
-a lease or moves a shard.
+1. The leader is killed. The other nodes notice that at once, because its connections close.
+2. The next leader is frozen, which looks like a lost machine.
+3. An executor crashes.
+
+A leader's outage ends when a write succeeds, and an executor's when others own its shards. The run
+fails if an acknowledged write is lost, a term has two leaders, or the loss of a leader ends a lease
+or moves a shard.
 """
 
 import asyncio
@@ -17,36 +21,35 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.cli import Result, add_rounds, make_parser, run_benchmark
+from bench.cli import Result, add_rounds_option, make_parser, run_benchmark
 from bench.namespaces import NAMESPACE, create_namespace, wait_until_assigned
 from bench.samples import Samples
 from tests.rig.elections import election_conflicts
 from tests.rig.nodes import Nodes, running_nodes
 from tests.rig.registers import Registers
-from tests.rig.simulated_executors import Group, simulate
+from tests.rig.simulated_executors import SimulatedGroup, running_simulated_group
 
-SHARDS: Final = 600
-SURVIVORS: Final = 8
-"""The number of executors that remain after the last round."""
-LEADER_FAILURES: Final = {
+SHARD_COUNT: Final = 600
+EXECUTORS_LEFT_AT_END: Final = 8
+LEADER_SIGNAL_BY_ROW: Final = {
     "Leader killed: until a write succeeds": signal.SIGKILL,
     "Leader frozen: until a write succeeds": signal.SIGSTOP,
 }
-EXECUTOR_FAILURE: Final = "Executor crashed: until other executors have its shards"
-PAUSE_S: Final = (0.3, 1.0)
-"""The random delay before a failure, so that it falls anywhere between two heartbeats."""
-TIMEOUT_S: Final = 30.0
+EXECUTOR_CRASH_ROW: Final = "Executor crashed: until other executors have its shards"
+WRITE_TIMEOUT_S: Final = 30.0
 
 
-async def lose_leader(nodes: Nodes, registers: Registers, failure: signal.Signals) -> float:
-    """Signal the leader and return the seconds until a new write succeeds. Then restart it.
+async def sleep_randomly(rng: random.Random) -> None:
+    """Delay the next failure, so that it has no fixed timing relative to the heartbeats."""
+    await asyncio.sleep(rng.uniform(0.3, 1.0))
 
-    `registers` are replicated values that background clients keep overwriting through every node.
-    """
+
+async def time_leader_outage(nodes: Nodes, writers: Registers, failure: signal.Signals) -> float:
+    """Signal the leader and return the seconds until a new write succeeds. Then restart it."""
     leader = await nodes.wait_for_leader()
     os.kill(nodes.pid(leader), failure)
     failed_at = time.monotonic()
-    write = await registers.wait_for_write_begun_after(failed_at, TIMEOUT_S)
+    write = await writers.wait_for_write_begun_after(failed_at, WRITE_TIMEOUT_S)
     await nodes.kill(leader)
     await nodes.start(leader)
     await nodes.wait_until_ready([leader])
@@ -55,35 +58,40 @@ async def lose_leader(nodes: Nodes, registers: Registers, failure: signal.Signal
 
 async def measure(folder: Path, rounds: int) -> Result:
     """Run all rounds on one cluster."""
-    samples, failures, rng = Samples(), [], random.Random(1)
+    samples, rng = Samples(), random.Random(1)
+    failures: list[str] = []
     async with running_nodes(folder, has_journal=True) as nodes:
-        await create_namespace(nodes, SHARDS)
-        group = Group(nodes.urls, NAMESPACE, executors=SURVIVORS + rounds, join_s=0.5)
-        async with simulate(group) as executors, Registers(nodes) as registers:
-            await wait_until_assigned(executors, SHARDS)
-            running = list(executors)
+        await create_namespace(nodes, SHARD_COUNT)
+        group = SimulatedGroup(
+            nodes.urls, NAMESPACE, executor_count=EXECUTORS_LEFT_AT_END + rounds, join_spread_s=0.5
+        )
+        # `Registers` runs the background clients. Each keeps overwriting one replicated value.
+        async with running_simulated_group(group) as executors, Registers(nodes) as writers:
+            await wait_until_assigned(executors, SHARD_COUNT)
+            survivors = list(executors)
             for _ in range(rounds):
-                # `epochs` maps each shard that an executor owns to its epoch.
-                epochs_before = [dict(executor.epochs) for executor in running]
-                for label, failure in LEADER_FAILURES.items():
-                    await asyncio.sleep(rng.uniform(*PAUSE_S))
-                    samples.add(label, "Time", await lose_leader(nodes, registers, failure), "s")
-                    failures += await registers.find_consistency_errors()  # such as a lost write
-                if epochs_before != [executor.epochs for executor in running]:
+                shards_before = [dict(executor.epoch_by_shard) for executor in survivors]
+                for row, failure in LEADER_SIGNAL_BY_ROW.items():
+                    await sleep_randomly(rng)
+                    outage_s = await time_leader_outage(nodes, writers, failure)
+                    samples.add(row, "Time", outage_s, "s")
+                    failures += await writers.find_consistency_errors()
+                if shards_before != [executor.epoch_by_shard for executor in survivors]:
                     failures.append("the loss of a leader moved a shard")
-                await asyncio.sleep(rng.uniform(*PAUSE_S))
-                crashed = max(running, key=lambda executor: len(executor.epochs))
-                running.remove(crashed)
-                crashed.crash()
-                samples.add(
-                    EXECUTOR_FAILURE, "Time", await wait_until_assigned(running, SHARDS), "s"
-                )
+
+                await sleep_randomly(rng)
+                with_most_shards = max(survivors, key=lambda executor: len(executor.epoch_by_shard))
+                survivors.remove(with_most_shards)
+                with_most_shards.crash()
+                # This raises if a survivor has lost its lease at any time.
+                outage_s = await wait_until_assigned(survivors, SHARD_COUNT)
+                samples.add(EXECUTOR_CRASH_ROW, "Time", outage_s, "s")
         failures += election_conflicts(folder, nodes.names)
-    return Result({"failover": samples.table("From the failure")}, failures)
+    return Result({"failover": samples.to_table(heading="From the failure")}, failures)
 
 
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("failover", __doc__)
-    add_rounds(parser, default=5)
+    add_rounds_option(parser, default=5)
     args = parser.parse_args(argv)
     return run_benchmark(lambda folder: measure(folder, args.rounds), as_json=args.json)

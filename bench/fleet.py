@@ -46,7 +46,7 @@ def measure(args: argparse.Namespace) -> Result:
         samples.add(f"`{name}`", "Moves", result.moves)
         samples.add(f"`{name}`", "Shard-seconds without an owner", round(result.unowned_s))
         failures += [f"{name}, seed {seed}: {requirement}" for requirement in result.unmet]
-    return Result({"fleet": samples.table("Scenario")}, failures)
+    return Result({"fleet": samples.to_table(heading="Scenario")}, failures)
 
 
 def parse_seeds(text: str) -> range:
@@ -63,12 +63,19 @@ def main(argv: Sequence[str]) -> int:
     parser.epilog = "\n".join(
         f"{name:25} {scenario.__doc__}" for name, scenario in SCENARIOS.items()
     )
-    add = parser.add_argument
-    add("names", nargs="*", metavar="SCENARIO", help="listed below; default: all")
-    add("--seeds", type=parse_seeds, default=range(3), metavar="A-B", help="default: 0-2")
-    add("--size", type=int, help="executors, at least 3; default: the scenario's own number")
-    add("--loads", choices=LOAD_FILES, help="load file; default: each in turn, by seed")
-    add("--trace", action="store_true", help="print events and each executor's load and shards")
+    parser.add_argument("names", nargs="*", metavar="SCENARIO", help="listed below; default: all")
+    parser.add_argument(
+        "--seeds", type=parse_seeds, default=range(3), metavar="A-B", help="default: 0-2"
+    )
+    parser.add_argument(
+        "--size", type=int, help="executors, at least 3; default: the scenario's own number"
+    )
+    parser.add_argument(
+        "--loads", choices=LOAD_FILES, help="load file; default: each in turn, by seed"
+    )
+    parser.add_argument(
+        "--trace", action="store_true", help="print events and each executor's load and shards"
+    )
     args = parser.parse_args(argv)
     if unknown := [name for name in args.names if name not in SCENARIOS]:
         parser.error(f"unknown scenario {', '.join(unknown)}; --help lists them")

@@ -3,7 +3,11 @@
 On the coordinator, an operator requests the move, the executors use the kit, and the nodes keep a
 journal. On etcd, one transaction requests the move. The owner sees it in a watch and hands the
 shard over in a second transaction, which the new owner sees in its watch. That version does not
-handle slow or dead executors. Shards stop and start instantly; a real service adds its own time.
+handle slow or dead executors.
+
+The table shows the time from the request until the new owner starts the shard, and the part of it
+in which nobody runs the shard. Shards stop and start instantly; a real service adds its own time.
+The run fails if two executors run a shard at once.
 """
 
 import asyncio
@@ -14,27 +18,34 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.cli import Result, add_rounds, make_parser, new_folder, positive, run_benchmark
+from bench.baselines import etcd
+from bench.baselines.installed import ETCD
+from bench.cli import (
+    Result,
+    add_rounds_option,
+    create_round_folder,
+    make_parser,
+    positive_int,
+    run_benchmark,
+)
 from bench.namespaces import NAMESPACE, create_namespace
-from bench.peers import etcd
-from bench.peers.installed import ETCD
 from bench.samples import Samples
 from shard_coordinator import Executor, Operator, Shard
 from tests.rig.nodes import running_nodes
 from tests.rig.results import percentile
 
 EXECUTOR_NAMES: Final = ("first", "second")
-SHARDS: Final = 20
-PAUSE_S: Final = 0.05
-"""The delay between moves. The kit polls at most 50 times per second and a move takes two updates,
-so back-to-back moves would measure that limit."""
+SHARD_COUNT: Final = 20
+BETWEEN_MOVES_S: Final = 0.05
+"""The kit polls at most 50 times per second and a move takes two updates, so moves without a delay
+between them would measure that limit."""
 TIMEOUT_S: Final = 30.0
 
-Move = Callable[[str, str], Awaitable[object]]
-"""Requests the move of a shard to an executor."""
+RequestMove = Callable[[str, str], Awaitable[object]]
+"""Requests a move. Its arguments are the shard's key and the target executor's name."""
 
 
-class Ownership:
+class OwnershipTracker:
     """Where each shard runs, as reported by the executors of either system."""
 
     def __init__(self) -> None:
@@ -64,7 +75,9 @@ class Ownership:
 
 
 @contextlib.asynccontextmanager
-async def on_coordinator(folder: Path, ownership: Ownership) -> AsyncIterator[Move]:
+async def running_coordinator(
+    folder: Path, ownership: OwnershipTracker
+) -> AsyncIterator[RequestMove]:
     """Run three nodes and two executors, and yield the function that moves a shard."""
 
     async def start(name: str, shard: Shard) -> None:
@@ -75,7 +88,7 @@ async def on_coordinator(folder: Path, ownership: Ownership) -> AsyncIterator[Mo
 
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running_nodes(folder, has_journal=True))
-        await create_namespace(nodes, SHARDS)
+        await create_namespace(nodes, SHARD_COUNT)
         for name in EXECUTOR_NAMES:
             on_start = partial(start, name)
             await stack.enter_async_context(
@@ -87,82 +100,96 @@ async def on_coordinator(folder: Path, ownership: Ownership) -> AsyncIterator[Mo
         yield partial(operator.move_shard, NAMESPACE, reason="bench")
 
 
-@contextlib.asynccontextmanager
-async def on_etcd(folder: Path, ownership: Ownership) -> AsyncIterator[Move]:
-    """Run etcd and two executors that watch it, and yield the function that moves a shard.
+async def run_etcd_executor(
+    name: str,
+    cluster: etcd.Cluster,
+    changes: AsyncIterator[list[etcd.Entry]],
+    ownership: OwnershipTracker,
+) -> None:
+    """Start the shards that etcd assigns to this executor, and hand them over on request.
 
     A shard's value is `{"owner": NAME}`, with an added `moving_to` while a move is requested.
     """
+    async for entries in changes:
+        for entry in entries:
+            if entry.value["owner"] != name:
+                continue
+            key = entry.key.removeprefix("/shards/")
+            if "moving_to" in entry.value:
+                ownership.record_stop(key)
+                await cluster.compare_and_swap(entry, {"owner": entry.value["moving_to"]})
+            else:
+                ownership.record_start(name, key)
 
-    async def run_executor(name: str, changes: AsyncIterator[list[etcd.Entry]]) -> None:
-        async for entries in changes:
-            for entry in entries:
-                key = entry.key.removeprefix("/shards/")
-                if entry.value == {"owner": name}:
-                    ownership.record_start(name, key)
-                elif entry.value["owner"] == name:  # the value also has `moving_to`
-                    ownership.record_stop(key)
-                    # `cluster` is bound below, before this function first runs.
-                    await cluster.replace(entry, {"owner": entry.value["moving_to"]})
 
-    async def move(key: str, target: str) -> None:
-        entry = await cluster.get(f"/shards/{key}")
-        await cluster.replace(entry, entry.value | {"moving_to": target})
-
+@contextlib.asynccontextmanager
+async def running_etcd(folder: Path, ownership: OwnershipTracker) -> AsyncIterator[RequestMove]:
+    """Run etcd and two executors that watch it, and yield the function that moves a shard."""
     async with etcd.running_cluster(folder) as cluster, asyncio.TaskGroup() as group:
+
+        async def request_move(key: str, target: str) -> None:
+            entry = await cluster.get(f"/shards/{key}")
+            await cluster.compare_and_swap(entry, entry.value | {"moving_to": target})
+
         tasks = []
         for name in EXECUTOR_NAMES:
             changes = etcd.watch(cluster.leader_url, "/shards/")
-            await anext(changes)  # the watch exists
-            tasks.append(group.create_task(run_executor(name, changes)))
-        for key in range(SHARDS):
+            await anext(changes)  # the first item only confirms that the watch exists
+            tasks.append(group.create_task(run_etcd_executor(name, cluster, changes, ownership)))
+        for key in range(SHARD_COUNT):
             await cluster.put(f"/shards/{key}", {"owner": EXECUTOR_NAMES[0]})
-        yield move
+        yield request_move
         for task in tasks:
             task.cancel()
 
 
-async def time_moves(ownership: Ownership, move: Move, move_count: int) -> dict[str, float]:
-    """Move each shard in turn to the other executor. Return the seconds by row label."""
-    keys = [str(number) for number in range(SHARDS)]
+async def time_moves(
+    ownership: OwnershipTracker, request_move: RequestMove, move_count: int
+) -> dict[str, float]:
+    """RequestMove each shard in turn to the other executor. Return the seconds by row label."""
+    keys = [str(number) for number in range(SHARD_COUNT)]
     for key in keys:
         await ownership.wait_until_running(key, EXECUTOR_NAMES)
-    totals_s, gaps_s = [], []
+    request_to_start_s, stop_to_start_s = [], []
     for number in range(move_count):
-        await asyncio.sleep(PAUSE_S)
-        key = keys[number % SHARDS]
+        await asyncio.sleep(BETWEEN_MOVES_S)
+        key = keys[number % SHARD_COUNT]
         target = next(name for name in EXECUTOR_NAMES if name != ownership.owners[key])
         requested_at = time.monotonic()
-        await move(key, target)
+        await request_move(key, target)
         await ownership.wait_until_running(key, [target])
-        totals_s.append(ownership.last_start_at - requested_at)
-        gaps_s.append(ownership.last_start_at - ownership.last_stop_at)
+        request_to_start_s.append(ownership.last_start_at - requested_at)
+        stop_to_start_s.append(ownership.last_start_at - ownership.last_stop_at)
     return {
-        "From the request to the start, p50": percentile(sorted(totals_s), 0.5),
-        "From the stop to the start, p50": percentile(sorted(gaps_s), 0.5),
-        "From the stop to the start, longest": max(gaps_s),
+        "From the request to the start, p50": percentile(sorted(request_to_start_s), 0.5),
+        "From the stop to the start, p50": percentile(sorted(stop_to_start_s), 0.5),
+        "From the stop to the start, longest": max(stop_to_start_s),
     }
 
 
 async def measure(root: Path, rounds: int, move_count: int) -> Result:
     """Measure the systems in turn, each on new servers in every round."""
-    systems, note = {"Coordinator": on_coordinator}, ETCD.describe()
+    etcd_note = ETCD.caption_note()
+    systems = {"Coordinator": running_coordinator}
     if ETCD.is_installed:
-        systems["etcd"] = on_etcd
+        systems["etcd"] = running_etcd
     samples, failures = Samples(), []
     for _ in range(rounds):
-        for name, start in systems.items():
-            ownership = Ownership()
-            async with start(new_folder(root), ownership) as move:
-                for label, seconds in (await time_moves(ownership, move, move_count)).items():
-                    samples.add(label, name, seconds, "s")
+        for name, running_system in systems.items():
+            ownership = OwnershipTracker()
+            async with running_system(create_round_folder(root), ownership) as request_move:
+                seconds_by_row = await time_moves(ownership, request_move, move_count)
+            for row, seconds in seconds_by_row.items():
+                samples.add(row, name, seconds, "s")
             failures += ownership.overlaps
-    return Result({"handoff": samples.table("Planned move")}, failures, [note])
+    return Result(
+        {"handoff": samples.to_table(heading="Planned move")}, failures, notes=[etcd_note]
+    )
 
 
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("handoff", __doc__)
-    add_rounds(parser)
-    parser.add_argument("--moves", type=positive, default=100, help="per round (default 100)")
+    add_rounds_option(parser)
+    parser.add_argument("--moves", type=positive_int, default=100, help="per round (default 100)")
     args = parser.parse_args(argv)
     return run_benchmark(lambda root: measure(root, args.rounds, args.moves), as_json=args.json)

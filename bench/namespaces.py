@@ -1,6 +1,6 @@
-"""Creates the namespace that a benchmark measures, and waits for its simulated executors.
+"""Creates the namespace that a benchmark measures, and waits until its shards are assigned.
 
-Simulated executors send the kit's requests but run no shards.
+Its executors are simulated: they send the kit's requests but run no shards.
 """
 
 import asyncio
@@ -10,17 +10,24 @@ from typing import Final
 
 from coordinator.core.model.policy import Policy
 from tests.rig.nodes import Nodes
-from tests.rig.simulated_executors import Group, SimulatedExecutor, count, simulate
+from tests.rig.simulated_executors import (
+    SimulatedExecutor,
+    SimulatedGroup,
+    count_executors,
+    running_simulated_group,
+)
 
 NAMESPACE: Final = "bench"
-PATH: Final = f"/v1/namespaces/{NAMESPACE}"
+NAMESPACE_PATH: Final = f"/v1/namespaces/{NAMESPACE}"
 SHORT_LEASE: Final = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.3}
-"""A new namespace assigns nothing for one lease, so it is created with a short one."""
-DEFAULT_LEASE: Final = {name: getattr(Policy(), name) for name in SHORT_LEASE}
+DEFAULT_LEASE: Final = {
+    "lease_ttl_s": Policy().lease_ttl_s,
+    "heartbeat_interval_s": Policy().heartbeat_interval_s,
+}
 LONG_LEASE: Final = {"lease_ttl_s": 600.0, "heartbeat_interval_s": 60.0}
 """Long enough that no lease expires in a benchmark whose executors send no regular heartbeats."""
 TIMEOUT_S: Final = 300.0
-POLL_S: Final = 0.01
+POLL_INTERVAL_S: Final = 0.01
 
 
 class LeaseLostError(RuntimeError):
@@ -28,19 +35,21 @@ class LeaseLostError(RuntimeError):
 
 
 async def create_namespace(
-    nodes: Nodes, shard_count: int | None, timing: Mapping[str, float] = DEFAULT_LEASE
+    nodes: Nodes, shard_count: int | None, policy: Mapping[str, float] = DEFAULT_LEASE
 ) -> None:
-    """Create a fixed namespace, or an open one if `shard_count` is None.
-
-    `timing` holds the policy's lease settings. The balancer plans but moves nothing, so that every
-    move is caused by the benchmark.
-    """
+    """Create a fixed namespace, or an open one if `shard_count` is None, and apply `policy`."""
     kind = (
         {"kind": "open"} if shard_count is None else {"kind": "fixed", "shard_count": shard_count}
     )
-    policy = {"initial_hold_s": 1.0, "max_shards": 1_000_000, "balancer": {"mode": "dry_run"}}
-    await nodes.request_leader("PUT", PATH, {**kind, "policy": policy | SHORT_LEASE})
-    await nodes.request_leader("PATCH", PATH, {"policy": timing})
+    first_policy = {
+        "initial_hold_s": 1.0,  # the wait for more executors before the first assignment
+        "max_shards": 1_000_000,
+        "balancer": {"mode": "dry_run"},  # it still plans, but only the benchmark causes moves
+        # A new namespace assigns nothing during its claim window, which lasts for one lease.
+        **SHORT_LEASE,
+    }
+    await nodes.request_leader("PUT", NAMESPACE_PATH, {**kind, "policy": first_policy})
+    await nodes.request_leader("PATCH", NAMESPACE_PATH, {"policy": policy})
 
 
 async def wait_until_assigned(executors: Sequence[SimulatedExecutor], shard_count: int) -> float:
@@ -48,15 +57,15 @@ async def wait_until_assigned(executors: Sequence[SimulatedExecutor], shard_coun
 
     Return the seconds waited. Raises LeaseLostError if one of them loses its lease.
     """
-    began = time.monotonic()
+    began_at = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S):
         while True:
-            counts = count(executors)
-            if counts.lost:
-                raise LeaseLostError(f"{counts.lost} running executors lost their leases")
-            if (counts.joined, counts.shards) == (len(executors), shard_count):
-                return time.monotonic() - began
-            await asyncio.sleep(POLL_S)
+            counts = count_executors(executors)
+            if counts.lost_lease:
+                raise LeaseLostError(f"{counts.lost_lease} running executors lost their leases")
+            if counts.joined == len(executors) and counts.shards_owned == shard_count:
+                return time.monotonic() - began_at
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def create_idle_executors(
@@ -68,7 +77,8 @@ async def create_idle_executors(
     """
     shard_count = executor_count * shards_each
     await create_namespace(nodes, shard_count, LONG_LEASE)
-    async with simulate(Group(nodes.urls, NAMESPACE, executor_count, join_s=0.0)) as executors:
+    group = SimulatedGroup(nodes.urls, NAMESPACE, executor_count, join_spread_s=0.0)
+    async with running_simulated_group(group) as executors:
         await wait_until_assigned(executors, shard_count)
-    # Leaving `simulate` stopped their heartbeat and poll loops without telling the coordinator.
+    # Leaving the context stopped their heartbeat and poll loops without telling the coordinator.
     return executors

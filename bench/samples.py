@@ -1,5 +1,10 @@
-"""Collects a benchmark's measurements, and shows each as a median with its range."""
+"""Collects a benchmark's measurements into a table.
 
+A benchmark repeats each measurement in several rounds. A cell shows the median of its rounds and
+their range, such as `45.1 ms (38.2 to 77.4)`.
+"""
+
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from statistics import median
 
@@ -18,25 +23,31 @@ class Samples:
         self._values.setdefault((row, column), []).append(value)
         self._units[row, column] = unit
 
-    def table(self, corner: str = "") -> Table:
-        """Return the table, with `corner` as the heading of the row labels."""
+    def to_table(self, heading: str = "") -> Table:
+        """Return the table, with `heading` above the row labels."""
         rows = dict.fromkeys(row for row, _ in self._values)
         columns = dict.fromkeys(column for _, column in self._values)
-        lines = [[row, *(self._cell((row, column)) for column in columns)] for row in rows]
-        return Table([corner, *columns], lines)
+        lines = [self._format_row(row, columns) for row in rows]
+        return Table(head=[heading, *columns], lines=lines)
 
-    def _cell(self, cell: tuple[str, str]) -> str:
-        return format_range(self._values[cell], self._units[cell]) if cell in self._values else ""
+    def _format_row(self, row: str, columns: Iterable[str]) -> list[str]:
+        return [row, *(self._format_cell(row, column) for column in columns)]
+
+    def _format_cell(self, row: str, column: str) -> str:
+        if (row, column) not in self._values:
+            return ""
+        return _format_median_and_range(self._values[row, column], self._units[row, column])
 
 
-def format_range(values: list[float], unit: str) -> str:
-    """Return text such as `45.1 ms (38.2 to 77.4)`. The range is omitted if its ends look alike."""
+def _format_median_and_range(values: list[float], unit: str) -> str:
+    """The range is omitted if both of its ends round to the same text."""
     if unit == "s" and 0 < median(values) < 1:
         values, unit = [value * 1e3 for value in values], "ms"
-    low, middle, high = (_format(pick(values)) for pick in (min, median, max))
-    text = f"{middle} {unit}".rstrip()
+    low, high = _format_number(min(values)), _format_number(max(values))
+    text = f"{_format_number(median(values))} {unit}".rstrip()
     return text if low == high else f"{text} ({low} to {high})"
 
 
-def _format(value: float) -> str:
+def _format_number(value: float) -> str:
+    """Show three significant digits, or the whole number from 100 up."""
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

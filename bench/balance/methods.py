@@ -1,26 +1,26 @@
 """The balancing methods that the benchmark compares with our planner, and their common interface.
 
-`Hashing` never moves a shard. `Uber` is the rule of Cadence's shard manager, and `Mergify` that of
-Mergify's worker balancer. Both are reimplemented from their published descriptions, and share no
-code with our planner. Where a description leaves a detail open, the class docstring states our
-choice, which favours that method.
+`Hashing` never moves a shard. `UberRule` is the rule of Cadence's shard manager, and `MergifyRule`
+that of Mergify's worker balancer. Both are reimplemented from their published descriptions, and
+share no code with our planner. Where a description leaves a detail open, the class docstring states
+our choice, which favours that method.
 
 A pass is one run of a method, with a limited number of moves. "Hot" and "cold" mean high and low
-load.
+load. Executors are identified by number.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import ceil
 from typing import Final, Protocol
 
-from bench.balance.fleet import Fleet
+from bench.balance.placement import Placement
 
 
 class Method(Protocol):
     """A way of balancing load, which moves a few shards in each pass."""
 
-    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
+    def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
         """Move shards that are not in cooldown, and return the moved keys."""
         ...
 
@@ -29,77 +29,79 @@ PASSES_MAX: Final = 20_000
 """A method that has not converged after this many passes is treated as an error."""
 
 
-def run_until_stable(method: Method, fleet: Fleet) -> Fleet:
-    """Run passes until one moves nothing, and return the changed fleet."""
+def run_until_stable(method: Method, placement: Placement) -> Placement:
+    """Run passes until one moves nothing, and return the changed placement."""
     for _ in range(PASSES_MAX):
-        if not method.run_pass(fleet, ()):
-            return fleet
+        if not method.run_pass(placement, in_cooldown=()):
+            return placement
     raise RuntimeError(f"{method} does not converge")
 
 
 class Hashing:
-    """The baseline. Every fleet starts with a hashed placement, so this method moves nothing."""
+    """The baseline. Every method starts from a hashed placement, so this one moves nothing."""
 
-    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:  # noqa: ARG002 - required by `Method`
+    def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:  # noqa: ARG002 - required by `Method`
         return []
 
 
 @dataclass(slots=True)
-class Uber:
+class UberRule:
     """Moves shards from hot executors to the coldest, up to 1 % of all shards per pass.
 
-    It acts while an executor is cold. The description does not cover a hot executor when none is
-    cold. As in Cadence's published code, the rule then acts once the hottest has reached `severe`.
+    The description covers only the case in which some executor is cold. If none is, we follow
+    Cadence's published code, which moves shards once the hottest has reached `severe_ratio`.
     """
 
-    upper: float = 1.15
+    hot_ratio: float = 1.15
     """An executor is hot above this multiple of the mean load."""
-    lower: float = 0.90
+    cold_ratio: float = 0.90
     """An executor is cold below this multiple of the mean load."""
-    severe: float = 1.30
+    severe_ratio: float = 1.30
     """From this multiple of the mean load, shards move even if no executor is cold."""
     is_guarded: bool = True
     """Forbids a move that makes its target hot. Cadence describes this, but its code lacks it."""
 
-    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
-        budget = max(1, ceil(len(fleet.owners) / 100))
+    def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
+        budget = max(1, ceil(len(placement.owner_by_key) / 100))
         moved: list[str] = []
         excluded = set(in_cooldown)
         while len(moved) < budget:
-            key = self._move_one(fleet, excluded)
+            key = self._move_one(placement, excluded)
             if key is None:
                 break
             excluded.add(key)
             moved.append(key)
         return moved
 
-    def _move_one(self, fleet: Fleet, excluded: Collection[str]) -> str | None:
+    def _move_one(self, placement: Placement, excluded: Collection[str]) -> str | None:
         """Move a shard off the hottest executor that has a suitable one, and return its key."""
-        totals, mean = fleet.totals, fleet.mean
-        hot = [number for number, load in enumerate(totals) if load > self.upper * mean]
-        coldest = min(range(len(totals)), key=totals.__getitem__)
-        if totals[coldest] >= self.lower * mean and max(totals) < self.severe * mean:
+        loads, mean = placement.executor_loads, placement.mean_load
+        hot = [number for number, load in enumerate(loads) if load > self.hot_ratio * mean]
+        coldest = placement.coldest_executor
+        has_cold_executor = loads[coldest] < self.cold_ratio * mean
+        is_severe = placement.hottest_load >= self.severe_ratio * mean
+        if not (has_cold_executor or is_severe):
             return None
-        for source in sorted(hot, key=lambda number: (-totals[number], number)):
-            key = self._best_shard_to_move(fleet, source, coldest, mean, excluded)
+        for source in _hottest_first(hot, loads):
+            key = self._best_shard_to_move(placement, source, coldest, mean, excluded)
             if key is not None:
-                fleet.move(key, coldest)
+                placement.move(key, coldest)
                 return key
         return None
 
     def _best_shard_to_move(
-        self, fleet: Fleet, source: int, target: int, mean: float, excluded: Collection[str]
+        self, placement: Placement, source: int, target: int, mean: float, excluded: Collection[str]
     ) -> str | None:
         """Return the shard that most reduces the gap between the two executors, if any."""
-        gap = fleet.totals[source] - fleet.totals[target]
+        gap = placement.executor_loads[source] - placement.executor_loads[target]
         # The most load that the target may receive.
-        room = self.upper * mean - fleet.totals[target] if self.is_guarded else gap
+        room = self.hot_ratio * mean - placement.executor_loads[target] if self.is_guarded else gap
         # Moving half of the gap would make the two executors equal.
         ideal_load = min(gap / 2.0, room)
         gains_and_keys = [
             # The gain is proportional to the drop in the sum of squared executor loads.
             (load * (gap - load), key)
-            for load, key in fleet.shards_nearest_load(source, ideal_load, excluded)
+            for load, key in placement.shards_nearest_load(source, ideal_load, excluded)
             if 0.0 < load < gap and load <= room
         ]
         if not gains_and_keys:
@@ -109,55 +111,62 @@ class Uber:
 
 
 @dataclass(slots=True)
-class Mergify:
-    """Unloads an executor that has exceeded `high`, over several passes, until it reaches `low`.
+class MergifyRule:
+    """Unloads an executor that has exceeded `high_mark` until it is down to `low_mark`.
 
-    Shards go to the coldest executor. The description does not say which shard moves. We pick the
-    one that minimizes the higher of the two resulting loads, and skip an executor that has none.
+    That may take several passes. Shards go to the coldest executor. The description does not say
+    which shard moves. We pick the one that minimizes the higher of the two resulting loads, and
+    skip an executor that has none.
     """
 
-    high: float = 1.25
-    low: float = 1.10
-    improvement: float = 0.035
+    high_mark: float = 1.25
+    low_mark: float = 1.10
+    improvement_min: float = 0.035
     """A move must leave both executors at least this far below the source's present load."""
-    mean: float | None = None
-    """The unit of the three thresholds above. If None, it is the fleet's mean load."""
+    threshold_unit: float | None = None
+    """The three thresholds above are multiples of this load. If None, it is the mean load."""
     moves_max: int = 2
     """The most moves in one pass."""
     overloaded: set[int] = field(default_factory=set)
-    """The executors that have exceeded `high` and are not yet down to `low`."""
+    """The executors that have exceeded `high_mark` and are not yet down to `low_mark`."""
 
-    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
-        mean = fleet.mean if self.mean is None else self.mean
-        totals = fleet.totals
-        self.overloaded |= {number for number, load in enumerate(totals) if load > self.high * mean}
+    def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
+        unit = placement.mean_load if self.threshold_unit is None else self.threshold_unit
+        loads = placement.executor_loads
+        self.overloaded |= {
+            number for number, load in enumerate(loads) if load > self.high_mark * unit
+        }
         moved: list[str] = []
         excluded = set(in_cooldown)
         while len(moved) < self.moves_max:
             self.overloaded -= {
-                number for number in self.overloaded if totals[number] <= self.low * mean
+                number for number in self.overloaded if loads[number] <= self.low_mark * unit
             }
-            key = self._move_one(fleet, mean, excluded)
+            key = self._move_one(placement, unit, excluded)
             if key is None:
                 break
             excluded.add(key)
             moved.append(key)
         return moved
 
-    def _move_one(self, fleet: Fleet, mean: float, excluded: Collection[str]) -> str | None:
+    def _move_one(self, placement: Placement, unit: float, excluded: Collection[str]) -> str | None:
         """Move a shard off the hottest overloaded executor that allows it, and return its key."""
-        totals = fleet.totals
-        coldest = min(range(len(totals)), key=totals.__getitem__)
-        for source in sorted(self.overloaded, key=lambda number: (-totals[number], number)):
-            ideal_load = (totals[source] - totals[coldest]) / 2.0
+        loads = placement.executor_loads
+        coldest = placement.coldest_executor
+        for source in _hottest_first(self.overloaded, loads):
+            ideal_load = (loads[source] - loads[coldest]) / 2.0
             # For each candidate shard, the higher of the two executors' loads after its move.
             peaks_and_keys = [
-                (max(totals[source] - load, totals[coldest] + load), key)
-                for load, key in fleet.shards_nearest_load(source, ideal_load, excluded)
+                (max(loads[source] - load, loads[coldest] + load), key)
+                for load, key in placement.shards_nearest_load(source, ideal_load, excluded)
             ]
             if peaks_and_keys:
                 peak, key = min(peaks_and_keys)
-                if peak <= totals[source] - self.improvement * mean:
-                    fleet.move(key, coldest)
+                if peak <= loads[source] - self.improvement_min * unit:
+                    placement.move(key, coldest)
                     return key
         return None
+
+
+def _hottest_first(executors: Iterable[int], loads: Sequence[float]) -> list[int]:
+    return sorted(executors, key=lambda number: (-loads[number], number))

@@ -1,19 +1,15 @@
-"""Adapts our planner to `Method`, the interface of the balancing methods that are compared.
+"""Gives the coordinator's planner the same interface as the other compared balancing methods.
 
-`run_pass` runs the planner once, applies its moves to a `Fleet` (a model of which executor has
-which shard), and returns the moved keys.
-
-A gap is a difference in load between executors, as a fraction of the mean load. Balancing starts
-when it could close a gap of `start_gap`, and continues down to gaps of `stop_gap`. It takes no load
-off an executor at or below the utilization `quiet_mark`.
+Each pass translates the benchmark's `Placement` into the planner's input, runs the planner, and
+applies the planned moves to the placement at once.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass
 from math import ceil
-from typing import Final
+from typing import Final, Self
 
-from bench.balance.fleet import Fleet, executor_name
+from bench.balance.placement import Placement, executor_name, executor_number
 from coordinator.core.model.policy import Policy
 from coordinator.core.planner import (
     Holdings,
@@ -25,38 +21,47 @@ from coordinator.core.planner import (
     plan_pass,
 )
 
-DEFAULTS: Final = Policy().balancer
+DEFAULT_BALANCER_POLICY: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006
-"""The `start_gap` and `stop_gap` of the variant "Ours, tight", which ignores the cost of moves."""
 
 
 @dataclass(slots=True)
-class Ours:
-    """Our planner, with the same budget as Uber's rule: a pass moves up to 1 % of the shards."""
+class OurPlanner:
+    """Our planner, with the same budget as Uber's rule: a pass moves up to 1 % of the shards.
 
-    start_gap: float = DEFAULTS.start_gap
-    stop_gap: float = DEFAULTS.stop_gap
+    A gap is the difference between two executors' loads, as a fraction of the mean load.
+    """
+
+    start_gap: float = DEFAULT_BALANCER_POLICY.start_gap
+    """Balancing starts when it could close a gap of this size."""
+    stop_gap: float = DEFAULT_BALANCER_POLICY.stop_gap
+    """Once it has started, it continues down to gaps of this size."""
     quiet_mark: float | None = None
+    """If set, no shard is taken from an executor whose load is at most this."""
     is_unfinished: bool = False
     """Whether the last pass ran out of moves. The next then continues down to `stop_gap`."""
 
-    def run_pass(self, fleet: Fleet, in_cooldown: Collection[str]) -> list[str]:
-        shards = {
-            executor_name(number): ShardLoads.of(
-                [key for _, key in owned], [load for load, _ in owned]
-            )
-            for number, owned in enumerate(fleet.shards)
-        }
+    @classmethod
+    def tight(cls) -> Self:
+        """Return the variant that corrects even tiny imbalances, whatever the moves cost."""
+        return cls(start_gap=TIGHT_GAP, stop_gap=TIGHT_GAP)
+
+    def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
+        """Move shards that are not in cooldown, and return the moved keys."""
+        shards = {}
+        for number, owned in enumerate(placement.shards_by_executor):
+            keys, loads = [shard.key for shard in owned], [shard.load for shard in owned]
+            shards[executor_name(number)] = ShardLoads.of(keys, loads)
         # The planner's input: each executor's shards, and those that it may not move.
         holdings = Holdings(shards, holds=dict.fromkeys(in_cooldown, ShardHold.COOLDOWN))
         options = PlanOptions(
             start_gap=self.stop_gap if self.is_unfinished else self.start_gap,
             stop_gap=self.stop_gap,
-            budget=max(2, ceil(len(fleet.owners) / 100)),  # a swap takes two moves
+            budget=max(2, ceil(len(placement.owner_by_key) / 100)),  # a swap takes two moves
             quiet_mark=self.quiet_mark,
         )
         plan = plan_pass([PlanExecutor(name) for name in shards], holdings, options)
         self.is_unfinished = plan.stop is StopReason.BUDGET
         for move in plan.moves:
-            fleet.move(move.key, int(move.target))
+            placement.move(move.key, executor_number(move.target))
         return [move.key for move in plan.moves]

@@ -1,104 +1,110 @@
 """Compares balancing methods on changing loads: eight weeks of hourly flights on ten executors.
 
 A shard is one carrier's route, and its load is its departures per hour. The methods are static
-hashing, the balancing rules that Uber and Mergify published, and our planner. A pass is one run of
-a method, which may move a few shards. A `Fleet` holds a placement and counts its moves.
+hashing, the balancing rules that Uber and Mergify published, and our planner.
 
-Every method starts from a hashed placement, and runs one pass per hour from the second day on. All
-plan with past loads only, averaged by the leader's `LoadTracker`. From the third day on, each hour
-gets a score: how far the hottest executor's load over the last 24 hours is above the best possible.
+Every method starts from a hashed placement, and may move a few shards once per hour from the second
+day on. All plan with past loads only, smoothed by the leader's own `LoadTracker`.
+
+From the third day on, each hour gets a score, its *excess*: the fraction by which the hottest
+executor's load over the last 24 hours is above the best possible. The table shows the mean excess
+and the number of moves. Lower is better for both.
 """
 
 from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple
 
-from bench.balance.fleet import Fleet, executor_name
-from bench.balance.methods import Hashing, Mergify, Method, Uber
-from bench.balance.ours import Ours
-from coordinator.core.planner import best_possible
+from bench.balance.methods import Hashing, MergifyRule, Method, UberRule
+from bench.balance.ours import OurPlanner
+from bench.balance.placement import Placement, executor_name, hottest_load_bound
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.demo.workload import SERIES
 from shard_coordinator.transfer.sheet import read_sheet
 from tests.rig.results import Table
 
-EXECUTORS: Final = 10
+EXECUTOR_COUNT: Final = 10
 HOUR_S: Final = 3600.0
 DAY_H: Final = 24
-HORIZONS_H: Final = (72, 24)
-"""The periods over which loads are smoothed, in hours."""
+SMOOTHING_HORIZONS_H: Final = (72, 24)
 
-Series = Sequence[Mapping[str, float]]
-"""The load of every shard in each hour."""
+HourlyLoads = Sequence[Mapping[str, float]]
+"""For each hour, the load of every shard."""
 
 
-def read_flights() -> Series:
-    """Read the demo's series, whose cells are `hour:count` joined by spaces."""
+class Score(NamedTuple):
+    """The result of one method over the whole replay."""
+
+    mean_excess: float
+    move_count: int
+
+
+def read_flights() -> HourlyLoads:
+    """Read the demo's flight data. A route's departures are given like `5:1 6:2` (hour:count)."""
     sheet = read_sheet(SERIES, required=("cells_every_hour",))
-    counts: dict[str, dict[int, float]] = {}
+    routes: dict[str, dict[int, float]] = {}
     for row in sheet.rows:
-        cells = (cell.split(":") for cell in sheet.text(row, "cells_every_hour").split())
-        counts[sheet.text(row, "key")] = {int(hour): float(count) for hour, count in cells}
-    hours = range(1 + max(max(by_hour) for by_hour in counts.values()))
-    return [{key: counts[key].get(hour, 0.0) for key in counts} for hour in hours]
+        pairs = (cell.split(":") for cell in sheet.text(row, "cells_every_hour").split())
+        routes[sheet.text(row, "key")] = {int(hour): float(count) for hour, count in pairs}
+    last_hour = max(max(count_by_hour) for count_by_hour in routes.values())
+    hourly_loads = []
+    for hour in range(last_hour + 1):
+        loads = {key: count_by_hour.get(hour, 0.0) for key, count_by_hour in routes.items()}
+        hourly_loads.append(loads)
+    return hourly_loads
 
 
-def replay(
-    series: Series, method: Method, horizon_h: float, cooldown_h: float
-) -> tuple[float, int]:
-    """Run a method over the series, and return its mean excess and its number of moves.
-
-    The excess is the fraction by which the hottest executor is above the best possible placement.
-    Loads are smoothed over `horizon_h`, and a moved shard stays in place for `cooldown_h`.
-    """
-    fleet = Fleet.hashed(series[0], EXECUTORS)
-    # The second argument is the interval between load reports.
-    tracker = LoadTracker(horizon_h * HOUR_S, HOUR_S)
-    past_day = dict.fromkeys(series[0], 0.0)
-    moved_at: dict[str, int] = {}
-    excess, moves = [], 0
-    for hour, loads in enumerate(series):
-        # Each executor reports this hour's loads to the tracker.
-        for number, shards in enumerate(fleet.shards):
-            report = {key: loads[key] for _, key in shards}
-            # `report` is passed twice: as the loads, and as the keys that the executor owns.
-            tracker.record_loads(executor_name(number), report, report, (hour + 1) * HOUR_S)
-        # Keep each shard's sum over the last 24 hours.
+def replay(hourly_loads: HourlyLoads, method: Method, horizon_h: float, cooldown_h: float) -> Score:
+    """Score a method. Loads are smoothed over `horizon_h`; a moved shard rests for `cooldown_h`."""
+    placement = Placement.by_hash(hourly_loads[0], EXECUTOR_COUNT)
+    tracker = LoadTracker(horizon_s=horizon_h * HOUR_S, interval_s=HOUR_S)
+    last_day_loads = dict.fromkeys(hourly_loads[0], 0.0)  # each shard's sum over the last 24 hours
+    last_move_hour: dict[str, int] = {}
+    excesses, move_count = [], 0
+    for hour, loads in enumerate(hourly_loads):
+        _report_loads(tracker, placement, loads, now_s=(hour + 1) * HOUR_S)
         for key, load in loads.items():
-            past_day[key] += load - (series[hour - DAY_H][key] if hour >= DAY_H else 0.0)
-        if hour < DAY_H:
-            continue
-        # Score the placement that the earlier passes left.
+            load_a_day_ago = hourly_loads[hour - DAY_H][key] if hour >= DAY_H else 0.0
+            last_day_loads[key] += load - load_a_day_ago
         if hour >= 2 * DAY_H:
-            # Every capacity is 1.0, so `max` is a lower bound on the hottest executor's load.
-            best = best_possible(past_day, [1.0] * EXECUTORS).max
-            excess.append(Fleet(past_day, fleet.owners, EXECUTORS).hottest / best - 1.0)
-        # Run one pass on the smoothed loads.
-        fleet = Fleet(tracker.means(), fleet.owners, EXECUTORS)
-        in_cooldown = {key for key in moved_at if hour - moved_at[key] < cooldown_h}
-        moved_at.update(dict.fromkeys(method.run_pass(fleet, in_cooldown), hour))
-        moves += fleet.moves
-    return fmean(excess), moves
+            excesses.append(_excess(placement.owner_by_key, last_day_loads))
+        if hour >= DAY_H:
+            # The method sees the present owners with the smoothed loads.
+            placement = Placement(tracker.means(), placement.owner_by_key, EXECUTOR_COUNT)
+            in_cooldown = {key for key in last_move_hour if hour - last_move_hour[key] < cooldown_h}
+            for moved_key in method.run_pass(placement, in_cooldown):
+                last_move_hour[moved_key] = hour
+                move_count += 1
+    return Score(fmean(excesses), move_count)
 
 
-def compare(series: Series) -> Table:
+def _report_loads(
+    tracker: LoadTracker, placement: Placement, loads: Mapping[str, float], now_s: float
+) -> None:
+    """Let each executor report the loads of its shards, as it would in a heartbeat."""
+    for number, shards in enumerate(placement.shards_by_executor):
+        report = {shard.key: loads[shard.key] for shard in shards}
+        tracker.record_loads(executor_name(number), loads=report, owned=report.keys(), now=now_s)
+
+
+def _excess(owner_by_key: Mapping[str, int], loads: Mapping[str, float]) -> float:
+    hottest_load = Placement(loads, owner_by_key, EXECUTOR_COUNT).hottest_load
+    return hottest_load / hottest_load_bound(loads, EXECUTOR_COUNT) - 1.0
+
+
+def compare(hourly_loads: HourlyLoads) -> Table:
     """Return a row per smoothing horizon, with each method's mean excess and number of moves."""
     lines = []
-    for horizon_h in HORIZONS_H:
-        # Uber's and Mergify's published cooldowns end before the next pass.
-        other_methods = (Hashing(), Uber(), Mergify())
-        results = [replay(series, method, horizon_h, cooldown_h=0) for method in other_methods]
-        # A quarter of the horizon is the balancer's default cooldown.
-        results.append(replay(series, Ours(), horizon_h, cooldown_h=horizon_h / 4))
-        cells = [f"{100 * excess:.1f} % ({moves})" for excess, moves in results]
+    for horizon_h in SMOOTHING_HORIZONS_H:
+        scores = [
+            replay(hourly_loads, Hashing(), horizon_h, cooldown_h=0),
+            # Uber's and Mergify's published cooldowns end before the next hourly pass.
+            replay(hourly_loads, UberRule(), horizon_h, cooldown_h=0),
+            replay(hourly_loads, MergifyRule(), horizon_h, cooldown_h=0),
+            # The coordinator's default cooldown is a quarter of the horizon.
+            replay(hourly_loads, OurPlanner(), horizon_h, cooldown_h=horizon_h / 4),
+        ]
+        cells = [f"{100 * score.mean_excess:.1f} % ({score.move_count})" for score in scores]
         lines.append([f"Smoothed over {horizon_h} h", *cells])
-    return Table(
-        [
-            "Excess over the lower bound (number of moves)",
-            "Hashing",
-            "Uber rule",
-            "Mergify rule",
-            "Ours",
-        ],
-        lines,
-    )
+    heading = "Excess over the lower bound (number of moves)"
+    return Table(head=[heading, "Hashing", "Uber rule", "Mergify rule", "Ours"], lines=lines)

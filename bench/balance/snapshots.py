@@ -1,11 +1,11 @@
-"""Compares the balancing methods on snapshots, which give each shard one constant load.
+"""Compares the balancing methods on load snapshots: files that give each shard one constant load.
 
-Each method starts from hashing and runs until it moves nothing. It is scored by the load of its
-hottest executor, against a solver's placement or a lower bound.
+The methods are static hashing, the rules that Uber and Mergify published, and our planner. Each
+starts from a hashed placement and runs until it moves nothing.
 
-The methods are static hashing, the rules that Uber and Mergify published, and our planner. "No
-guard" lets Uber's rule overload a move's target. "Tight" makes our planner correct even very small
-imbalances. A `Fleet` is a placement, with the number of moves that led to it.
+A cell of the table is the hottest executor's load divided by the mean load, so 1.0 is a perfect
+balance. The last column is the reference: a solver's placement, or a lower bound. The last rows say
+how far each method is above the reference, and how many moves it made.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -14,79 +14,77 @@ from statistics import fmean
 from typing import Final
 
 from bench.balance import solver
-from bench.balance.fleet import Fleet
-from bench.balance.methods import Hashing, Mergify, Method, Uber, run_until_stable
-from bench.balance.ours import TIGHT_GAP, Ours
-from coordinator.core.planner import best_possible
-from tests.rig.load_snapshots import Snapshot, executor_counts
+from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_until_stable
+from bench.balance.ours import OurPlanner
+from bench.balance.placement import Placement, hottest_load_bound
+from tests.rig.load_snapshots import Snapshot, choose_executor_counts
 from tests.rig.results import Table, print_progress
 
 METHODS: Final[Mapping[str, Callable[[], Method]]] = {
     "Hashing": Hashing,
-    "Uber rule": Uber,
-    "Uber, no guard": lambda: Uber(is_guarded=False),
-    "Mergify rule": Mergify,
-    "Ours": Ours,
-    "Ours, tight": lambda: Ours(start_gap=TIGHT_GAP, stop_gap=TIGHT_GAP),
+    "Uber rule": UberRule,
+    "Uber, no guard": lambda: UberRule(is_guarded=False),  # a move may overload its target
+    "Mergify rule": MergifyRule,
+    "Ours": OurPlanner,
+    "Ours, tight": OurPlanner.tight,  # corrects even very small imbalances
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
-    """One snapshot on one number of executors."""
+class CaseResult:
+    """The outcome for one snapshot on one number of executors."""
 
     label: str
-    fleets: list[Fleet]
-    """The final placement of each method."""
-    best: float
+    placement_by_method: dict[str, Placement]
+    reference_load: float
     """The load of the hottest executor in the solver's placement, or its lower bound."""
 
+    def table_row(self) -> list[str]:
+        mean_load = self.placement_by_method["Hashing"].mean_load  # the same for every method
+        loads = [placement.hottest_load for placement in self.placement_by_method.values()]
+        return [self.label, *(f"{load / mean_load:.3f}" for load in [*loads, self.reference_load])]
 
-def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> Case:
+    def excess(self, method: str) -> float:
+        """The fraction by which a method's hottest executor is above the reference."""
+        return self.placement_by_method[method].hottest_load / self.reference_load - 1.0
+
+
+def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> CaseResult:
     """Run every method, and the solver from their best result. If `solver_s` is 0, use a bound."""
     label = f"`{snapshot.name}` on {executor_count}"
     print_progress(label)
-    fleets = [
-        run_until_stable(method(), Fleet.hashed(snapshot.loads, executor_count))
-        for method in METHODS.values()
-    ]
-    if not solver_s:
-        # Every capacity is 1.0, so `max` is a lower bound on the hottest executor's load.
-        return Case(label, fleets, best_possible(snapshot.loads, [1.0] * executor_count).max)
-    best_fleet = min(fleets, key=lambda fleet: fleet.hottest)
-    return Case(label, fleets, solver.improve(best_fleet, solver_s).hottest)
+    placement_by_method = {
+        name: run_until_stable(create_method(), Placement.by_hash(snapshot.loads, executor_count))
+        for name, create_method in METHODS.items()
+    }
+    if solver_s:
+        best = min(placement_by_method.values(), key=lambda placement: placement.hottest_load)
+        reference_load = solver.improve(best, solver_s).hottest_load
+    else:
+        reference_load = hottest_load_bound(snapshot.loads, executor_count)
+    return CaseResult(label, placement_by_method, reference_load)
 
 
 def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
-    """Return a row for each case, and three that summarize each method."""
+    """Return a row for each snapshot and number of executors, and three summary rows."""
     cases = [
         run_case(snapshot, executor_count, solver_s)
         for snapshot in snapshots
-        for executor_count in executor_counts(snapshot)
+        for executor_count in choose_executor_counts(snapshot)
     ]
     reference = "solver" if solver_s else "bound"
-    lines = []
-    for case in cases:
-        hottest = [*(fleet.hottest for fleet in case.fleets), case.best]
-        mean = case.fleets[0].mean  # the same for every placement
-        lines.append([case.label, *(f"{load / mean:.3f}" for load in hottest)])
-    method_indexes = range(len(METHODS))
-    # For each method and case, the fraction by which the hottest executor is above the best.
-    excess_by_method = [
-        [case.fleets[index].hottest / case.best - 1.0 for case in cases] for index in method_indexes
-    ]
-    moves = [sum(case.fleets[index].moves for case in cases) for index in method_indexes]
-    lines += [
-        [
-            f"Above the {reference}, mean",
-            *(f"{100 * fmean(by_case):.1f} %" for by_case in excess_by_method),
-            "",
-        ],
-        [
-            f"Above the {reference}, worst",
-            *(f"{100 * max(by_case):.1f} %" for by_case in excess_by_method),
-            "",
-        ],
-        ["Total moves", *(f"{total:,}" for total in moves), ""],
-    ]
-    return Table(["Hottest ÷ mean", *METHODS, reference.capitalize()], lines)
+    mean_row = [f"Above the {reference}, mean"]
+    worst_row = [f"Above the {reference}, worst"]
+    moves_row = ["Total moves"]
+    for method in METHODS:
+        excesses = [case.excess(method) for case in cases]
+        move_count = sum(case.placement_by_method[method].move_count for case in cases)
+        mean_row.append(f"{100 * fmean(excesses):.1f} %")
+        worst_row.append(f"{100 * max(excesses):.1f} %")
+        moves_row.append(f"{move_count:,}")
+    # The summary rows have an empty cell in the reference's column.
+    summary_rows = [[*row, ""] for row in (mean_row, worst_row, moves_row)]
+    return Table(
+        head=["Hottest ÷ mean", *METHODS, reference.capitalize()],
+        lines=[case.table_row() for case in cases] + summary_rows,
+    )

@@ -1,15 +1,15 @@
 """Searches for the placement that minimizes the highest executor load, with OR-tools' CP-SAT.
 
-The balance benchmark scores the other methods against this result. A `Fleet` is a placement: which
-executor has which shard.
+The balance benchmark uses the result as the reference against which it scores the other methods.
 """
 
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import product
 from math import floor
 from typing import Any, Final
 
-from bench.balance.fleet import Fleet
+from bench.balance.placement import Placement
 
 UNITS_PER_MEAN: Final = 1_000_000
 """The solver needs integers, so loads are rounded to this fraction of the mean executor load."""
@@ -20,28 +20,35 @@ def is_installed() -> bool:
     return find_spec("ortools") is not None
 
 
-def improve(start: Fleet, seconds: float) -> Fleet:
+def improve(start: Placement, seconds: float) -> Placement:
     """Return the best placement found from `start`, which is `start` if none is better.
 
     The limit is in CP-SAT's deterministic seconds, so the result does not depend on the machine.
     """
     cp_model: Any = import_module("ortools.sat.python.cp_model")
-    model, executors, unit = cp_model.CpModel(), range(len(start)), start.mean / UNITS_PER_MEAN
-    units = {key: floor(load / unit) for key, load in start.loads.items()}
+    model = cp_model.CpModel()
+    executors = range(start.executor_count)
+    load_per_unit = start.mean_load / UNITS_PER_MEAN
+    units = {key: floor(load / load_per_unit) for key, load in start.load_by_key.items()}
+
     # The hottest load is at least the mean and the heaviest shard, and at most that of `start`.
-    lowest = max(sum(units.values()) // len(start), *units.values())
-    highest = max(sum(units[key] for _, key in shards) for shards in start.shards)
-    hottest = model.new_int_var(lowest, highest, "hottest")
-    model.add_hint(hottest, highest)
+    lower_bound = max(sum(units.values()) // start.executor_count, *units.values())
+    upper_bound = 0
+    for shards in start.shards_by_executor:
+        upper_bound = max(upper_bound, sum(units[shard.key] for shard in shards))
+    hottest_load = model.new_int_var(lower_bound, upper_bound, "hottest")
+    model.add_hint(hottest_load, upper_bound)
+
     # One variable per shard and executor says whether it runs there. The hints describe `start`.
-    is_on = {(key, number): model.new_bool_var("") for key in units for number in executors}
-    for (key, number), variable in is_on.items():
-        model.add_hint(variable, start.owners[key] == number)
+    runs_on = {}
+    for key, executor in product(units, executors):
+        runs_on[key, executor] = model.new_bool_var("")
+        model.add_hint(runs_on[key, executor], start.owner_by_key[key] == executor)
     for key in units:
-        model.add_exactly_one(is_on[key, number] for number in executors)
-    for number in executors:
-        model.add(sum(units[key] * is_on[key, number] for key in units) <= hottest)
-    model.minimize(hottest)
+        model.add_exactly_one(runs_on[key, executor] for executor in executors)
+    for executor in executors:
+        model.add(sum(units[key] * runs_on[key, executor] for key in units) <= hottest_load)
+    model.minimize(hottest_load)
 
     solver = cp_model.CpSolver()
     solver.parameters.max_deterministic_time = seconds
@@ -49,5 +56,8 @@ def improve(start: Fleet, seconds: float) -> Fleet:
     solver.parameters.cp_model_presolve = False  # it would use up a short time limit
     if solver.solve(model) not in (cp_model.OPTIMAL, cp_model.FEASIBLE):
         return start
-    owners = {key: number for (key, number), variable in is_on.items() if solver.value(variable)}
-    return min(start, Fleet(start.loads, owners, len(start)), key=lambda fleet: fleet.hottest)
+    owner_by_key = {
+        key: executor for key, executor in runs_on if solver.value(runs_on[key, executor])
+    }
+    solution = Placement(start.load_by_key, owner_by_key, start.executor_count)
+    return solution if solution.hottest_load < start.hottest_load else start

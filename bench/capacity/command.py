@@ -19,7 +19,10 @@ PARTS: Final = {"rest": at_rest.measure, "largest": largest.measure}
 
 async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:
     """Run the parts in turn. Each makes one table."""
-    return Result(tables={f"capacity-{part}": await PARTS[part](folder, sizes) for part in parts})
+    tables = {}
+    for part in parts:
+        tables[f"capacity-{part}"] = await PARTS[part](folder, sizes)
+    return Result(tables)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -27,5 +30,6 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--only", choices=PARTS, help="run one part")
     parser.add_argument("--quick", action="store_true", help="small fleets and short leases")
     args = parser.parse_args(argv)
-    parts, sizes = [args.only] if args.only else [*PARTS], QUICK if args.quick else Sizes()
+    parts = [args.only] if args.only else list(PARTS)
+    sizes = QUICK if args.quick else Sizes()
     return run_benchmark(lambda folder: measure(folder, parts, sizes), as_json=args.json)

@@ -1,8 +1,8 @@
 """A child process of the capacity benchmark that runs many real executors, built on the kit.
 
 It is started as `python -m bench.capacity.kit_driver FILE`, where FILE holds a `KitGroup` in JSON.
-For each line on stdin, it prints `Counts` as a line of JSON: how many executors have joined, how
-many shards they run, and how many shards were stopped (`lost`).
+For each line on stdin, it prints a line of JSON with the number of executors that have joined, the
+shards that they run, and whether any has lost its lease.
 """
 
 import asyncio
@@ -18,11 +18,11 @@ import msgspec
 import uvloop
 
 from shard_coordinator import Executor, Shard
-from tests.rig.simulated_executors import Counts
+from tests.rig.simulated_executors import ExecutorCounts
 
 UTILIZATION: Final = 0.5
 """The mean load that each executor reports, as a fraction of its capacity."""
-NOISE: Final = 0.5
+LOAD_NOISE: Final = 0.5
 """Each shard's load varies by up to this fraction between samples."""
 JOIN_TIMEOUT_S: Final = 120.0
 
@@ -34,25 +34,30 @@ class KitGroup(msgspec.Struct, frozen=True):
     namespace: str
     names: list[str]
     shards_each: int
-    join_s: float
+    join_spread_s: float
     """Joins are spread over this time, and with them the heartbeats."""
 
 
-def _make_executor(group: KitGroup, name: str, counts: Counts) -> Executor:
-    rng, keys = random.Random(name), set[str]()
+def _make_executor(group: KitGroup, name: str, counts: ExecutorCounts) -> Executor:
+    rng = random.Random(name)
+    running_keys: set[str] = set()
     mean_load = UTILIZATION / group.shards_each
 
     async def start(shard: Shard) -> None:
-        keys.add(shard.key)
-        counts.shards += 1
+        running_keys.add(shard.key)
+        counts.shards_owned += 1
 
     async def stop(shard: Shard) -> None:
-        keys.discard(shard.key)
-        counts.shards -= 1
-        counts.lost += 1  # at rest, a shard stops only if its executor loses the lease
+        running_keys.discard(shard.key)
+        counts.shards_owned -= 1
+        # At rest, a shard stops only if its executor loses the lease. This counts each such shard,
+        # which is enough because the benchmark only checks for zero.
+        counts.lost_lease += 1
 
     async def loads() -> dict[str, float]:
-        return {key: mean_load * (1.0 + NOISE * (2.0 * rng.random() - 1.0)) for key in keys}
+        return {
+            key: mean_load * (1.0 + LOAD_NOISE * rng.uniform(-1.0, 1.0)) for key in running_keys
+        }
 
     return Executor(
         group.urls,
@@ -71,15 +76,15 @@ def _make_executor(group: KitGroup, name: str, counts: Counts) -> Executor:
 async def run(group: KitGroup) -> None:
     """Join, then print the counts for each line on stdin until it closes."""
     gc.disable()  # collections over hundreds of executors would pause each one unrealistically
-    counts = Counts()
+    counts = ExecutorCounts()
     async with AsyncExitStack() as stack:
 
         async def join(number: int, name: str) -> None:
-            await asyncio.sleep(group.join_s * number / len(group.names))
+            await asyncio.sleep(group.join_spread_s * number / len(group.names))
             await stack.enter_async_context(_make_executor(group, name, counts))
             counts.joined += 1
 
-        await asyncio.gather(*map(join, range(len(group.names)), group.names))
+        await asyncio.gather(*(join(number, name) for number, name in enumerate(group.names)))
         while await asyncio.to_thread(sys.stdin.readline):
             print(msgspec.json.encode(counts).decode(), flush=True)
 

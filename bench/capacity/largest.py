@@ -1,12 +1,12 @@
 """Grows a fleet until the cluster refuses joins, and then kills leaders and executors.
 
 The same number of simulated executors tries to join with the default settings, and with those of
-configs/large-fleet.toml. The table shows how many hold a lease, the leader's CPU use, and the time
-to recover from a killed leader. With the large settings it also times the failover of an executor.
+configs/large-fleet.toml. The table shows how many hold a lease, the leader's CPU use in percent of
+one core, and the time from killing the leader until every lease is renewed. With the large settings
+it also shows the time from an executor's crash until others own its shards.
 
-Executors start in groups, each in a child process called a driver. In the `counts` that drivers
-report, `lost` is the number whose lease ran out, and `renewed_at` the time of the oldest renewal of
-a lease that is still valid.
+Executors start in groups, each in a child process called a driver. Only those that are to crash run
+in this process.
 """
 
 import asyncio
@@ -16,82 +16,79 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
-from bench.capacity.cluster import NAMESPACE, PATH, POLL_S, TIMEOUT_S, Cluster, running_cluster
+from bench.capacity.cluster import (
+    NAMESPACE,
+    NAMESPACE_PATH,
+    POLL_INTERVAL_S,
+    TIMEOUT_S,
+    Cluster,
+    running_cluster,
+)
 from bench.capacity.sizes import Sizes
 from bench.samples import Samples
 from shard_coordinator.protocol import OwnerAnswer, decoded
 from tests.rig.results import Table, print_progress
-from tests.rig.simulated_executors import Group, SimulatedExecutor, simulate
+from tests.rig.simulated_executors import SimulatedExecutor, SimulatedGroup, running_simulated_group
 
 LARGE_SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.toml"
 DEFAULT_COLUMN: Final = "Default settings"
 LARGE_COLUMN: Final = "`large-fleet.toml`"
-SHARDS_EACH: Final = 10
-"""Shards per executor, if all are admitted."""
+SHARDS_PER_EXECUTOR: Final = 10
+"""Each has more if some are refused."""
 LARGE_JOIN_GRACE_S: Final = 60.0
 """With the large settings, how long a group's refused executors get to retry their joins."""
-LARGE_CPU_WINDOW_INTERVALS: Final = 2 / 3
-"""With the large settings, the length of a CPU measurement in heartbeat intervals: 10 s of 15 s."""
 
 
 async def measure(folder: Path, sizes: Sizes) -> Table:
     """Return one column for each kind of settings."""
     samples = Samples()
     for _ in range(sizes.rounds):
-        await _default_round(folder, sizes, samples)
-    await _large_rounds(folder, sizes, samples)
-    return samples.table()
+        await _measure_default_settings(folder, sizes, samples)
+    await _measure_large_settings(folder, sizes, samples)
+    return samples.to_table()
 
 
-async def _default_round(folder: Path, sizes: Sizes, samples: Samples) -> None:
+async def _measure_default_settings(folder: Path, sizes: Sizes, samples: Samples) -> None:
     """Run one round on a new cluster with default settings, which may refuse some executors."""
     executor_count = sizes.group_count * sizes.executors_per_group
-    async with running_cluster(folder, executor_count * SHARDS_EACH, sizes.policy) as cluster:
+    shard_count = executor_count * SHARDS_PER_EXECUTOR
+    async with running_cluster(folder, shard_count, sizes.policy_overrides) as cluster:
         await _grow_fleet(cluster, sizes, executor_count, grace_s=sizes.cpu_window_s)
-        await cluster.assign_shards()
+        await cluster.allow_and_await_assignment()
         await _record_size_and_cpu(cluster, samples, DEFAULT_COLUMN, sizes.cpu_window_s)
-        await _kill_leader(cluster, samples, DEFAULT_COLUMN)
+        await _record_leader_failover(cluster, samples, DEFAULT_COLUMN)
 
 
-async def _large_rounds(folder: Path, sizes: Sizes, samples: Samples) -> None:
-    """Run all rounds on one fleet with the large settings, and then crash one executor per round.
-
-    Those executors, the victims, run in this process. The drivers' counts do not include them.
-    """
+async def _measure_large_settings(folder: Path, sizes: Sizes, samples: Samples) -> None:
+    """Run all rounds on one cluster with the large settings. Then crash one executor per round."""
     settings = tomllib.loads(LARGE_SETTINGS.read_text(encoding="utf-8"))
-    policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy}
-    interval_s = policy["heartbeat_interval_s"]
+    policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy_overrides}
+    heartbeat_interval_s = policy["heartbeat_interval_s"]
+    cpu_window_s = 2 / 3 * heartbeat_interval_s  # 10 s in the full run
     executor_count = sizes.group_count * sizes.executors_per_group
-    async with (
-        running_cluster(
-            folder, executor_count * SHARDS_EACH, policy, limits=settings["limits"]
-        ) as cluster,
-        simulate(
-            Group(cluster.nodes.urls, NAMESPACE, executors=sizes.rounds, join_s=0.0)
-        ) as victims,
-    ):
-        await _grow_fleet(cluster, sizes, executor_count - len(victims), grace_s=LARGE_JOIN_GRACE_S)
-        # `victim.epochs` has one entry for each shard that the victim owns.
-        await cluster.assign_shards(lambda: sum(len(victim.epochs) for victim in victims))
-        for _ in range(sizes.rounds):
-            await _record_size_and_cpu(
-                cluster,
-                samples,
-                LARGE_COLUMN,
-                window_s=interval_s * LARGE_CPU_WINDOW_INTERVALS,
-                executors_outside_drivers=len(victims),
-            )
-            await _kill_leader(cluster, samples, LARGE_COLUMN)
-        # Failover time depends on how recent the last heartbeat was. The victims joined together,
-        # so these delays spread their crashes evenly over one heartbeat interval.
-        crashes = [
-            _crash(cluster, victim, delay_s=interval_s * (1 + number / len(victims)))
-            for number, victim in enumerate(victims)
-        ]
-        for seconds in await asyncio.gather(*crashes):
-            samples.add(
-                "Executor crashed: until its shards have new owners", LARGE_COLUMN, seconds, "s"
-            )
+    shard_count = executor_count * SHARDS_PER_EXECUTOR
+    async with running_cluster(folder, shard_count, policy, limits=settings["limits"]) as cluster:
+        group = SimulatedGroup(
+            cluster.nodes.urls, NAMESPACE, executor_count=sizes.rounds, join_spread_s=0.0
+        )
+        async with running_simulated_group(group) as victims:
+            await _grow_fleet(cluster, sizes, executor_count - len(victims), LARGE_JOIN_GRACE_S)
+            await cluster.allow_and_await_assignment(local_executors=victims)
+            for _ in range(sizes.rounds):
+                await _record_size_and_cpu(
+                    cluster, samples, LARGE_COLUMN, cpu_window_s, local_executor_count=len(victims)
+                )
+                await _record_leader_failover(cluster, samples, LARGE_COLUMN)
+
+            # Failover time depends on how recent the last heartbeat was. The victims joined
+            # together, so these delays spread their crashes evenly over one heartbeat interval.
+            failovers = []
+            for number, victim in enumerate(victims):
+                delay_s = heartbeat_interval_s * (1 + number / len(victims))
+                failovers.append(_time_executor_failover(cluster, victim, delay_s))
+            row = "Executor crashed: until its shards have new owners"
+            for failover_s in await asyncio.gather(*failovers):
+                samples.add(row, LARGE_COLUMN, failover_s, "s")
 
 
 async def _grow_fleet(cluster: Cluster, sizes: Sizes, executor_count: int, grace_s: float) -> None:
@@ -106,13 +103,13 @@ async def _grow_fleet(cluster: Cluster, sizes: Sizes, executor_count: int, grace
     started = 0
     with contextlib.suppress(TimeoutError):
         for group_size in group_sizes:
-            await cluster.start_simulated_group(group_size, sizes.join_s)
+            await cluster.start_simulated_executors(group_size, sizes.join_spread_s)
             started += group_size
-            await _wait_until_joined(cluster, started, sizes.join_s + grace_s)
+            await _wait_until_joined(cluster, started, sizes.join_spread_s + grace_s)
 
 
 async def _wait_until_joined(cluster: Cluster, executor_count: int, timeout_s: float) -> None:
-    await cluster.wait_until(lambda counts: counts.joined == executor_count, timeout_s)
+    await cluster.wait_for_counts(lambda counts: counts.joined == executor_count, timeout_s)
     print_progress(f"{executor_count:,} executors have joined")
 
 
@@ -121,46 +118,50 @@ async def _record_size_and_cpu(
     samples: Samples,
     column: str,
     window_s: float,
-    executors_outside_drivers: int = 0,
+    local_executor_count: int = 0,
 ) -> None:
-    leader_percent, _ = await cluster.cpu_percent(window_s)
+    leader_percent = (await cluster.measure_cpu(window_s)).leader_percent
     counts = await cluster.read_counts()
     print_progress(f"{column}: {counts}, leader {leader_percent:.1f} %")
-    samples.add(
-        "Executors with a lease", column, counts.joined - counts.lost + executors_outside_drivers
-    )
+    with_lease = counts.joined - counts.lost_lease + local_executor_count
+    samples.add("Executors with a lease", column, with_lease)
     samples.add("Leader's CPU", column, leader_percent, "%")
 
 
-async def _kill_leader(cluster: Cluster, samples: Samples, column: str) -> None:
+async def _record_leader_failover(cluster: Cluster, samples: Samples, column: str) -> None:
     """Kill the leader, wait until every lease is renewed or lost, and restart the node."""
-    nodes, lost_before = cluster.nodes, (await cluster.read_counts()).lost
+    nodes = cluster.nodes
+    lost_before = (await cluster.read_counts()).lost_lease
     leader = await nodes.wait_for_leader()
     await nodes.kill(leader)
     killed_at = time.monotonic()
-    await cluster.wait_until(lambda counts: counts.renewed_at > killed_at)
-    seconds, lost = time.monotonic() - killed_at, (await cluster.read_counts()).lost - lost_before
-    print_progress(f"{column}: {lost} leases lost, and the others renewed after {seconds:.1f} s")
-    samples.add("Leader killed: until every lease is renewed", column, seconds, "s")
+    # `oldest_renewal_at` ignores executors whose lease has run out.
+    await cluster.wait_for_counts(lambda counts: counts.oldest_renewal_at > killed_at)
+    failover_s = time.monotonic() - killed_at
+    lost = (await cluster.read_counts()).lost_lease - lost_before
+    print_progress(f"{column}: {lost} leases lost, and the others renewed after {failover_s:.1f} s")
+    samples.add("Leader killed: until every lease is renewed", column, failover_s, "s")
     samples.add("Leader killed: leases lost", column, lost)
     await nodes.start(leader)
     await nodes.wait_until_ready([leader])
 
 
-async def _crash(cluster: Cluster, victim: SimulatedExecutor, delay_s: float) -> float:
-    """Crash an executor, and return the seconds until other executors own all its shards."""
+async def _time_executor_failover(
+    cluster: Cluster, victim: SimulatedExecutor, delay_s: float
+) -> float:
+    """Crash an executor after a delay, and return the seconds until others own its shards."""
     await asyncio.sleep(delay_s)
-    if not victim.epochs or victim.has_lapsed:
+    if not victim.epoch_by_shard or victim.has_lost_lease:
         raise RuntimeError(f"{victim.name} has no shards or no lease before its crash")
     victim.crash()
     crashed_at = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S):
-        for key in victim.epochs:
-            while await _owner(cluster, key) == victim.name:  # noqa: ASYNC110 - another process
-                await asyncio.sleep(POLL_S / 2)
+        for key in victim.epoch_by_shard:
+            while await _look_up_owner(cluster, key) == victim.name:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL_S / 2)
     return time.monotonic() - crashed_at
 
 
-async def _owner(cluster: Cluster, key: str) -> str:
-    response = await cluster.nodes.request_leader("GET", f"{PATH}/shards/{key}/owner")
+async def _look_up_owner(cluster: Cluster, key: str) -> str:
+    response = await cluster.nodes.request_leader("GET", f"{NAMESPACE_PATH}/shards/{key}/owner")
     return decoded(response, OwnerAnswer).executor

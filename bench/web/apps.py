@@ -1,8 +1,8 @@
 """The applications that the web benchmark measures, as factories for uvicorn.
 
-`sharded`, `redis` and `bare` are three versions of a counter of requests per key. `tenants` and
-`sharded_tenants` only use CPU time, and show how evenly load is spread. Responses include the
-worker's PID, so that the benchmark can tell which process served a request.
+The three counters count the requests for each key. The two tenant applications only use CPU time,
+and show how evenly load is spread. Responses include the worker's PID, so that the benchmark can
+tell which process served a request.
 
 `response_model=None` keeps FastAPI from validating responses. The README's example has no type
 annotations, so its responses are not validated either.
@@ -22,45 +22,48 @@ from shard_coordinator import Shard
 from shard_coordinator.asgi import ShardMiddleware
 
 
-def sql(query: str, *values: object) -> Any:
+def _query_sqlite(query: str, *values: object) -> Any:
     """Run one query on a SQLite file, as the README's example does, and return the first row."""
     with closing(sqlite3.connect("counts.db", timeout=30)) as database, database:
         database.execute("CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count)")
         return database.execute(query, values).fetchone()
 
 
-def load(key: str) -> int:
+def load_count(key: str) -> int:
     """Return a key's saved count."""
-    row = sql("SELECT count FROM counts WHERE key = ?", key)
+    row = _query_sqlite("SELECT count FROM counts WHERE key = ?", key)
     return int(row[0]) if row else 0
 
 
-def save(key: str, count: int) -> None:
+def save_count(key: str, count: int) -> None:
     """Store a key's count."""
-    sql("REPLACE INTO counts VALUES (?, ?)", key, count)
+    _query_sqlite("REPLACE INTO counts VALUES (?, ?)", key, count)
 
 
-def sharded() -> FastAPI:
+def sharded_counter() -> FastAPI:
     """The README's counter: a key's owner keeps its count in memory, and saves it on a stop."""
 
-    def counting(shard: Shard) -> Iterator[dict[str, int]]:
-        counter = {"count": load(shard.key)}
+    def counter_lifetime(shard: Shard) -> Iterator[dict[str, int]]:
+        """Runs up to `yield` when the key's shard starts, and to its end when it stops."""
+        counter = {"count": load_count(shard.key)}
         yield counter
-        save(shard.key, counter["count"])
+        save_count(shard.key, counter["count"])
 
     app = FastAPI()
-    app.add_middleware(ShardMiddleware, namespace="counts", key="/count/{name}", state=counting)
+    app.add_middleware(
+        ShardMiddleware, namespace="counts", key="/count/{name}", state=counter_lifetime
+    )
 
     @app.post("/count/{name}", response_model=None)
     async def count(name: str, request: Request) -> object:
-        counter = request.state.shard_state
+        counter = request.state.shard_state  # what `counter_lifetime` yielded for this key
         counter["count"] += 1
         return {"name": name, "count": counter["count"], "worker": os.getpid()}
 
     return _with_worker_route(app)
 
 
-def redis() -> FastAPI:
+def redis_counter() -> FastAPI:
     """The same counter in Redis, through one connection pool per worker."""
     from redis.asyncio import Redis
 
@@ -73,7 +76,7 @@ def redis() -> FastAPI:
     return _with_worker_route(app)
 
 
-def bare() -> FastAPI:
+def bare_counter() -> FastAPI:
     """The upper bound on speed: each worker counts separately, so the counts are wrong."""
     app, counts = FastAPI(), Counter[str]()
 
@@ -107,7 +110,7 @@ def sharded_tenants() -> FastAPI:
 
 
 def _with_worker_route(app: FastAPI) -> FastAPI:
-    """Add a route without a key, which tells a caller which worker has its connection."""
+    """Add a route without a key, which tells a client which worker has its connection."""
 
     @app.post("/worker")
     async def worker() -> dict[str, int]:

@@ -15,50 +15,45 @@ run with an error. Each part is one experiment:
 import dataclasses
 import functools
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 from bench.cli import Result, make_parser, run_benchmark
 from bench.samples import Samples
 from bench.web import crash, handoff, keys, skew
-from bench.web.parts import QUICK, Measurements, Sizes
-from bench.web.servers import REDIS
+from bench.web.servers import REDIS_SERVER
+from bench.web.sizes import QUICK, Sizes
 from tests.rig.results import print_progress
 from tests.rig.web_servers import Servers, run_servers
 
-PARTS: Final[dict[str, Callable[[Servers, Sizes], Measurements]]] = {
+PARTS: Final[dict[str, Callable[[Servers, Sizes, Samples], Awaitable[None]]]] = {
     "crash": crash.measure,
-    "first": keys.first_request,
-    "new": keys.new_keys,
-    "warm": functools.partial(keys.warm_keys, workers=2),
-    "warm8": functools.partial(keys.warm_keys, workers=8),
+    "first": keys.measure_first_requests,
+    "new": keys.measure_new_keys,
+    "warm": functools.partial(keys.measure_warm_keys, workers=2),
+    "warm8": functools.partial(keys.measure_warm_keys, workers=8),
     "handoff": handoff.measure,
     "skew": skew.measure,
 }
-COLUMN_BY_APP: Final = {
-    "sharded": "Middleware",
-    "redis": "Counts in Redis",
-    "bare": "Bare application",
-    "nginx": "nginx's hash",
-}
+"""Each function runs one experiment, and adds its measurements to the `Samples`."""
+PARTS_WITHOUT_REDIS: Final = {"handoff", "skew"}
 
 
 async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:
-    """Run the parts in turn."""
+    """Run the parts in turn. `skew` has its own table, and the others share one."""
     counter_samples, skew_samples = Samples(), Samples()
     async with run_servers(folder) as launcher:
-        launcher.endpoints = "local://"
+        launcher.endpoints = "local://"  # the middleware starts its own coordinator node
         for part in parts:
             print_progress(part)
-            samples = skew_samples if part == "skew" else counter_samples
-            async for row, app, value, unit in PARTS[part](launcher, sizes):
-                samples.add(row, COLUMN_BY_APP[app], value, unit)
+            await PARTS[part](launcher, sizes, skew_samples if part == "skew" else counter_samples)
     tables = {
-        "web": counter_samples.table("The README's counter"),
-        "skew": skew_samples.table("Skewed tenants"),
+        "web": counter_samples.to_table(heading="The README's counter"),
+        "skew": skew_samples.to_table(heading="Skewed tenants"),
     }
-    return Result(tables={name: table for name, table in tables.items() if table.lines})
+    non_empty_tables = {name: table for name, table in tables.items() if table.lines}
+    return Result(non_empty_tables)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -67,14 +62,15 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--quick", action="store_true", help="one small round")
     parser.add_argument("--rounds", type=int, help=f"default: {Sizes().rounds}")
     args = parser.parse_args(argv)
-    parts, sizes = args.parts or list(PARTS), QUICK if args.quick else Sizes()
+    parts = args.parts or list(PARTS)
+    sizes = QUICK if args.quick else Sizes()
     if unknown := set(parts) - set(PARTS):
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     if args.rounds is not None:
         if args.rounds < 1:
             parser.error("--rounds must be at least 1")
         sizes = dataclasses.replace(sizes, rounds=args.rounds)
-    if set(parts) - {"handoff", "skew"} and not shutil.which(REDIS):
+    if set(parts) - PARTS_WITHOUT_REDIS and not shutil.which(REDIS_SERVER):
         parser.error("redis-server is missing; install it, or run only `handoff` and `skew`")
     if "skew" in parts and not shutil.which(skew.NGINX):
         parser.error("nginx is missing; install it, or name the parts other than `skew`")

@@ -1,10 +1,12 @@
 """Kills one of two uvicorn workers, and times how long its keys are not served.
 
-It measures once with uvicorn starting a replacement worker, and once with uvicorn's supervisor
-paused, so that the other worker must take over.
+The application counts the requests for each key. The outage is measured in two situations:
 
-The application "sharded" is the README's counter behind the middleware, and "redis" keeps the same
-counts in Redis. `check_counts` raises unless each key's responses count 1, 2, 3 and so on.
+- uvicorn starts a replacement worker. The table also shows how much of the outage is that start.
+- uvicorn's supervisor is paused, so the other worker must take over. This is compared with an
+  application that keeps its counts in Redis.
+
+The run fails if a count is lost or repeated, except for those that the killed worker had in memory.
 """
 
 import asyncio
@@ -12,101 +14,101 @@ import contextlib
 import os
 import signal
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
-from bench.web.callers import Caller, Response, StatusError, check_counts
-from bench.web.parts import Measurement, Measurements, Sizes
-from bench.web.servers import AppServer, running_app
+from bench.samples import Samples
+from bench.web.client import CounterClient, CounterResponse, StatusError, require_consecutive_counts
+from bench.web.servers import REDIS_COUNTER, SHARDED_COUNTER, AppServer, CounterApp, running_app
+from bench.web.sizes import Sizes
 from tests.rig.web_servers import WAIT_S, Servers
 
 KEYS: Final = [f"crash-{index}" for index in range(20)]
-_WORKER_STARTED: Final = "Started server process"  # logged after the imports, before the lifespan
-_RETRY_S: Final = 0.01
+_WORKER_STARTED: Final = "Started server process"
+"""uvicorn logs this when a worker has imported the application, before the middleware starts."""
+_RETRY_DELAY_S: Final = 0.01
 
 
-async def measure(launcher: Servers, sizes: Sizes) -> Measurements:
-    """Yield the outage after a kill, first with a replacement worker and then without one.
+class Kill(NamedTuple):
+    """The kill of a worker, and the responses that the server had given until then."""
 
-    Each kill gets a new server, because repeated crashes make the coordinator back off.
-    """
+    killed_at: float
+    worker_pid: int
+    earlier_responses: list[CounterResponse]
+
+
+async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
+    """Each kill gets a new server, because repeated crashes make the coordinator back off."""
     for _ in range(sizes.rounds):
-        async with running_app(launcher, "sharded") as server:
-            killed_at, victim_pid, responses_before = await _kill_a_worker(server)
-            served_at, started_at = await asyncio.gather(
-                _wait_until_keys_served(server, victim_pid, responses_before),
-                _wait_for_replacement(launcher, server),
-            )
-        yield Measurement(
-            "Worker killed: until its keys are served",
-            server.app,
-            served_at - killed_at,
-            "s",
-        )
-        yield Measurement(
-            "Worker killed: until its replacement starts", server.app, started_at - killed_at, "s"
-        )
-        yield Measurement(
-            "Replacement started: until the keys are served (0 if earlier)",
-            server.app,
-            max(0.0, served_at - started_at),
-            "s",
-        )
-        for app in ("sharded", "redis"):
-            async with running_app(launcher, app) as server:
-                launcher.processes.send_signal(
-                    server.name, signal.SIGSTOP
-                )  # so it replaces no worker
-                killed_at, victim_pid, responses_before = await _kill_a_worker(server)
-                served_at = await _wait_until_keys_served(server, victim_pid, responses_before)
-            yield Measurement(
-                "Worker killed and not replaced: until its keys are served",
-                app,
-                served_at - killed_at,
-                "s",
-            )
+        await _measure_with_replacement(launcher, samples)
+        await _measure_without_replacement(launcher, samples, SHARDED_COUNTER)
+        await _measure_without_replacement(launcher, samples, REDIS_COUNTER)
 
 
-async def _kill_a_worker(server: AppServer) -> tuple[float, int, list[Response]]:
-    """Request each key once, and kill the worker that served the first.
+async def _measure_with_replacement(launcher: Servers, samples: Samples) -> None:
+    async with running_app(launcher, SHARDED_COUNTER) as server:
+        kill = await _kill_a_worker(server)
+        served_at, replaced_at = await asyncio.gather(
+            _wait_until_keys_served(server, kill), _wait_for_replacement(launcher, server)
+        )
+    seconds_by_row = {
+        "Worker killed: until its keys are served": served_at - kill.killed_at,
+        "Worker killed: until its replacement starts": replaced_at - kill.killed_at,
+        "Replacement started: until the keys are served (0 if earlier)": max(
+            0.0, served_at - replaced_at
+        ),
+    }
+    for row, seconds in seconds_by_row.items():
+        samples.add(row, SHARDED_COUNTER.column, seconds, "s")
 
-    Return the time of the kill, that worker's PID and the responses so far.
-    """
-    async with server.connect_callers(2) as callers:
-        responses_before = [
-            await callers[index % 2].count(f"{server.name}-{key}") for index, key in enumerate(KEYS)
+
+async def _measure_without_replacement(
+    launcher: Servers, samples: Samples, app: CounterApp
+) -> None:
+    async with running_app(launcher, app) as server:
+        launcher.processes.send_signal(server.name, signal.SIGSTOP)  # pauses only the supervisor
+        kill = await _kill_a_worker(server)
+        served_at = await _wait_until_keys_served(server, kill)
+    row = "Worker killed and not replaced: until its keys are served"
+    samples.add(row, app.column, served_at - kill.killed_at, "s")
+
+
+async def _kill_a_worker(server: AppServer) -> Kill:
+    """Request each key once, through the workers in turn, and kill the first key's owner."""
+    async with server.connect_clients(count=2) as clients:
+        responses = [
+            await clients[index % 2].increment(f"{server.name}-{key}")
+            for index, key in enumerate(KEYS)
         ]
-    check_counts(responses_before)
-    victim_pid, killed_at = responses_before[0].worker, time.monotonic()
-    os.kill(victim_pid, signal.SIGKILL)
-    return killed_at, victim_pid, responses_before
+    require_consecutive_counts(responses)
+    kill = Kill(time.monotonic(), responses[0].worker_pid, responses)
+    os.kill(kill.worker_pid, signal.SIGKILL)
+    return kill
 
 
 async def _wait_for_replacement(launcher: Servers, server: AppServer) -> float:
     """Wait until one more worker than the original ones has logged its start. Return the time."""
-    await launcher.wait_for_log(server.name, _WORKER_STARTED, server.workers + 1)
+    await launcher.wait_for_log(server.name, _WORKER_STARTED, count=server.workers + 1)
     return time.monotonic()
 
 
-async def _wait_until_keys_served(
-    server: AppServer, victim_pid: int, responses_before: list[Response]
-) -> float:
+async def _wait_until_keys_served(server: AppServer, kill: Kill) -> float:
     """Request every key until it is served again, check the counts, and return the time."""
+    earlier = kill.earlier_responses
     async with asyncio.timeout(WAIT_S):
-        responses_after = await asyncio.gather(
-            *(_count_with_retries(server, old.name) for old in responses_before)
-        )
+        later = await asyncio.gather(*(_increment_with_retries(server, old.key) for old in earlier))
     served_at = time.monotonic()
-    # The README's counter saves only when a key stops, so the victim's counts start again.
-    kept = [old for old in responses_before if server.app == "redis" or old.worker != victim_pid]
-    check_counts(kept + responses_after)
+    if server.app is SHARDED_COUNTER:
+        # It saves a count only when the key's shard stops, so the killed worker's start again at 1.
+        earlier = [old for old in earlier if old.worker_pid != kill.worker_pid]
+    require_consecutive_counts(earlier + later)
     return served_at
 
 
-async def _count_with_retries(server: AppServer, key: str) -> Response:
+async def _increment_with_retries(server: AppServer, key: str) -> CounterResponse:
     while True:
         with (
             contextlib.suppress(ConnectionError, asyncio.IncompleteReadError, StatusError),
-            contextlib.closing(await Caller.connect(server.port)) as caller,
+            contextlib.closing(await CounterClient.connect(server.port)) as client,
         ):
-            return await caller.count(key)
-        await asyncio.sleep(_RETRY_S)
+            return await client.increment(key)
+        await asyncio.sleep(_RETRY_DELAY_S)

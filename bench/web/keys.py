@@ -1,10 +1,11 @@
 """Times requests for keys that are new, and for warm keys, whose shards are already running.
 
-Each measurement runs on the three counters of `bench.web.apps` in turn: "sharded" (the middleware),
-"redis" and "bare".
+Each measurement takes turns on three applications that count the requests for each key: one behind
+the middleware, one that counts in Redis, and a bare one with neither. Throughput is also given
+relative to Redis in the same round, since the machine's speed varies.
 
-In "bare", each worker counts separately, so its counts are wrong and are not checked. For the
-others, `check_counts` raises unless each key's responses count 1, 2, 3 and so on.
+The run fails if a count is lost or repeated. The bare application is exempt, because each of its
+workers counts separately.
 """
 
 import asyncio
@@ -15,125 +16,146 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from bench.web.callers import Caller, Response, check_counts
-from bench.web.parts import Measurement, Measurements, Sizes
-from bench.web.servers import AppServer, running_counters
+from bench.samples import Samples
+from bench.web.client import CounterClient, CounterResponse, require_consecutive_counts
+from bench.web.servers import (
+    BARE_COUNTER,
+    REDIS_COUNTER,
+    SHARDED_COUNTER,
+    AppServer,
+    CounterApp,
+    running_counters,
+)
+from bench.web.sizes import Sizes
 from tests.rig.cpu import cpu_s
 from tests.rig.web_servers import Servers
 
-CALLERS: Final = 32
-WARM_KEYS: Final = 200
+CLIENT_COUNT: Final = 32
+WARM_KEY_COUNT: Final = 200
+WARM_UP_REQUESTS_PER_KEY: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
     """The responses to a batch of requests, with their rate and cost."""
 
-    responses: list[Response]
+    responses: list[CounterResponse]
     requests_per_s: float
-    forwarded_share: float
+    forwarded_fraction: float
     """The fraction served by a worker other than the one that received the request."""
-    worker_cpu_s: float
-    """The CPU time per request, in all workers together."""
+    cpu_s_per_request: float
+    """The CPU time of all workers together, divided by the number of requests."""
 
 
-async def first_request(launcher: Servers, sizes: Sizes) -> Measurements:
-    """Yield the latency of requests for new keys, sent one at a time to the two workers in turn."""
+async def measure_first_requests(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
+    """Record the median latency for new keys, sent one at a time to the two workers in turn."""
     async with running_counters(launcher) as servers:
         for round_number in range(sizes.rounds):
+            keys = [f"first-{round_number}-{index}" for index in range(sizes.first_request_count)]
             for server in servers:
-                responses, times_s = [], []
-                async with server.connect_callers(2) as callers:
-                    for index in range(sizes.first_requests):
+                responses, latencies_s = [], []
+                async with server.connect_clients(count=2) as clients:
+                    for index, key in enumerate(keys):
                         began_at = time.monotonic()
-                        responses.append(
-                            await callers[index % 2].count(f"first-{round_number}-{index}")
-                        )
-                        times_s.append(time.monotonic() - began_at)
+                        responses.append(await clients[index % 2].increment(key))
+                        latencies_s.append(time.monotonic() - began_at)
                 _check_counts_unless_bare(server, responses)
-                yield Measurement(
-                    "First request for a new key", server.app, statistics.median(times_s), "s"
-                )
+                median_s = statistics.median(latencies_s)
+                samples.add("First request for a new key", server.app.column, median_s, "s")
 
 
-async def new_keys(launcher: Servers, sizes: Sizes) -> Measurements:
-    """Yield the throughput of concurrent callers that use a new key for every request."""
+async def measure_new_keys(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
+    """Record the throughput of concurrent clients that use a new key for every request."""
     async with running_counters(launcher) as servers:
         for round_number in range(sizes.rounds):
-            keys = [f"new-{round_number}-{index}" for index in range(sizes.new_keys)]
-            batches = {}
+            keys = [f"new-{round_number}-{index}" for index in range(sizes.new_key_count)]
+            batch_by_app = {}
             for server in servers:
-                async with server.connect_callers(CALLERS) as callers:
-                    batches[server.app] = await _send_batch(callers, keys)
-                    # Untimed: the second counts show that each key kept its state.
-                    repeated = await _send_batch(callers, keys)
-                _check_counts_unless_bare(
-                    server, batches[server.app].responses + repeated.responses
-                )
-            for measurement in _rates("New keys", batches):
-                yield measurement
+                async with server.connect_clients(CLIENT_COUNT) as clients:
+                    batch = await _send_batch(clients, keys)
+                    # This batch is not reported. Its counts show that each key kept its state.
+                    repetition = await _send_batch(clients, keys)
+                _check_counts_unless_bare(server, batch.responses + repetition.responses)
+                batch_by_app[server.app] = batch
+            _record_throughput(samples, "New keys", batch_by_app)
 
 
-async def warm_keys(launcher: Servers, sizes: Sizes, *, workers: int) -> Measurements:
-    """Yield the throughput and cost of concurrent callers that pick running keys at random."""
+async def measure_warm_keys(
+    launcher: Servers, sizes: Sizes, samples: Samples, *, workers: int
+) -> None:
+    """Record the throughput and cost of concurrent clients that pick running keys at random."""
     row = f"Warm keys, {workers} workers"
-    keys = [f"warm-{workers}-{index}" for index in range(WARM_KEYS)]
+    keys = [f"warm-{workers}-{index}" for index in range(WARM_KEY_COUNT)]
+    # Throughput varies more than the other figures, so it gets more rounds: 5 instead of 3.
+    rounds = 2 * sizes.rounds - 1
     async with running_counters(launcher, workers) as servers:
-        responses = {}
+        responses_so_far = {}
         for server in servers:
-            async with server.connect_callers(CALLERS) as callers:
-                responses[server] = (await _send_batch(callers, keys * 5)).responses  # warm up
-        # Throughput varies more than the other figures, so it gets more rounds: 5 instead of 3.
-        for _ in range(2 * sizes.rounds - 1):
-            batches = {}
+            async with server.connect_clients(CLIENT_COUNT) as clients:
+                warm_up = await _send_batch(clients, keys * WARM_UP_REQUESTS_PER_KEY)
+            responses_so_far[server] = warm_up.responses
+        for _ in range(rounds):
+            batch_by_app = {}
             for server in servers:
-                async with server.connect_callers(CALLERS) as callers:
-                    batches[server.app] = await _send_batch(
-                        callers, _random_keys(keys, sizes.warm_s)
-                    )
-                responses[server] += batches[server.app].responses
-                _check_counts_unless_bare(server, responses[server])
-            for measurement in _rates(row, batches):
-                yield measurement
-            for app, batch in batches.items():
-                yield Measurement(f"{row}: worker CPU per request", app, batch.worker_cpu_s, "s")
-            share = batches["sharded"].forwarded_share
-            yield Measurement(f"{row}: requests forwarded", "sharded", 100 * share, "%")
+                async with server.connect_clients(CLIENT_COUNT) as clients:
+                    batch = await _send_batch(clients, _random_keys(keys, sizes.warm_round_s))
+                responses_so_far[server] += batch.responses
+                _check_counts_unless_bare(server, responses_so_far[server])
+                batch_by_app[server.app] = batch
+            _record_throughput(samples, row, batch_by_app)
+            _record_costs(samples, row, batch_by_app)
 
 
-def _random_keys(keys: list[str], seconds: float) -> Iterator[str]:
-    rng, ends_at = random.Random(0), time.monotonic() + seconds
+def _random_keys(keys: list[str], duration_s: float) -> Iterator[str]:
+    """Yield random choices from `keys` until `duration_s` has passed."""
+    rng, ends_at = random.Random(0), time.monotonic() + duration_s
     while time.monotonic() < ends_at:
         yield rng.choice(keys)
 
 
-async def _send_batch(callers: list[Caller], keys: Iterable[str]) -> Batch:
-    """Send one request per key, each from the next caller that is free."""
-    unsent, responses, forwarded = iter(keys), [], 0
+async def _send_batch(clients: list[CounterClient], keys: Iterable[str]) -> Batch:
+    """Send one request per key, each from the next client that is free."""
+    unsent_keys = iter(keys)  # shared by all clients
+    responses: list[CounterResponse] = []
+    forwarded_count = 0
 
-    async def call(caller: Caller) -> None:
-        nonlocal forwarded
-        for key in unsent:
-            response = await caller.count(key)
+    async def send_requests(client: CounterClient) -> None:
+        nonlocal forwarded_count
+        for key in unsent_keys:
+            response = await client.increment(key)
             responses.append(response)
-            forwarded += response.worker != caller.worker
+            if response.worker_pid != client.worker_pid:
+                forwarded_count += 1
 
-    workers = {caller.worker for caller in callers}
-    began_at, before_s = time.monotonic(), cpu_s(workers)
-    await asyncio.gather(*map(call, callers))
-    took_s, used_s, count = time.monotonic() - began_at, cpu_s(workers) - before_s, len(responses)
-    return Batch(responses, count / took_s, forwarded / count, used_s / count)
-
-
-def _rates(row: str, batches: dict[str, Batch]) -> Iterator[Measurement]:
-    """Yield each application's requests per second, and its ratio to that of Redis."""
-    for app, batch in batches.items():
-        yield Measurement(row, app, batch.requests_per_s, "/s")
-        if app != "redis":
-            ratio = batch.requests_per_s / batches["redis"].requests_per_s
-            yield Measurement(f"{row}, relative to Redis", app, ratio, "")
+    worker_pids = {client.worker_pid for client in clients}
+    began_at, cpu_before_s = time.monotonic(), cpu_s(worker_pids)
+    await asyncio.gather(*(send_requests(client) for client in clients))
+    elapsed_s = time.monotonic() - began_at
+    cpu_used_s = cpu_s(worker_pids) - cpu_before_s
+    return Batch(
+        responses,
+        requests_per_s=len(responses) / elapsed_s,
+        forwarded_fraction=forwarded_count / len(responses),
+        cpu_s_per_request=cpu_used_s / len(responses),
+    )
 
 
-def _check_counts_unless_bare(server: AppServer, responses: list[Response]) -> None:
-    if server.app != "bare":
-        check_counts(responses)
+def _record_throughput(samples: Samples, row: str, batch_by_app: dict[CounterApp, Batch]) -> None:
+    redis_requests_per_s = batch_by_app[REDIS_COUNTER].requests_per_s
+    for app, batch in batch_by_app.items():
+        samples.add(row, app.column, batch.requests_per_s, "/s")
+        if app is not REDIS_COUNTER:
+            ratio = batch.requests_per_s / redis_requests_per_s
+            samples.add(f"{row}, relative to Redis", app.column, ratio)
+
+
+def _record_costs(samples: Samples, row: str, batch_by_app: dict[CounterApp, Batch]) -> None:
+    for app, batch in batch_by_app.items():
+        samples.add(f"{row}: worker CPU per request", app.column, batch.cpu_s_per_request, "s")
+    forwarded_percent = 100 * batch_by_app[SHARDED_COUNTER].forwarded_fraction
+    samples.add(f"{row}: requests forwarded", SHARDED_COUNTER.column, forwarded_percent, "%")
+
+
+def _check_counts_unless_bare(server: AppServer, responses: list[CounterResponse]) -> None:
+    if server.app is not BARE_COUNTER:
+        require_consecutive_counts(responses)

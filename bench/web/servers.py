@@ -1,14 +1,7 @@
-"""Runs the web benchmark's applications under uvicorn, each with the store that it needs.
+"""Runs the web benchmark's counter applications under uvicorn, each with the store that it needs.
 
-The applications are three versions of a counter of requests per key:
-
-- "sharded" uses the middleware. With the endpoint `local://`, its workers start a coordinator node
-  on this machine by themselves.
-- "redis" keeps the counts in a Redis server, which is started here.
-- "bare" counts separately in each worker, and shows the speed of the web framework alone.
-
-`launcher` is the test rig's `Servers`, which starts named processes in a scratch folder and keeps
-their logs. An `AppServer` describes one of those processes.
+All three count the requests for each key. `launcher` starts named processes in a scratch folder and
+keeps their logs.
 """
 
 import asyncio
@@ -19,22 +12,37 @@ import signal
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from bench.web.callers import Caller, connect_evenly
+from bench.web.client import CounterClient, connect_evenly
 from tests.rig.processes import free_ports
 from tests.rig.web_servers import Servers, wait_for_port
 
-REDIS: Final = shutil.which("redis-server") or "redis-server"
-COUNTER_APPS: Final = ("sharded", "redis", "bare")
+REDIS_SERVER: Final = shutil.which("redis-server") or "redis-server"
+
+
+class CounterApp(NamedTuple):
+    """One version of the counter."""
+
+    factory: str
+    """The name of its function in `bench.web.apps`."""
+    column: str
+    """Its column in the result table."""
+
+
+SHARDED_COUNTER: Final = CounterApp("sharded_counter", column="Middleware")
+"""Uses the middleware. Its workers start a coordinator node on this machine (`local://`)."""
+REDIS_COUNTER: Final = CounterApp("redis_counter", column="Counts in Redis")
+"""Keeps the counts in a Redis server."""
+BARE_COUNTER: Final = CounterApp("bare_counter", column="Bare application")
+"""Counts separately in each worker, and so shows the speed of the web framework alone."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppServer:
     """A running `uvicorn --workers N`: a supervisor process and its workers."""
 
-    app: str
-    """The name of its factory in `bench.web.apps`."""
+    app: CounterApp
     name: str
     """The name by which the launcher knows its process and log."""
     port: int
@@ -42,28 +50,26 @@ class AppServer:
     node_folder: Path
     """The folder of its `local://` node, which exits when the folder is removed."""
 
-    def connect_callers(self, count: int) -> contextlib.AbstractAsyncContextManager[list[Caller]]:
+    def connect_clients(
+        self, count: int
+    ) -> contextlib.AbstractAsyncContextManager[list[CounterClient]]:
         """Open `count` client connections, evenly spread over the workers."""
         return connect_evenly(self.port, workers=self.workers, count=count)
 
 
 @contextlib.asynccontextmanager
-async def running_app(launcher: Servers, app: str, workers: int = 2) -> AsyncIterator[AppServer]:
-    """Serve the application `app` until the context exits."""
+async def running_app(
+    launcher: Servers, app: CounterApp, workers: int = 2
+) -> AsyncIterator[AppServer]:
+    """Serve an application until the context exits."""
     port, redis_port = free_ports(2)
-    name = f"{app}-{port}"
-    server = AppServer(app, name, port, workers, launcher.folder / name)
+    name = f"{app.factory}-{port}"
+    server = AppServer(app, name, port, workers, node_folder=launcher.folder / name)
     async with contextlib.AsyncExitStack() as stack:
-        if app == "redis":
-            options = [
-                "--bind",
-                "127.0.0.1",
-                "--port",
-                str(redis_port),
-                "--dir",
-                str(launcher.folder),
-            ]
-            await launcher.processes.start(f"store-{port}", [REDIS, *options, "--save", ""])
+        if app is REDIS_COUNTER:
+            argv = [REDIS_SERVER, "--bind", "127.0.0.1", "--port", str(redis_port)]
+            argv += ["--dir", str(launcher.folder), "--save", ""]  # nothing is stored on disk
+            await launcher.processes.start(f"store-{port}", argv)
             stack.push_async_callback(launcher.processes.kill, f"store-{port}")
             await wait_for_port(redis_port)
         # Removing the folder makes the `local://` node exit.
@@ -71,9 +77,10 @@ async def running_app(launcher: Servers, app: str, workers: int = 2) -> AsyncIte
         await launcher.start_uvicorn(
             name,
             port,
-            f"bench.web.apps:{app}",
+            f"bench.web.apps:{app.factory}",
             "--factory",
             workers=workers,
+            # Environment variables:
             SHARDCTL_LOCAL_DIR=str(server.node_folder),
             REDIS_PORT=str(redis_port),
         )
@@ -93,9 +100,8 @@ async def _kill_with_workers(launcher: Servers, name: str) -> None:
 async def running_counters(launcher: Servers, workers: int = 2) -> AsyncIterator[list[AppServer]]:
     """Run all three counters, so that their rounds can alternate."""
     async with contextlib.AsyncExitStack() as stack:
-        yield await asyncio.gather(
-            *(
-                stack.enter_async_context(running_app(launcher, app, workers))
-                for app in COUNTER_APPS
-            )
-        )
+        starts = [
+            stack.enter_async_context(running_app(launcher, app, workers))
+            for app in (SHARDED_COUNTER, REDIS_COUNTER, BARE_COUNTER)
+        ]
+        yield await asyncio.gather(*starts)

@@ -10,9 +10,9 @@ import pytest
 
 from bench.__main__ import COMMANDS, main
 from bench.cli import Result
-from bench.page import BEGIN, END, PAGE, with_result
+from bench.page import BEGIN_MARKER, END_MARKER, PAGE_PATH, insert_tables
 from bench.samples import Samples
-from bench.suite import RUNS
+from bench.suite import ARGUMENTS_BY_BENCHMARK
 from coordinator import __version__
 from tests.rig.results import Table
 
@@ -20,34 +20,36 @@ from tests.rig.results import Table
 def test_a_cell_is_the_median_and_range_of_its_rounds():
     samples = Samples()
     for seconds in (0.5, 0.02, 0.03):
-        samples.add("outage", "ours", seconds, "s")
-        samples.add("elections", "theirs", 0)
-    # "corner" is the heading above the row labels.
-    assert samples.table("corner") == Table(
-        ["corner", "ours", "theirs"], [["outage", "30 ms (20 to 500)", ""], ["elections", "", "0"]]
+        samples.add(row="outage", column="ours", value=seconds, unit="s")
+        samples.add(row="elections", column="theirs", value=0)
+    assert samples.to_table(heading="Failover") == Table(
+        head=["Failover", "ours", "theirs"],
+        lines=[["outage", "30 ms (20 to 500)", ""], ["elections", "", "0"]],
     )
 
 
 def test_a_result_replaces_only_its_own_section():
-    other = f"{BEGIN.format('other')}\nkept\n{END}\n"
-    page = f"{other}{BEGIN.format('writes')}\nstale\n{END}\n{other}"
-    result = Result({"writes": Table(["p99"], [["4 ms"]])}, notes=["Compared with etcd."])
-    updated = with_result(page, result, "the command")
-    assert updated.startswith(other)
-    assert updated.endswith(other)
+    other_section = f"{BEGIN_MARKER.format('other')}\nkept\n{END_MARKER}\n"
+    page = f"{other_section}{BEGIN_MARKER.format('writes')}\nstale\n{END_MARKER}\n{other_section}"
+    result = Result(
+        {"writes": Table(head=["p99"], lines=[["4 ms"]])}, notes=["Compared with etcd."]
+    )
+    updated = insert_tables(page, result, command="the command")
+    assert updated.startswith(other_section)
+    assert updated.endswith(other_section)
     assert "stale" not in updated
     assert f"| 4 ms |\n\nVersion {__version__} on" in updated
     assert "`the command`. Compared with etcd." in updated.replace("\n", " ")
-    assert with_result(updated, result, "the command") == updated
+    assert insert_tables(updated, result, command="the command") == updated
 
 
 def test_a_table_without_markers_is_an_error():
     with pytest.raises(ValueError, match="lacks the markers"):
-        with_result("text\n", Result({"writes": Table([], [])}), "the command")
+        insert_tables("text\n", Result({"writes": Table(head=[], lines=[])}), command="the command")
 
 
 def test_the_suite_runs_every_benchmark():
-    assert RUNS.keys() == COMMANDS.keys() - {"all"}
+    assert ARGUMENTS_BY_BENCHMARK.keys() == COMMANDS.keys() - {"all"}
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -75,7 +77,8 @@ def test_bad_arguments_are_explained(command, message, capsys):
 
 
 def test_the_manual_quotes_only_existing_commands():
-    text = "\n".join(path.read_text() for path in PAGE.parent.rglob("*.md"))
+    text = "\n".join(path.read_text() for path in PAGE_PATH.parent.rglob("*.md"))
+    # The pattern also captures a form such as `python -m bench.web`, which is not a command.
     quoted = set(re.findall(r"python\s-m\sbench\s?(\.?[a-z]+)", text))
     assert "all" in quoted
     assert quoted <= COMMANDS.keys()

@@ -5,12 +5,11 @@ A repeated, skipped or reset count would mean two owners, a request that ran twi
 
 import pytest
 
-from bench.web.callers import Response, check_counts
+from bench.web.client import CounterResponse, require_consecutive_counts
 
 
-def responses(**counts):
-    """One response from worker 1 for each count of each key."""
-    return [Response(1, key, count) for key, values in counts.items() for count in values]
+def responses(key, counts):
+    return [CounterResponse(worker_pid=1, key=key, count=count) for count in counts]
 
 
 @pytest.mark.parametrize(
@@ -20,4 +19,4 @@ def responses(**counts):
 )
 def test_only_the_key_with_a_wrong_count_fails_the_run(counts, error):
     with pytest.raises(RuntimeError, match=f"key 'wrong' returned count {error}"):
-        check_counts(responses(reordered=[2, 1, 3], wrong=counts))
+        require_consecutive_counts(responses("reordered", [2, 1, 3]) + responses("wrong", counts))

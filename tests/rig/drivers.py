@@ -1,6 +1,7 @@
 """Starts load generators as processes, so that they do not share an event loop with the benchmark.
 
-A driver reads its settings from a JSON file, and prints its reports as JSON lines.
+A *driver* is such a process. It reads its settings from a JSON file, and prints a report as one
+line of JSON for each line on its stdin.
 """
 
 import asyncio
@@ -39,15 +40,11 @@ class Driver:
         assert process.stdout is not None
         return cls(name, process.stdin, process.stdout)
 
-    async def read(self, kind: type[T], timeout_s: float = TIMEOUT_S) -> T:
-        """Return the next report. Raises RuntimeError if the driver exits instead."""
-        async with asyncio.timeout(timeout_s):
+    async def request_report(self, report_type: type[T]) -> T:
+        """Send a line to stdin and return the report. Raises RuntimeError if the driver exits."""
+        self.stdin.write(b"\n")
+        async with asyncio.timeout(TIMEOUT_S):
             line = await self.stdout.readline()
         if not line:
             raise RuntimeError(f"the driver {self.name} exited without a report")
-        return msgspec.json.decode(line, type=kind)
-
-    async def query(self, kind: type[T]) -> T:
-        """Request a report with a line on stdin, and return it."""
-        self.stdin.write(b"\n")
-        return await self.read(kind)
+        return msgspec.json.decode(line, type=report_type)

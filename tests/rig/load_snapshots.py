@@ -1,4 +1,7 @@
-"""Reads shard load snapshots from CSV files and chooses executor counts for them."""
+"""Reads load snapshots, and chooses how many executors to balance each of them on.
+
+A *load snapshot* is a CSV file that gives each shard one load. It is unrelated to Raft's snapshots.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -10,18 +13,18 @@ from shard_coordinator.transfer.sheet import NoHeaderError, Sheet, read_sheet
 
 SUFFIXES: Final = (".csv", ".csv.gz")
 
-COUNTS_BY_SIZE: Final = (
-    (100, 6),
-    (500, 10),
-    (1_000, 12),
-    (2_000, 20),
-    (3_000, 30),
-    (5_000, 40),
-    (50_000, 64),
-)
-"""Executor counts by upper limit on shards. As in production fleets, an executor has tens of shards
-in a small fleet and hundreds in a large one."""
-COUNT_LARGE: Final = 100
+EXECUTORS_BELOW_SHARD_COUNT: Final = {
+    100: 6,
+    500: 10,
+    1_000: 12,
+    2_000: 20,
+    3_000: 30,
+    5_000: 40,
+    50_000: 64,
+}
+"""A snapshot with fewer than 100 shards gets 6 executors, and so on. As in production fleets, an
+executor has tens of shards in a small fleet and hundreds in a large one."""
+EXECUTORS_MAX: Final = 100
 """The executor count for 50,000 shards or more."""
 
 
@@ -33,12 +36,12 @@ class Snapshot:
     loads: Mapping[str, float]
 
     @property
-    def total(self) -> float:
+    def total_load(self) -> float:
         """The load of all shards."""
         return fsum(self.loads.values())
 
 
-def read_folder(folder: Path) -> Iterator[Snapshot]:
+def read_snapshots_in(folder: Path) -> Iterator[Snapshot]:
     """Read every file with the columns `key,load` in name order, skipping other files."""
     for path in sorted(folder.iterdir()):
         if not path.name.lower().endswith(SUFFIXES):
@@ -47,36 +50,40 @@ def read_folder(folder: Path) -> Iterator[Snapshot]:
             sheet = read_sheet(path, required=("load",))
         except NoHeaderError:
             continue
-        yield _snapshot(sheet)
+        yield _parse_snapshot(sheet)
 
 
 def read_snapshot(path: Path) -> Snapshot:
     """Read one file. A negative or non-numeric load raises rather than counting as zero."""
-    return _snapshot(read_sheet(path, required=("load",)))
+    return _parse_snapshot(read_sheet(path, required=("load",)))
 
 
-def _snapshot(sheet: Sheet) -> Snapshot:
+def _parse_snapshot(sheet: Sheet) -> Snapshot:
     loads = {sheet.text(row, "key"): sheet.number(row, "load") for row in sheet.rows}
     return Snapshot(sheet.name.removesuffix(".gz").removesuffix(".csv"), loads)
 
 
-def executor_counts(snapshot: Snapshot) -> tuple[int, ...]:
-    """Return two executor counts: one based on size, and one at which no shard dominates.
+def choose_executor_counts(snapshot: Snapshot) -> tuple[int, int]:
+    """Return two executor counts: the usual one for this many shards, and a smaller one.
 
-    A shard dominates if it exceeds the mean executor load, which makes an even balance impossible.
-    If none dominates at the first count, the second is half of the first.
+    A shard *dominates* if it exceeds the mean executor load, which makes an even balance
+    impossible. If one does, the smaller count is the largest at which none does. Otherwise it is
+    half of the usual count.
     """
-    first = count_by_size(len(snapshot.loads))
-    second = min(first, count_without_dominant(snapshot))
-    return (first, first // 2 if second == first else second)
+    usual = _usual_executor_count(len(snapshot.loads))
+    without_dominant = _most_executors_without_a_dominant_shard(snapshot)
+    smaller = without_dominant if without_dominant < usual else usual // 2
+    return usual, smaller
 
 
-def count_by_size(shards: int) -> int:
-    """Return the executor count for this many shards."""
-    return next((count for limit, count in COUNTS_BY_SIZE if shards < limit), COUNT_LARGE)
+def _usual_executor_count(shard_count: int) -> int:
+    for shard_limit, executor_count in EXECUTORS_BELOW_SHARD_COUNT.items():
+        if shard_count < shard_limit:
+            return executor_count
+    return EXECUTORS_MAX
 
 
-def count_without_dominant(snapshot: Snapshot) -> int:
-    """Return the largest count at which no shard exceeds the mean executor load; at least two."""
+def _most_executors_without_a_dominant_shard(snapshot: Snapshot) -> int:
+    """The result is at least 2, because one executor leaves nothing to balance."""
     heaviest = max(snapshot.loads.values(), default=0.0)
-    return max(2, int(snapshot.total / heaviest)) if heaviest > 0.0 else COUNT_LARGE
+    return max(2, int(snapshot.total_load / heaviest)) if heaviest > 0.0 else EXECUTORS_MAX

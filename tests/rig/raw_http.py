@@ -13,13 +13,13 @@ from urllib.parse import urlsplit
 
 NO_RESPONSE: Final = 0
 """The status of a request whose connection failed or timed out."""
-CONNECT_S: Final = 2.5
-_UNAVAILABLE: Final = (429, 503)
-_LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
-_LEADER: Final = re.compile(rb"\r\nX-Leader: (\S+)")
+CONNECT_TIMEOUT_S: Final = 2.5
+_UNAVAILABLE_STATUSES: Final = (429, 503)
+_CONTENT_LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
+_LEADER_HEADER: Final = re.compile(rb"\r\nX-Leader: (\S+)")
 
 
-class Client:
+class RawHttpClient:
     """Sends one request at a time to one server. Like the kit, moves to the next on failure."""
 
     def __init__(
@@ -27,12 +27,16 @@ class Client:
         urls: Sequence[str],
         rng: random.Random,
         *,
-        source: str = "127.0.0.1",
+        local_address: str = "127.0.0.1",
         follows_leader: bool = False,
     ) -> None:
-        """`source` is the address to connect from. A node limits the connections per address."""
+        """Start with a random one of `urls`.
+
+        Connections come from `local_address`, which matters because a node limits the connections
+        per address. With `follows_leader`, switch to the node that a response names as the leader.
+        """
         self._urls = urls
-        self._source = source
+        self._local_address = local_address
         self._follows_leader = follows_leader
         self._url = rng.choice(urls)
         self._connection: _Connection | None = None
@@ -50,16 +54,16 @@ class Client:
         except OSError:
             response = b""
         if not response:
-            self._move_on()
+            self._switch_to_next_url()
             return NO_RESPONSE, b""
         head, _, content = response.partition(b"\r\n\r\n")
-        leader = _LEADER.search(head) if self._follows_leader else None
+        status = int(head[9:12])  # the digits in "HTTP/1.1 200 OK"
+        leader = _LEADER_HEADER.search(head) if self._follows_leader else None
         if leader is not None and leader[1].decode() != self._url:
             self._switch_to(leader[1].decode())
-        # Bytes 9 to 11 of "HTTP/1.1 NNN" are the status.
-        elif int(head[9:12]) in _UNAVAILABLE and leader is None:
-            self._move_on()
-        return int(head[9:12]), content
+        elif leader is None and status in _UNAVAILABLE_STATUSES:
+            self._switch_to_next_url()
+        return status, content
 
     def close(self) -> None:
         """Close the connection. The next request opens another."""
@@ -67,9 +71,9 @@ class Client:
             self._connection.transport.close()
             self._connection = None
 
-    def _move_on(self) -> None:
-        at = self._urls.index(self._url) if self._url in self._urls else -1
-        self._switch_to(self._urls[(at + 1) % len(self._urls)])
+    def _switch_to_next_url(self) -> None:
+        index = self._urls.index(self._url) if self._url in self._urls else -1
+        self._switch_to(self._urls[(index + 1) % len(self._urls)])
 
     def _switch_to(self, url: str) -> None:
         self.close()
@@ -78,12 +82,12 @@ class Client:
     async def _connect(self) -> "_Connection":
         if self._connection is None or self._connection.transport.is_closing():
             url = urlsplit(self._url)
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 _, self._connection = await asyncio.get_running_loop().create_connection(
                     lambda: _Connection(url.netloc),
                     url.hostname or "",
                     url.port or 80,
-                    local_addr=(self._source, 0),
+                    local_addr=(self._local_address, 0),
                 )
         return self._connection
 
@@ -118,7 +122,7 @@ class _Connection(asyncio.Protocol):
         head_end = self._buffer.find(b"\r\n\r\n")
         if head_end < 0:
             return
-        length = _LENGTH.search(self._buffer, 0, head_end)
+        length = _CONTENT_LENGTH.search(self._buffer, 0, head_end)
         if len(self._buffer) >= head_end + 4 + (int(length[1]) if length else 0):
             self._finish(bytes(self._buffer))
 

@@ -1,14 +1,12 @@
 """Executors that send the same requests as the client library (the kit) but run no shards.
 
-10,000 executors built on the kit need about ten cores; these share one. They join, renew their
-leases, report constant loads and poll for assignments, with the kit's schedules and retry delays
-under the namespace's policy. They never acknowledge a release, nor rejoin after an expiry.
+10,000 executors built on the kit need about ten cores; these share executor. They join, renew their
+leases, report constant loads and poll for assignments. Their timeouts, retry delays and load report
+schedule come from the kit's own functions. They never acknowledge a handoff, and never rejoin after
+a lease expires.
 
-Use `simulate` in a running event loop, or run this module as a process, with the
-path of a `Group` in JSON. The process then answers each line on stdin with its `Counts`.
-
-A heartbeat carries a *report* of shard loads only when the kit's `ReportSchedule` says that one is
-due. `Client` is a minimal HTTP client, which returns the status `NO_RESPONSE` if a request fails.
+Use `running_simulated_group` in an event loop, or run this module as a process with the path of a
+`SimulatedGroup` in JSON. That process prints its `ExecutorCounts` for each line on stdin.
 """
 
 import asyncio
@@ -35,107 +33,117 @@ from shard_coordinator.executor.heartbeats import attempt_timeout_s, retry_delay
 from shard_coordinator.executor.report_schedule import NEARLY_FULL_RATIO, Report, ReportSchedule
 from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
 from shard_coordinator.transport import Response
-from tests.rig.raw_http import NO_RESPONSE, Client
+from tests.rig.raw_http import NO_RESPONSE, RawHttpClient
 
 NEVER: Final = sys.float_info.max
 """Later than any time. JSON has no infinity."""
+USABLE_LEASE_FRACTION: Final = 0.99
+"""Like the kit, an executor ends its lease 1 % early to allow for clock drift."""
 
 
-class Group(msgspec.Struct, frozen=True):
+class SimulatedGroup(msgspec.Struct, frozen=True):
     """The settings of the executors of one namespace."""
 
     urls: list[str]
     namespace: str
-    executors: int
-    source: str = "127.0.0.1"
+    executor_count: int
+    first_address: str = "127.0.0.1"
     """The first executor's loopback address. Each has its own, as it would in production."""
     shard_load: float = 0.005123456789012345
     """The load of every shard. Each executor has a capacity of 1."""
-    join_s: float = 4.0
+    join_spread_s: float = 4.0
     """Joins are spread over this time, and with them the heartbeats."""
-    prefix: str = "executor"
+    name_prefix: str = "executor"
     """The start of each name. Groups that share a namespace need different ones."""
     heartbeat_urls: list[str] = []
     """If set, heartbeats go only to these nodes, as if the leader's address were unreachable."""
 
 
-class Counts(msgspec.Struct):
+class ExecutorCounts(msgspec.Struct):
     """The state of a group of executors."""
 
     joined: int = 0
     refused: int = 0
-    """Executors that were told that the cluster is full, and have not joined since."""
-    lost: int = 0
+    """Executors that were refused because the cluster is full, and have not joined since."""
+    lost_lease: int = 0
     """Executors whose lease has ever run out."""
-    shards: int = 0
-    renewed_at: float = NEVER
+    shards_owned: int = 0
+    oldest_renewal_at: float = NEVER
     """The monotonic time of the oldest renewal among the leases that are still valid."""
 
 
 class SimulatedExecutor:
     """One executor, with one connection for heartbeats and one for long polls."""
 
-    def __init__(self, group: Group, number: int) -> None:
-        self.name = f"{group.prefix}-{number}"
-        self.epochs: dict[str, int] = {}
-        """The epoch of each assigned shard."""
-        self.deadline = math.inf
+    def __init__(self, group: SimulatedGroup, number: int) -> None:
+        self.name = f"{group.name_prefix}-{number}"
+        self.epoch_by_shard: dict[str, int] = {}
+        """Has one entry for each shard that this executor owns."""
+        self.lease_ends_at = math.inf
         """When the lease ends; infinite until the executor has joined."""
         self.renewed_at = NEVER
         self.is_refused = False
-        self.has_lapsed = False
+        self.has_lost_lease = False
         self._group = group
         self._path = f"/v1/namespaces/{group.namespace}/executors/{self.name}"
         self._rng = random.Random(self._path)
-        source = str(IPv4Address(group.source) + number)
-        self._heartbeats = Client(
+        local_address = str(IPv4Address(group.first_address) + number)
+        self._heartbeat_client = RawHttpClient(
             group.heartbeat_urls or group.urls,
             self._rng,
-            source=source,
+            local_address=local_address,
             follows_leader=not group.heartbeat_urls,
         )
-        self._polls = Client(group.urls, self._rng, source=source)
+        self._poll_client = RawHttpClient(group.urls, self._rng, local_address=local_address)
         self._tasks: list[asyncio.Task[None]] = []
         self._joined = asyncio.Event()
         self._sequence = 0
-        self._report: msgspec.Raw | None = None
+        self._encoded_loads: msgspec.Raw | None = None
         """The encoded shard loads, cached until the assignments change."""
-        self._renewal = HeartbeatAnswer(DEFAULT_LEASE_S, 2.0, cursor="")
-        self._error = ShardCoordinatorError("no heartbeat has failed")
+        self._last_renewal = HeartbeatAnswer(
+            lease_ttl_s=DEFAULT_LEASE_S, heartbeat_interval_s=2.0, cursor=""
+        )
+        """The latest heartbeat response; default timings until there is one."""
+        self._last_error = ShardCoordinatorError("no heartbeat has failed")
 
     def start(self) -> None:
         """Start sending heartbeats and polling."""
-        self._tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._poll())]
+        self._tasks = [
+            asyncio.create_task(self._heartbeat_forever()),
+            asyncio.create_task(self._poll_forever()),
+        ]
 
     def crash(self) -> None:
         """Stop at once, without telling the coordinator. Raises if the executor had failed."""
         tasks, self._tasks = self._tasks, []
-        self._heartbeats.close()
-        self._polls.close()
+        self._heartbeat_client.close()
+        self._poll_client.close()
         for task in tasks:
             if not task.cancel():
                 task.result()
 
     async def heartbeat(self, *, has_report: bool) -> HeartbeatAnswer | None:
-        """Send one heartbeat. Return None if it did not renew the lease."""
+        """Send a heartbeat, with shard loads if `has_report`. Return None if it failed."""
         self._sequence += 1
         sent_at, body = time.monotonic(), self._encode_heartbeat(has_report=has_report)
-        timeout_s = attempt_timeout_s(self._renewal.lease_ttl_s, self._renewal.heartbeat_interval_s)
-        status, content = await self._heartbeats.request(
+        timeout_s = attempt_timeout_s(
+            self._last_renewal.lease_ttl_s, self._last_renewal.heartbeat_interval_s
+        )
+        status, content = await self._heartbeat_client.request(
             "POST", f"{self._path}/heartbeat", body, timeout_s=timeout_s
         )
-        self.has_lapsed |= time.monotonic() > self.deadline
+        self.has_lost_lease |= time.monotonic() > self.lease_ends_at
         if status != 200:
-            # A timeout, as opposed to a connection that failed early.
-            is_late = status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * timeout_s
-            self._error = (
-                TimedOut("no response") if is_late else error_of(Response(status, body=content))
-            )
-            self.is_refused |= self._error.reason == "cluster_full"
+            # A connection that failed well before the timeout is a different error.
+            if status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * timeout_s:
+                self._last_error = TimedOut("no response")
+            else:
+                self._last_error = error_of(Response(status, body=content))
+            self.is_refused |= self._last_error.reason == "cluster_full"
             return None
-        renewal = self._renewal = decoded(content, HeartbeatAnswer)
-        # Like the kit, end the lease 1 % early to allow for clock drift.
-        self.deadline, self.is_refused = sent_at + 0.99 * renewal.lease_ttl_s, False
+        renewal = self._last_renewal = decoded(content, HeartbeatAnswer)
+        self.lease_ends_at = sent_at + USABLE_LEASE_FRACTION * renewal.lease_ttl_s
+        self.is_refused = False
         self.renewed_at = sent_at
         self._joined.set()
         return renewal
@@ -151,29 +159,32 @@ class SimulatedExecutor:
             "process": {"cpu_cores": 0.5, "event_loop_lag_s": 0.001},
         }
         if self._joined.is_set():
-            fields["lease_ttl_s"] = self._renewal.lease_ttl_s
+            fields["lease_ttl_s"] = self._last_renewal.lease_ttl_s
         if has_report:
-            if self._report is None:
+            if self._encoded_loads is None:
                 load = self._group.shard_load
-                shards = {key: {"epoch": epoch, "load": load} for key, epoch in self.epochs.items()}
-                self._report = msgspec.Raw(msgspec.json.encode(shards))
-            fields["shards"] = self._report
+                shards = {
+                    key: {"epoch": epoch, "load": load}
+                    for key, epoch in self.epoch_by_shard.items()
+                }
+                self._encoded_loads = msgspec.Raw(msgspec.json.encode(shards))
+            fields["shards"] = self._encoded_loads
         return msgspec.json.encode(fields)
 
-    async def _renew(self) -> None:
-        await asyncio.sleep(self._rng.uniform(0.0, self._group.join_s))
+    async def _heartbeat_forever(self) -> None:
+        await asyncio.sleep(self._rng.uniform(0.0, self._group.join_spread_s))
         schedule, failures = ReportSchedule(), 0
         while True:
-            sent_at, report = time.monotonic(), self._summarize_report()
-            has_report = schedule.is_due(report, sent_at, self._renewal.heartbeat_interval_s)
+            sent_at, report = time.monotonic(), self._load_summary()
+            has_report = schedule.is_due(report, sent_at, self._last_renewal.heartbeat_interval_s)
             renewal = await self.heartbeat(has_report=has_report)
             schedule.set_interval(0.0 if renewal is None else renewal.report_interval_s)
-            interval_s = self._renewal.heartbeat_interval_s
+            interval_s = self._last_renewal.heartbeat_interval_s
             if renewal is None:
                 failures += 1
                 await asyncio.sleep(
                     retry_delay_s(
-                        self._error,
+                        self._last_error,
                         failures,
                         interval_s,
                         self._rng,
@@ -189,24 +200,32 @@ class SimulatedExecutor:
                 pause_s = interval_s * self._rng.uniform(0.9, 1.0)
                 await asyncio.sleep(sent_at + pause_s - time.monotonic())
 
-    def _summarize_report(self) -> Report:
-        count = len(self.epochs)
+    def _load_summary(self) -> Report:
+        """Describe the shards to the kit's `ReportSchedule`, which decides when loads are sent."""
+        count = len(self.epoch_by_shard)
         load = count * self._group.shard_load
-        return Report(self.epochs.copy(), {}, (), count, load, load >= NEARLY_FULL_RATIO)
+        return Report(
+            epochs=self.epoch_by_shard.copy(),
+            memory={},
+            connected=(),
+            measured=count,
+            load=load,
+            needs_attention=load >= NEARLY_FULL_RATIO,
+        )
 
-    async def _poll(self) -> None:
+    async def _poll_forever(self) -> None:
         await self._joined.wait()
         cursor: str | None = None
         failures = 0
         while True:
-            renewal = self._renewal
+            renewal = self._last_renewal
             timing = PollTiming.of(renewal.lease_ttl_s, renewal.release_timeout_s or 0.0)
             wait_s = 0.0 if cursor is None else poll_wait_s(timing.wait_s, self._rng)
             # The name also serves as the incarnation id.
             call = calls.assignments(
                 self._group.namespace, self.name, self.name, after=cursor, wait_s=wait_s
             )
-            status, content = await self._polls.request(
+            status, content = await self._poll_client.request(
                 "GET",
                 call.target,
                 timeout_s=wait_s + timing.slack_s,
@@ -215,37 +234,42 @@ class SimulatedExecutor:
             failures = 0 if status in {200, 304} else failures + 1
             if status == 200:
                 response = decoded(content, AssignmentsAnswer)
-                self._apply(response)
+                self._apply_assignments(response)
                 cursor = response.cursor
             elif failures:
                 error = error_of(Response(status, body=content))
                 await asyncio.sleep(timing.retry_s(error, failures, self._rng))
 
-    def _apply(self, response: AssignmentsAnswer) -> None:
+    def _apply_assignments(self, response: AssignmentsAnswer) -> None:
         if response.removed is None:  # a full list of assignments, and not only the changes
-            self.epochs.clear()
+            self.epoch_by_shard.clear()
         for key in response.removed or ():
-            self.epochs.pop(key, None)
-        self.epochs.update((one.key, one.epoch) for one in response.assignments)
-        self._report = None
+            self.epoch_by_shard.pop(key, None)
+        self.epoch_by_shard.update((shard.key, shard.epoch) for shard in response.assignments)
+        self._encoded_loads = None
 
 
-def count(executors: Sequence[SimulatedExecutor]) -> Counts:
+def count_executors(executors: Sequence[SimulatedExecutor]) -> ExecutorCounts:
     """Summarize the executors' state."""
     now = time.monotonic()
-    return Counts(
-        joined=sum(one.deadline < math.inf for one in executors),
-        refused=sum(one.is_refused for one in executors),
-        lost=sum(one.has_lapsed or now > one.deadline for one in executors),
-        shards=sum(len(one.epochs) for one in executors),
-        renewed_at=min((one.renewed_at for one in executors if now < one.deadline), default=NEVER),
+    with_valid_lease = [executor for executor in executors if now < executor.lease_ends_at]
+    return ExecutorCounts(
+        joined=sum(executor.lease_ends_at < math.inf for executor in executors),
+        refused=sum(executor.is_refused for executor in executors),
+        lost_lease=sum(
+            executor.has_lost_lease or now > executor.lease_ends_at for executor in executors
+        ),
+        shards_owned=sum(len(executor.epoch_by_shard) for executor in executors),
+        oldest_renewal_at=min(
+            (executor.renewed_at for executor in with_valid_lease), default=NEVER
+        ),
     )
 
 
 @contextlib.asynccontextmanager
-async def simulate(group: Group) -> AsyncIterator[list[SimulatedExecutor]]:
+async def running_simulated_group(group: SimulatedGroup) -> AsyncIterator[list[SimulatedExecutor]]:
     """Run the group's executors until the context exits."""
-    executors = [SimulatedExecutor(group, number) for number in range(group.executors)]
+    executors = [SimulatedExecutor(group, number) for number in range(group.executor_count)]
     with contextlib.ExitStack() as stack:
         for executor in executors:
             executor.start()
@@ -253,13 +277,13 @@ async def simulate(group: Group) -> AsyncIterator[list[SimulatedExecutor]]:
         yield executors
 
 
-async def _serve(group: Group) -> None:
-    async with simulate(group) as executors:
+async def _serve(group: SimulatedGroup) -> None:
+    async with running_simulated_group(group) as executors:
         gc.freeze()
         gc.set_threshold(100_000)  # avoid collection pauses that a lone executor would not have
         while await asyncio.to_thread(sys.stdin.readline):
-            print(msgspec.json.encode(count(executors)).decode(), flush=True)
+            print(msgspec.json.encode(count_executors(executors)).decode(), flush=True)
 
 
 if __name__ == "__main__":
-    uvloop.run(_serve(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Group)))
+    uvloop.run(_serve(msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=SimulatedGroup)))

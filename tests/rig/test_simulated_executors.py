@@ -1,37 +1,38 @@
-"""The lightweight executors of the benchmarks can join real nodes and follow a failover.
+"""The benchmarks' simulated executors can join real nodes and take over a crashed one's shards.
 
-They send heartbeats and poll for assignments, but run no shards. An executor's `epochs` maps each
-shard that it owns to its epoch.
+They send heartbeats and poll for assignments, but run no shards.
 """
-
-import asyncio
 
 import pytest
 
 from tests.rig.nodes import running_nodes
-from tests.rig.simulated_executors import Group, count, simulate
+from tests.rig.simulated_executors import SimulatedGroup, count_executors, running_simulated_group
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
+SHARD_COUNT = 12
 # `initial_hold_s` is the wait for more executors before the first shards are assigned.
 POLICY = {"lease_ttl_s": 3.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.2}
 
 
-async def until_they_own(executors, shards):
-    while count(executors).shards != shards:  # noqa: ASYNC110 - bounded by the test's timeout
-        await asyncio.sleep(0.05)
+async def wait_until_they_own_all_shards(executors):
+    await until(lambda: count_executors(executors).shards_owned == SHARD_COUNT, within_s=50)
 
 
 async def test_a_crashed_executor_loses_its_lease_and_the_others_get_its_shards(tmp_path):
     async with running_nodes(tmp_path) as nodes:
-        body = {"kind": "fixed", "shard_count": 12, "policy": POLICY}
+        body = {"kind": "fixed", "shard_count": SHARD_COUNT, "policy": POLICY}
         await nodes.request_leader("PUT", "/v1/namespaces/jobs", body)
-        async with simulate(Group(nodes.urls, "jobs", executors=4, join_s=0.0)) as executors:
-            await until_they_own(executors, shards=12)
-            crashed = max(executors, key=lambda one: len(one.epochs))
+        group = SimulatedGroup(nodes.urls, "jobs", executor_count=4, join_spread_s=0.0)
+        async with running_simulated_group(group) as executors:
+            await wait_until_they_own_all_shards(executors)
+            crashed = max(executors, key=lambda executor: len(executor.epoch_by_shard))
             crashed.crash()
-            others = [one for one in executors if one is not crashed]
-            await until_they_own(others, shards=12)
-    epochs = {key: epoch for one in others for key, epoch in one.epochs.items()}
-    assert all(epochs[key] > epoch for key, epoch in crashed.epochs.items())
-    assert count([crashed]).lost == 1  # its lease has run out
+            survivors = [executor for executor in executors if executor is not crashed]
+            await wait_until_they_own_all_shards(survivors)
+    new_epochs = {}
+    for survivor in survivors:
+        new_epochs |= survivor.epoch_by_shard
+    assert all(new_epochs[key] > old_epoch for key, old_epoch in crashed.epoch_by_shard.items())
+    assert count_executors([crashed]).lost_lease == 1

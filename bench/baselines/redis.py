@@ -9,10 +9,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from bench.peers.installed import REDIS
+from bench.baselines.installed import REDIS
 from tests.rig.processes import Processes, free_ports
+from tests.rig.web_servers import wait_for_port
 
-START_TIMEOUT_S: Final = 20.0
+LEASE_S: Final = 600
+"""Long enough that no lease expires during the benchmark."""
 
 
 @contextlib.asynccontextmanager
@@ -22,19 +24,8 @@ async def running_server(folder: Path) -> AsyncIterator[tuple[int, list[int]]]:
     argv = [REDIS.path, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
     async with Processes(folder) as processes:
         await processes.start("redis", [*argv, "--save", "", "--appendonly", "no"])
-        async with asyncio.timeout(START_TIMEOUT_S):
-            while not await _is_listening(port):  # noqa: ASYNC110 - another process
-                await asyncio.sleep(0.05)
+        await wait_for_port(port)
         yield port, processes.pids
-
-
-async def _is_listening(port: int) -> bool:
-    try:
-        _, writer = await asyncio.open_connection("127.0.0.1", port)
-    except OSError:
-        return False
-    writer.close()
-    return True
 
 
 class Executor:
@@ -49,9 +40,11 @@ class Executor:
     ) -> None:
         self._reader = reader
         self._writer = writer
-        self._renewal = command("SET", f"alive:{name}", "1", "EX", "600")
-        pairs = [str(word) for pair in loads.items() for word in pair]
-        self._report = command("HSET", f"loads:{name}", *pairs)
+        self._renewal = encode_command("SET", f"alive:{name}", "1", "EX", str(LEASE_S))
+        keys_and_loads = []
+        for key, load in loads.items():
+            keys_and_loads += [key, str(load)]
+        self._report = encode_command("HSET", f"loads:{name}", *keys_and_loads)
 
     async def heartbeat(self, *, has_report: bool) -> bool:
         """Send the renewal and the loads in one round trip. Return whether both succeeded."""
@@ -62,7 +55,7 @@ class Executor:
         return all(reply.startswith((b"+", b":")) for reply in replies)
 
 
-def command(*words: str) -> bytes:
+def encode_command(*words: str) -> bytes:
     """Encode a command of ASCII words in Redis's protocol."""
     strings = "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
     return f"*{len(words)}\r\n{strings}".encode("ascii")

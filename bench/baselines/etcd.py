@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from bench.peers.installed import ETCD
+from bench.baselines.installed import ETCD
 from tests.rig.processes import Processes, free_ports
 
 START_TIMEOUT_S: Final = 60.0
@@ -33,7 +33,9 @@ class Entry:
 
     @classmethod
     def parse(cls, key_value: dict[str, str]) -> "Entry":
-        key, value = (base64.b64decode(key_value[name]).decode() for name in ("key", "value"))
+        """Decode a key-value object from a response of the gateway."""
+        key = base64.b64decode(key_value["key"]).decode()
+        value = base64.b64decode(key_value["value"]).decode()
         return cls(key, json.loads(value), int(key_value["mod_revision"]))
 
 
@@ -46,7 +48,7 @@ class Cluster:
         self.leader_url = ""
         self._session = session
 
-    async def find_leader(self) -> None:
+    async def wait_for_leader(self) -> None:
         """Wait for the first election, and set `leader_url`."""
         async with asyncio.timeout(START_TIMEOUT_S):
             while not self.leader_url:
@@ -59,7 +61,7 @@ class Cluster:
 
     async def get(self, key: str) -> Entry:
         """Read a key that exists."""
-        response = await self._post(f"{self.leader_url}/v3/kv/range", {"key": _encode(key)})
+        response = await self._post(f"{self.leader_url}/v3/kv/range", {"key": _base64(key)})
         return Entry.parse(response["kvs"][0])
 
     async def put(self, key: str, value: object) -> int:
@@ -67,9 +69,9 @@ class Cluster:
         response = await self._post(f"{self.leader_url}/v3/kv/put", put_body(key, value))
         return int(response["header"]["revision"])
 
-    async def replace(self, entry: Entry, value: object) -> None:
+    async def compare_and_swap(self, entry: Entry, value: object) -> None:
         """Write a key in a transaction. Raises RuntimeError if it changed after `entry`."""
-        unchanged = {"target": "MOD", "key": _encode(entry.key), "mod_revision": entry.revision}
+        unchanged = {"target": "MOD", "key": _base64(entry.key), "mod_revision": entry.revision}
         body = {"compare": [unchanged], "success": [{"request_put": put_body(entry.key, value)}]}
         if not (await self._post(f"{self.leader_url}/v3/kv/txn", body)).get("succeeded"):
             raise RuntimeError(f"conflicting write to {entry.key}")
@@ -82,18 +84,21 @@ class Cluster:
 @contextlib.asynccontextmanager
 async def running_cluster(folder: Path) -> AsyncIterator[Cluster]:
     """Run three nodes on loopback until the context exits."""
-    addresses = [f"http://127.0.0.1:{port}" for port in free_ports(6)]
-    urls, raft_urls = addresses[:3], dict(zip(("e1", "e2", "e3"), addresses[3:], strict=True))
+    names = ("e1", "e2", "e3")
+    free_urls = (f"http://127.0.0.1:{port}" for port in free_ports(2 * len(names)))
+    client_urls = {name: next(free_urls) for name in names}
+    raft_urls = {name: next(free_urls) for name in names}
     members = ",".join(f"{name}={url}" for name, url in raft_urls.items())
     async with Processes(folder) as processes, aiohttp.ClientSession() as session:
-        for url, (name, raft_url) in zip(urls, raft_urls.items(), strict=True):
+        for name in names:
+            url, raft_url = client_urls[name], raft_urls[name]
             argv = [ETCD.path, "--name", name, "--data-dir", str(folder / name)]
             argv += ["--listen-client-urls", url, "--advertise-client-urls", url]
             argv += ["--listen-peer-urls", raft_url, "--initial-advertise-peer-urls", raft_url]
             argv += ["--initial-cluster", members, "--logger", "zap", "--log-level", "error"]
             await processes.start(name, argv)
-        cluster = Cluster(urls, processes.pids, session)
-        await cluster.find_leader()
+        cluster = Cluster(list(client_urls.values()), processes.pids, session)
+        await cluster.wait_for_leader()
         yield cluster
 
 
@@ -104,7 +109,7 @@ async def watch(url: str, prefix: str) -> AsyncIterator[list[Entry]]:
     """
     # The range's exclusive end is the first key that does not start with the prefix.
     after_prefix = prefix[:-1] + chr(ord(prefix[-1]) + 1)
-    keys = {"key": _encode(prefix), "range_end": _encode(after_prefix)}
+    keys = {"key": _base64(prefix), "range_end": _base64(after_prefix)}
     body, address = json.dumps({"create_request": keys}), urlsplit(url)
     reader, writer = await asyncio.open_connection(address.hostname, address.port)
     with contextlib.closing(writer):
@@ -119,8 +124,8 @@ async def watch(url: str, prefix: str) -> AsyncIterator[list[Entry]]:
 
 def put_body(key: str, value: object) -> dict[str, str]:
     """Return the body of a request to `/v3/kv/put`."""
-    return {"key": _encode(key), "value": _encode(json.dumps(value))}
+    return {"key": _base64(key), "value": _base64(json.dumps(value))}
 
 
-def _encode(text: str) -> str:
+def _base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()

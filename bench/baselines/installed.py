@@ -24,7 +24,7 @@ class Program:
     def path(self) -> str:
         return shutil.which(self.name) or self.name
 
-    def describe(self) -> str:
+    def caption_note(self) -> str:
         """Return a sentence with the version, for a table's caption. Warn if it is missing."""
         if not self.is_installed:
             warning = f"{self.name} is skipped: install it (Debian: {self.debian_package})."

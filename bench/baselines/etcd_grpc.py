@@ -1,0 +1,73 @@
+"""Sends etcd the equivalent of executor heartbeats, to compare its cost with the coordinator's.
+
+It uses gRPC, etcd's fastest interface. The three messages are encoded here, so that no generated
+protobuf code is needed.
+"""
+
+import json
+from typing import Any, Final
+
+LEASE_S: Final = 600
+"""Long enough that no lease expires during the benchmark."""
+
+# Field numbers in the messages of etcd's `rpc.proto`.
+GRANT_TTL: Final = 1
+GRANT_LEASE_ID: Final = 2
+KEEP_ALIVE_LEASE_ID: Final = 1
+KEEP_ALIVE_RESPONSE_TTL: Final = 3
+PUT_KEY: Final = 1
+PUT_VALUE: Final = 2
+PUT_LEASE_ID: Final = 3
+
+# Protobuf's wire types.
+_VARINT: Final = 0
+_LENGTH_DELIMITED: Final = 2
+
+
+class Executor:
+    """Renews a lease, and stores its loads under that lease. etcd has no single call for both."""
+
+    def __init__(self, channel: Any, lease_id: int, loads: dict[str, float]) -> None:
+        """`channel` is a `grpc.aio.Channel`, and `lease_id` a positive number."""
+        self._lease_id = lease_id
+        self._grant_lease = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
+        open_keep_alive_stream = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")
+        self._keep_alive_stream = open_keep_alive_stream()
+        self._put = channel.unary_unary("/etcdserverpb.KV/Put")
+        self._put_loads_request = (
+            encode_field(PUT_KEY, f"/executors/{lease_id}".encode())
+            + encode_field(PUT_VALUE, json.dumps(loads).encode())
+            + encode_field(PUT_LEASE_ID, lease_id)
+        )
+
+    async def join(self) -> None:
+        """Create the lease."""
+        request = encode_field(GRANT_TTL, LEASE_S) + encode_field(GRANT_LEASE_ID, self._lease_id)
+        await self._grant_lease(request)
+
+    async def heartbeat(self, *, has_report: bool) -> bool:
+        """Renew the lease, and store the loads if `has_report`. Return whether it was renewed."""
+        await self._keep_alive_stream.write(encode_field(KEEP_ALIVE_LEASE_ID, self._lease_id))
+        response = await self._keep_alive_stream.read()
+        # A renewal resets the remaining time, so its response contains the full TTL.
+        is_renewed = encode_field(KEEP_ALIVE_RESPONSE_TTL, LEASE_S) in response
+        if has_report:
+            await self._put(self._put_loads_request)
+        return is_renewed
+
+
+def encode_field(number: int, value: int | bytes) -> bytes:
+    """Encode an integer or bytes as a protobuf field."""
+    if isinstance(value, int):
+        return _varint(number << 3 | _VARINT) + _varint(value)
+    return _varint(number << 3 | _LENGTH_DELIMITED) + _varint(len(value)) + value
+
+
+def _varint(value: int) -> bytes:
+    """Encode 7 bits per byte, lowest first. The top bit says that another byte follows."""
+    result = bytearray()
+    while value > 0x7F:
+        result.append(value & 0x7F | 0x80)
+        value >>= 7
+    result.append(value)
+    return bytes(result)

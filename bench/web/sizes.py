@@ -1,0 +1,44 @@
+"""The amounts of work in the web benchmark, for the full run and for `--quick`.
+
+The benchmark measures the ASGI middleware under uvicorn. It has several parts, which can be
+selected by name on the command line. Each part repeats its measurement in several rounds.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """The defaults are those of the full run."""
+
+    rounds: int = 3
+    """How often a measurement is repeated. The table shows the median and the range."""
+    first_request_count: int = 50
+    """Requests per round of the part `first`, which times the first request for a key."""
+    new_key_count: int = 2_000
+    """Keys per round of `new`, which measures throughput when every request is for a new key."""
+    warm_round_s: float = 2.0
+    """The duration of a round of `warm` or `warm8`, which request keys that are already running."""
+    move_count: int = 100
+    """Moves per round of `handoff`, which moves a busy key between two workers."""
+    skew_round_s: float = 8.0
+    """The duration of a round of `skew`, in which a few tenants send most of the requests."""
+    skew_warm_up_s: float = 40.0
+    """Unmeasured traffic before the first round of `skew`, so that the balancer learns loads."""
+    skew_name_set_count: int = 51
+    """How many sets of tenant names to try. `skew` compares the middleware with nginx's hash, whose
+    balance depends on the names, so it uses the set with the median imbalance."""
+
+
+QUICK: Final = Sizes(
+    rounds=1,
+    first_request_count=10,
+    new_key_count=200,
+    warm_round_s=0.5,
+    move_count=10,
+    skew_round_s=1.0,
+    skew_warm_up_s=1.0,
+    skew_name_set_count=3,
+)
+"""The sizes for `--quick`, which only checks that the benchmark works."""
