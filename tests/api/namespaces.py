@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import quote
 
-from tests.api.client import ApiClient
+from coordinator.node import Node
+from tests.api.client import ApiClient, namespace_name
 
 
 async def create_namespace_with_e1_and_e2(api: ApiClient, keys_on_e1: Iterable[str] = ()) -> str:
@@ -89,3 +90,11 @@ async def build_shard_report(
         owner = await api.look_up_owner(ns_path, quote(key, safe=""))
         report[key] = {"epoch": owner["epoch"], "load": load}
     return report
+
+
+def skip_balancer_warm_up(leader: Node, ns_path: str) -> None:
+    """Make a pass due now. A leader would first collect loads for at least one lease."""
+    namespace = leader.store.state.namespaces[namespace_name(ns_path)]
+    balancer = leader.leader.current().soft_state(namespace, now=0.0).balancer
+    balancer.next_pass_at = balancer.tuning_from = 0.0
+    leader.leader.wake()

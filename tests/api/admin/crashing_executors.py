@@ -1,6 +1,7 @@
 """Simulated executors that one shard crashes."""
 
 import asyncio
+import itertools
 from typing import Any
 
 from tests.api.client import ApiClient
@@ -9,42 +10,41 @@ EXECUTORS = ("e1", "e2", "e3")
 
 
 class CrashingExecutors:
-    """Three simulated executors. One that is assigned the shard `poison` crashes and restarts.
+    """Three simulated executors. One that is assigned the shard `poison_key` crashes and restarts.
 
     The new incarnation names the crashed one in `predecessor_dead`, so no lease has to expire.
     """
 
-    def __init__(self, api: ApiClient, ns_path: str, poison: str) -> None:
-        self.api, self.ns_path, self.poison = api, ns_path, poison
-        self.incarnation_numbers = dict.fromkeys(EXECUTORS, 1)
+    def __init__(self, api: ApiClient, ns_path: str, poison_key: str | None) -> None:
+        self.poison_key = poison_key
         self.crashes = 0
+        self._api, self._ns_path = api, ns_path
+        self._incarnations = {name: f"{name}-0" for name in EXECUTORS}
 
-    async def heartbeat(self, name: str, sequence: int, **fields: Any) -> None:
-        incarnation = f"{name}-{self.incarnation_numbers[name]}"
-        response = await self.api.heartbeat(
-            self.ns_path, name, sequence, incarnation=incarnation, **fields
+    async def run(self) -> None:
+        """Join, then send heartbeats and check the assignments until cancelled."""
+        for name in EXECUTORS:
+            await self._heartbeat(name, sequence=1)
+        for sequence in itertools.count(2):
+            for name in EXECUTORS:
+                await self._heartbeat(name, sequence)
+                if self.poison_key in await self._get_assigned_keys(name):
+                    await self._crash_and_restart(name)
+            await asyncio.sleep(0.02)
+
+    async def _heartbeat(self, name: str, sequence: int, **fields: Any) -> None:
+        response = await self._api.heartbeat(
+            self._ns_path, name, sequence, incarnation=self._incarnations[name], **fields
         )
         assert response.status == 200, response.raw
 
-    async def keep_heartbeating(self) -> None:
-        sequence = 1
-        for name in EXECUTORS:
-            await self.heartbeat(name, sequence=1)
-        while True:
-            sequence += 1
-            for name in EXECUTORS:
-                await self.heartbeat(name, sequence)
-                if self.poison in await self.assigned(name):
-                    await self.crash(name)
-            await asyncio.sleep(0.02)
+    async def _get_assigned_keys(self, name: str) -> list[str]:
+        path = f"{self._ns_path}/executors/{name}/assignments"
+        response = await self._api.get(f"{path}?incarnation={self._incarnations[name]}")
+        return [assignment["key"] for assignment in response.body["assignments"]]
 
-    async def assigned(self, name: str) -> list[str]:
-        incarnation = f"{name}-{self.incarnation_numbers[name]}"
-        path = f"{self.ns_path}/executors/{name}/assignments?incarnation={incarnation}"
-        return [line["key"] for line in (await self.api.get(path)).body["assignments"]]
-
-    async def crash(self, name: str) -> None:
-        dead = f"{name}-{self.incarnation_numbers[name]}"
-        self.incarnation_numbers[name] += 1
+    async def _crash_and_restart(self, name: str) -> None:
+        crashed = self._incarnations[name]
         self.crashes += 1
-        await self.heartbeat(name, sequence=1, joining=True, predecessor_dead=dead)
+        self._incarnations[name] = f"{name}-{self.crashes}"
+        await self._heartbeat(name, sequence=1, predecessor_dead=crashed)

@@ -1,48 +1,48 @@
 """What a dry run of an operator action predicts, and the check that rejects overloading drains.
 
-A preview's `room` describes the executors that would remain: their mean and highest utilisation
-before and after the action. A drain needs `force` if the mean would exceed `room.mark`, which is
-the policy's `high_mark`, or 1.0 if only capacities are known. `api` is a client of a real node that
-the tests share, and `ns_path` is the URL path of a new namespace.
+In a preview, `shards` and `moved_load` are the number and the load of the shards that would move.
+Its `room` describes the executors that would remain, with their mean and highest utilisation
+before and after the action. A drain needs `force` if the mean would exceed `room.mark`. That is
+the policy's `high_mark`, the highest acceptable utilisation, or 1.0 if only capacities are known.
+*Headroom* is the utilisation left below the mark.
 
-`create_namespace_with_loads` takes `{executor: {shard key: load}}`. Its executors have sent
-heartbeats 1 to 3, so a test continues with sequence 4.
-
-`high_mark` is the highest acceptable utilisation, and *headroom* is the room left below the
-mark. In a preview, `shards` and `moved_load` are the number and the load of the shards that
-would move, and `would` describes the action.
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace.
 """
-
-from typing import Any
 
 import pytest
 
 from tests.api.client import ApiClient
+from tests.api.namespaces import build_shard_report
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def create_namespace_with_loads(
-    api: ApiClient, loads: dict[str, dict[str, float]], **policy: Any
+    api: ApiClient, loads: dict[str, dict[str, float]], high_mark: float | None = None
 ) -> str:
-    """Create executors of capacity 1 on hosts h1, h2, ... that report the given shard loads."""
-    ns_path = await api.create_namespace(balancer={"mode": "off", **policy}, lease_ttl_s=60)
-    for number, (executor, shards) in enumerate(loads.items(), start=1):
-        await api.join(ns_path, executor, host=f"h{number}")
-        for key in shards:
+    """Create executors of capacity 1 on hosts h1, h2, ... `loads` is `{executor: {key: load}}`."""
+    balancer = {"mode": "off", "high_mark": high_mark}
+    ns_path = await api.create_namespace(balancer=balancer, lease_ttl_s=60)
+    hosts = {executor: f"h{number}" for number, executor in enumerate(loads, start=1)}
+    for executor, load_by_key in loads.items():
+        await api.join(ns_path, executor, host=hosts[executor])
+        for key in load_by_key:
             await api.post(f"{ns_path}/shards", {"keys": [key]})
             await api.post(f"{ns_path}/shards/{key}/move", {"to": executor})
-    for sequence in (2, 3):
-        for number, (executor, shards) in enumerate(loads.items(), start=1):
-            reported_shards = {
-                key: {"epoch": (await api.look_up_owner(ns_path, key))["epoch"], "load": load}
-                for key, load in shards.items()
-            }
+    for executor, load_by_key in loads.items():
+        report = await build_shard_report(api, ns_path, load_by_key)
+        for sequence in (2, 3):
             response = await api.heartbeat(
-                ns_path, executor, sequence, host=f"h{number}", shards=reported_shards, capacity=1.0
+                ns_path, executor, sequence, host=hosts[executor], shards=report, capacity=1.0
             )
             assert response.status == 200, response.raw
     return ns_path
+
+
+async def move_e1_to_host(api: ApiClient, ns_path: str, host: str) -> None:
+    """Send the next heartbeat of e1 from another host."""
+    assert (await api.heartbeat(ns_path, "e1", sequence=4, host=host)).status == 200
 
 
 # The total is 0.9: a mean of 0.3 on three executors, and of 0.45 once e1 (on host h1) is drained.
@@ -54,7 +54,8 @@ async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: 
     preview = (await api.post(f"{ns_path}/hosts/h1/drain?dry_run=true")).body
     room = preview["room"]
     # The two shards of e1 would move to the two remaining executors, each of capacity 1.
-    assert (preview["shards"], room["executors"], room["capacity"]) == (2, 2, 2.0)
+    assert preview["shards"] == 2
+    assert (room["executors"], room["capacity"]) == (2, 2.0)
     assert preview["moved_load"] == pytest.approx(0.4)
     assert room["mean_before"] == pytest.approx(0.3)
     assert room["mean_after"] == pytest.approx(0.45)
@@ -62,7 +63,7 @@ async def test_a_drain_preview_shows_the_moved_load_and_remaining_headroom(api: 
     # The heavier shard goes to the less busy executor.
     assert room["hottest_after"] == pytest.approx(0.5)
     assert (room["hottest_executor"], room["mark"], room["pinned"]) == ("e2", 1.0, 0)
-    assert preview["would"] == ("drain host h1")
+    assert preview["would"] == "drain host h1"
     assert (await api.get(f"{ns_path}/drains")).body["drains"] == []
 
 
@@ -86,11 +87,10 @@ async def test_overloading_drain_requires_force(api: ApiClient):
 async def test_idempotent_retry_skips_the_headroom_check(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, LOADS, high_mark=0.4)
     # Host h9 is empty at first, so its drain passes the check.
-    drain, key = f"{ns_path}/hosts/h9/drain", {"Idempotency-Key": f"{ns_path[-20:]}-once"}
+    drain, key = f"{ns_path}/hosts/h9/drain", {"Idempotency-Key": f"drain {ns_path}"}
     assert (await api.request("POST", drain, {}, headers=key)).status in {200, 202}
     assert (await api.post(f"{ns_path}/hosts/h9/undrain")).status == 200
-    # e1 moves to that host.
-    assert (await api.heartbeat(ns_path, "e1", sequence=4, host="h9")).status == 200
+    await move_e1_to_host(api, ns_path, "h9")
 
     # A new drain would now overload the others, but a retry of the first one is not checked again.
     assert (await api.post(drain)).reason == "would_overload"
@@ -102,10 +102,10 @@ async def test_undo_that_restarts_a_drain_checks_headroom(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, LOADS)
     await api.post(f"{ns_path}/hosts/h9/drain")
     await api.post(f"{ns_path}/hosts/h9/undrain")
-    # e1 moves to that host.
-    assert (await api.heartbeat(ns_path, "e1", sequence=4, host="h9")).status == 200
+    await move_e1_to_host(api, ns_path, "h9")
 
-    # The newest operator action is the undrain. Undoing it would drain h9, and so e1.
+    # `orders=true` lists operator actions, of which the newest is the undrain. Undoing it would
+    # drain h9, and so e1.
     event = (await api.get(f"{ns_path}/events?orders=true")).body["events"][-1]
     undo = f"{ns_path}/events/{event['id']}/undo"
     preview = (await api.post(f"{undo}?dry_run=true")).body
@@ -128,7 +128,7 @@ async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, loads)
     responses = [await api.post(f"{ns_path}/executors/e{number}/drain") for number in (1, 2, 3)]
     # The total load of 1.2 fits on three executors and on two, but not on one.
-    assert [item.status for item in responses] == [202, 202, 409]
+    assert [response.status for response in responses] == [202, 202, 409]
     assert responses[2].reason == "would_overload"
 
 
@@ -146,16 +146,13 @@ async def test_an_executor_without_shards_may_always_be_drained(api: ApiClient):
     assert (await api.post(f"{ns_path}/executors/e1/drain")).body["state"] == "drained"
 
 
-async def test_a_capacity_of_one_is_no_limit_for_far_higher_loads_without_a_high_mark(
-    api: ApiClient,
-):
+async def test_loads_far_above_a_capacity_of_one_are_limited_only_by_a_high_mark(api: ApiClient):
     """The 0.1.0 kit sends a capacity of 1 by default, so with such loads it is not trusted."""
-    ns_path = await create_namespace_with_loads(api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}})
+    loads = {"e1": {"a": 300.0}, "e2": {"b": 100.0}}
+    ns_path = await create_namespace_with_loads(api, loads)
     preview = (await api.post(f"{ns_path}/executors/e1/drain?dry_run=true")).body
     assert (preview["room"]["mark"], preview["moved_load"]) == (None, pytest.approx(300.0))
-    marked = await create_namespace_with_loads(
-        api, {"e1": {"a": 300.0}, "e2": {"b": 100.0}}, high_mark=350.0
-    )
+    marked = await create_namespace_with_loads(api, loads, high_mark=350.0)
     assert (await api.post(f"{marked}/executors/e1/drain")).reason == "would_overload"
 
 
@@ -166,7 +163,7 @@ async def test_a_drain_preview_counts_pinned_shards(api: ApiClient):
     assert preview["room"]["pinned"] == 1
 
 
-async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient):
+async def test_a_move_or_pin_previews_the_load_and_the_targets_utilisation(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, LOADS)
     # The shard "a" has a load of 0.3, and would raise the utilisation of e2 from 0.2 to 0.5.
     for path, body in (
@@ -179,10 +176,12 @@ async def test_shard_actions_preview_load_and_target_utilisation(api: ApiClient)
         assert preview["target_after"] == pytest.approx(0.5)
     # A pin to the current owner moves nothing.
     pin_preview = (await api.post(f"{ns_path}/shards/a/pin?dry_run=true", {"executor": "e1"})).body
-    assert (pin_preview["moved_load"], pin_preview["target_after"]) == (
-        0.0,
-        pin_preview["target_before"],
-    )
+    assert pin_preview["moved_load"] == 0.0
+    assert pin_preview["target_after"] == pin_preview["target_before"]
+
+
+async def test_a_park_or_eviction_previews_the_affected_load(api: ApiClient):
+    ns_path = await create_namespace_with_loads(api, LOADS)
     parked = (await api.post(f"{ns_path}/shards/a/drain?dry_run=true")).body
     assert (parked["moved_load"], parked["room"]) == (pytest.approx(0.3), None)
     evicted = (await api.post(f"{ns_path}/executors/e1/evict?dry_run=true")).body

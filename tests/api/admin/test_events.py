@@ -1,13 +1,11 @@
 """The route that lists a namespace's event log: paging, filters, cursors and long polls.
 
 A page has `more` if further events follow, and `missed` if some events after the given cursor are
-no longer retained. A cursor is `<cluster ID>:<revision>`. `api` is a client of a real node that the
-tests share, and `ns_path` is the URL path of a new namespace.
+no longer retained. A cursor is `<cluster ID>:<revision>`.
 
-Executors are simulated by requests. `api.join` sends a first heartbeat as the incarnation
-`<executor>-a`, by default from the host h1. `api.look_up_owner` looks up a shard, which creates and
-assigns it if it is new. The node has no tokens, so it records the client's address, 127.0.0.1,
-as the actor (`by`).
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `create_namespace_with_e1_and_e2` joins two simulated executors on the hosts h1 and h2.
+The node has no tokens, so it records the client's address, 127.0.0.1, as the actor (`by`).
 """
 
 import asyncio
@@ -17,17 +15,9 @@ import pytest
 
 from coordinator.node import Node
 from tests.api.client import ApiClient, namespace_name, wait_for_polls
+from tests.api.namespaces import create_namespace_with_e1_and_e2
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-
-async def create_fleet(api: ApiClient) -> str:
-    """Two executors, one shard on e1."""
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1")
-    await api.look_up_owner(ns_path, "a")
-    await api.join(ns_path, "e2", host="h2")
-    return ns_path
 
 
 async def get_events(api: ApiClient, ns_path: str, query: str = "") -> dict[str, Any]:
@@ -42,7 +32,7 @@ def event_kinds(page: dict[str, Any]) -> list[str]:
 
 
 async def test_events_are_listed_oldest_first(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     await api.post(f"{ns_path}/shards/a/move", {"to": "e2", "reason": "hot"})
     page = await get_events(api, ns_path)
     assert event_kinds(page) == [
@@ -62,7 +52,7 @@ async def test_events_are_listed_oldest_first(api: ApiClient):
 
 
 async def test_every_action_records_actor_and_reason(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     actions: list[tuple[str, dict[str, str], str]] = [
         ("executors/e2/drain", {"reason": "r"}, "drain_started"),
         ("executors/e2/undrain", {"reason": "r"}, "drain_ended"),
@@ -85,10 +75,15 @@ async def test_every_action_records_actor_and_reason(api: ApiClient):
         assert (await api.post(f"{ns_path}/{path}", body)).status in {200, 202}
         (event,) = (await get_events(api, ns_path, f"?after={after}&kind={kind}"))["events"]
         assert (event["by"], event["reason"]) == ("127.0.0.1", "r"), path
-        assert event["at"] > "2020"
+        assert event["at"] > "2020"  # a real ISO timestamp
+
+
+async def test_a_policy_change_and_a_retirement_record_their_actor(api: ApiClient):
+    ns_path = await api.create_namespace(lease_ttl_s=20)
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "a")
     await api.request("PATCH", ns_path, {"policy": {"lease_ttl_s": 30}})
     changed = (await get_events(api, ns_path, "?kind=policy_changed"))["events"][-1]
-    # Test namespaces start with a lease of 20 s.
     assert changed["detail"] == "lease_ttl_s 20.0 -> 30.0"
     assert changed["by"] == "127.0.0.1"
     await api.request("DELETE", f"{ns_path}/shards/a")
@@ -96,7 +91,7 @@ async def test_every_action_records_actor_and_reason(api: ApiClient):
 
 
 async def test_events_filter_by_kind_shard_and_executor(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})
     joined = await get_events(api, ns_path, "?kind=executor_joined")
     assert [event["executor"] for event in joined["events"]] == ["e1", "e2"]
@@ -139,62 +134,72 @@ async def test_pages_join_without_gap_or_repetition(api: ApiClient):
 
 
 async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cursor = (await get_events(api, ns_path))["cursor"]
-    query = f"?after={cursor}&wait=10s&kind=drain_started"
-    waiting = asyncio.ensure_future(api.get(f"{ns_path}/events{query}"))
+    query = f"?after={cursor}&wait=120s&kind=drain_started"
+    poll = asyncio.ensure_future(api.get(f"{ns_path}/events{query}"))
     await wait_for_polls(api, count=1)
     await api.post(f"{ns_path}/executors/e2/cordon")
     await asyncio.sleep(0.1)
-    assert not waiting.done()
+    assert not poll.done()
     await api.post(f"{ns_path}/executors/e2/drain", {"reason": "kernel"})
-    response = await asyncio.wait_for(waiting, 2)
+    response = await poll
     assert event_kinds(response.body) == ["drain_started"]
 
 
 async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: Node):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cursor = (await get_events(api, ns_path))["cursor"]
-    waiting = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=1s"))
-    await asyncio.sleep(0.1)
-    before = node.store.state.namespaces[namespace_name(ns_path)].revision
+    poll = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=1s"))
+    await asyncio.sleep(0.1)  # lets the poll reach the node
+    namespace = node.store.state.namespaces[namespace_name(ns_path)]
+    before = namespace.revision
     # A new address is a replicated change that records no event.
     await api.heartbeat(ns_path, "e1", sequence=2, address="elsewhere:1")
-    assert node.store.state.namespaces[namespace_name(ns_path)].revision > before
-    assert (await waiting).status == 304
+    assert namespace.revision > before
+    assert (await poll).status == 304
 
 
 async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cursor = (await get_events(api, ns_path))["cursor"]
-    query = "&wait=1s&kind=executor_lost"
-    waiting = asyncio.ensure_future(get_events(api, ns_path, f"?after={cursor}{query}"))
+    query = "&kind=executor_lost"
+    poll = asyncio.ensure_future(get_events(api, ns_path, f"?after={cursor}{query}&wait=1s"))
     await wait_for_polls(api, count=1)
     await api.post(f"{ns_path}/executors/e2/cordon")
-    page = await waiting
+    page = await poll
     assert (page["events"], page["missed"]) == ([], False)
     assert page["cursor"] != cursor
-    assert (await api.get(f"{ns_path}/events?after={page['cursor']}{query}")).status == 304
+    assert (
+        await api.get(f"{ns_path}/events?after={page['cursor']}{query}&wait=50ms")
+    ).status == 304
 
 
-async def test_expired_or_foreign_cursor_reports_missed_events(api: ApiClient, node: Node):
-    ns_path = await create_fleet(api)
-    page = await get_events(api, ns_path, "?limit=1")
-    foreign = await get_events(api, ns_path, "?after=elsewhere:5")
-    assert foreign["missed"]
-    assert len(foreign["events"]) == 3  # the whole log: two joins and one placement
-    ring = node.store.state.namespaces[namespace_name(ns_path)].events
-    first = (await get_events(api, ns_path))["events"][0]["id"]
-    cluster_id = page["cursor"].partition(":")[0]
+async def test_a_cursor_of_another_cluster_reports_missed_events(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
+    page = await get_events(api, ns_path, "?after=another-cluster:5")
+    assert page["missed"]
+    assert event_kinds(page) == ["executor_joined", "shards_placed", "executor_joined"]
+
+
+async def test_a_cursor_before_a_dropped_event_reports_missed_events(api: ApiClient, node: Node):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
+    page = await get_events(api, ns_path)
+    cluster_id, _, _ = page["cursor"].partition(":")
+    first_id = page["events"][0]["id"]
     assert not (await get_events(api, ns_path, f"?after={cluster_id}:0"))["missed"]
-    ring.forgotten = first  # simulate overflow of the event log
+
+    # Pretend that the event log has overflowed and dropped its first event.
+    event_log = node.store.state.namespaces[namespace_name(ns_path)].events
+    event_log.forgotten = first_id
     assert (await get_events(api, ns_path, f"?after={cluster_id}:0"))["missed"]
-    assert not (await get_events(api, ns_path, f"?after={cluster_id}:{first}"))["missed"]
-    ring.forgotten = 0
+    assert not (await get_events(api, ns_path, f"?after={cluster_id}:{first_id}"))["missed"]
+    event_log.forgotten = 0
 
 
+@pytest.mark.usefixtures("short_catch_up_wait")
 async def test_cursor_ahead_of_the_node_never_gets_older_events(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cluster_id = (await get_events(api, ns_path))["cursor"].partition(":")[0]
     response = await api.get(f"{ns_path}/events?after={cluster_id}:{2**52}")
     assert (response.status, response.reason) == (503, "recovering")
@@ -203,7 +208,7 @@ async def test_cursor_ahead_of_the_node_never_gets_older_events(api: ApiClient):
 async def test_deleting_the_namespace_ends_a_poll(api: ApiClient):
     ns_path = await api.create_namespace()
     cursor = (await get_events(api, ns_path))["cursor"]
-    waiting = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=10s"))
+    poll = asyncio.ensure_future(api.get(f"{ns_path}/events?after={cursor}&wait=120s"))
     await wait_for_polls(api, count=1)
     await api.request("DELETE", f"{ns_path}?confirm={namespace_name(ns_path)}")
-    assert (await asyncio.wait_for(waiting, 2)).reason == "namespace_not_found"
+    assert (await poll).reason == "namespace_not_found"

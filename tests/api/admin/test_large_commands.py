@@ -12,33 +12,37 @@ written, so a value of 2 is the evidence that a command was batched or compresse
 
 import pytest
 
-from coordinator.core.commands import CloseWindow
 from coordinator.core.controller import membership
 from coordinator.store import store
-from tests.api.admin.test_format_gate import cluster as cluster  # noqa: PLC0414 - a fixture
+from tests.api.admin.upgrading_cluster import UpgradingCluster
 from tests.api.client import api_client
+from tests.claim_window import close_claim_window
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("expected_format", [1, 2])
-async def test_a_large_namespace_can_be_created(cluster, monkeypatch, expected_format):
+async def test_a_large_namespace_can_be_created(
+    cluster: UpgradingCluster, monkeypatch, expected_format
+):
     monkeypatch.setattr(store, "UNPREPARED_MAX", 100)
     await cluster.start_with_old_n3_stopped()
     if expected_format == 2:
         await cluster.upgrade_n3()
 
-    async def create(name, count):
+    async def create_and_get_status(name, count):
         body = {"kind": "fixed", "shard_count": count}
         return (await cluster.request("n2", "PUT", f"/v1/namespaces/{name}", body)).status
 
     # Neither a small namespace nor a rejected large request raises the format.
-    assert await create("small", count=100) == 201
-    assert await create("small", count=6_000) == 409  # it exists with another size
+    assert await create_and_get_status("small", count=100) == 201
+    assert await create_and_get_status("small", count=6_000) == 409  # it exists with another size
     assert cluster.state.format == 1
-    assert await create("large", count=6_000) == 201
-    assert await create("large", count=6_000) == 200  # a repeated creation changes nothing
+    assert await create_and_get_status("large", count=6_000) == 201
+    assert (
+        await create_and_get_status("large", count=6_000) == 200
+    )  # a repeated creation changes nothing
     assert len(cluster.state.namespaces["large"].shards) == 6_000
 
     # `prepared` holds the shards built in batches ahead of a creation. None may be left over.
@@ -46,7 +50,9 @@ async def test_a_large_namespace_can_be_created(cluster, monkeypatch, expected_f
 
 
 @pytest.mark.parametrize("expected_format", [1, 2])
-async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, expected_format):
+async def test_a_large_executor_can_announce_a_restart(
+    cluster: UpgradingCluster, monkeypatch, expected_format
+):
     monkeypatch.setattr(membership, "UNBATCHED_MAX", 100)
     await cluster.start_with_old_n3_stopped()
     if expected_format == 2:
@@ -55,19 +61,13 @@ async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, exp
         ns_path, policy = "/v1/namespaces/large", {"initial_hold_s": 0, "lease_ttl_s": 60}
         await api.request("PUT", ns_path, {"kind": "fixed", "shard_count": 3_000, "policy": policy})
         namespace = cluster.state.namespaces["large"]
-
-        # End the claim window now, so that shards can be placed.
-        close = CloseWindow(
-            namespace="large", created_revision=namespace.info.created_revision, at_ms=0
-        )
-        await cluster.nodes["n1"].store.execute(close)
-        await api.join(ns_path, "e1")
+        await close_claim_window(cluster.nodes.values(), "large")
+        await api.join(ns_path, "e1", incarnation="e1-a")
         # Once e1 owns every shard, it leaves for a restart and rejoins as the incarnation e1-b.
         await until(lambda: not namespace.placeable)  # no shard is waiting for an owner
         await api.heartbeat(ns_path, "e1", sequence=2, status="leaving", back_within_s=60)
-        assert (
-            await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
-        ).status == 204
+        response = await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
+        assert response.status == 204
         await until(lambda: namespace.reserved_count == 3_000)
         joined = await api.heartbeat(ns_path, "e1", incarnation="e1-b")
         await until(lambda: len(namespace.assignments("e1", "e1-b")) == 3_000)
@@ -83,7 +83,7 @@ async def test_a_large_executor_can_announce_a_restart(cluster, monkeypatch, exp
 
 @pytest.mark.parametrize("expected_format", [1, 2])
 async def test_only_entries_of_a_large_namespace_are_compressed(
-    cluster, monkeypatch, expected_format
+    cluster: UpgradingCluster, monkeypatch, expected_format
 ):
     monkeypatch.setattr(store, "LARGE_SHARDS", 100)
     await cluster.start_with_old_n3_stopped()
@@ -91,7 +91,8 @@ async def test_only_entries_of_a_large_namespace_are_compressed(
         await cluster.upgrade_n3()
     keys = [f"tenant-{number}" for number in range(2_000)]
     # The namespace is empty before the first batch, so only the second one may be compressed.
-    for batch, format_after in ((keys[:1_000], 1), (keys[1_000:], expected_format)):
-        await cluster.request("n1", "POST", "/v1/namespaces/jobs/shards", {"keys": batch})
-        assert cluster.state.format == format_after
+    await cluster.request("n1", "POST", "/v1/namespaces/jobs/shards", {"keys": keys[:1_000]})
+    assert cluster.state.format == 1
+    await cluster.request("n1", "POST", "/v1/namespaces/jobs/shards", {"keys": keys[1_000:]})
+    assert cluster.state.format == expected_format
     await until(lambda: set(cluster.nodes["n2"].store.state.namespaces["jobs"].shards) == set(keys))

@@ -1,8 +1,7 @@
 """The routes that create, list, patch and delete namespaces.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
-namespace. The `path` of a validation error names the invalid field, and a namespace's ETag is its
-policy version.
+namespace. A namespace's ETag is its policy version, and its cursor is `<cluster ID>:<revision>`.
 """
 
 import pytest
@@ -28,7 +27,9 @@ async def test_creating_an_existing_namespace_changes_nothing(api: ApiClient):
 
 
 @pytest.mark.parametrize("body", [{"kind": "open"}, {"kind": "fixed", "shard_count": 5}])
-async def test_another_kind_or_count_is_rejected(api: ApiClient, body: dict[str, object]):
+async def test_creating_a_namespace_again_with_another_kind_or_count_is_rejected(
+    api: ApiClient, body: dict[str, object]
+):
     ns_path = await api.create_namespace("fixed", shard_count=4)
     response = await api.request("PUT", ns_path, body)
     assert (response.status, response.reason) == (409, "namespace_exists")
@@ -65,7 +66,7 @@ async def test_invalid_namespace_reports_the_field(
 
 
 async def test_all_namespaces_are_listed_by_name(api: ApiClient):
-    created = {(await api.create_namespace()).rpartition("/")[2] for _ in range(2)}
+    created = {namespace_name(await api.create_namespace()) for _ in range(2)}
     names = [view["namespace"] for view in (await api.get("/v1/namespaces")).body["namespaces"]]
     assert created <= set(names)
     assert names == sorted(names)
@@ -109,9 +110,8 @@ async def test_deletion_requires_confirmation(api: ApiClient):
         assert response.invalid_field == "confirm"
     assert (await api.request("DELETE", f"{ns_path}?confirm={name}")).status == 204
     assert (await api.get(ns_path)).reason == "namespace_not_found"
-    assert (
-        await api.request("DELETE", f"{ns_path}?confirm={name}")
-    ).reason == "namespace_not_found"
+    response = await api.request("DELETE", f"{ns_path}?confirm={name}")
+    assert response.reason == "namespace_not_found"
 
 
 async def test_a_namespace_with_executors_is_deleted_by_force_only(api: ApiClient):
@@ -129,8 +129,8 @@ async def test_recreated_namespace_has_higher_revisions(api: ApiClient):
     await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     before = (await api.get(ns_path)).body["cursor"]
     await api.request("DELETE", f"{ns_path}?confirm={name}")
-    repeated = (await api.request("PUT", ns_path, {"kind": "open"})).body["cursor"]
-    assert int(repeated.partition(":")[2]) > int(before.partition(":")[2])
+    after = (await api.request("PUT", ns_path, {"kind": "open"})).body["cursor"]
+    assert int(after.partition(":")[2]) > int(before.partition(":")[2])
 
 
 async def test_invalid_name_is_rejected(api: ApiClient):

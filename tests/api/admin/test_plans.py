@@ -2,18 +2,14 @@
 
 `plan` previews the next pass, `what-if` simulates another fleet or policy, `capacity` tabulates
 fleet sizes, and `history` lists past decisions. The *gap* is the spread minus its best possible
-value; balancing starts above `start_gap` and stops at `stop_gap`. `high_mark` is the highest
-acceptable utilisation, and a *saturated* executor has more work than its load shows. Most tests use
-`create_uneven_namespace`: a total load of 8 on three executors of capacity 1.
+value; balancing starts above the policy's `start_gap` and stops at its `stop_gap`. `hottest` is the
+highest utilisation, and `high_mark` the highest that the policy accepts. `static_hash` is the
+result that assignment by `hash(key) % n` would give, for comparison.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
-namespace. Other fields of the responses:
-- `skipped` says why the balancer is not running. A preview plans its moves anyway.
-- `hottest` is the highest utilisation, and `static_hash` is the result that assignment by
-  `hash(key) % n` would give, for comparison.
-- `demand` is the total load, and `needed` the smallest fleet that stays within `high_mark`.
-- `lower_bound` is true if an executor is saturated, so that the real demand is higher than
-  measured.
+namespace. In an *uneven* namespace, e1 owns the shards k0 to k5, and e2 and e3 own one each. Every
+shard has a load of 1, every executor a capacity of 1, and the executors run on the hosts h1 to h3.
+Its balancer is off unless a test sets another mode.
 """
 
 import asyncio
@@ -25,8 +21,12 @@ import pytest
 from coordinator.leader.plan_worker import BusyError, PlanWorker
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
-from tests.api.client import ApiClient, namespace_name
-from tests.api.namespaces import create_uneven_namespace, report_lasting_event_loop_lag
+from tests.api.client import ApiClient
+from tests.api.namespaces import (
+    create_uneven_namespace,
+    report_lasting_event_loop_lag,
+    skip_balancer_warm_up,
+)
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -42,8 +42,12 @@ async def get_owners(api: ApiClient, ns_path: str) -> dict[str, str]:
 async def test_a_plan_previews_a_pass_without_moving_shards(api: ApiClient):
     ns_path = await create_uneven_namespace(api)
     before = await get_owners(api, ns_path)
-    plan = (await api.get(f"{ns_path}/balance/plan")).body
-    assert (plan["skipped"], plan["moves"] > 0) == ("off", True)
+    response = await api.get(f"{ns_path}/balance/plan")
+    assert response.status == 200
+    plan = response.body
+    # The preview says why the balancer would not run, and plans its moves anyway.
+    assert plan["skipped"] == "off"
+    assert plan["moves"] > 0
     move = plan["moved"][0]
     assert (move["source"], move["source_before"], move["source_after"]) == ("e1", 6.0, 5.0)
     # The message says "weight" for the quantity being balanced, which here is the load.
@@ -54,10 +58,11 @@ async def test_a_plan_previews_a_pass_without_moving_shards(api: ApiClient):
     assert await get_owners(api, ns_path) == before
 
 
-async def test_a_stricter_level_lowers_the_stop_gap_and_plans_no_greater_spread(api: ApiClient):
+async def test_a_stricter_preset_lowers_the_stop_gap_and_plans_no_greater_spread(api: ApiClient):
     ns_path = await create_uneven_namespace(api, stop_gap=0.9, start_gap=0.9, move_budget_ratio=1.0)
 
-    # `level` selects a preset `stop_gap`: the policy's own, or the stricter "level" or "tight".
+    # The parameter `level` selects a preset `stop_gap`. Its values, from the policy's own to the
+    # strictest, are "default", "level" and "tight".
     plans = {
         level: (await api.get(f"{ns_path}/balance/plan?level={level}")).body
         for level in ("default", "level", "tight")
@@ -67,7 +72,7 @@ async def test_a_stricter_level_lowers_the_stop_gap_and_plans_no_greater_spread(
     assert (await api.get(f"{ns_path}/balance/plan?level=odd")).reason == "invalid"
 
 
-async def test_rejected_moves_name_their_rule(api: ApiClient):
+async def test_a_plan_names_the_rule_that_keeps_a_shard_from_moving(api: ApiClient):
     ns_path = await create_uneven_namespace(api)
     await api.post(f"{ns_path}/shards/k0/pin", {"executor": "e1"})
     rejected = (await api.get(f"{ns_path}/balance/plan")).body["rejected"]
@@ -95,9 +100,8 @@ async def test_what_if_simulates_other_fleets(api: ApiClient):
 
     # Without executors, all eight shards are unplaced. No simulation has moved a real shard.
     without_any_executor = {"without_executors": list(EXECUTORS)}
-    assert (await api.post(f"{ns_path}/balance/what-if", without_any_executor)).body[
-        "unplaced"
-    ] == 8
+    response = await api.post(f"{ns_path}/balance/what-if", without_any_executor)
+    assert response.body["unplaced"] == 8
     assert set((await get_owners(api, ns_path)).values()) == set(EXECUTORS)
 
 
@@ -108,8 +112,8 @@ async def test_what_if_simulates_other_fleets(api: ApiClient):
         {"without_executors": ["e9"]},
         {"executors": 0},
         {"executors": 10_001},
-        {"policy": {"balancer": {"stop_gap": 5.0}}},
-        {"policy": {"lease_ttl_s": 5}},
+        {"policy": {"balancer": {"stop_gap": 5.0}}},  # above `start_gap`
+        {"policy": {"lease_ttl_s": 5}},  # not a setting of the balancer
         {"odd": 1},
     ],
 )
@@ -120,33 +124,33 @@ async def test_invalid_what_if_is_rejected(api: ApiClient, body: dict[str, Any])
 
 async def test_capacity_estimates_the_executors_needed(api: ApiClient):
     ns_path = await create_uneven_namespace(api, high_mark=2.5)
-    response = (await api.get(f"{ns_path}/balance/capacity?executors=2-5")).body
-    # `floor` is the least load that the busiest executor can have.
-    assert (response["demand"], response["executors"], response["floor"]) == (
-        8.0,
-        3,
-        pytest.approx(8 / 3),
-    )
-    # 8 / 2.5, rounded up. The formula and the simulated plans agree.
-    assert (response["needed"], response["needed_planned"]) == (4, 4)
-    rows = {row["executors"]: row for row in response["table"]}
-    assert set(rows) == {2, 3, 4, 5}
-    assert [rows[n]["is_enough"] for n in (2, 3, 4, 5)] == [False, False, True, True]
-    assert rows[4]["planned"] == pytest.approx(2.0)
+    capacity = (await api.get(f"{ns_path}/balance/capacity?executors=2-5")).body
+    # `demand` is the total load, and `floor` the least load that the busiest executor can have.
+    assert (capacity["demand"], capacity["executors"]) == (8.0, 3)
+    assert capacity["floor"] == pytest.approx(8 / 3)
+    # The smallest fleet within the mark is 8 / 2.5, rounded up. The simulated plans agree.
+    assert capacity["needed"] == capacity["needed_planned"] == 4
+    rows = {row["executors"]: row for row in capacity["table"]}
+    is_enough = {size: row["is_enough"] for size, row in rows.items()}
+    assert is_enough == {2: False, 3: False, 4: True, 5: True}
+    assert rows[4]["planned"] == pytest.approx(2.0)  # the highest utilisation after balancing
     assert rows[4]["static_hash"] >= rows[4]["best_possible"]
-    assert (response["lower_bound"], response["saturated"]) == (True, ["e1"])  # 6 is above the mark
+    # e1 is above the mark, so it counts as saturated: it may have more work than its load shows.
+    assert capacity["saturated"] == ["e1"]
+    assert capacity["lower_bound"]
 
 
-async def test_a_saturated_executor_makes_the_capacity_estimate_a_lower_bound(api: ApiClient):
+async def test_lasting_event_loop_lag_makes_the_capacity_estimate_a_lower_bound(api: ApiClient):
+    """Such lag marks an executor as saturated, so the real demand is higher than measured."""
     ns_path = await create_uneven_namespace(api)
     assert not (await api.get(f"{ns_path}/balance/capacity")).body["lower_bound"]
-    # Lasting event loop lag marks an executor as saturated.
     await report_lasting_event_loop_lag(api, ns_path, "e1")
-    response = (await api.get(f"{ns_path}/balance/capacity")).body
-    assert (response["lower_bound"], response["saturated"]) == (True, ["e1"])
-    assert [row["executors"] for row in response["table"]] == [1, 2, 3, 4, 5]
-    assert (response["high_mark"], response["needed"]) == (None, None)
+    capacity = (await api.get(f"{ns_path}/balance/capacity")).body
+    assert (capacity["lower_bound"], capacity["saturated"]) == (True, ["e1"])
     assert (await api.get(f"{ns_path}/balance")).body["saturated"] == ["e1"]
+    # Without a range, the table has the fleet sizes around the current 3.
+    assert [row["executors"] for row in capacity["table"]] == [1, 2, 3, 4, 5]
+    assert (capacity["high_mark"], capacity["needed"]) == (None, None)
 
 
 @pytest.mark.parametrize("text", ["0", "9-8", "1-200", "a", "1-2-3", "-3", "99999", ""])
@@ -182,26 +186,23 @@ async def test_dry_run_mode_records_decisions_and_moves_nothing(api: ApiClient, 
         api, mode="dry_run", interval_s=0.05, move_budget_ratio=1.0
     )
     before = await get_owners(api, ns_path)
-    state = node.store.state.namespaces[namespace_name(ns_path)]
-    soft = node.leader.current().soft_state(state, 0.0)
-    soft.balancer.next_pass_at = soft.balancer.tuning_from = 0.0  # skip the warm-up
-    history = await until(lambda: get_history_if_it_has_decisions(api, ns_path))
-    (result,) = history["decisions"]
+    skip_balancer_warm_up(node, ns_path)
+    history = await api.get_until(f"{ns_path}/balance/history", lambda body: body["decisions"])
+    (decision,) = history["decisions"]
     # The decision's effect has not been measured yet, so it has no `realised` result.
-    assert (result["dry_run"], result["effect"], result["realised"]) == (True, "pending", None)
-    assert result["hottest_predicted"] < result["hottest_before"] == 6.0
-    assert history["passes"][0]["decision"] == result["id"]
-    body = (await api.get(f"{ns_path}/balance/decisions/{result['id']}")).body
+    assert (decision["dry_run"], decision["effect"], decision["realised"]) == (
+        True,
+        "pending",
+        None,
+    )
+    assert decision["hottest_predicted"] < decision["hottest_before"] == 6.0
+    assert history["passes"][0]["decision"] == decision["id"]
+    details = (await api.get(f"{ns_path}/balance/decisions/{decision['id']}")).body
     # Planning again from the recorded inputs gives the same plan.
-    assert body["replayed"] is True
-    assert [member["executor"] for member in body["executors"]] == list(EXECUTORS)
-    assert body["plan"]["moves"] == result["moves"] == len(body["plan"]["moved"])
+    assert details["replayed"] is True
+    assert [member["executor"] for member in details["executors"]] == list(EXECUTORS)
+    assert details["plan"]["moves"] == decision["moves"] == len(details["plan"]["moved"])
     assert await get_owners(api, ns_path) == before
-
-
-async def get_history_if_it_has_decisions(api: ApiClient, ns_path: str) -> Any:
-    history = (await api.get(f"{ns_path}/balance/history")).body
-    return history if history["decisions"] else None
 
 
 async def test_an_unknown_decision_is_not_found(api: ApiClient):
@@ -224,8 +225,7 @@ async def test_a_shard_explanation_has_readable_text(api: ApiClient):
     assert "why_here" not in (await api.get(f"{ns_path}/shards")).body["shards"][0]
 
 
-async def test_only_one_simulation_runs_at_a_time(api: ApiClient):
-    ns_path = await create_uneven_namespace(api)
+async def test_only_one_simulation_runs_at_a_time():
     # A `PlanWorker` runs simulations in a thread. Waiting for `gate` stands in for a long one.
     worker = PlanWorker(SystemClock())
     gate = threading.Event()
@@ -238,11 +238,10 @@ async def test_only_one_simulation_runs_at_a_time(api: ApiClient):
     with pytest.raises(BusyError):
         await worker.run_in_thread(lambda: True)
     gate.set()
-    await until(lambda: is_free(worker))
-    assert (await api.get(f"{ns_path}/balance/plan")).status == 200
+    await until(lambda: accepts_a_simulation(worker))
 
 
-async def is_free(worker: PlanWorker) -> bool:
+async def accepts_a_simulation(worker: PlanWorker) -> bool:
     try:
         return await worker.run_in_thread(lambda: True)
     except BusyError:

@@ -13,37 +13,47 @@ from math import inf
 import pytest
 
 from coordinator.core.controller.controller import Controller, Step
-from tests.api.client import namespace_name
+from coordinator.core.tracking.soft_state import SoftState
+from coordinator.node import Node
+from tests.api.client import ApiClient, namespace_name
 from tests.api.namespaces import create_uneven_namespace
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 READS = ("balance", "balance/placement", "balance/series", "balance/plan", "executors", "shards/k0")
+CACHES_OF_DERIVED_VALUES = {"roster", "totals", "_loads", "_changed", "_recent_mean"}
 
 
-def snapshot(soft):
-    """Pickle each attribute of the soft state, leaving out caches of derived values."""
-    caches = {"roster", "totals", "_loads", "_changed", "_recent_mean"}
-
-    def fields(part):
-        names = getattr(part, "__slots__", None) or getattr(part, "__dict__", ())
-        return {name: getattr(part, name) for name in names if name not in caches} or part
-
-    return {name: pickle.dumps(fields(part)) for name, part in fields(soft).items()}
+def attributes_without_caches(value: object) -> dict[str, object]:
+    names = getattr(value, "__slots__", None) or getattr(value, "__dict__", ())
+    return {name: getattr(value, name) for name in names if name not in CACHES_OF_DERIVED_VALUES}
 
 
-async def test_reads_do_not_change_soft_state(api, node, monkeypatch):
-    path = await create_uneven_namespace(api)
+def serialize(soft_state: SoftState) -> dict[str, bytes]:
+    """Pickle each part of the soft state. A part without attributes is pickled as it is."""
+    parts = attributes_without_caches(soft_state)
+    return {
+        name: pickle.dumps(attributes_without_caches(part) or part) for name, part in parts.items()
+    }
+
+
+async def test_reads_do_not_change_soft_state(
+    api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
+):
+    ns_path = await create_uneven_namespace(api)
     # A step now returns no commands and asks to run again in 1 s. Stalls extend no timers.
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
-    soft = node.leader.current()._soft_states[namespace_name(path)]
+    soft_state = node.leader.current()._soft_states[namespace_name(ns_path)]
     # Make periodic work overdue, so that a read that did it would be noticed: taking a utilisation
-    # sample, computing the hashing baseline, and forgetting a version that no executor runs.
-    soft.balancer.running_pass = soft.samples.running_baseline = soft.samples.baseline = None
-    soft.samples.sampled_at = soft.samples.baseline_at = -inf
-    soft.rollout.versions_since["gone"] = 0.0
-    before = snapshot(soft)
-    for url in ("/metrics", *(f"{path}/{read}" for read in READS)):
+    # sample, computing the result of plain hashing (the baseline), and forgetting a version that no
+    # executor runs.
+    soft_state.balancer.running_pass = None
+    samples = soft_state.samples
+    samples.running_baseline = samples.baseline = None
+    samples.sampled_at = samples.baseline_at = -inf
+    soft_state.rollout.versions_since["gone"] = 0.0
+    before = serialize(soft_state)
+    for url in ("/metrics", *(f"{ns_path}/{read}" for read in READS)):
         assert (await api.get(url)).status == 200, url
-        assert snapshot(soft) == before, url
+        assert serialize(soft_state) == before, url

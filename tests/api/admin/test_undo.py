@@ -1,13 +1,10 @@
-"""Undoing operator actions, actions that expire, and a shard's owner at a past time.
+"""The history of operator actions: undo, expiry, and a shard's owner at a past time.
 
-Every action records an event, and an undo names the ID of that event. `api` is a client of a real
-node that the tests share, and `ns_path` is the URL path of a new namespace.
+Every action records an event, and an undo names the ID of that event.
 
-Executors are simulated by requests. `api.join` sends a first heartbeat as the incarnation
-`<executor>-a`, by default from the host h1. `api.look_up_owner` looks up a shard, which creates and
-assigns it if it is new. `api.acknowledge_releases` acknowledges the stops that an executor was
-asked for, and returns their number. The node has no tokens, so it records the client's address,
-127.0.0.1, as the actor (`by`).
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `create_namespace_with_e1_and_e2` joins two simulated executors on the hosts h1 and h2.
+The node has no tokens, so it records the client's address, 127.0.0.1, as the actor (`by`).
 """
 
 import asyncio
@@ -18,18 +15,10 @@ from urllib.parse import quote
 import pytest
 
 from tests.api.client import ApiClient
+from tests.api.namespaces import create_namespace_with_e1_and_e2
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-
-async def create_fleet(api: ApiClient) -> str:
-    """Two executors on two hosts, a shard on the first."""
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1")
-    await api.look_up_owner(ns_path, "a")
-    await api.join(ns_path, "e2", host="h2")
-    return ns_path
 
 
 async def get_action_events(api: ApiClient, ns_path: str, query: str = "") -> list[dict[str, Any]]:
@@ -41,7 +30,7 @@ async def get_action_events(api: ApiClient, ns_path: str, query: str = "") -> li
 
 
 async def test_undoing_a_pin_records_an_event(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     await api.post(f"{ns_path}/shards/a/pin", {"executor": "e2", "reason": "oops"})
     (pinned,) = await get_action_events(api, ns_path)
     # `undoes` is the ID of the event that this one reverses, if any.
@@ -56,14 +45,12 @@ async def test_undoing_a_pin_records_an_event(api: ApiClient):
     assert (undone.body["kind"], undone.body["undoes"]) == ("shard_unpinned", pinned["id"])
     assert (undone.body["by"], undone.body["reason"]) == ("127.0.0.1", "wrong shard")
     assert (await api.get(f"{ns_path}/shards/a")).body["pinned"] is None
-    assert [item["id"] for item in await get_action_events(api, ns_path)] == [
-        pinned["id"],
-        undone.body["id"],
-    ]
+    events = await get_action_events(api, ns_path)
+    assert [event["id"] for event in events] == [pinned["id"], undone.body["id"]]
 
 
 async def test_idempotency_key_applies_an_undo_once(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     await api.post(f"{ns_path}/executors/e1/cordon")
     (cordoned,) = await get_action_events(api, ns_path)
     path, key = f"{ns_path}/events/{cordoned['id']}/undo", {"Idempotency-Key": f"undo {ns_path}"}
@@ -77,31 +64,29 @@ async def test_idempotency_key_applies_an_undo_once(api: ApiClient):
 
 
 async def test_only_existing_action_events_can_be_undone(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     events = (await api.get(f"{ns_path}/events")).body["events"]
     # The first event is an executor's join, which is not an operator action.
     joined = await api.post(f"{ns_path}/events/{events[0]['id']}/undo")
     assert (joined.status, joined.reason) == (409, "conflict")
+    # An ID that is too old, too new, too long or not a number.
     for text in ("1", "9" * 16, "9" * 17, "x"):
         missing = await api.post(f"{ns_path}/events/{text}/undo")
         assert (missing.status, missing.reason) == (404, "event_not_found")
 
 
 async def test_events_filter_by_host_and_time(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     before = datetime.now(UTC) - timedelta(seconds=1)
     await api.post(f"{ns_path}/hosts/h2/drain", {"reason": "kernel"})
     await api.post(f"{ns_path}/executors/e1/cordon", {"reason": "sick"})
     (drained,) = await get_action_events(api, ns_path, "&host=h2")
-    assert (drained["kind"], drained["by"], drained["reason"]) == (
-        "drain_started",
-        "127.0.0.1",
-        "kernel",
-    )
-    assert [item["executor"] for item in await get_action_events(api, ns_path, "&host=h1")] == [
-        "e1"
-    ]
-    early, late = (f"{at:%FT%TZ}" for at in (before, before + timedelta(hours=1)))
+    assert drained["kind"] == "drain_started"
+    assert drained["by"] == "127.0.0.1"
+    assert drained["reason"] == "kernel"
+    (cordoned,) = await get_action_events(api, ns_path, "&host=h1")
+    assert cordoned["executor"] == "e1"
+    early, late = f"{before:%FT%TZ}", f"{before + timedelta(hours=1):%FT%TZ}"
     assert len(await get_action_events(api, ns_path, f"&since={early}&until={late}")) == 2
     assert await get_action_events(api, ns_path, f"&since={late}") == []
     assert await get_action_events(api, ns_path, f"&until={early}") == []
@@ -109,8 +94,8 @@ async def test_events_filter_by_host_and_time(api: ApiClient):
         assert (await api.get(f"{ns_path}/events?{invalid}")).reason == "invalid"
 
 
-async def owner_at(api: ApiClient, ns_path: str, at: str) -> dict[str, Any]:
-    """Return who owned the shard `a` at a given time. `told` says the same in a sentence."""
+async def get_ownership_at(api: ApiClient, ns_path: str, at: str) -> dict[str, Any]:
+    """Return who owned the shard `a` at a given time. The field `told` has it as a sentence."""
     response = await api.get(f"{ns_path}/shards/a?at={quote(at)}")
     assert response.status == 200, response.raw
     body: dict[str, Any] = response.body["then"]
@@ -118,81 +103,72 @@ async def owner_at(api: ApiClient, ns_path: str, at: str) -> dict[str, Any]:
 
 
 async def test_shard_shows_its_owner_at_a_past_time(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     placed = (await api.get(f"{ns_path}/shards/a")).body
     assert "then" not in placed
     created = (await api.get(ns_path)).body["created_at"]
     # It is known that the shard had no owner from the namespace's creation until its placement.
-    at_creation = await owner_at(api, ns_path, created)
-    assert (at_creation["known"], at_creation["executor"], at_creation["until"]) == (
-        True,
-        None,
-        placed["since"],
-    )
-    await asyncio.sleep(0.01)
+    at_creation = await get_ownership_at(api, ns_path, created)
+    assert at_creation["known"] is True
+    assert at_creation["executor"] is None
+    assert at_creation["until"] == placed["since"]
+    await asyncio.sleep(0.01)  # so that the move has a later timestamp than the placement
     await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})
     assert await api.acknowledge_releases(ns_path, "e1") == 1
     moved = (await api.get(f"{ns_path}/shards/a")).body
-    first = await owner_at(api, ns_path, placed["since"])
+    first = await get_ownership_at(api, ns_path, placed["since"])
     assert (first["executor"], first["epoch"]) == ("e1", placed["epoch"])
     assert (first["since"], first["until"]) == (placed["since"], moved["since"])
     assert first["told"] == (
         f"e1 owned it under epoch {placed['epoch']}, from {placed['since']} until {moved['since']}"
     )
-    second = await owner_at(api, ns_path, moved["since"])
+    second = await get_ownership_at(api, ns_path, moved["since"])
     assert (second["executor"], second["epoch"], second["until"]) == ("e2", moved["epoch"], None)
-    # History begins at the namespace's creation, which the response gives as `known_from`.
-    unknown = await owner_at(api, ns_path, "2020-01-01T00:00:00Z")
+
+
+async def test_the_owner_before_the_namespace_existed_is_unknown(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
+    created = (await api.get(ns_path)).body["created_at"]
+    unknown = await get_ownership_at(api, ns_path, "2020-01-01T00:00:00Z")
     assert (unknown["known"], unknown["executor"], unknown["known_from"]) == (False, None, created)
     assert unknown["told"] == f"the owner before {created} is unknown"
+
+
+async def test_a_future_or_malformed_time_of_ownership_is_rejected(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     for invalid in ("2999-01-01T00:00:00Z", "2026-11-30T00:00:00", "yesterday"):
         assert (await api.get(f"{ns_path}/shards/a?at={invalid}")).reason == "invalid"
 
 
 async def test_actions_expire_with_an_event(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     drain = (await api.post(f"{ns_path}/executors/e2/drain", {"expires_in_s": 1})).body
     assert drain["until"] > drain["since"]
-    cordon = (
-        await api.post(f"{ns_path}/hosts/h1/cordon", {"expires_in_s": 1, "reason": "sick"})
-    ).body
-    assert (cordon["cordon"]["target"], cordon["cordon"]["reason"]) == ("host/h1", "sick")
-    assert (await api.get(f"{ns_path}/executors/e1")).body["cordon"] == cordon["cordon"]
-    pin = (
-        await api.post(
-            f"{ns_path}/shards/a/pin", {"executor": "e1", "expires_in_s": 1, "reason": "cache"}
-        )
-    ).body
+    cordon_request = {"expires_in_s": 1, "reason": "sick"}
+    cordon = (await api.post(f"{ns_path}/hosts/h1/cordon", cordon_request)).body["cordon"]
+    assert (cordon["target"], cordon["reason"]) == ("host/h1", "sick")
+    assert (await api.get(f"{ns_path}/executors/e1")).body["cordon"] == cordon
+    pin_request = {"executor": "e1", "expires_in_s": 1, "reason": "cache"}
+    pin = (await api.post(f"{ns_path}/shards/a/pin", pin_request)).body
     assert (pin["pinned"], pin["pin_reason"]) == ("e1", "cache")
     assert pin["pinned_until"] > drain["since"]
 
-    async def get_all_three_end_events() -> list[dict[str, Any]]:
-        query = "?kind=drain_ended,cordon_ended,shard_unpinned"
-        events: list[dict[str, Any]] = (await api.get(f"{ns_path}/events{query}")).body["events"]
-        return events if len(events) == 3 else []
-
-    result = await until(get_all_three_end_events)
+    end_events = f"{ns_path}/events?kind=drain_ended,cordon_ended,shard_unpinned"
+    page = await api.get_until(end_events, lambda body: len(body["events"]) == 3)
     # No operator ended these actions, so the events have no actor.
-    assert {(item["cause"], item["by"]) for item in result} == {("expired", "")}
+    assert {(event["cause"], event["by"]) for event in page["events"]} == {("expired", "")}
     assert (await api.get(f"{ns_path}/drains")).body["drains"] == []
     shard = (await api.get(f"{ns_path}/shards/a")).body
     assert (shard["pinned"], shard["pinned_until"]) == (None, None)
 
 
 async def test_finished_drain_records_an_event(api: ApiClient):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     drain = (await api.post(f"{ns_path}/executors/e1/drain")).body
     assert (drain["state"], drain["finished_at"]) == ("draining", None)
-
-    async def acknowledge_release() -> bool:
-        return await api.acknowledge_releases(ns_path, "e1") == 1
-
-    await until(acknowledge_release)
-
-    async def get_finish_events() -> Any:
-        return (await api.get(f"{ns_path}/events?kind=drain_finished")).body["events"]
-
-    (event,) = await until(get_finish_events)
+    assert await until(lambda: api.acknowledge_releases(ns_path, "e1")) == 1
+    page = await api.get_until(f"{ns_path}/events?kind=drain_finished", lambda body: body["events"])
+    (event,) = page["events"]
     # The event names the executor, the number of shards moved and the drain.
     assert (event["executor"], event["count"], event["detail"]) == ("e1", 1, drain["id"])
     assert (await api.get(f"{ns_path}/drains/{drain['id']}")).body["finished_at"] == event["at"]
@@ -203,12 +179,12 @@ async def test_finished_drain_records_an_event(api: ApiClient):
     [
         ("executors/e1/drain", {"expires_in_s": 0}),
         ("hosts/h1/cordon", {"expires_in_s": -1}),
-        ("shards/a/pin", {"executor": "e1", "expires_in_s": 40 * 86_400}),
-        ("executors/e1/undrain", {"force": True}),
+        ("shards/a/pin", {"executor": "e1", "expires_in_s": 40 * 86_400}),  # over 30 days
+        ("executors/e1/undrain", {"force": True}),  # this route has no such field
     ],
 )
 async def test_invalid_times_and_fields_are_rejected(
     api: ApiClient, path: str, body: dict[str, Any]
 ):
-    ns_path = await create_fleet(api)
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     assert (await api.post(f"{ns_path}/{path}", body)).reason == "invalid"

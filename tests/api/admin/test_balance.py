@@ -1,0 +1,103 @@
+"""The routes that show the balancer's status and pause it.
+
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. Executors are simulated by their requests. `hottest` and `coldest` are the highest and
+the lowest utilisation, and `skipped` says why the balancer does not run. The node has no tokens, so
+it records the client's address, 127.0.0.1, as the actor (`by`).
+"""
+
+import asyncio
+
+import pytest
+
+from coordinator.node import Node
+from tests.api.client import ApiClient, namespace_name
+from tests.api.namespaces import (
+    build_shard_report,
+    create_namespace_with_e1_and_e2,
+    skip_balancer_warm_up,
+)
+from tests.api.scraping import scrape_metrics
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    report = await build_shard_report(api, ns_path, {"a": 3.0, "b": 1.0, "c": 1.0})
+    await api.join(ns_path, "e2", capacity=2.0)
+    await api.heartbeat(ns_path, "e1", sequence=2, shards=report)
+    balance = (await api.get(f"{ns_path}/balance")).body
+    # e1 has all the load. It declares no capacity, which counts as 1, so the fleet's is 3.
+    total_load = pytest.approx(5.0)
+    assert (balance["hottest_executor"], balance["hottest"]) == ("e1", total_load)
+    assert balance["coldest"] == 0.0
+    assert balance["mean"] == pytest.approx(5 / 3)
+    assert balance["executors"][0] == {
+        "executor": "e1",
+        "load": total_load,
+        "share": pytest.approx(1.0),
+        "utilisation": total_load,
+        "has_capacity": False,
+        "shards": 3,
+    }
+    assert balance["gap"] == pytest.approx(balance["spread"] - balance["best_possible"])
+    assert balance["mode"] == "on"
+
+
+async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(
+    api: ApiClient, node: Node
+):
+    ns_path = await api.create_namespace(
+        join_ramp_ratio=1,  # e2 may get its full share at once
+        # The next pass replaces `last_pass`, so leave time to read it.
+        balancer={"interval_s": 60, "cooldown_s": 60},
+    )
+    await api.join(ns_path, "e1")
+    report = await build_shard_report(api, ns_path, dict.fromkeys("abcd", 1.0))
+    await api.join(ns_path, "e2")
+    await api.heartbeat(ns_path, "e1", sequence=2, shards=report)
+    await api.heartbeat(ns_path, "e2", sequence=2, shards={})
+    skip_balancer_warm_up(node, ns_path)
+
+    balance = await api.get_until(f"{ns_path}/balance", lambda body: body["last_pass"])
+    last_pass = balance["last_pass"]
+    # Two of the four equal shards even out two executors.
+    assert last_pass["moves"] == len(last_pass["moved"]) == 2
+    assert {(move["source"], move["target"]) for move in last_pass["moved"]} == {("e1", "e2")}
+    assert last_pass["moved_load"] == pytest.approx(2.0)
+    assert last_pass["spread_after"] < last_pass["spread_before"]
+
+    # A pass is reported before its moves are committed. `next` is the target of a shard's handoff,
+    # and `next_why` its cause.
+    key = last_pass["moved"][0]["key"]
+    shard = await api.get_until(f"{ns_path}/shards/{key}", lambda body: body["next"])
+    assert (shard["next"], shard["next_why"]) == ("e2", "balance")
+    assert 0 < shard["cooldown_left_s"] <= 60
+    metrics = await scrape_metrics(api)
+    assert metrics.value("moves_total", namespace=namespace_name(ns_path), reason="balance") == 2
+
+
+async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api)
+    pause = {"reason": "exam", "expires_in_s": 60}
+    paused = (await api.post(f"{ns_path}/balance/pause", pause)).body
+    assert paused["paused"] is True
+    assert paused["paused_reason"] == "exam"
+    assert paused["skipped"] == "paused"
+    assert paused["pause"]["by"] == "127.0.0.1"
+    assert paused["pause"]["until"] > paused["pause"]["since"]
+    resumed = (await api.post(f"{ns_path}/balance/resume")).body
+    assert (resumed["paused"], resumed["pause"]) == (False, None)
+
+
+async def test_pause_expires_and_an_invalid_duration_is_rejected(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api)
+    await api.post(f"{ns_path}/balance/pause", {"expires_in_s": 0.05})
+    await asyncio.sleep(0.1)
+    assert not (await api.get(f"{ns_path}/balance")).body["paused"]
+    over_thirty_days_s = 30 * 86_400 + 1
+    for invalid in (0, -1, over_thirty_days_s, "1"):
+        response = await api.post(f"{ns_path}/balance/pause", {"expires_in_s": invalid})
+        assert response.reason == "invalid"
