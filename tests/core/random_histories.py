@@ -10,7 +10,7 @@ from tests.core import command_builders as cmd
 from tests.core.any_commands import EXECUTORS, any_command, resolve_placeholders
 from tests.core.builders import apply_ok, state_without_executors
 from tests.core.command_builders import NS
-from tests.core.ownership_model import OwnershipModel
+from tests.core.ownership_model import Holder, OwnershipModel
 
 HISTORY_COUNT = 40
 HISTORY_STEPS = 200
@@ -44,14 +44,15 @@ def random_commands(
             yield command
 
 
-def find_double_owner(seed: int) -> str:
-    """Run one history against worst-case executors. Describe any double ownership, or return ""."""
-    state = history_start_state()
-    model = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
+def new_ownership_model() -> OwnershipModel:
+    """A model of the executors in `history_start_state`."""
+    return OwnershipModel(holders={Holder(executor, "1"): None for executor in EXECUTORS})
+
+
+def assert_history_has_no_double_owner(seed: int) -> None:
+    """Run one history against executors that start shards at once and stop them late."""
+    state, model = history_start_state(), new_ownership_model()
     for step, command in enumerate(random_commands(seed, state)):
-        model.before(command, state)
-        state.apply(command)
-        model.after(state)
-        if model.contested():
-            return f"seed {seed}, step {step}: {model.contested()} after {command}"
-    return ""
+        model.apply_and_follow(command, state)
+        double_owners = model.double_owners()
+        assert not double_owners, f"seed {seed}, step {step}: {double_owners} after {command}"

@@ -30,7 +30,7 @@ from tests.core.invariants import invariant_violations
 from tests.core.random_histories import (
     HISTORY_COUNT,
     HISTORY_STEPS,
-    find_double_owner,
+    assert_history_has_no_double_owner,
     history_start_state,
     random_commands,
 )
@@ -127,9 +127,8 @@ def test_epochs_are_unique_and_increase_across_retirement() -> None:
 
 
 def test_ownership_is_exclusive() -> None:
-    assert [
-        violation for seed in range(3 * HISTORY_COUNT) if (violation := find_double_owner(seed))
-    ] == []
+    for seed in range(3 * HISTORY_COUNT):
+        assert_history_has_no_double_owner(seed)
 
 
 # Snapshots, replicas and deltas.

@@ -1,10 +1,11 @@
 """The state machine's rules for policy changes, drains, cordons and balancer pauses.
 
-`apply_ok` and `expect_refusal` apply a command and assert that outcome; an outcome's `count` is the
-number of records affected. `state_with(executors, shards)` deals shards to e1, e2, ... in turn, on
-hosts h1, h2, ... `start` begins a handoff and returns how many began, and `release` acknowledges
-the owner's stop.
+`state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on host
+h1. An outcome's `count` is the number of shards, drains, cordons or pauses that the command
+affected.
 """
+
+from dataclasses import replace
 
 import pytest
 
@@ -14,12 +15,12 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Pause, TargetKind
 from coordinator.core.rules.admin import TARGETS_MAX
-from coordinator.core.state_machine import ClusterState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     acknowledge_release,
     apply_ok,
     assign_shards,
+    executor_status,
     expect_refusal,
     namespace_of,
     owners_by_key,
@@ -27,48 +28,45 @@ from tests.core.builders import (
     state_with,
     state_without_executors,
 )
-from tests.core.command_builders import AT_MS, NS
-
-
-def status(state: ClusterState, executor: str) -> str:
-    return namespace_of(state).status_of(namespace_of(state).executors[executor])
-
+from tests.core.command_builders import NS
 
 # Policy.
 
 
 def test_policy_update_checks_version() -> None:
     state = state_without_executors()
-    # `version` is the policy version that the update expects. Without it, nothing is checked.
     apply_ok(state, cmd.set_policy(Policy(drain_in_flight=1), expected_version=1))
     assert namespace_of(state).info.policy_version == 2
     stale = expect_refusal(state, cmd.set_policy(Policy(drain_in_flight=2), expected_version=1))
     assert stale.reason is Reason.PRECONDITION_FAILED
+    # Without an expected version, the update is unconditional.
     apply_ok(state, cmd.set_policy(Policy(drain_in_flight=2)))
     assert namespace_of(state).info.policy.drain_in_flight == 2
 
 
 def test_identical_policy_changes_nothing() -> None:
     state = state_without_executors()
-    revision = namespace_of(state).revision
+    namespace = namespace_of(state)
+    revision = namespace.revision
     apply_ok(state, cmd.set_policy(Policy()))
-    assert (namespace_of(state).revision, namespace_of(state).info.policy_version) == (revision, 1)
+    assert (namespace.revision, namespace.info.policy_version) == (revision, 1)
 
 
 def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_settled() -> None:
     """`SettleLease` records that all leases granted under earlier policies have expired."""
     state = state_without_executors(policy=Policy(lease_ttl_s=10))
+    namespace = namespace_of(state)
     apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=20)))
     apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=5)))
-    assert namespace_of(state).info.lease_bound_s == 20
+    assert namespace.info.lease_bound_s == 20
     # The two changes made policy versions 2 and 3. Only the current one can be settled.
     stale = expect_refusal(state, commands.SettleLease(namespace=NS, policy_version=2))
     assert stale.reason is Reason.PRECONDITION_FAILED
     apply_ok(state, commands.SettleLease(namespace=NS, policy_version=3))
-    assert namespace_of(state).info.lease_bound_s == 5
-    revision = namespace_of(state).revision
+    assert namespace.info.lease_bound_s == 5
+    revision = namespace.revision
     apply_ok(state, commands.SettleLease(namespace=NS, policy_version=3))
-    assert namespace_of(state).revision == revision
+    assert namespace.revision == revision
 
 
 # Drains and cordons.
@@ -76,28 +74,16 @@ def test_the_lease_bound_keeps_the_longest_lease_until_the_current_policy_is_set
 
 def test_second_drain_keeps_first_id() -> None:
     state = state_with(executors=1, shards=0)
-    assert apply_ok(state, cmd.drain("e1")).created
-    second = apply_ok(
-        state,
-        commands.StartDrain(
-            namespace=NS,
-            id="other",
-            kind=TargetKind.EXECUTOR,
-            target="e1",
-            reason="again",
-            by="someone",
-            at_ms=AT_MS,
-        ),
-    )
-    # `resource` is the id of the drain in effect. The builder gave the first the id "drain-e1".
-    assert (second.resource, second.created) == ("drain-e1", False)
+    assert apply_ok(state, replace(cmd.drain("e1"), id="first")).created
+    outcome = apply_ok(state, replace(cmd.drain("e1"), id="second", reason="again", by="someone"))
+    assert outcome == commands.Applied(resource="first", created=False)
 
 
 def test_undrain_reports_whether_drain_existed() -> None:
     state = state_with(executors=1, shards=0)
-    apply_ok(state, cmd.drain("e1"))
-    result = apply_ok(state, cmd.undrain("e1"))
-    assert (result.resource, result.count) == ("drain-e1", 1)
+    apply_ok(state, replace(cmd.drain("e1"), id="drain-1"))
+    outcome = apply_ok(state, cmd.undrain("e1"))
+    assert (outcome.resource, outcome.count) == ("drain-1", 1)
     assert apply_ok(state, cmd.undrain("e1")).count == 0
 
 
@@ -113,7 +99,7 @@ def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
     state = state_with(executors=2, shards=2)
     assert apply_ok(state, cmd.cordon("e1")).created
     assert not apply_ok(state, cmd.cordon("e1")).created
-    assert status(state, "e1") == "cordoned"
+    assert executor_status(state, "e1") == "cordoned"
     assert start_handoff(state, "1", target="e1").count == 0
     assert owners_by_key(state)["0"] == "e1"
     assert apply_ok(state, cmd.uncordon("e1")).count == 1
@@ -127,32 +113,28 @@ def test_empty_host_can_be_drained_or_cordoned() -> None:
     apply_ok(state, cmd.cordon("h2", TargetKind.HOST))
     apply_ok(state, cmd.join("e1"))
     apply_ok(state, cmd.join("e2"))
-    assert (status(state, "e1"), status(state, "e2")) == ("drained", "cordoned")
+    assert (executor_status(state, "e1"), executor_status(state, "e2")) == ("drained", "cordoned")
     assert assign_shards(state, ("0", "e1"), ("0", "e2")).count == 0
 
 
 @pytest.mark.parametrize("action", [cmd.drain("e9"), cmd.cordon("e9")])
 def test_unknown_executor_cannot_be_drained_or_cordoned(action: commands.Command) -> None:
-    assert (
-        expect_refusal(state_with(executors=1, shards=0), action).reason
-        is Reason.EXECUTOR_NOT_FOUND
-    )
+    refusal = expect_refusal(state_with(executors=1, shards=0), action)
+    assert refusal.reason is Reason.EXECUTOR_NOT_FOUND
 
 
 def test_a_drain_counts_the_shards_that_left_and_is_done_when_all_are_gone() -> None:
     state = state_with(executors=2, shards=4)
     apply_ok(state, cmd.drain("e1"))
     apply_ok(state, cmd.drain("h1", TargetKind.HOST))
-    assert status(state, "e1") == "draining"
+    assert executor_status(state, "e1") == "draining"
     for key in ("0", "2"):
         start_handoff(state, key, target="e2", cause=Cause.DRAIN)
-        assert status(state, "e1") == "draining"
+        assert executor_status(state, "e1") == "draining"
         acknowledge_release(state, key)
-    assert status(state, "e1") == "drained"
-    moved = {
-        kind: drain_record.moved for (kind, _), drain_record in namespace_of(state).drains.items()
-    }
-    assert moved == {TargetKind.EXECUTOR: 2, TargetKind.HOST: 2}
+    assert executor_status(state, "e1") == "drained"
+    moved = {drain.target: drain.moved for drain in namespace_of(state).drains.values()}
+    assert moved == {"e1": 2, "h1": 2}
 
 
 def test_an_executor_is_still_draining_while_a_shard_is_moving_to_it() -> None:
@@ -161,13 +143,13 @@ def test_an_executor_is_still_draining_while_a_shard_is_moving_to_it() -> None:
     apply_ok(state, cmd.drain("e1"))
     start_handoff(state, "0", target="e2", cause=Cause.DRAIN)
     acknowledge_release(state, "0")
-    assert status(state, "e1") == "draining"
+    assert executor_status(state, "e1") == "draining"
 
 
 def test_leaving_executor_is_draining() -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, cmd.announce_leaving("e1"))
-    assert status(state, "e1") == "draining"
+    assert executor_status(state, "e1") == "draining"
     assert start_handoff(state, "1", target="e1").count == 0
 
 
@@ -185,11 +167,9 @@ def test_drains_and_cordons_are_bounded() -> None:
 
 def test_a_second_pause_replaces_the_first_and_a_resume_ends_it() -> None:
     state = state_without_executors()
-    for until_ms in (None, 5):
-        apply_ok(
-            state,
-            commands.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=until_ms),
-        )
+    pause = commands.PauseBalancer(namespace=NS, reason="r", by="ops", at_ms=1, until_ms=None)
+    apply_ok(state, pause)
+    apply_ok(state, replace(pause, until_ms=5))
     assert namespace_of(state).info.pause == Pause(reason="r", by="ops", since_ms=1, until_ms=5)
     assert apply_ok(state, commands.ResumeBalancer(namespace=NS)).count == 1
     assert namespace_of(state).info.pause is None

@@ -1,19 +1,13 @@
 """The rules of the claim window, in which executors report their shards after state was lost.
 
-`claim(executor, (key, epoch))` reports a running shard, and with `is_held=False` one that the
-executor stopped when its lease expired. The highest epoch wins, and the winner is granted the shard
-under a new epoch, counted from `EPOCH_BASE`; `claimed_epoch` remembers what it claimed. An
-outcome's `count` is the number of shards adopted. A survivor is a process that outlived the
-previous cluster.
+A claim is a shard's key and epoch. The executor still runs the shard, unless `is_held=False` says
+that it stopped it when its lease expired. The highest epoch wins. The winner gets the shard under a
+new epoch, counted from `EPOCH_BASE`, and the shard's `claimed_epoch` remembers the claim. An
+outcome's `count` is the number of shards adopted.
 
-`close` removes an executor and takes (shard, new owner) pairs. A successor is a restarted
-executor's new incarnation, which waits for its predecessor's lease to expire and then inherits its
-shards. A superseded incarnation has lost its name to another.
-
-`apply_ok` and `expect_refusal` apply a command and assert that outcome. `shard(state)` and
-`epoch(state)` read shard 0 unless given a key. `held` gives what an executor is told to do with
-each shard, and a shard's `fate` says that it is being parked or retired. A window's `epoch_floor`
-is the first epoch issued during it. A refusal's `cause` says why an incarnation is closed.
+A survivor is a process that outlived the previous cluster. A successor is a restarted executor's
+new incarnation, which waits for its predecessor's lease to expire and then inherits its shards. An
+incarnation is superseded when another one takes its name. The first incarnation of e1 is "e1-1".
 """
 
 from dataclasses import replace
@@ -42,7 +36,9 @@ from tests.core.builders import (
     close_claim_window,
     duties_by_key,
     epoch_of,
+    event_kinds,
     expect_refusal,
+    last_event,
     namespace_of,
     owners_by_key,
     shard_record,
@@ -65,32 +61,17 @@ def recovering_state(
     return state
 
 
-def state_with_stale_table(executors: int = 2, shards: int = 2) -> ClusterState:
-    """A namespace with a claim window whose shards still have their possibly outdated owners."""
-    state = state_with(executors=executors, shards=shards)
-    image = state.image()
-    old_info = image.namespaces[0].info
-    info = replace(old_info, window=ClaimWindow(lease_s=10.0, epoch_floor=state.next_epoch))
-    return ClusterState.from_image(
-        replace(image, namespaces=(replace(image.namespaces[0], info=info),))
-    )
+def state_with_stale_table() -> ClusterState:
+    """A claim window is open, and the table, which may be outdated, has 0 on e1 and 1 on e2."""
+    state = state_with(executors=2, shards=2)
+    window = ClaimWindow(lease_s=10.0, epoch_floor=state.next_epoch)
+    namespace_of(state).info = replace(namespace_of(state).info, window=window)
+    return state
 
 
-def event_kinds(state: ClusterState) -> list[EventKind]:
-    return [event.kind for event in namespace_of(state).events]
-
-
-def survivor_join(executor: str, claimed: int, number: int = 2) -> commands.JoinExecutor:
-    """The join of a process whose highest epoch from the previous cluster is `claimed`."""
-    command = cmd.join(executor, incarnation=f"{executor}-{number}")
-    return commands.JoinExecutor(
-        namespace=NS,
-        executor=executor,
-        incarnation=command.incarnation,
-        profile=command.profile,
-        at_ms=AT_MS,
-        claimed=claimed,
-    )
+def survivor_join(*, highest_epoch: int, incarnation: str = "e1-2") -> commands.JoinExecutor:
+    """The join of a process named e1 that has shards from the previous cluster."""
+    return replace(cmd.join("e1", incarnation=incarnation), claimed=highest_epoch)
 
 
 # Opening and closing the window.
@@ -101,6 +82,7 @@ def test_new_namespace_opens_window_of_one_lease(kind: NamespaceKind) -> None:
     state = state_without_executors(
         shards=2, kind=kind, policy=Policy(lease_ttl_s=30), is_recovering=True
     )
+    # `epoch_floor` is the first epoch that is issued during the window.
     assert namespace_of(state).info.window == ClaimWindow(lease_s=30, epoch_floor=EPOCH_BASE)
 
 
@@ -131,16 +113,17 @@ def test_window_blocks_placements_and_moves() -> None:
 
 def test_close_window_is_idempotent_and_checks_namespace() -> None:
     state = recovering_state()
+    namespace = namespace_of(state)
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     # A command for another namespace of the same name, created at another revision, is refused.
-    created = namespace_of(state).info.created_revision
+    created = namespace.info.created_revision
     other = commands.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
     assert expect_refusal(state, other).reason is Reason.CONFLICT
     close_claim_window(state)
-    assert namespace_of(state).info.window is None
-    revision = namespace_of(state).revision
+    assert namespace.info.window is None
+    revision = namespace.revision
     close_claim_window(state)
-    assert namespace_of(state).revision == revision
+    assert namespace.revision == revision
     assert event_kinds(state).count(EventKind.CLAIMS_CLOSED) == 1
 
 
@@ -155,14 +138,13 @@ def test_claims_after_window_are_refused() -> None:
 
 def test_a_claimed_running_shard_stays_with_its_claimant_under_a_new_epoch() -> None:
     state = recovering_state()
-    assert (
-        apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), ("2", OLD_EPOCH + 1))).count == 2
-    )
+    outcome = apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), ("2", OLD_EPOCH + 1)))
+    assert outcome.count == 2
     assert owners_by_key(state) == {"0": "e1", "1": None, "2": "e1"}
     assert (epoch_of(state, "0"), shard_record(state, "0").claimed_epoch) == (EPOCH_BASE, OLD_EPOCH)
     assert shard_record(state, "0").cause is Cause.CLAIM
     assert event_kinds(state)[-1] is EventKind.CLAIMS_ADOPTED
-    assert list(namespace_of(state).events)[-1].count == 2
+    assert last_event(state).count == 2
 
 
 def test_repeated_claim_changes_nothing() -> None:
@@ -186,7 +168,7 @@ def test_future_epoch_is_refused() -> None:
     state = recovering_state()
     # Epochs start from the clock's seconds, shifted left. A claim may be at most a day ahead.
     ceiling = epoch_ceiling(AT_MS)
-    assert ceiling == AT_MS // 1000 + EPOCH_SLACK_S << EPOCH_SHIFT_BITS
+    assert ceiling == (AT_MS // 1000 + EPOCH_SLACK_S) << EPOCH_SHIFT_BITS
     assert apply_ok(state, cmd.adopt_claims("e1", ("0", ceiling + 1))).count == 0
     assert state.next_epoch == EPOCH_BASE
     assert event_kinds(state)[-1] is EventKind.CLAIMS_REFUSED
@@ -195,7 +177,7 @@ def test_future_epoch_is_refused() -> None:
 
 
 def test_the_highest_claimable_epoch_leaves_room_for_another_at_any_time() -> None:
-    assert epoch_ceiling(2**62) == EPOCH_MAX - 1
+    assert epoch_ceiling(at_ms=2**62) == EPOCH_MAX - 1
 
 
 def test_claims_create_shards_up_to_limit() -> None:
@@ -227,14 +209,10 @@ def test_fixed_namespace_refuses_unknown_keys() -> None:
 
 def test_unregistered_claimant_is_refused() -> None:
     state = recovering_state()
-    assert (
-        expect_refusal(state, cmd.adopt_claims("e9", ("0", OLD_EPOCH))).reason
-        is Reason.INCARNATION_CLOSED
-    )
-    assert (
-        expect_refusal(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), incarnation="x")).cause
-        == "expired"
-    )
+    refusal = expect_refusal(state, cmd.adopt_claims("e9", ("0", OLD_EPOCH)))
+    assert refusal.reason is Reason.INCARNATION_CLOSED
+    refusal = expect_refusal(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), incarnation="x"))
+    assert refusal.cause == "expired"
     apply_ok(state, cmd.evict("e1"))
     assert expect_refusal(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH))).cause == "evicted"
 
@@ -262,9 +240,7 @@ def test_stopped_shard_returns_to_last_holder() -> None:
     [cmd.announce_leaving("e1"), cmd.drain("e1"), cmd.cordon("h1", TargetKind.HOST)],
     ids=["leaving", "drained", "cordoned"],
 )
-def test_ineligible_executor_adopts_only_running_shards(
-    action: commands.Command,
-) -> None:
+def test_ineligible_executor_adopts_only_running_shards(action: commands.Command) -> None:
     state = recovering_state()
     apply_ok(state, action)
     assert apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH), is_held=False)).count == 0
@@ -284,11 +260,11 @@ def test_running_holder_beats_stopped_claim_and_gets_higher_epoch() -> None:
 # Two claims.
 
 
-@pytest.mark.parametrize("first", ["e1", "e2"])
-def test_higher_epoch_wins_in_any_order(first: str) -> None:
+@pytest.mark.parametrize("claim_order", [("e1", "e2"), ("e2", "e1")], ids=" then ".join)
+def test_higher_epoch_wins_in_any_order(claim_order: tuple[str, str]) -> None:
     state = recovering_state()
     epochs = {"e1": OLD_EPOCH, "e2": OLD_EPOCH + 1}
-    for name in (first, "e2" if first == "e1" else "e1"):
+    for name in claim_order:
         apply_ok(state, cmd.adopt_claims(name, ("0", epochs[name])))
     assert owners_by_key(state)["0"] == "e2"
     (conflict,) = [e for e in namespace_of(state).events if e.kind is EventKind.CLAIM_CONFLICT]
@@ -329,8 +305,8 @@ def test_claimed_epoch_is_cleared_outside_window() -> None:
     close_claim_window(state)
     apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
     assert (owners_by_key(state)["0"], shard_record(state, "0").claimed_epoch) == ("e2", 0)
-    # Without a window (None), a claim would be compared with the shard's own epoch.
-    assert effective_epoch(None, shard_record(state, "0")) == epoch_of(state, "0")
+    # A claim would now be compared with the shard's own epoch.
+    assert effective_epoch(window=None, shard=shard_record(state, "0")) == epoch_of(state, "0")
 
 
 # Operator actions in a window.
@@ -340,12 +316,11 @@ def test_claimed_parked_shard_is_released() -> None:
     state = recovering_state()
     apply_ok(state, cmd.park("0"))
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
-    assert (shard_record(state, "0").state, shard_record(state, "0").executor) == (
-        ShardState.RELEASING,
-        "e1",
-    )
+    assert shard_record(state, "0").state == ShardState.RELEASING
+    assert shard_record(state, "0").executor == "e1"
     assert duties_by_key(state, "e1") == {"0": "release"}
     apply_ok(state, cmd.unpark("0"))
+    # A shard's `fate` is set while it is parked or being retired.
     assert shard_record(state, "0").fate is None
 
 
@@ -354,10 +329,8 @@ def test_claim_does_not_cancel_retirement() -> None:
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     apply_ok(state, cmd.retire("0"))
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH + 1)))
-    assert (shard_record(state, "0").fate, shard_record(state, "0").state) == (
-        Fate.RETIRED,
-        ShardState.RELEASING,
-    )
+    assert shard_record(state, "0").fate == Fate.RETIRED
+    assert shard_record(state, "0").state == ShardState.RELEASING
 
 
 def test_claim_recreates_retired_shard() -> None:
@@ -372,35 +345,34 @@ def test_claim_recreates_retired_shard() -> None:
 
 def test_a_survivor_can_join_and_repeat_its_join() -> None:
     state = recovering_state(executors=0)
-    assert apply_ok(state, survivor_join("e1", OLD_EPOCH)).created
-    assert not apply_ok(state, survivor_join("e1", OLD_EPOCH)).created
+    assert apply_ok(state, survivor_join(highest_epoch=OLD_EPOCH)).created
+    assert not apply_ok(state, survivor_join(highest_epoch=OLD_EPOCH)).created
 
 
 def test_unknown_incarnation_is_closed_after_window() -> None:
     state = recovering_state(executors=0)
     close_claim_window(state)
-    assert expect_refusal(state, survivor_join("e1", OLD_EPOCH)).cause == "expired"
-    # Once the same incarnation has joined without claims, its survivor's join is a mere repeat.
+    assert expect_refusal(state, survivor_join(highest_epoch=OLD_EPOCH)).cause == "expired"
+    # An ordinary join of e1-2 is accepted. The survivor's join then counts as a repeat of it.
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
-    assert not apply_ok(state, survivor_join("e1", OLD_EPOCH)).created
+    assert not apply_ok(state, survivor_join(highest_epoch=OLD_EPOCH)).created
 
 
 def test_survivor_does_not_supersede_new_process() -> None:
     state = recovering_state()
     # e1-1 has joined this cluster and claimed nothing, so it counts as the newer process.
-    assert expect_refusal(state, survivor_join("e1", 9_000)).cause == "superseded"
+    assert expect_refusal(state, survivor_join(highest_epoch=9_000)).cause == "superseded"
 
 
 def test_survivor_with_higher_epochs_gets_the_name() -> None:
     state = recovering_state()
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     # Another process named e1 is refused with an equal epoch, or with an impossibly high one.
-    assert expect_refusal(state, survivor_join("e1", OLD_EPOCH)).cause == "superseded"
-    assert (
-        expect_refusal(state, survivor_join("e1", epoch_ceiling(AT_MS) + 1)).cause == "superseded"
-    )
+    assert expect_refusal(state, survivor_join(highest_epoch=OLD_EPOCH)).cause == "superseded"
+    refusal = expect_refusal(state, survivor_join(highest_epoch=epoch_ceiling(AT_MS) + 1))
+    assert refusal.cause == "superseded"
     # With a higher epoch it takes the name and the shard at once, without waiting for a lease.
-    apply_ok(state, survivor_join("e1", OLD_EPOCH + 1))
+    apply_ok(state, survivor_join(highest_epoch=OLD_EPOCH + 1))
     assert namespace_of(state).executors["e1"].predecessor is None
     assert owners_by_key(state)["0"] == "e1"
 
@@ -409,7 +381,8 @@ def test_claim_does_not_supersede_waiting_successor() -> None:
     state = recovering_state()
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
-    assert expect_refusal(state, survivor_join("e1", OLD_EPOCH + 1, number=3)).cause == "superseded"
+    refusal = expect_refusal(state, survivor_join(highest_epoch=OLD_EPOCH + 1, incarnation="e1-3"))
+    assert refusal.cause == "superseded"
 
 
 # Stale tables.
@@ -447,22 +420,21 @@ def recreate_and_get_window_s(state: ClusterState) -> float:
     Also asserts that a replica restored from a snapshot in between opens the same window.
     """
     apply_ok(state, commands.DeleteNamespace(namespace=NS, force=True))
-    twin = ClusterState.from_image(state.image())
+    restored = ClusterState.from_image(state.image())
     apply_ok(state, cmd.create_namespace(policy=Policy(lease_ttl_s=1)))
-    apply_ok(twin, cmd.create_namespace(policy=Policy(lease_ttl_s=1)))
+    apply_ok(restored, cmd.create_namespace(policy=Policy(lease_ttl_s=1)))
     window = namespace_of(state).info.window
-    assert window == namespace_of(twin).info.window
+    assert window == namespace_of(restored).info.window
     assert window is not None
     return window.lease_s
 
 
 def test_recreated_namespace_waits_for_old_leases() -> None:
-    assert (
-        recreate_and_get_window_s(state_with(executors=1, shards=1, policy=Policy(lease_ttl_s=30)))
-        == 30
-    )
+    in_use = state_with(executors=1, shards=1, policy=Policy(lease_ttl_s=30))
+    assert recreate_and_get_window_s(in_use) == 30
     # The deleted namespace had no executors, so no old lease can exist.
-    assert recreate_and_get_window_s(state_without_executors(policy=Policy(lease_ttl_s=30))) == 1
+    unused = state_without_executors(policy=Policy(lease_ttl_s=30))
+    assert recreate_and_get_window_s(unused) == 1
 
 
 def test_recreated_namespace_waits_for_old_window() -> None:

@@ -13,16 +13,16 @@ from dataclasses import dataclass, field
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.model.types import Claim, Executor, ExecutorProfile, ExecutorStatus
+from coordinator.core.model.types import Executor, ExecutorProfile, ExecutorStatus
 from coordinator.core.rules import claims as claim_rules
 from coordinator.core.state.claims import ClaimResult
 from tests.core import command_builders as cmd
-from tests.core.any_commands import EXECUTORS, any_command, resolve_placeholders
+from tests.core.any_commands import any_command, resolve_placeholders
 from tests.core.builders import apply_ok, close_claim_window, namespace_of, state_without_namespaces
 from tests.core.command_builders import NS
 from tests.core.invariants import invariant_violations
 from tests.core.ownership_model import Holder, OwnershipModel
-from tests.core.random_histories import history_start_state, random_commands
+from tests.core.random_histories import history_start_state, new_ownership_model, random_commands
 
 SEEDS = 120
 STEPS_BEFORE_LOSS = 80
@@ -30,9 +30,6 @@ WINDOW_STEPS = 50
 STEPS_AFTER_WINDOW = 40
 NEW_EPOCH_BASE = 1_000_000
 """The first epoch of the second cluster."""
-
-_NOT_IN_A_WINDOW = (commands.CloseWindow, commands.AdoptClaims, commands.SetPolicy)
-"""Commands that are not drawn at random during the window."""
 
 
 @dataclass
@@ -53,14 +50,12 @@ class RecoveryModel:
 
     def __post_init__(self) -> None:
         self.rng = random.Random(f"aftermath {self.seed}")
-        self.ownership = OwnershipModel(known={(executor, "1"): None for executor in EXECUTORS})
+        self.ownership = new_ownership_model()
         # Run the first cluster, and note what each incarnation has held.
-        before = history_start_state()
-        for command in random_commands(self.seed, before, STEPS_BEFORE_LOSS):
-            self.ownership.before(command, before)
-            before.apply(command)
-            self.ownership.after(before)
-            for key, holders in self.ownership.acting.items():
+        lost_cluster = history_start_state()
+        for command in random_commands(self.seed, lost_cluster, STEPS_BEFORE_LOSS):
+            self.ownership.apply_and_follow(command, lost_cluster)
+            for key, holders in self.ownership.running.items():
                 for holder, epochs in holders.items():
                     self.ever_held.setdefault(holder, {})[key] = max(epochs)
         # Replace it with an empty cluster, whose new namespace opens a claim window.
@@ -69,31 +64,31 @@ class RecoveryModel:
 
     def running_shards(self, holder: Holder) -> dict[str, int]:
         """The shards that the holder may be running, each with its highest epoch."""
-        acting = self.ownership.acting.items()
-        return {key: max(epochs[holder]) for key, epochs in acting if holder in epochs}
+        return {
+            key: max(epochs_by_holder[holder])
+            for key, epochs_by_holder in self.ownership.running.items()
+            if holder in epochs_by_holder
+        }
 
     def survivors(self) -> list[Holder]:
         """The holders that may be running any shard."""
-        return sorted({holder for holders in self.ownership.acting.values() for holder in holders})
+        return sorted({holder for holders in self.ownership.running.values() for holder in holders})
 
-    def run(self) -> str:
-        """Run all steps. Describe the first double ownership or broken invariant, or return ""."""
-        for at, step in enumerate(self.steps()):
-            faults = invariant_violations(self.state)
-            contested = self.ownership.contested()
-            if faults or contested:
-                return f"seed {self.seed}, step {at}: {faults} {contested} after {step}"
-        return ""
+    def run_and_check(self) -> None:
+        for number, step in enumerate(self.steps()):
+            context = f"seed {self.seed}, step {number}: {step}"
+            assert invariant_violations(self.state) == [], context
+            assert self.ownership.double_owners() == {}, context
 
     def steps(self) -> Iterator[object]:
         """Run the window, close it and run more random commands, yielding a description of each."""
         for _ in range(WINDOW_STEPS):
             yield self.random_window_event()
             if self.are_assignments_served:
-                self.ownership.after(self.state)
+                self.ownership.start_assigned_shards(self.state)
         # A lease has passed, so executors that never reported have stopped.
         for holder in [holder for holder in self.survivors() if holder not in self.reported]:
-            self.ownership.end(holder)
+            self.ownership.stop_all_shards(holder)
         # Executors that lost their lease and rejoined now claim the shards that they stopped.
         for (executor, incarnation), claims in sorted(self.stopped_shards.items()):
             command = cmd.adopt_claims(
@@ -102,12 +97,10 @@ class RecoveryModel:
             self.state.apply(command)
             yield command
         close_claim_window(self.state)
-        self.ownership.after(self.state)
+        self.ownership.start_assigned_shards(self.state)
         yield "the window is closed"
         for command in random_commands(-self.seed - 1, self.state, STEPS_AFTER_WINDOW):
-            self.ownership.before(command, self.state)
-            self.state.apply(command)
-            self.ownership.after(self.state)
+            self.ownership.apply_and_follow(command, self.state)
             yield command
 
     def random_window_event(self) -> object:
@@ -116,27 +109,30 @@ class RecoveryModel:
         match self.rng.choice(("heartbeat", "heartbeat", "delayed", "lease expiry", "other")):
             case "heartbeat" if holders:
                 holder = self.rng.choice(holders)
-                return self.heartbeat(holder, self.running_shards(holder))
+                return self.send_heartbeat(holder, self.running_shards(holder))
             case "delayed" if self.ever_held:
                 # A delayed heartbeat with outdated claims.
                 holder = self.rng.choice(sorted(self.ever_held))
-                return self.heartbeat(
+                return self.send_heartbeat(
                     holder, {**self.ever_held[holder], **self.running_shards(holder)}
                 )
             case "lease expiry" if holders:
                 return self.expire_lease(self.rng.choice(holders))
             case _:
-                command = resolve_placeholders(any_command(self.rng.choice), self.state)
-                is_excluded = isinstance(command, _NOT_IN_A_WINDOW) or (
-                    isinstance(command, commands.JoinExecutor) and command.claimed is not None
-                )
-                if not isinstance(command, commands.NamespaceCommand) or is_excluded:
-                    return None
-                self.ownership.before(command, self.state)
-                self.state.apply(command)
-                return command
+                return self.apply_random_command()
 
-    def heartbeat(self, holder: Holder, claims: dict[str, int]) -> object:
+    def apply_random_command(self) -> object:
+        """Apply a random command, unless it would bypass this model's claims or window."""
+        command = resolve_placeholders(any_command(self.rng.choice), self.state)
+        if isinstance(command, commands.CloseWindow | commands.AdoptClaims | commands.SetPolicy):
+            return None
+        if isinstance(command, commands.JoinExecutor) and command.claimed is not None:
+            return None
+        self.ownership.record_stops(command, self.state)
+        self.state.apply(command)
+        return command
+
+    def send_heartbeat(self, holder: Holder, claims: dict[str, int]) -> object:
         """Join and claim as the leader does for a heartbeat. A refused holder stops its shards."""
         executor, incarnation = holder
         status = self.rng.choice((ExecutorStatus.ACTIVE, ExecutorStatus.LEAVING))
@@ -156,12 +152,12 @@ class RecoveryModel:
             )
         if isinstance(outcome, commands.Applied):
             self.reported[holder] = None
-            self.ownership.known[holder] = None
-            assert set(self.running_shards(holder)) <= set(
-                namespace_of(self.state).owned(executor)
-            ), holder
+            self.ownership.holders[holder] = None
+            # An accepted holder must own all that it runs.
+            owned = set(namespace_of(self.state).owned(executor))
+            assert set(self.running_shards(holder)) <= owned, holder
         else:
-            self.ownership.end(holder)  # The incarnation is closed and stops.
+            self.ownership.stop_all_shards(holder)  # The incarnation is closed and stops.
         return holder, claims, outcome
 
     def expire_lease(self, holder: Holder) -> object:
@@ -169,16 +165,21 @@ class RecoveryModel:
         if holder in self.reported:
             return None
         claims = self.running_shards(holder)
-        self.ownership.end(holder)
-        outcome = self.heartbeat(holder, {})
+        self.ownership.stop_all_shards(holder)
+        outcome = self.send_heartbeat(holder, {})
         if holder in self.reported:
             self.stopped_shards[holder] = claims
         return outcome
 
 
+def run_all_seeds(*, are_assignments_served: bool = False) -> None:
+    for seed in range(SEEDS):
+        RecoveryModel(seed, are_assignments_served=are_assignments_served).run_and_check()
+
+
 @pytest.mark.timeout(300)
 def test_recovery_never_creates_two_owners() -> None:
-    assert [violation for seed in range(SEEDS) if (violation := RecoveryModel(seed).run())] == []
+    run_all_seeds()
 
 
 def test_reporting_survivor_keeps_its_shards() -> None:
@@ -187,18 +188,15 @@ def test_reporting_survivor_keeps_its_shards() -> None:
         model = RecoveryModel(seed)
         held = {holder: model.running_shards(holder) for holder in model.survivors()}
         for holder, claims in held.items():
-            model.heartbeat(holder, claims)
+            model.send_heartbeat(holder, claims)
         close_claim_window(model.state)
         namespace = namespace_of(model.state)
-        for (executor, incarnation), claims in held.items():
-            # A survivor whose heartbeat was refused has stopped, and keeps nothing.
-            if (executor, incarnation) in model.reported:
-                assigned = {
-                    key: epoch for key, epoch, _ in namespace.assignments(executor, incarnation)
-                }
-                assert assigned.keys() >= claims.keys()
-                assert all(assigned[key] > epoch for key, epoch in claims.items())
-                claimed += len(claims)
+        # A survivor whose heartbeat was refused has stopped, and keeps nothing.
+        for holder in model.reported:
+            new_epochs = {key: epoch for key, epoch, _duty in namespace.assignments(*holder)}
+            for key, old_epoch in held[holder].items():
+                assert new_epochs[key] > old_epoch
+                claimed += 1
     # The histories must leave enough running shards for the check to mean something.
     assert claimed > SEEDS
 
@@ -206,47 +204,32 @@ def test_reporting_survivor_keeps_its_shards() -> None:
 # Injected bugs.
 
 
-def test_model_detects_early_assignments() -> None:
-    assert _is_detected(are_assignments_served=True)
+def test_model_detects_assignments_that_are_served_during_the_window() -> None:
+    with pytest.raises(AssertionError):
+        run_all_seeds(are_assignments_served=True)
 
 
-def test_model_detects_wrong_claim_priority(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    original = claim_rules.resolve_claim
+def test_model_detects_that_the_first_claim_wins_instead_of_the_highest(monkeypatch) -> None:
+    resolve_claim = claim_rules.resolve_claim
 
-    def first_come(*args: object, **options: object) -> ClaimResult:
-        result = original(*args, **options)  # type: ignore[arg-type]
-        shard, claimant = args[1], args[2]
-        is_taken = shard is not None and shard.executor not in (None, claimant)  # type: ignore[attr-defined]
-        return ClaimResult.LOST if is_taken else result
+    def first_claim_wins(info, shard, claimant, *args, **options) -> ClaimResult:
+        if shard is not None and shard.executor not in (None, claimant):
+            return ClaimResult.LOST
+        return resolve_claim(info, shard, claimant, *args, **options)
 
-    monkeypatch.setattr(claim_rules, "resolve_claim", first_come)
-    assert _is_detected()
+    monkeypatch.setattr(claim_rules, "resolve_claim", first_claim_wins)
+    with pytest.raises(AssertionError):
+        run_all_seeds()
 
 
-def test_model_detects_ignored_claims_of_leaving_executors(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    original = claim_rules._apply_claim
+def test_model_detects_ignored_claims_of_leaving_executors(monkeypatch) -> None:
+    apply_claim = claim_rules._apply_claim
 
-    def ignore_if_leaving(
-        txn: object, record: Executor, claim: Claim, command: commands.AdoptClaims
-    ) -> ClaimResult:
+    def ignore_if_leaving(txn, record: Executor, *args) -> ClaimResult:
         if record.profile.status is ExecutorStatus.LEAVING:
             return ClaimResult.LOST
-        return original(txn, record, claim, command)  # type: ignore[arg-type]
+        return apply_claim(txn, record, *args)
 
     monkeypatch.setattr(claim_rules, "_apply_claim", ignore_if_leaving)
-    assert _is_detected()
-
-
-def _is_detected(*, are_assignments_served: bool = False) -> bool:
-    """Whether any seed finds a violation."""
-    for seed in range(SEEDS):
-        try:
-            if RecoveryModel(seed, are_assignments_served=are_assignments_served).run():
-                return True
-        except AssertionError:
-            return True
-    return False
+    with pytest.raises(AssertionError):
+        run_all_seeds()

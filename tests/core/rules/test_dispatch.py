@@ -15,38 +15,31 @@ from tests.compat.release import read_fixture
 
 # The API accepts an idempotency key for these.
 OPERATOR_COMMANDS = (
-    *(
-        commands.CreateNamespace,
-        commands.DeleteNamespace,
-        commands.SetPolicy,
-        commands.MoveMember,
-        commands.UndoAction,
-    ),
-    *(
-        commands.StartDrain,
-        commands.EndDrain,
-        commands.StartCordon,
-        commands.EndCordon,
-        commands.EvictExecutor,
-    ),
-    *(
-        commands.PauseBalancer,
-        commands.ResumeBalancer,
-        commands.ProceedMassFailure,
-        commands.DeclareShards,
-        commands.RetireShard,
-    ),
-    *(
-        commands.MoveShard,
-        commands.PinShard,
-        commands.UnpinShard,
-        commands.ParkShard,
-        commands.UnparkShard,
-    ),
+    commands.CreateNamespace,
+    commands.DeleteNamespace,
+    commands.SetPolicy,
+    commands.MoveMember,
+    commands.UndoAction,
+    commands.StartDrain,
+    commands.EndDrain,
+    commands.StartCordon,
+    commands.EndCordon,
+    commands.EvictExecutor,
+    commands.PauseBalancer,
+    commands.ResumeBalancer,
+    commands.ProceedMassFailure,
+    commands.DeclareShards,
+    commands.RetireShard,
+    commands.MoveShard,
+    commands.PinShard,
+    commands.UnpinShard,
+    commands.ParkShard,
+    commands.UnparkShard,
 )
 
 
 def test_every_namespace_command_has_a_rule_for_its_type():
+    # `RULES` maps each command class to a function, whose `command` parameter must have that type.
     accepted = {kind: rule.__annotations__["command"] for kind, rule in RULES.items()}
     assert accepted == {kind: kind for kind in get_args(commands.NamespaceCommand)}
 

@@ -1,17 +1,16 @@
 """Raising epochs above those of a previous cluster, which fenced stores may have seen.
 
 `RaiseEpochFloor` makes all later epochs higher than a given number. `ReissueEpochs` then gives
-running shards new epochs without moving them. A cluster's first epoch is the clock's seconds
-shifted left by 20 bits.
+running shards new epochs without moving them. A cluster derives its first epoch from the clock, and
+`epoch_ceiling` is the highest epoch that any cluster can have issued by a given time.
 
-`state_with(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `apply_ok` and
-`expect_refusal` apply a command and assert that outcome. An outcome's `count` is the number of
-shards affected. `start` begins a handoff. `epoch_ceiling(at_ms)` is the highest epoch that any
-cluster can have issued by that time, and `state.check` is a dry run.
+An outcome's `count` is the number of shards that the command affected.
 """
 
 from coordinator.core import commands
+from coordinator.core.commands import Reason
 from coordinator.core.model.events import EventKind
+from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling, recovery_base
 from tests.core.builders import (
     apply_ok,
@@ -27,7 +26,7 @@ from tests.core.command_builders import NS
 FLOOR = 1 << 30
 
 
-def reissue(*keys):
+def reissue_command(*keys):
     return commands.ReissueEpochs(namespace=NS, keys=keys, above=FLOOR, at_ms=1)
 
 
@@ -41,29 +40,28 @@ def test_the_floor_only_rises_and_is_recorded_once():
 
 
 def test_a_floor_far_ahead_of_the_clock_is_refused():
-    state, command = (
-        state_with(executors=2, shards=2),
-        commands.RaiseEpochFloor(above=epoch_ceiling(1) + 1, at_ms=1),
-    )
+    state = state_with(executors=2, shards=2)
+    command = commands.RaiseEpochFloor(above=epoch_ceiling(at_ms=1) + 1, at_ms=1)
     assert "correct the clock" in expect_refusal(state, command).detail
-    assert state.check(command).reason is commands.Reason.INVALID
+    # A dry run refuses it too.
+    assert state.check(command).reason is Reason.INVALID
 
 
 def test_running_shards_get_one_new_epoch_in_place_and_releasing_ones_none():
     state = state_with(executors=2, shards=2)
     start_handoff(state, "0", target="e2")
     before = owners_by_key(state)
-    assert apply_ok(state, reissue("1")).count == 0  # the floor is not raised yet
+    assert apply_ok(state, reissue_command("1")).count == 0  # the floor is not raised yet
     apply_ok(state, commands.RaiseEpochFloor(above=FLOOR, at_ms=1))
     # Shard 0 is being released, and the repeated and unknown keys are skipped.
-    assert apply_ok(state, reissue("0", "1", "1", "missing")).count == 1
+    assert apply_ok(state, reissue_command("0", "1", "1", "missing")).count == 1
     assert epoch_of(state, "0") < FLOOR < epoch_of(state, "1")
     assert owners_by_key(state) == before
 
 
 def test_a_recovery_skips_lost_epochs_even_if_the_clock_went_back():
-    """`recovery_base` is the first epoch after log entries were lost."""
-    epochs_per_s = 1 << 20
+    """`recovery_base` chooses the first epoch after a loss from the clock and the counter."""
+    epochs_per_s = 1 << EPOCH_SHIFT_BITS
     # A clock that is behind the surviving counter is ignored, and a safety margin is skipped.
     clock_behind = FLOOR - 600 * epochs_per_s
     assert recovery_base(clock_behind, next_epoch=FLOOR) == FLOOR + EPOCH_MARGIN

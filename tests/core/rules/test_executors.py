@@ -1,22 +1,19 @@
 """The state machine's rules for executors that join, restart, are evicted and leave.
 
-Incarnations of e1 are named e1-1, e1-2 and so on. A new one (the successor) supersedes the old one
-(the predecessor), but inherits its shards only after the old lease has expired
-(`cmd.inherit_shards`), or at once if the old process is known to be `dead`. `close` removes an
-incarnation and takes (shard, new owner) pairs. `held` gives an incarnation's assignments, `start`
-begins a handoff, and `placeable` holds the unassigned shards.
+Incarnations of e1 are named e1-1, e1-2 and so on, and commands are for the first by default. A new
+one (the successor) supersedes the old one (the predecessor). It inherits the shards only after the
+old lease has expired, or at once if the old process is known to be dead. `namespace.closed`
+remembers why each of the last `CLOSED_MAX` incarnations ended.
 
-`state_with(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `apply_ok` and
-`expect_refusal` apply a command and assert that outcome. `shard(state)` and `epoch(state)` read
-shard 0 unless given a key. `cmd.acknowledge` builds an executor's acknowledgement, and `update` a
-change of its profile, such as its zone. `closed` remembers why each of the last `CLOSED_MAX`
-incarnations ended. With the `WARMUP_POLICY` policy, a handoff's target warms the shard up before
-the owner stops it.
+`state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. An outcome's `count`
+is the number of shards that the command affected. With `WARMUP_POLICY`, a handoff's target warms
+the shard up before the owner stops it.
 """
 
 import pytest
 
 from coordinator.core.commands import Command, Reason
+from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import CloseCause, ExecutorStatus
 from coordinator.core.rules.executors import EXECUTORS_MAX
@@ -36,16 +33,14 @@ from tests.core.builders import (
     start_handoff,
     state_with,
     state_without_executors,
+    unassigned_keys,
 )
+from tests.core.command_builders import DEFAULT_POLICY
 
 
-def restarted_state(*, warmup: bool = False) -> ClusterState:
-    """e1 owns 0 and 1, e2 owns nothing, and e1-2 waits for e1-1."""
-    state = (
-        state_with(executors=2, shards=2, are_placed=False, policy=WARMUP_POLICY)
-        if warmup
-        else state_with(executors=2, shards=2, are_placed=False)
-    )
+def state_with_waiting_successor(policy: Policy = DEFAULT_POLICY) -> ClusterState:
+    """e1 owns shards 0 and 1, and e2 owns nothing. e1-2 has joined and waits for e1-1."""
+    state = state_with(executors=2, shards=2, are_placed=False, policy=policy)
     for key in ("0", "1"):
         apply_ok(state, cmd.move_shard(key, target="e1"))
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
@@ -95,19 +90,16 @@ def test_closed_incarnation_cannot_rejoin() -> None:
 
 
 def test_successor_waits_for_predecessor() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     assert namespace_of(state).closed["e1", "e1-1"] is CloseCause.SUPERSEDED
-    assert (
-        duties_by_key(state, "e1", incarnation="e1-1")
-        == duties_by_key(state, "e1", incarnation="e1-2")
-        == {}
-    )
+    assert duties_by_key(state, "e1", incarnation="e1-1") == {}
+    assert duties_by_key(state, "e1", incarnation="e1-2") == {}
     assert owners_by_key(state) == {"0": "e1", "1": "e1"}
     assert expect_refusal(state, cmd.acknowledge("e1", incarnation="e1-1")).cause == "superseded"
 
 
 def test_inheritance_issues_new_epochs_in_place() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     before = epoch_of(state, "0"), epoch_of(state, "1")
     assert apply_ok(state, cmd.inherit_shards("e1")).count == 2
     assert duties_by_key(state, "e1", incarnation="e1-2") == {"0": "run", "1": "run"}
@@ -130,14 +122,12 @@ def test_wrong_dead_predecessor_is_ignored() -> None:
 
 
 def test_third_incarnation_waits_for_first() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     # e1-2 is dead, but it never got the shards. e1-1 may still be running them.
     apply_ok(state, cmd.join("e1", incarnation="e1-3", predecessor_dead="e1-2"))
     assert namespace_of(state).executors["e1"].predecessor == "e1-1"
-    assert (
-        expect_refusal(state, cmd.inherit_shards("e1", predecessor="e1-2")).reason
-        is Reason.CONFLICT
-    )
+    refusal = expect_refusal(state, cmd.inherit_shards("e1", predecessor="e1-2"))
+    assert refusal.reason is Reason.CONFLICT
     apply_ok(state, cmd.inherit_shards("e1", predecessor="e1-1"))
     assert duties_by_key(state, "e1", incarnation="e1-3") == {"0": "run", "1": "run"}
 
@@ -152,14 +142,14 @@ def test_predecessor_cannot_rejoin_after_close_record_is_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(namespace_module, "CLOSED_MAX", 1)
-    state = restarted_state()
+    state = state_with_waiting_successor()
     apply_ok(state, cmd.close_incarnation("e2"))
     assert ("e1", "e1-1") not in namespace_of(state).closed
     assert expect_refusal(state, cmd.join("e1", incarnation="e1-1")).cause == "superseded"
 
 
 def test_inheritance_completes_outgoing_handoff() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     assert start_handoff(state, "0", target="e2").count == 1
     apply_ok(state, cmd.inherit_shards("e1"))
     assert owners_by_key(state) == {"0": "e2", "1": "e1"}
@@ -167,7 +157,7 @@ def test_inheritance_completes_outgoing_handoff() -> None:
 
 
 def test_a_warm_up_elsewhere_is_dropped_when_the_owner_restarts() -> None:
-    state = restarted_state(warmup=True)
+    state = state_with_waiting_successor(WARMUP_POLICY)
     assert start_handoff(state, "0", target="e2").count == 1
     apply_ok(state, cmd.inherit_shards("e1"))
     assert owners_by_key(state) == {"0": "e1", "1": "e1"}
@@ -175,22 +165,20 @@ def test_a_warm_up_elsewhere_is_dropped_when_the_owner_restarts() -> None:
 
 
 def test_a_shard_parked_meanwhile_stays_parked_when_the_owner_restarts() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     apply_ok(state, cmd.park("0"))
     apply_ok(state, cmd.inherit_shards("e1"))
     assert shard_record(state, "0").state is ShardState.PARKED
 
 
 def test_successor_cannot_acknowledge_for_predecessor() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     start_handoff(state, "0", target="e2")
     claim = [("0", epoch_of(state, "0"))]
-    assert (
-        apply_ok(
-            state, cmd.acknowledge("e1", incarnation="e1-2", released=claim, failed=claim)
-        ).count
-        == 0
+    outcome = apply_ok(
+        state, cmd.acknowledge("e1", incarnation="e1-2", released=claim, failed=claim)
     )
+    assert outcome.count == 0
     assert shard_record(state, "0").state is ShardState.RELEASING
 
 
@@ -199,11 +187,12 @@ def test_successor_cannot_acknowledge_for_predecessor() -> None:
 
 def test_profile_update_is_idempotent() -> None:
     state = state_with(executors=1, shards=0)
+    namespace = namespace_of(state)
     apply_ok(state, cmd.update_profile("e1", zone="b"))
-    revision = namespace_of(state).revision
+    revision = namespace.revision
     apply_ok(state, cmd.update_profile("e1", zone="b"))
-    assert namespace_of(state).executors["e1"].profile.zone == "b"
-    assert namespace_of(state).revision == revision
+    assert namespace.executors["e1"].profile.zone == "b"
+    assert namespace.revision == revision
 
 
 @pytest.mark.parametrize(
@@ -215,7 +204,9 @@ def test_profile_update_is_idempotent() -> None:
         (cmd.close_incarnation("e1", cause=CloseCause.LEFT), "left"),
     ],
 )
-def test_closed_incarnation_gets_close_cause(ending: Command, cause: str) -> None:
+def test_a_closed_incarnation_is_refused_with_the_cause_of_its_end(
+    ending: Command, cause: str
+) -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, ending)
     for command in (
@@ -239,15 +230,12 @@ def test_evicted_executor_owns_shards_until_lease_expires() -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, cmd.evict("e1"))
     assert duties_by_key(state, "e1") == {}
-    assert "e1" in owners_by_key(state).values()
+    assert owners_by_key(state)["0"] == "e1"
     assert expect_refusal(state, cmd.move_shard("1", target="e1")).reason is Reason.CONFLICT
-    apply_ok(
-        state,
-        cmd.close_incarnation(
-            "e1", new_owners=[("0", "e2"), ("1", "e2")], cause=CloseCause.EVICTED
-        ),
-    )
-    assert set(owners_by_key(state).values()) == {"e2"}
+    # The leader closes the incarnation when its lease has expired.
+    new_owners = [("0", "e2"), ("1", "e2")]
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=new_owners, cause=CloseCause.EVICTED))
+    assert owners_by_key(state) == {"0": "e2", "1": "e2"}
 
 
 def test_eviction_is_idempotent_and_needs_known_executor() -> None:
@@ -261,14 +249,15 @@ def test_eviction_is_idempotent_and_needs_known_executor() -> None:
 
 def test_eviction_spares_newer_incarnation() -> None:
     state = state_with(executors=1, shards=0)
-    incarnation = namespace_of(state).executors["e1"].incarnation
+    namespace = namespace_of(state)
+    incarnation = namespace.executors["e1"].incarnation
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     late = expect_refusal(state, cmd.evict("e1", incarnation=incarnation))
     assert late.reason is Reason.CONFLICT
     assert "e1-2" in late.detail
-    assert not namespace_of(state).executors["e1"].evicted
+    assert not namespace.executors["e1"].evicted
     apply_ok(state, cmd.evict("e1", incarnation="e1-2"))
-    assert namespace_of(state).executors["e1"].evicted
+    assert namespace.executors["e1"].evicted
 
 
 def test_evicted_incarnation_cannot_rejoin_after_close_record_is_dropped(
@@ -293,7 +282,7 @@ def test_successor_of_evicted_incarnation_waits() -> None:
 
 
 def test_evicted_successor_frees_inherited_shards() -> None:
-    state = restarted_state()
+    state = state_with_waiting_successor()
     start_handoff(state, "1", target="e2")
     apply_ok(state, cmd.evict("e1"))
     apply_ok(state, cmd.inherit_shards("e1"))
@@ -308,92 +297,74 @@ def test_evicted_successor_frees_inherited_shards() -> None:
 def test_loss_moves_only_the_lost_shards() -> None:
     state = state_with(executors=3, shards=6)
     before = owners_by_key(state)
-    owned = [key for key, owner in before.items() if owner == "e1"]
-    assert (
-        apply_ok(
-            state, cmd.close_incarnation("e1", new_owners=[*((key, "e2") for key in owned)])
-        ).count
-        == 2
-    )
-    after = owners_by_key(state)
-    assert {key for key in after if after[key] != before[key]} == set(owned)
-    assert all(after[key] == "e2" for key in owned)
-    assert shard_record(state, owned[0]).cause is Cause.LOST
-    assert shard_record(state, owned[0]).previous == "e1"
+    close = cmd.close_incarnation("e1", new_owners=[("0", "e2"), ("3", "e2")])
+    assert apply_ok(state, close).count == 2
+    assert owners_by_key(state) == before | {"0": "e2", "3": "e2"}
+    assert shard_record(state, "0").cause is Cause.LOST
+    assert shard_record(state, "0").previous == "e1"
 
 
-def test_shards_without_placement_are_freed() -> None:
+def test_shards_without_a_new_owner_become_unassigned() -> None:
     state = state_with(executors=2, shards=4)
-    owned = [key for key, owner in owners_by_key(state).items() if owner == "e1"]
-    apply_ok(state, cmd.close_incarnation("e1", new_owners=[(owned[0], "e2")]))
-    assert owners_by_key(state)[owned[0]] == "e2"
-    assert sorted(namespace_of(state).placeable) == [owned[1]]
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
+    assert owners_by_key(state)["0"] == "e2"
+    assert unassigned_keys(state) == ["2"]
 
 
 def test_placement_on_ineligible_executor_frees_shard() -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, cmd.cordon("e2"))
     apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2"), ("1", "e2")]))
-    # Shard 0, the only one of e1, is left without an owner.
-    assert None in owners_by_key(state).values()
+    assert owners_by_key(state) == {"0": None, "1": "e2"}
 
 
 def test_owner_loss_completes_handoff() -> None:
     state = state_with(executors=3, shards=3)
-    key = next(k for k, owner in owners_by_key(state).items() if owner == "e1")
-    start_handoff(state, key, target="e3")
+    start_handoff(state, "0", target="e3")
     apply_ok(state, cmd.close_incarnation("e1"))
-    assert owners_by_key(state)[key] == "e3"
+    assert owners_by_key(state)["0"] == "e3"
 
 
 def test_target_loss_during_release_issues_new_epoch() -> None:
     state = state_with(executors=2, shards=2)
-    key = next(k for k, owner in owners_by_key(state).items() if owner == "e1")
-    start_handoff(state, key, target="e2")
-    before = epoch_of(state, key)
+    start_handoff(state, "0", target="e2")
+    before = epoch_of(state, "0")
     apply_ok(state, cmd.close_incarnation("e2"))
-    assert duties_by_key(state, "e1")[key] == "run"
-    assert epoch_of(state, key) > before
+    assert duties_by_key(state, "e1")["0"] == "run"
+    assert epoch_of(state, "0") > before
     # e1 may already have stopped the old epoch. Its late acknowledgement is ignored.
-    assert apply_ok(state, cmd.acknowledge("e1", released=[(key, before)])).count == 0
+    assert apply_ok(state, cmd.acknowledge("e1", released=[("0", before)])).count == 0
 
 
 def test_target_loss_during_warmup_keeps_epoch() -> None:
     state = state_with(executors=2, shards=2, policy=WARMUP_POLICY)
-    key = next(k for k, owner in owners_by_key(state).items() if owner == "e1")
-    start_handoff(state, key, target="e2")
-    before = epoch_of(state, key)
+    start_handoff(state, "0", target="e2")
+    before = epoch_of(state, "0")
     apply_ok(state, cmd.close_incarnation("e2"))
-    assert duties_by_key(state, "e1") == {key: "run"}
-    assert epoch_of(state, key) == before
+    assert duties_by_key(state, "e1") == {"0": "run"}
+    assert epoch_of(state, "0") == before
 
 
 def test_owner_loss_completes_park() -> None:
     state = state_with(executors=2, shards=2)
-    key = next(k for k, owner in owners_by_key(state).items() if owner == "e1")
-    apply_ok(state, cmd.park(key))
-    apply_ok(state, cmd.close_incarnation("e1", new_owners=[(key, "e2")]))
-    assert shard_record(state, key).state is ShardState.PARKED
+    apply_ok(state, cmd.park("0"))
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
+    assert shard_record(state, "0").state is ShardState.PARKED
 
 
 def test_leave_is_recorded_as_move_cause() -> None:
     state = state_with(executors=2, shards=2)
-    key = next(k for k, owner in owners_by_key(state).items() if owner == "e1")
-    apply_ok(state, cmd.close_incarnation("e1", new_owners=[(key, "e2")], cause=CloseCause.LEFT))
-    assert shard_record(state, key).cause is Cause.LEAVING
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")], cause=CloseCause.LEFT))
+    assert shard_record(state, "0").cause is Cause.LEAVING
 
 
-def test_close_needs_current_incarnation_without_predecessor() -> None:
-    state = restarted_state()
-    assert (
-        expect_refusal(state, cmd.close_incarnation("e1", incarnation="e1-1")).reason
-        is Reason.CONFLICT
-    )
-    assert (
-        expect_refusal(state, cmd.close_incarnation("e1", incarnation="e1-2")).reason
-        is Reason.CONFLICT
-    )
-    assert expect_refusal(state, cmd.close_incarnation("e9")).reason is Reason.CONFLICT
+@pytest.mark.parametrize(
+    "incarnation", ["e1-1", "e1-2", "e9-1"], ids=["superseded", "waiting", "unknown"]
+)
+def test_only_a_current_incarnation_that_is_not_waiting_can_be_closed(incarnation: str) -> None:
+    executor = incarnation.split("-", maxsplit=1)[0]
+    close = cmd.close_incarnation(executor, incarnation=incarnation)
+    assert expect_refusal(state_with_waiting_successor(), close).reason is Reason.CONFLICT
 
 
 def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -402,11 +373,7 @@ def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(2, 8):
         apply_ok(state, cmd.join("e1", incarnation=f"e1-{number}"))
     # e1-7 is current. Of the six incarnations before it, the last three are remembered.
-    assert [incarnation for _, incarnation in namespace_of(state).closed] == [
-        "e1-4",
-        "e1-5",
-        "e1-6",
-    ]
+    assert list(namespace_of(state).closed) == [("e1", "e1-4"), ("e1", "e1-5"), ("e1", "e1-6")]
 
 
 def test_a_drained_or_leaving_successor_still_inherits() -> None:
@@ -414,7 +381,7 @@ def test_a_drained_or_leaving_successor_still_inherits() -> None:
         cmd.drain("e1"),
         cmd.update_profile("e1", incarnation="e1-2", status=ExecutorStatus.LEAVING),
     ):
-        state = restarted_state()
+        state = state_with_waiting_successor()
         apply_ok(state, action)
         apply_ok(state, cmd.inherit_shards("e1"))
         assert duties_by_key(state, "e1", incarnation="e1-2") == {"0": "run", "1": "run"}
@@ -422,9 +389,8 @@ def test_a_drained_or_leaving_successor_still_inherits() -> None:
 
 def test_release_to_waiting_successor_frees_shard() -> None:
     state = state_with(executors=2, shards=2)
-    key = next(k for k, owner in owners_by_key(state).items() if owner == "e1")
-    start_handoff(state, key, target="e2")
+    start_handoff(state, "0", target="e2")
     # The handoff's target restarts, and cannot receive shards while it waits for its predecessor.
     apply_ok(state, cmd.join("e2", incarnation="e2-2"))
-    assert acknowledge_release(state, key).count == 1
-    assert sorted(namespace_of(state).placeable) == [key]
+    assert acknowledge_release(state, "0").count == 1
+    assert unassigned_keys(state) == ["0"]

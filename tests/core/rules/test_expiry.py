@@ -1,8 +1,8 @@
 """Drains are marked as finished once empty, and operator actions expire at their `until_ms`.
 
 The leader plans both with `plan_action_expiry`. The actions are drains, cordons, pins and balancer
-pauses. `state_with(executors, shards)` deals shards to e1, e2, ... in turn, on hosts h1, h2, ...
-`start` begins a handoff, and `release` acknowledges the owner's stop of shard 0.
+pauses. `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on
+host h1.
 """
 
 from dataclasses import replace
@@ -18,6 +18,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import (
     abort_handoff,
     acknowledge_release,
+    apply_and_get_events,
     apply_ok,
     assign_shards,
     namespace_of,
@@ -29,16 +30,15 @@ from tests.core.builders import (
 from tests.core.command_builders import AT_MS, NS
 
 EXPIRES_MS = AT_MS + 1_000
+FAR_FUTURE_MS = 2**50
 HOST = TargetKind.HOST
 
 
 def apply_due_commands(state: ClusterState, at_ms: int = AT_MS) -> list[Event]:
     """Apply what the leader plans now, check that no more is due, and return the events."""
-    before = len(list(namespace_of(state).events))
-    for command in plan_action_expiry(namespace_of(state), at_ms):
-        apply_ok(state, command)
+    events = apply_and_get_events(state, *plan_action_expiry(namespace_of(state), at_ms))
     assert plan_action_expiry(namespace_of(state), at_ms) == []
-    return list(namespace_of(state).events)[before:]
+    return events
 
 
 def test_drain_finishes_once_when_empty() -> None:
@@ -76,7 +76,7 @@ def test_drain_of_removed_executor_finishes() -> None:
     assert [event.kind for event in apply_due_commands(state)] == [EventKind.DRAIN_FINISHED]
 
 
-def test_finish_skips_busy_targets() -> None:
+def test_only_the_drains_of_empty_targets_are_finished() -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, cmd.drain("e1"))
     apply_ok(state, cmd.drain("h9", HOST))
@@ -89,13 +89,11 @@ def test_finish_skips_busy_targets() -> None:
 
 def test_actions_expire_on_time() -> None:
     state = state_with(executors=2, shards=2)
+    namespace = namespace_of(state)
     apply_ok(state, replace(cmd.drain("e1"), until_ms=EXPIRES_MS))
     apply_ok(state, replace(cmd.cordon("h2", HOST), until_ms=EXPIRES_MS))
     apply_ok(state, replace(cmd.pin("0", "e1", note="cache"), until_ms=EXPIRES_MS))
-    apply_ok(
-        state,
-        commands.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS, until_ms=EXPIRES_MS),
-    )
+    apply_ok(state, cmd.pause_balancer(until_ms=EXPIRES_MS))
     assert apply_due_commands(state, EXPIRES_MS - 1) == []
     by_kind = {event.kind: event for event in apply_due_commands(state, EXPIRES_MS)}
     assert list(by_kind) == [
@@ -107,27 +105,23 @@ def test_actions_expire_on_time() -> None:
     # No operator ended the actions, so `by` is empty.
     assert {(event.cause, event.by) for event in by_kind.values()} == {("expired", "")}
     assert by_kind[EventKind.SHARD_UNPINNED].reason == "cache"
-    assert (by_kind[EventKind.CORDON_ENDED].host, by_kind[EventKind.DRAIN_ENDED].executor) == (
-        "h2",
-        "e1",
-    )
-    assert not [
-        *namespace_of(state).drains,
-        *namespace_of(state).cordons,
-        *namespace_of(state).pinned,
-    ]
-    assert namespace_of(state).info.pause is None
+    assert by_kind[EventKind.CORDON_ENDED].host == "h2"
+    assert by_kind[EventKind.DRAIN_ENDED].executor == "e1"
+    assert not namespace.drains
+    assert not namespace.cordons
+    assert not namespace.pinned
+    assert namespace.info.pause is None
     # The index of the pins with an expiry time is empty too.
-    assert not namespace_of(state).expiring
+    assert not namespace.expiring
 
 
 def test_actions_without_expiry_remain() -> None:
     state = state_with(executors=2, shards=2)
     for action in (cmd.drain("e1"), cmd.cordon("e2"), cmd.pin("0", "e1")):
         apply_ok(state, action)
-    apply_ok(state, commands.PauseBalancer(namespace=NS, reason="r", by="o", at_ms=AT_MS))
-    assert apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=2**50)).count == 0
-    assert [event.kind for event in apply_due_commands(state, 2**50)] == []
+    apply_ok(state, cmd.pause_balancer())
+    assert apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=FAR_FUTURE_MS)).count == 0
+    assert apply_due_commands(state, FAR_FUTURE_MS) == []
 
 
 def test_replaced_pin_uses_new_expiry() -> None:
@@ -151,7 +145,7 @@ def test_restarted_drain_finishes_again() -> None:
 def test_expiry_is_batched() -> None:
     state = state_without_executors()
     keys = tuple(f"k{number}" for number in range(EXPIRED_MAX + 1))
-    apply_ok(state, commands.DeclareShards(namespace=NS, keys=keys))
+    apply_ok(state, cmd.declare_shards(*keys))
     apply_ok(state, cmd.join("e1"))
     assign_shards(state, *((key, "e1") for key in keys))
     for key in keys:
@@ -163,23 +157,23 @@ def test_expiry_is_batched() -> None:
 
 def test_only_named_pins_that_have_expired_are_removed() -> None:
     state = state_with(executors=2, shards=5)
-    for key, until_ms in {"0": EXPIRES_MS, "1": EXPIRES_MS, "2": EXPIRES_MS + 1, "3": None}.items():
+    expiry_by_key = {"0": EXPIRES_MS, "1": EXPIRES_MS, "2": EXPIRES_MS + 1, "3": None}
+    for key, until_ms in expiry_by_key.items():
         apply_ok(state, replace(cmd.pin(key, "e1"), until_ms=until_ms))
     # Shard 0 is not named, 2 expires later, 3 never expires, and 4 has no pin.
     keys = ("1", "1", "2", "3", "4", "missing")
-    assert (
-        apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=EXPIRES_MS, pins=keys)).count
-        == 1
-    )
+    outcome = apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=EXPIRES_MS, pins=keys))
+    assert outcome.count == 1
     assert sorted(namespace_of(state).pinned) == ["0", "2", "3"]
 
 
 def test_planned_expiry_gives_the_same_state_after_a_snapshot() -> None:
     state = state_with(executors=2, shards=8)
-    for key in sorted(namespace_of(state).shards):
+    namespace = namespace_of(state)
+    for key in sorted(namespace.shards):
         apply_ok(state, replace(cmd.pin(key, "e1"), until_ms=EXPIRES_MS))
     reloaded = ClusterState.from_image(state.image())
-    for command in plan_action_expiry(namespace_of(state), EXPIRES_MS):
+    for command in plan_action_expiry(namespace, EXPIRES_MS):
         assert apply_ok(state, command) == apply_ok(reloaded, command)
-    assert not namespace_of(state).pinned
+    assert not namespace.pinned
     assert state.image() == reloaded.image()

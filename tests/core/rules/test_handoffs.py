@@ -1,17 +1,13 @@
 """The state machine's rules for assigning shards and handing them off.
 
-With the `WARMUP_POLICY` policy the target first prepares (warms up) the shard; then the owner
-releases it and the target runs it. `held` gives what an executor is told to do with each shard. A
-release that misses its deadline is marked overdue, and finished once the shard's lease has expired.
-`start`, `release`, `abort_handoff`, `overdue` and `finish_overdue_release` apply these steps, by
-default to shard 0, and return the number of shards affected. `placeable` holds the unassigned
-shards.
+With `WARMUP_POLICY`, the target first prepares (warms up) the shard. Then the owner releases it and
+the target runs it. An executor acknowledges each of these steps, or a failed start, with the
+shard's key and epoch. A release that misses its deadline is marked overdue, and is finished without
+the owner once the shard's lease has expired.
 
-`state_with(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `apply_ok` and
-`expect_refusal` apply a command and assert that outcome. `shard(state)` and `epoch(state)` read
-shard 0 unless given a key. `cmd.acknowledge` builds an executor's acknowledgement from (key, epoch)
-pairs. A shard's `cause` is the reason for its last move, and `next_cause` that of the handoff in
-progress. `image()` is a comparable copy of the state.
+`state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. An outcome's `count`
+is the number of shards that the command affected. A shard's `cause` is the reason for its last
+move, and `next_cause` that of the handoff in progress. `image()` is a comparable copy of the state.
 """
 
 import pytest
@@ -30,6 +26,7 @@ from tests.core.builders import (
     assign_shards,
     duties_by_key,
     epoch_of,
+    executor_status,
     expect_refusal,
     finish_overdue_release,
     mark_release_overdue,
@@ -38,12 +35,13 @@ from tests.core.builders import (
     shard_record,
     start_handoff,
     state_with,
+    unassigned_keys,
 )
 from tests.core.command_builders import AT_MS, DEFAULT_POLICY, NS
 
 
 def state_in_handoff(*, warmup: bool = False) -> ClusterState:
-    """Shard 0 goes from e1 to e2; e3 stands by."""
+    """A handoff of the only shard, 0, from e1 to e2 has begun. e3 is not involved."""
     state = state_with(executors=3, shards=1, policy=WARMUP_POLICY if warmup else DEFAULT_POLICY)
     assert owners_by_key(state) == {"0": "e1"}
     assert start_handoff(state, "0", target="e2").count == 1
@@ -73,7 +71,7 @@ def test_stale_placement_is_skipped() -> None:
     assert epoch_of(state, "0") == before
 
 
-def test_empty_assignment_takes_no_revision() -> None:
+def test_an_assignment_without_effect_does_not_raise_the_revision() -> None:
     state = state_with(executors=1, shards=1)
     revision = namespace_of(state).revision
     assert assign_shards(state, ("0", "e1")).count == 0
@@ -89,17 +87,13 @@ def test_without_warm_up_the_owner_is_asked_to_stop_and_the_target_waits() -> No
     assert duties_by_key(state, "e2") == {}
 
 
-def test_with_warm_up_the_owner_serves_on_until_the_target_is_ready() -> None:
+def test_with_warm_up_the_owner_keeps_running_until_the_target_is_ready() -> None:
     state = state_in_handoff(warmup=True)
-    assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == (
-        {"0": "run"},
-        {"0": "prepare"},
-    )
+    assert duties_by_key(state, "e1") == {"0": "run"}
+    assert duties_by_key(state, "e2") == {"0": "prepare"}
     assert apply_ok(state, cmd.acknowledge("e2", prepared=[("0", epoch_of(state, "0"))])).count == 1
-    assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == (
-        {"0": "release"},
-        {"0": "prepare"},
-    )
+    assert duties_by_key(state, "e1") == {"0": "release"}
+    assert duties_by_key(state, "e2") == {"0": "prepare"}
     acknowledge_release(state, "0")
     assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == ({}, {"0": "run"})
 
@@ -116,8 +110,8 @@ def test_the_acknowledged_stop_gives_the_shard_to_the_target_under_a_new_epoch()
 
 def test_a_move_begins_only_for_the_epoch_it_was_planned_for() -> None:
     state = state_with(executors=2, shards=1)
-    stale = HandoffStart("0", epoch_of(state, "0") - 1, "e2", Cause.BALANCE)
-    unknown = HandoffStart("9", 1, "e2", Cause.BALANCE)
+    stale = HandoffStart(key="0", epoch=epoch_of(state, "0") - 1, target="e2", cause=Cause.BALANCE)
+    unknown = HandoffStart(key="9", epoch=1, target="e2", cause=Cause.BALANCE)
     outcome = apply_ok(state, commands.StartHandoffs(namespace=NS, moves=(stale, unknown)))
     assert outcome.count == 0
     assert shard_record(state, "0").state is ShardState.OWNED
@@ -140,7 +134,7 @@ def test_pin_blocks_only_balancing_moves_away() -> None:
     assert start_handoff(state, "0", target="e1", cause=Cause.BALANCE).count == 1
 
 
-def test_target_cordoned_during_warmup_gets_nothing() -> None:
+def test_the_owner_keeps_the_shard_if_the_target_is_cordoned_during_warmup() -> None:
     state = state_in_handoff(warmup=True)
     before = epoch_of(state, "0")
     apply_ok(state, cmd.cordon("e2"))
@@ -153,7 +147,7 @@ def test_target_cordoned_during_release_leaves_the_shard_unassigned() -> None:
     state = state_in_handoff()
     apply_ok(state, cmd.cordon("e2"))
     acknowledge_release(state, "0")
-    assert sorted(namespace_of(state).placeable) == ["0"]
+    assert unassigned_keys(state) == ["0"]
     assert shard_record(state, "0").previous == "e1"
 
 
@@ -188,10 +182,8 @@ def test_only_owner_can_release() -> None:
     state = state_in_handoff()
     claim = [("0", epoch_of(state, "0"))]
     assert apply_ok(state, cmd.acknowledge("e2", released=claim)).count == 0
-    assert (
-        apply_ok(state, cmd.acknowledge("e3", released=claim, prepared=claim, failed=claim)).count
-        == 0
-    )
+    outcome = apply_ok(state, cmd.acknowledge("e3", released=claim, prepared=claim, failed=claim))
+    assert outcome.count == 0
     assert shard_record(state, "0").executor == "e1"
 
 
@@ -203,7 +195,7 @@ def test_unrequested_release_is_ignored() -> None:
     assert shard_record(state, "0").state is ShardState.PREPARING
 
 
-def test_a_warm_up_acknowledged_twice_or_by_another_does_not_count() -> None:
+def test_only_the_targets_first_acknowledgement_of_a_warm_up_counts() -> None:
     state = state_in_handoff(warmup=True)
     claim = [("0", epoch_of(state, "0"))]
     assert apply_ok(state, cmd.acknowledge("e3", prepared=claim)).count == 0
@@ -214,10 +206,8 @@ def test_a_warm_up_acknowledged_twice_or_by_another_does_not_count() -> None:
 def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
     state = state_with(executors=1, shards=0)
     claim = [("9", 1)]
-    assert (
-        apply_ok(state, cmd.acknowledge("e1", released=claim, prepared=claim, failed=claim)).count
-        == 0
-    )
+    outcome = apply_ok(state, cmd.acknowledge("e1", released=claim, prepared=claim, failed=claim))
+    assert outcome.count == 0
 
 
 # Failures.
@@ -225,10 +215,9 @@ def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
 
 def test_a_failed_start_unassigns_the_shard_and_records_the_executor() -> None:
     state = state_with(executors=2, shards=1)
-    owner = shard_record(state, "0").executor or ""
-    assert apply_ok(state, cmd.acknowledge(owner, failed=[("0", epoch_of(state, "0"))])).count == 1
+    assert apply_ok(state, cmd.acknowledge("e1", failed=[("0", epoch_of(state, "0"))])).count == 1
     after = shard_record(state, "0")
-    assert (after.state, after.cause, after.previous) == (ShardState.VACANT, Cause.FAILED, owner)
+    assert (after.state, after.cause, after.previous) == (ShardState.VACANT, Cause.FAILED, "e1")
 
 
 def test_failed_warmup_keeps_owner() -> None:
@@ -240,13 +229,13 @@ def test_failed_warmup_keeps_owner() -> None:
 
 
 @pytest.mark.parametrize("warmup", [True, False])
-def test_owner_start_failure_completes_handoff(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
+def test_owner_start_failure_completes_handoff(*, warmup: bool) -> None:
     state = state_in_handoff(warmup=warmup)
     assert apply_ok(state, cmd.acknowledge("e1", failed=[("0", epoch_of(state, "0"))])).count == 1
     assert owners_by_key(state) == {"0": "e2"}
 
 
-def test_target_failure_before_grant_is_ignored() -> None:
+def test_a_failed_start_is_ignored_if_the_target_has_not_been_given_the_shard_yet() -> None:
     state = state_in_handoff()
     assert apply_ok(state, cmd.acknowledge("e2", failed=[("0", epoch_of(state, "0"))])).count == 0
     assert shard_record(state, "0").state is ShardState.RELEASING
@@ -271,9 +260,9 @@ def test_an_aborted_warm_up_keeps_the_epoch_and_an_aborted_stop_gets_a_new_one()
 
 def test_abort_checks_epoch() -> None:
     state = state_in_handoff()
-    claims = (Claim("0", epoch_of(state, "0") - 1), Claim("9", 1))
-    outcome = apply_ok(state, commands.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS))
-    assert outcome.count == 0
+    stale, unknown = Claim("0", epoch_of(state, "0") - 1), Claim("9", epoch=1)
+    abort = commands.AbortHandoffs(namespace=NS, claims=(stale, unknown), at_ms=AT_MS)
+    assert apply_ok(state, abort).count == 0
     # A completed handoff cannot be aborted either.
     acknowledge_release(state, "0")
     assert abort_handoff(state, "0").count == 0
@@ -326,7 +315,7 @@ def test_a_hung_stop_that_is_parked_meanwhile_stays_overdue_and_ends_parked() ->
 
 
 @pytest.mark.parametrize("warmup", [True, False])
-def test_park_cancels_handoff(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
+def test_park_cancels_handoff(*, warmup: bool) -> None:
     state = state_in_handoff(warmup=warmup)
     apply_ok(state, cmd.park("0"))
     assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == ({"0": "release"}, {})
@@ -341,16 +330,16 @@ def test_unpark_during_release_frees_shard() -> None:
     assert apply_ok(state, cmd.unpark("0")).count == 1
     assert duties_by_key(state, "e1") == {"0": "release"}
     acknowledge_release(state, "0")
-    assert sorted(namespace_of(state).placeable) == ["0"]
+    assert unassigned_keys(state) == ["0"]
 
 
 def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_ends_the_drain() -> None:
     state = state_in_handoff()
     apply_ok(state, cmd.drain("e2"))
-    assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "draining"
+    assert executor_status(state, "e2") == "draining"
     acknowledge_release(state, "0")
-    assert sorted(namespace_of(state).placeable) == ["0"]
-    assert namespace_of(state).status_of(namespace_of(state).executors["e2"]) == "drained"
+    assert unassigned_keys(state) == ["0"]
+    assert executor_status(state, "e2") == "drained"
 
 
 # An operator's move.
@@ -361,29 +350,31 @@ def test_an_operator_move_uses_a_handoff_only_for_an_owned_shard() -> None:
     apply_ok(state, cmd.move_shard("0", target="e1"))
     assert (owners_by_key(state)["0"], shard_record(state, "0").cause) == ("e1", Cause.OPERATOR)
     apply_ok(state, cmd.move_shard("0", target="e2"))
-    assert (shard_record(state, "0").state, shard_record(state, "0").target) == (
-        ShardState.RELEASING,
-        "e2",
-    )
+    assert shard_record(state, "0").state == ShardState.RELEASING
+    assert shard_record(state, "0").target == "e2"
 
 
 def test_move_to_owner_or_target_changes_nothing() -> None:
     state = state_in_handoff()
-    image = namespace_of(state).image()
+    namespace = namespace_of(state)
+    image = namespace.image()
     apply_ok(state, cmd.move_shard("0", target="e2"))
-    assert namespace_of(state).image() == image
+    assert namespace.image() == image
     acknowledge_release(state, "0")
-    image = namespace_of(state).image()
+    image = namespace.image()
     apply_ok(state, cmd.move_shard("0", target="e2"))
-    assert namespace_of(state).image() == image
+    assert namespace.image() == image
 
 
-def test_invalid_moves_are_refused() -> None:
+def test_a_move_of_an_unknown_shard_or_to_an_unknown_executor_is_refused() -> None:
     state = state_in_handoff()
     assert expect_refusal(state, cmd.move_shard("9", target="e1")).reason is Reason.SHARD_NOT_FOUND
-    assert (
-        expect_refusal(state, cmd.move_shard("0", target="e9")).reason is Reason.EXECUTOR_NOT_FOUND
-    )
+    refusal = expect_refusal(state, cmd.move_shard("0", target="e9"))
+    assert refusal.reason is Reason.EXECUTOR_NOT_FOUND
+
+
+def test_a_move_is_refused_during_a_handoff_and_against_a_pin_cordon_or_park() -> None:
+    state = state_in_handoff()
     assert "being moved" in expect_refusal(state, cmd.move_shard("0", target="e3")).detail
     assert "being moved" in expect_refusal(state, cmd.move_shard("0", target="e1")).detail
     acknowledge_release(state, "0")

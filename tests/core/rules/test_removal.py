@@ -2,14 +2,15 @@
 
 The command that closes or supersedes the incarnation handles the first batch, and each
 `ContinueRemoval` the next. Meanwhile the executor's record has `ending` set. In a removal the
-shards go to other executors or become unassigned (`placeable`); in a transfer they go to the
-executor's next incarnation. Batches here have two shards, so e1's seven shards take four.
+shards go to other executors or become unassigned; in a transfer they go to the executor's next
+incarnation. Batches here have two shards, so e1's seven shards take four.
 
-`close` removes an incarnation, and takes (shard, new owner) pairs. Incarnations of e1 are named
-e1-1, e1-2 and so on; a new one inherits at once if it joins with its predecessor known to be
-`dead`. `held` gives an incarnation's assignments. `controller.step` returns the leader's next
-commands.
+Incarnations of e1 are named e1-1, e1-2 and so on. A new one starts to inherit at once if it knows
+that its predecessor is dead. An outcome's `count` is the number of shards in the batch.
 """
+
+from collections.abc import Iterable
+from dataclasses import replace
 
 import pytest
 
@@ -24,7 +25,7 @@ from coordinator.core.commands import (
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.shard import ShardState
-from coordinator.core.model.types import CloseCause, Placement
+from coordinator.core.model.types import CloseCause
 from coordinator.core.rules import removal
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import RequiredAction
@@ -36,15 +37,17 @@ from tests.core.builders import (
     leave_for_restart,
     namespace_of,
     owners_by_key,
+    shard_record,
     start_handoff,
     state_with,
+    unassigned_keys,
 )
-from tests.core.command_builders import AT_MS, NS
+from tests.core.command_builders import AT_MS
 from tests.core.heartbeats import build_heartbeat
 from tests.core.invariants import invariant_violations
 from tests.core.random_histories import (
     HISTORY_COUNT,
-    find_double_owner,
+    assert_history_has_no_double_owner,
     history_start_state,
     random_commands,
 )
@@ -65,31 +68,42 @@ def state_with_all_shards_on_e1() -> ClusterState:
     return state
 
 
-def continue_removal(
-    state: ClusterState, *placements: tuple[str, str], executor: str = "e1"
-) -> Applied:
-    """Apply the next batch. Each placement is a shard key and its new owner."""
-    record = namespace_of(state).executors[executor]
-    return apply_ok(
-        state,
-        ContinueRemoval(
-            namespace=NS,
-            executor=executor,
-            incarnation=record.incarnation,
-            placements=tuple(Placement(*pair) for pair in placements),
-            at_ms=AT_MS + 5,
-        ),
+def apply_next_batch(state: ClusterState, *, new_owners: Iterable[tuple[str, str]] = ()) -> Applied:
+    incarnation = namespace_of(state).executors["e1"].incarnation
+    # Later than the first batch, whose time the strikes of a crash must still carry.
+    command = cmd.continue_removal(
+        "e1", incarnation=incarnation, new_owners=new_owners, at_ms=AT_MS + 5
     )
+    return apply_ok(state, command)
 
 
-def finish_removal(state: ClusterState, executor: str = "e1") -> int:
-    """Apply the remaining batches, and return how many there were."""
-    steps = 0
-    while (record := namespace_of(state).executors.get(executor)) is not None and record.ending:
-        continue_removal(state)
-        assert invariant_violations(state) == []
-        steps += 1
-    return steps
+def apply_remaining_batches(state: ClusterState) -> int:
+    """Return how many there were."""
+    executors = namespace_of(state).executors
+    batches = 0
+    while "e1" in executors and executors["e1"].ending:
+        apply_next_batch(state)
+        batches += 1
+    return batches
+
+
+def run_leader(
+    controller: Controller, state: ClusterState, now: float
+) -> list[tuple[Command, Applied]]:
+    """Apply the leader's commands until it has none left. Return each with its outcome."""
+    applied = []
+    while step_commands := controller.step(state, now, AT_MS).commands:
+        for command in step_commands:
+            outcome = apply_ok(state, command)
+            controller.record_outcome(command, outcome, state, now)
+            applied.append((command, outcome))
+    return applied
+
+
+def new_leader_without_balancing(state: ClusterState) -> Controller:
+    controller = Controller(state, NOW)
+    controller.soft_state(namespace_of(state), NOW).balancer.next_pass_at = NOW + 1e6
+    return controller
 
 
 def test_large_loss_is_processed_in_batches() -> None:
@@ -101,15 +115,15 @@ def test_large_loss_is_processed_in_batches() -> None:
     assert owners_by_key(state)["1"] is None
     # The record stays until the last batch, marked as evicted so that it cannot act.
     assert namespace_of(state).executors["e1"].evicted
-    assert continue_removal(state, ("2", "e2")).count == 2
+    assert apply_next_batch(state, new_owners=[("2", "e2")]).count == 2
     assert owners_by_key(state)["2"] == "e2"
     # Two more batches remain. All shards but the two placed ones end unassigned.
-    assert finish_removal(state) == 2
+    assert apply_remaining_batches(state) == 2
     assert "e1" not in namespace_of(state).executors
-    assert len(namespace_of(state).placeable) == SHARDS - 2
+    assert len(unassigned_keys(state)) == SHARDS - 2
 
 
-def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
+def test_a_closed_incarnation_gets_no_assignments_or_lease_between_batches() -> None:
     state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
@@ -120,29 +134,18 @@ def test_remaining_shards_are_neither_assigned_nor_renewed() -> None:
     assert isinstance(outcome, Refused)
     assert outcome.cause is CloseCause.EXPIRED
     # The removal in progress does not make a close of another incarnation acceptable.
-    assert (
-        expect_refusal(state, cmd.close_incarnation("e1", incarnation="other")).reason
-        is Reason.CONFLICT
-    )
+    refusal = expect_refusal(state, cmd.close_incarnation("e1", incarnation="other"))
+    assert refusal.reason is Reason.CONFLICT
 
 
 def test_a_new_leader_continues_a_removal_at_once() -> None:
     state = state_with_all_shards_on_e1()
     apply_ok(state, cmd.close_incarnation("e1"))
-    controller = Controller(state, NOW)  # the next leader
-    soft = controller.soft_state(namespace_of(state), NOW)
-    # Keep balancing out of the test.
-    soft.balancer.next_pass_at = NOW + 1e6
-    sent: list[type[Command]] = []
-    while commands := controller.step(state, NOW, AT_MS).commands:
-        for command in commands:
-            outcome = state.apply(command)
-            assert isinstance(outcome, Applied)
-            # No batch handles more than two shards.
-            assert outcome.count <= 2 or not isinstance(command, ContinueRemoval)
-            controller.record_outcome(command, outcome, state, NOW)
-            sent.append(type(command))
-    assert sent.count(ContinueRemoval) == 3
+    applied = run_leader(new_leader_without_balancing(state), state, NOW)
+    batch_sizes = [
+        outcome.count for command, outcome in applied if isinstance(command, ContinueRemoval)
+    ]
+    assert batch_sizes == [2, 2, 1]
     assert set(owners_by_key(state).values()) == {"e2"}
 
 
@@ -150,46 +153,36 @@ def test_leader_places_each_batch() -> None:
     state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    # Only e2 renews its lease. That of e1 has expired by NOW + 10.2.
+    # Only e2 renews its lease. The 10 s lease of e1 has expired by NOW + 10.2.
     assert soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
-    sent: list[Command] = []
-    while commands := controller.step(state, NOW + 10.2, AT_MS).commands:
-        for command in commands:
-            controller.record_outcome(command, state.apply(command), state, NOW + 10.2)
-            sent.append(command)
-    parts = [command for command in sent if isinstance(command, CloseIncarnation | ContinueRemoval)]
-    assert [type(command) for command in sent] == [CloseIncarnation, *[ContinueRemoval] * 3]
-    assert [len(part.placements) for part in parts] == [2, 2, 2, 1]
+    batches = [command for command, _ in run_leader(controller, state, now=NOW + 10.2)]
+    assert [type(command) for command in batches] == [CloseIncarnation] + [ContinueRemoval] * 3
+    assert [len(command.placements) for command in batches] == [2, 2, 2, 1]
     assert soft.stats.expirations_total == 1
     assert set(owners_by_key(state).values()) == {"e2"}
 
 
 def test_successor_gets_no_assignments_before_last_batch() -> None:
     state = state_with_all_shards_on_e1()
-    before = {key: shard.epoch for key, shard in namespace_of(state).shards.items()}
+    namespace = namespace_of(state)
+    before = {key: shard.epoch for key, shard in namespace.shards.items()}
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
     assert duties_by_key(state, "e1", incarnation="e1-2") == {}
-    while namespace_of(state).executors["e1"].ending is not None:
+    while namespace.executors["e1"].ending is not None:
         assert duties_by_key(state, "e1", incarnation="e1-2") == {}
-        continue_removal(state)
+        apply_next_batch(state)
     assert len(duties_by_key(state, "e1", incarnation="e1-2")) == SHARDS
-    assert all(shard.epoch > before[key] for key, shard in namespace_of(state).shards.items())
-    events = [
-        event for event in namespace_of(state).events if event.kind is EventKind.SHARDS_INHERITED
-    ]
+    assert all(shard.epoch > before[key] for key, shard in namespace.shards.items())
+    events = [event for event in namespace.events if event.kind is EventKind.SHARDS_INHERITED]
     assert [event.count for event in events] == [SHARDS]
 
 
 def test_leader_continues_transfer_without_placements() -> None:
     state = state_with_all_shards_on_e1()
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
-    controller = Controller(state, NOW)
-    controller.soft_state(namespace_of(state), NOW).balancer.next_pass_at = NOW + 1e6
-    while commands := controller.step(state, NOW, AT_MS).commands:
-        for command in commands:
-            assert isinstance(command, ContinueRemoval)
-            assert command.placements == ()
-            controller.record_outcome(command, apply_ok(state, command), state, NOW)
+    for command, _ in run_leader(new_leader_without_balancing(state), state, NOW):
+        assert isinstance(command, ContinueRemoval)
+        assert command.placements == ()
     assert len(duties_by_key(state, "e1", incarnation="e1-2")) == SHARDS
 
 
@@ -200,7 +193,7 @@ def test_expired_predecessor_is_transferred_in_batches() -> None:
     assert namespace_of(state).executors["e1"].predecessor == "e1-1"
     apply_ok(state, cmd.inherit_shards("e1", predecessor="e1-1"))  # proposed twice
     # Each of the two commands handled a batch, so two of the four remain.
-    assert finish_removal(state) == 2
+    assert apply_remaining_batches(state) == 2
     assert len(duties_by_key(state, "e1", incarnation="e1-2")) == SHARDS
 
 
@@ -208,7 +201,7 @@ def test_join_during_removal_inherits_remaining_shards() -> None:
     state = state_with_all_shards_on_e1()
     apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2"), ("1", "e2")]))
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
-    finish_removal(state)
+    apply_remaining_batches(state)
     # The first batch had already given two shards to e2.
     assert len(duties_by_key(state, "e1", incarnation="e1-2")) == SHARDS - 2
     assert owners_by_key(state)["0"] == "e2"
@@ -219,7 +212,7 @@ def test_join_during_transfer_inherits_all_shards() -> None:
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
     apply_ok(state, cmd.join("e1", incarnation="e1-3"))
     assert namespace_of(state).executors["e1"].predecessor == "e1-1"
-    finish_removal(state)
+    apply_remaining_batches(state)
     assert len(duties_by_key(state, "e1", incarnation="e1-3")) == SHARDS
     assert duties_by_key(state, "e1", incarnation="e1-2") == {}
 
@@ -227,11 +220,11 @@ def test_join_during_transfer_inherits_all_shards() -> None:
 def test_eviction_during_transfer_frees_all_shards() -> None:
     state = state_with_all_shards_on_e1()
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
-    continue_removal(state)
+    apply_next_batch(state)
     apply_ok(state, cmd.evict("e1"))
-    finish_removal(state)
+    apply_remaining_batches(state)
     assert "e1" not in namespace_of(state).executors
-    assert len(namespace_of(state).placeable) == SHARDS
+    assert len(unassigned_keys(state)) == SHARDS
 
 
 def test_second_close_continues_removal() -> None:
@@ -239,32 +232,21 @@ def test_second_close_continues_removal() -> None:
     apply_ok(state, cmd.close_incarnation("e1"))
     apply_ok(state, cmd.evict("e1"))
     assert apply_ok(state, cmd.close_incarnation("e1", cause=CloseCause.EVICTED)).count == 2
-    finish_removal(state)
-    assert len(namespace_of(state).placeable) == SHARDS
+    apply_remaining_batches(state)
+    assert len(unassigned_keys(state)) == SHARDS
 
 
 def test_crash_strikes_all_batches_equally() -> None:
     state = state_with_all_shards_on_e1()
     # A crash adds a strike to each shard, which marks it as a possible cause. With `withhold_at=1`,
     # one strike is enough for the placement of shard 2 to be ignored.
-    command = cmd.close_incarnation("e1")
-    apply_ok(
-        state,
-        CloseIncarnation(
-            **{
-                **{f: getattr(command, f) for f in command.__dataclass_fields__},
-                "is_crash": True,
-                "withhold_at": 1,
-            }
-        ),
-    )
-    continue_removal(state, ("2", "e2"))
-    finish_removal(state)
+    apply_ok(state, replace(cmd.close_incarnation("e1"), is_crash=True, withhold_at=1))
+    apply_next_batch(state, new_owners=[("2", "e2")])
+    apply_remaining_batches(state)
     # Every shard has the same single strike.
-    strikes = {shard.strikes for shard in namespace_of(state).shards.values()}
-    assert len(strikes) == 1
-    assert len(strikes.pop()) == 1
-    assert len(namespace_of(state).placeable) == SHARDS  # All are withheld for the leader to place.
+    (strike,) = shard_record(state, "0").strikes
+    assert all(shard.strikes == (strike,) for shard in namespace_of(state).shards.values())
+    assert len(unassigned_keys(state)) == SHARDS
 
 
 def test_later_batches_complete_handoffs_and_parks() -> None:
@@ -272,13 +254,13 @@ def test_later_batches_complete_handoffs_and_parks() -> None:
     start_handoff(state, "5", target="e2")
     apply_ok(state, cmd.park("6"))
     apply_ok(state, cmd.close_incarnation("e1"))
-    finish_removal(state)
+    apply_remaining_batches(state)
     assert owners_by_key(state)["5"] == "e2"
     assert namespace_of(state).shards["6"].state is ShardState.PARKED
 
 
-def test_reservation_is_not_batched() -> None:
-    """Without `is_batched`, one command reserves all shards and one join returns them."""
+def test_an_announced_restart_reserves_and_returns_all_shards_at_once() -> None:
+    """Shards are reserved in batches only if the closing command sets `is_batched`."""
     state = state_with_all_shards_on_e1()
     leave_for_restart(state, "e1")
     assert "e1" not in namespace_of(state).executors
@@ -289,25 +271,18 @@ def test_reservation_is_not_batched() -> None:
 
 def test_continue_without_removal_is_refused() -> None:
     state = state_with_all_shards_on_e1()
-    command = ContinueRemoval(
-        namespace=NS, executor="e1", incarnation="e1-1", placements=(), at_ms=AT_MS
-    )
-    assert expect_refusal(state, command).reason is Reason.CONFLICT
+    assert expect_refusal(state, cmd.continue_removal("e1")).reason is Reason.CONFLICT
     # Without a removal, the executor's heartbeats are not made to wait either.
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    assert (
-        soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1"))
-        is not RequiredAction.WAIT
-    )
+    required_action = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1"))
+    assert required_action is not RequiredAction.WAIT
 
 
 # Random command sequences.
 
 
-def test_invariants_hold_with_small_batches(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_invariants_hold_with_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
     steps_with_removal = 0
     for seed in range(HISTORY_COUNT):
@@ -322,11 +297,7 @@ def test_invariants_hold_with_small_batches(
     assert steps_with_removal > HISTORY_COUNT
 
 
-def test_ownership_is_exclusive_with_small_batches(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_ownership_is_exclusive_with_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
-    # `find_double_owner` runs one random history and describes any shard that had two owners.
-    assert [
-        violation for seed in range(2 * HISTORY_COUNT) if (violation := find_double_owner(seed))
-    ] == []
+    for seed in range(2 * HISTORY_COUNT):
+        assert_history_has_no_double_owner(seed)

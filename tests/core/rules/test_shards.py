@@ -1,18 +1,10 @@
 """The state machine's rules that declare (create), retire, park and pin shards.
 
-`apply_ok` and `expect_refusal` apply a command and assert that outcome.
-`state_without_executors(n)` is a fixed namespace of n shards, `state_without_executors()` an open
-one, and `state_with(executors, shards)` deals shards to e1, e2, ... in turn. A shard's `fate` says
-that it is parked or retired, or will be once its owner has stopped it; `release` acknowledges that
-stop.
-
-`shard(state)` and `epoch(state)` read shard 0 unless given a key. `held` gives what an executor is
-told to do with each shard, and `placeable` holds the unassigned shards. `close` removes an executor
-and takes (shard, new owner) pairs. An outcome's `count` is the number of shards affected. An
-unchanged revision shows that a command had no effect.
+A namespace here is fixed if it is built with shards, unless `kind` says otherwise. `state_with`
+gives the shards "0", "1", … to the executors e1, e2, … in turn. An outcome's `count` is the number
+of shards that the command affected. An unchanged revision shows that a command had no effect.
 """
 
-from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, Fate, ShardState
@@ -31,6 +23,7 @@ from tests.core.builders import (
     start_handoff,
     state_with,
     state_without_executors,
+    unassigned_keys,
 )
 
 OPEN = NamespaceKind.OPEN
@@ -46,7 +39,7 @@ def test_declare_is_idempotent() -> None:
     revision = namespace_of(state).revision
     assert apply_ok(state, cmd.declare_shards("b", "a")).count == 0
     assert namespace_of(state).revision == revision
-    assert sorted(namespace_of(state).placeable) == ["a", "b"]
+    assert unassigned_keys(state) == ["a", "b"]
 
 
 def test_fixed_namespace_refuses_new_keys() -> None:
@@ -124,6 +117,7 @@ def test_park_stops_and_unassigns_shard() -> None:
     assert duties_by_key(state, "e1") == {"0": "release"}
     acknowledge_release(state, "0")
     after = shard_record(state, "0")
+    # `fate` is set from the moment of the park, and `state` follows once the owner has stopped.
     assert (after.state, after.fate, after.note) == (ShardState.PARKED, Fate.PARKED, "poison")
     assert assign_shards(state, ("0", "e1")).count == 0
 
@@ -131,10 +125,8 @@ def test_park_stops_and_unassigns_shard() -> None:
 def test_an_unassigned_shard_is_parked_at_once() -> None:
     state = state_without_executors(shards=1)
     apply_ok(state, cmd.park("0"))
-    assert (shard_record(state, "0").state, shard_record(state, "0").cause) == (
-        ShardState.PARKED,
-        Cause.OPERATOR,
-    )
+    assert shard_record(state, "0").state == ShardState.PARKED
+    assert shard_record(state, "0").cause == Cause.OPERATOR
 
 
 def test_park_keeps_previous_owner() -> None:
@@ -155,22 +147,15 @@ def test_unpark_frees_only_parked_shards() -> None:
     state = state_without_executors(shards=2)
     apply_ok(state, cmd.park("0"))
     assert apply_ok(state, cmd.unpark("0")).count == 1
-    assert (shard_record(state, "0").state, shard_record(state, "0").note) == (
-        ShardState.VACANT,
-        "",
-    )
+    assert shard_record(state, "0").state == ShardState.VACANT
+    assert shard_record(state, "0").note == ""
     assert apply_ok(state, cmd.unpark("1")).count == 0
 
 
 def test_unknown_shard_is_refused() -> None:
     state = state_with(executors=1, shards=1, kind=OPEN)
-    actions: tuple[commands.Command, ...] = (
-        cmd.retire("9"),
-        cmd.park("9"),
-        cmd.unpark("9"),
-        cmd.pin("9", "e1"),
-    )
-    for action in (*actions, cmd.unpin("9")):
+    actions = (cmd.retire("9"), cmd.park("9"), cmd.unpark("9"), cmd.pin("9", "e1"), cmd.unpin("9"))
+    for action in actions:
         assert expect_refusal(state, action).reason is Reason.SHARD_NOT_FOUND
 
 
@@ -179,13 +164,14 @@ def test_unknown_shard_is_refused() -> None:
 
 def test_pin_does_not_move_shard() -> None:
     state = state_with(executors=2, shards=1)
+    namespace = namespace_of(state)
     apply_ok(state, cmd.pin("0", "e2", note="cache"))
     assert (shard_record(state, "0").pin, shard_record(state, "0").pin_note) == ("e2", "cache")
     assert owners_by_key(state) == {"0": "e1"}
-    assert list(namespace_of(state).pinned) == ["0"]
-    revision = namespace_of(state).revision
+    assert list(namespace.pinned) == ["0"]
+    revision = namespace.revision
     apply_ok(state, cmd.pin("0", "e2", note="cache"))
-    assert namespace_of(state).revision == revision
+    assert namespace.revision == revision
 
 
 def test_pin_requires_known_executor() -> None:

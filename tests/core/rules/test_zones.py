@@ -1,7 +1,7 @@
 """Drains and cordons of a zone apply to every executor in it.
 
-`apply_ok` applies a command and asserts that it succeeds. `FINISH` marks the drain of zone "eu" as
-finished, and has a `count` of 0 while the zone still has shards.
+A zone is a group of executors, such as an availability zone. Each executor names its zone when it
+joins. Once a drained zone is empty, the leader marks the drain as finished with `FinishDrains`.
 """
 
 from dataclasses import replace
@@ -9,92 +9,97 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import TargetKind
+from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import FORMATS, NotReadableYetError
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     acknowledge_release,
+    apply_and_get_events,
     apply_ok,
     assign_shards,
+    executor_status,
+    last_event,
     leave_for_restart,
     namespace_of,
     start_handoff,
     state_without_executors,
+    unassigned_keys,
 )
 from tests.core.command_builders import AT_MS, NS
 
 ZONE = TargetKind.ZONE
-FINISH = commands.FinishDrains(namespace=NS, targets=((ZONE, "eu"),), at_ms=AT_MS)
 
 
-@pytest.fixture
-def state():
-    """e1 is in zone "eu" and owns the only shard. e2 is in "us", on a host that is named "eu"."""
-    state = state_without_executors(shards=1, policy=Policy())
+def state_with_two_zones() -> ClusterState:
+    """e1 is in zone "eu" and owns the only shard, "0". e2 is in zone "us"."""
+    state = state_without_executors(shards=1)
     apply_ok(state, cmd.join("e1", zone="eu"))
+    # An action on the zone "eu" must not affect a host of that name.
     apply_ok(state, cmd.join("e2", zone="us", host="eu"))
     assign_shards(state, ("0", "e1"))
     return state
 
 
-def statuses(state):
-    """The status of each executor, in the order e1, e2, e3."""
-    return [
-        namespace_of(state).status_of(record) for record in namespace_of(state).executors.values()
-    ]
+def status_by_executor(state: ClusterState) -> dict[str, str]:
+    return {name: executor_status(state, name) for name in namespace_of(state).executors}
 
 
-def last_event(state):
-    return list(namespace_of(state).events)[-1]
-
-
-def test_drain_covers_present_and_future_executors(state):
+def test_a_drain_covers_executors_that_are_in_the_zone_or_join_it_later():
+    state = state_with_two_zones()
     apply_ok(state, cmd.drain("eu", ZONE))
-    # e3 joins the drained zone. It has no shards, so it is drained at once.
     apply_ok(state, cmd.join("e3", zone="eu"))
-    assert statuses(state) == ["draining", "active", "drained"]
-    assert apply_ok(state, FINISH).count == 0
-    # Hand e1's shard to e2, which empties the zone.
+    # e1 is "draining" because it still has a shard. e3 has none.
+    assert status_by_executor(state) == {"e1": "draining", "e2": "active", "e3": "drained"}
+
+
+def test_a_drain_finishes_only_when_the_zone_has_no_shards():
+    state = state_with_two_zones()
+    apply_ok(state, cmd.drain("eu", ZONE))
+    apply_ok(state, cmd.join("e3", zone="eu"))
+    finish_drain = commands.FinishDrains(namespace=NS, targets=((ZONE, "eu"),), at_ms=AT_MS)
+    assert apply_ok(state, finish_drain).count == 0  # the number of drains finished
     start_handoff(state, "0", target="e2")
     acknowledge_release(state, "0")
-    assert apply_ok(state, FINISH).count == 1
+    assert apply_ok(state, finish_drain).count == 1
+    # The event in the operator's log names only the zone, and counts the shards that left it.
     event = last_event(state)
-    # The drain's final event names only the zone, and counts the one shard that left it.
-    assert (event.zone, event.host, event.executor, event.count) == ("eu", None, None, 1)
+    assert (event.zone, event.host, event.executor) == ("eu", None, None)
+    assert event.count == 1
 
 
-def test_undo_ignores_later_actions_on_other_zones(state):
-    apply_ok(state, cmd.cordon("eu", ZONE))
-    first = last_event(state)
+def test_a_cordon_can_be_undone_after_another_zone_was_cordoned():
+    state = state_with_two_zones()
+    (eu_cordon_event,) = apply_and_get_events(state, cmd.cordon("eu", ZONE))
     apply_ok(state, cmd.cordon("us", ZONE))
-    apply_ok(
-        state, commands.UndoAction(namespace=NS, event=first.id, by="ops", reason="", at_ms=AT_MS)
-    )
-    assert statuses(state) == ["active", "cordoned"]
+    apply_ok(state, cmd.undo(eu_cordon_event.id))
+    assert status_by_executor(state) == {"e1": "active", "e2": "cordoned"}
 
 
-def test_cordon_expires(state):
-    apply_ok(state, replace(cmd.cordon("eu", ZONE), until_ms=AT_MS + 1))
-    assert statuses(state) == ["cordoned", "active"]
-    apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=AT_MS + 1))
-    assert statuses(state) == ["active", "active"]
+def test_a_cordon_expires():
+    state = state_with_two_zones()
+    expires_ms = AT_MS + 1
+    apply_ok(state, replace(cmd.cordon("eu", ZONE), until_ms=expires_ms))
+    assert status_by_executor(state) == {"e1": "cordoned", "e2": "active"}
+    apply_ok(state, commands.ExpireActions(namespace=NS, at_ms=expires_ms))
+    assert status_by_executor(state) == {"e1": "active", "e2": "active"}
     assert last_event(state).zone == "eu"
 
 
-def test_drain_frees_reserved_shards(state):
-    # e1 leaves for an announced restart, so its shard is reserved and not free (`placeable`).
+def test_a_drain_cancels_the_reservation_of_an_executor_in_the_zone():
+    state = state_with_two_zones()
     leave_for_restart(state, "e1")
-    assert not namespace_of(state).placeable
+    assert unassigned_keys(state) == []  # its shard is reserved
     apply_ok(state, cmd.drain("eu", ZONE))
-    assert list(namespace_of(state).placeable) == ["0"]
+    assert unassigned_keys(state) == ["0"]
 
 
-@pytest.mark.parametrize("build", [cmd.drain, cmd.undrain, cmd.cordon, cmd.uncordon])
-def test_only_zone_actions_need_format_2(build):
-    """An entry is written in the oldest storage format that can hold it, which `decode` returns."""
-    host, zone = build("eu", TargetKind.HOST), build("eu", ZONE)
-    assert FORMATS.decode(FORMATS.encode(host, readable=2)) == (1, host)
-    assert FORMATS.decode(FORMATS.encode(zone, readable=2)) == (2, zone)
+@pytest.mark.parametrize("build_command", [cmd.drain, cmd.undrain, cmd.cordon, cmd.uncordon])
+def test_a_zone_action_needs_a_newer_log_format_than_a_host_action(build_command):
+    """Zones were added in format 2. `readable` is the newest format that all nodes can read."""
+    host_action, zone_action = build_command("eu", TargetKind.HOST), build_command("eu", ZONE)
+    for action, expected_format in ((host_action, 1), (zone_action, 2)):
+        written_format, decoded = FORMATS.decode(FORMATS.encode(action, readable=2))
+        assert (written_format, decoded) == (expected_format, action)
     with pytest.raises(NotReadableYetError, match="kind 'zone' needs format 2"):
-        FORMATS.encode(zone, readable=1)
+        FORMATS.encode(zone_action, readable=1)

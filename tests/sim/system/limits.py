@@ -61,7 +61,7 @@ class LimitedConvergenceChecker(ConvergenceChecker):
         return shard.fate is None  # neither parked nor retired
 
     def unmet_condition(self) -> str | None:
-        # `may_wait` accepts any unassigned shard. The next line checks that none could run.
+        # `may_wait` accepts any unassigned shard. This method also checks that none could run.
         if unmet := super().unmet_condition():
             return unmet
         leader, namespace = self.leader(), self.namespace()
