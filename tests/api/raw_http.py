@@ -13,6 +13,7 @@ import pytest
 from coordinator.api import FAST_PATH
 from coordinator.node import Node
 from tests.api.responses import ApiResponse
+from tests.waiting import PATIENCE_S
 
 VARYING_HEADERS = {"date", "x-request-id", "x-leader-contact-seconds"}
 
@@ -81,7 +82,7 @@ async def raw_connection(
 async def read_ids_of_ok_responses(reader: asyncio.StreamReader, count: int) -> list[str]:
     """Read `count` responses, assert that each is a 200, and return their request ids."""
     ids = []
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         for _ in range(count):
             head = (await reader.readuntil(b"\r\n\r\n")).decode()
             assert head.startswith("HTTP/1.1 200 "), head
@@ -92,3 +93,22 @@ async def read_ids_of_ok_responses(reader: asyncio.StreamReader, count: int) -> 
             await reader.readexactly(int(length[1]))
             ids.append(request_id[1])
     return ids
+
+
+async def send_and_read_until_closed(node: Node, *parts: bytes, pause_s: float = 0.0) -> bytes:
+    """Send the parts on a new connection. Return what arrives before the node closes it."""
+    async with raw_connection(node) as (reader, writer):
+        for part in parts:
+            writer.write(part)
+            await writer.drain()
+            await asyncio.sleep(pause_s)
+        try:
+            return await asyncio.wait_for(reader.read(), PATIENCE_S)
+        except ConnectionResetError:
+            return b""
+
+
+def status_of(raw_response: bytes) -> int:
+    """Return the status code from the first line of a response."""
+    _version, status, *_ = raw_response.split()
+    return int(status)

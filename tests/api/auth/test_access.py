@@ -5,14 +5,13 @@ For each role, the token `any-<role>` covers all namespaces and `mine-<role>` on
 authorized one may still fail: only 401 and 403 count as denials.
 
 `ROUTES` is the node's route table, and a route's `audience` is the kind of client that it is
-meant for. `tokens[label]` is the secret token with that label, and `tokens.bearer(label)` its
-`Authorization` header.
+meant for. `tokens[label]` is the secret token with that label.
 """
 
-import asyncio
 import json
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 import aiohttp
 import pytest
@@ -40,6 +39,8 @@ PATH_VARIABLES = {
     "key": "0",
     "decision": "1",
 }
+ROUTES_WITH_DELETES_LAST = sorted(ROUTES, key=lambda route: route.method == "DELETE")
+"""A DELETE may remove what the other routes address."""
 NAMESPACE_SETTINGS = """
 [namespaces.mine]
 kind = "fixed"
@@ -79,7 +80,7 @@ def needs_no_token(route: Route) -> bool:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def tokens(tmp_path_factory: pytest.TempPathFactory) -> TokensFile:
     """For each role, a token for all namespaces and one for the namespace `mine`."""
-    tokens = write_tokens_file(tmp_path_factory.mktemp("keys"))
+    tokens = write_tokens_file(tmp_path_factory.mktemp("tokens"))
     for role in Role:
         tokens.add(f"any-{role}", role=role.value)
         if role is not Role.METRICS:
@@ -91,28 +92,31 @@ async def tokens(tmp_path_factory: pytest.TempPathFactory) -> TokensFile:
 async def node(tokens: TokensFile) -> AsyncIterator[Node]:
     async with running_nodes(
         *cluster_settings(extra_toml=tokens.settings_toml + NAMESPACE_SETTINGS)
-    ) as (only,):
-        await until(lambda: {"mine", "other"} <= only.store.state.namespaces.keys())
-        yield only
+    ) as (secured_node,):
+        await until(lambda: {"mine", "other"} <= secured_node.store.state.namespaces.keys())
+        yield secured_node
 
 
-def path_of(route: Route, namespace: str = "mine") -> str:
+def sample_path(route: Route, namespace: str = "mine") -> str:
     """Fill in the route's path from `PATH_VARIABLES`, with a placeholder for other variables."""
     names = defaultdict(lambda: "x1", PATH_VARIABLES, namespace=namespace)
     return route.path.format_map(names)
 
 
-class Client:
+class Outcome(NamedTuple):
+    status: int
+    problem: dict[str, str]
+    """The error document without its request ID, or empty if the request succeeded."""
+
+
+class TokenClient:
     """Sends requests with a chosen token."""
 
     def __init__(self, node: Node, session: aiohttp.ClientSession, tokens: TokensFile) -> None:
         self.base_url, self.session = node.settings.api_url, session
         self.valid_tokens = frozenset(tokens.secrets.values())
 
-    async def request(
-        self, method: str, path: str, token: str | None
-    ) -> tuple[int, dict[str, str]]:
-        """Return the status and the problem, without per-request fields."""
+    async def request(self, method: str, path: str, token: str | None) -> Outcome:
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         async with self.session.request(
             method, URL(self.base_url + path, encoded=True), headers=headers
@@ -126,34 +130,30 @@ class Client:
             if token not in self.valid_tokens:
                 assert not {"X-Cluster-Id", "X-Leader"} & set(response.headers), path
                 assert "leader" not in body
-            return response.status, body
+            return Outcome(response.status, body)
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def client(node: Node, tokens: TokensFile) -> AsyncIterator[Client]:
+async def client(node: Node, tokens: TokensFile) -> AsyncIterator[TokenClient]:
     async with aiohttp.ClientSession() as session:
-        yield Client(node, session, tokens)
-
-
-def routes_deletes_last() -> Iterator[Route]:
-    # DELETE routes come last, because they may remove what the other routes address.
-    return iter(sorted(ROUTES, key=lambda route: route.method == "DELETE"))
+        yield TokenClient(node, session, tokens)
 
 
 async def test_unauthenticated_requests_get_the_same_error_everywhere(
-    node: Node, tokens: TokensFile, client: Client
+    node: Node, tokens: TokensFile, client: TokenClient
 ):
     access, responses = node.app[APP_CONTEXT].access, set()
 
     # A valid token with its last character changed.
-    invalid_token = tokens["any-operator"][:-1] + (
-        "A" if tokens["any-operator"][-1] != "A" else "B"
-    )
-    for route in routes_deletes_last():
+    valid_token = tokens["any-operator"]
+    invalid_token = valid_token[:-1] + ("B" if valid_token.endswith("A") else "A")
+    for route in ROUTES_WITH_DELETES_LAST:
         access._failures = FailureCounter()  # or repeated failures would turn 401 into 429
         for namespace in ("mine", "absent"):
             for token in (None, invalid_token):
-                status, body = await client.request(route.method, path_of(route, namespace), token)
+                status, body = await client.request(
+                    route.method, sample_path(route, namespace), token
+                )
                 if needs_no_token(route):
                     assert status not in {401, 403}, route.path
                 else:
@@ -165,10 +165,12 @@ async def test_unauthenticated_requests_get_the_same_error_everywhere(
     assert "mine" not in body
 
 
-async def test_each_role_can_use_exactly_its_routes(tokens: TokensFile, client: Client):
-    for route in routes_deletes_last():
+async def test_each_role_can_use_exactly_its_routes(tokens: TokensFile, client: TokenClient):
+    for route in ROUTES_WITH_DELETES_LAST:
         for role in Role:
-            status, body = await client.request(route.method, path_of(route), tokens[f"any-{role}"])
+            status, body = await client.request(
+                route.method, sample_path(route), tokens[f"any-{role}"]
+            )
             if role in allowed_roles(route):
                 assert status not in {401, 403}, (route.method, route.path, role, body)
             else:
@@ -176,77 +178,83 @@ async def test_each_role_can_use_exactly_its_routes(tokens: TokensFile, client: 
                 assert repr(route.permission.value) in body["detail"]
 
 
-async def test_namespace_scope_is_enforced_without_revealing_what_exists(
-    tokens: TokensFile, client: Client
-):
-    for route in routes_deletes_last():
-        if needs_no_token(route):
-            continue
-        for role in set(Role) - {Role.METRICS}:
-            token = tokens[f"mine-{role}"]
-            if "namespace" not in route.variables:
-                status, _ = await client.request(route.method, path_of(route), token)
-                # A scoped token may use a cluster-wide route only if it filters its response.
-                is_allowed = route.filters_namespaces and role in allowed_roles(route)
-                assert (status == 403) is not is_allowed, (route.path, role)
-                continue
+ROLES_WITH_A_SCOPE = [role for role in Role if role is not Role.METRICS]
 
+
+async def test_a_scoped_token_may_use_a_cluster_wide_route_only_if_that_filters_its_response(
+    tokens: TokensFile, client: TokenClient
+):
+    for route in ROUTES_WITH_DELETES_LAST:
+        if needs_no_token(route) or "namespace" in route.variables:
+            continue
+        for role in ROLES_WITH_A_SCOPE:
+            outcome = await client.request(route.method, sample_path(route), tokens[f"mine-{role}"])
+            is_allowed = route.filters_namespaces and role in allowed_roles(route)
+            assert (outcome.status != 403) == is_allowed, (route.path, role)
+
+
+async def test_namespace_scope_is_enforced_without_revealing_what_exists(
+    tokens: TokensFile, client: TokenClient
+):
+    for route in ROUTES_WITH_DELETES_LAST:
+        if "namespace" not in route.variables:
+            continue
+        for role in ROLES_WITH_A_SCOPE:
+            token = tokens[f"mine-{role}"]
             # Outside its scope, a token gets the same 403 whether or not the namespace exists.
-            other, absent = await asyncio.gather(
-                client.request(route.method, path_of(route, "other"), token),
-                client.request(route.method, path_of(route, "absent"), token),
-            )
+            other = await client.request(route.method, sample_path(route, "other"), token)
+            absent = await client.request(route.method, sample_path(route, "absent"), token)
             assert other == absent, (route.method, route.path, role)
-            assert other[0] == 403
-            assert repr(route.permission.value) in other[1]["detail"]
+            assert other.status == 403
+            assert repr(route.permission.value) in other.problem["detail"]
 
             # Inside its scope, only the role decides.
-            status, body = await client.request(route.method, path_of(route), token)
-            assert (status == 403) is (role not in allowed_roles(route)), (route.path, role, body)
+            mine = await client.request(route.method, sample_path(route, "mine"), token)
+            assert (mine.status != 403) == (role in allowed_roles(route)), (route.path, role, mine)
 
 
-async def test_namespace_lists_are_filtered_by_scope(tokens: TokensFile, client: Client):
-    async def shown(label: str) -> set[str]:
+async def test_namespace_lists_are_filtered_by_scope(tokens: TokensFile, client: TokenClient):
+    async def list_namespaces(label: str) -> set[str]:
         headers = tokens.bearer(label)
         async with client.session.get(
             f"{client.base_url}/v1/namespaces", headers=headers
         ) as response:
             return {view["namespace"] for view in (await response.json())["namespaces"]}
 
-    assert await shown("mine-viewer") == {"mine"}
-    assert {"mine", "other"} <= await shown("any-viewer")
+    assert await list_namespaces("mine-viewer") == {"mine"}
+    assert {"mine", "other"} <= await list_namespaces("any-viewer")
 
 
 async def test_lookup_creates_shards_for_routers_but_not_viewers(
-    node: Node, tokens: TokensFile, client: Client
+    node: Node, tokens: TokensFile, client: TokenClient
 ):
     operator = tokens.bearer("any-operator")
-    ns_path = f"{client.base_url}/v1/namespaces/open"
+    ns_url = f"{client.base_url}/v1/namespaces/open"
     definition = {"kind": "open", "policy": {"initial_hold_s": 0}}
-    async with client.session.put(ns_path, json=definition, headers=operator) as response:
+    async with client.session.put(ns_url, json=definition, headers=operator) as response:
         assert response.status == 201
     await close_claim_window([node], "open")
     heartbeat_body = {"incarnation": "a", "sequence": 1, "joining": True}
     async with client.session.post(
-        f"{ns_path}/executors/e1/heartbeat", json=heartbeat_body, headers=operator
+        f"{ns_url}/executors/e1/heartbeat", json=heartbeat_body, headers=operator
     ) as joined:
         assert joined.status == 200
 
-    # A viewer's lookup creates no shard, and may not ask for that.
+    # A viewer's lookup creates no shard, and may not request that with `create=true`.
     path = "/v1/namespaces/open/shards/fresh/owner"
-    assert (await client.request("GET", path, tokens["any-viewer"]))[0] == 404
+    assert (await client.request("GET", path, tokens["any-viewer"])).status == 404
     status, body = await client.request("GET", f"{path}?create=true", tokens["any-viewer"])
     assert (status, body["detail"]) == (403, "create=true needs the 'create' permission")
 
     # A batch lookup succeeds for both roles, but only the router's creates the shard.
-    for role, found in (("viewer", []), ("router", ["batched"])):
+    for role, keys_afterwards in (("viewer", []), ("router", ["batched"])):
         async with client.session.post(
-            f"{ns_path}/owners", json={"keys": ["batched"]}, headers=tokens.bearer(f"any-{role}")
+            f"{ns_url}/owners", json={"keys": ["batched"]}, headers=tokens.bearer(f"any-{role}")
         ) as response:
             assert response.status == 200
-            assert [*node.store.state.namespaces["open"].shards] == found
+            assert list(node.store.state.namespaces["open"].shards) == keys_afterwards
     assert "fresh" not in node.store.state.namespaces["open"].shards
 
     # Once a router's lookup has created the shard, the viewer finds it.
-    assert (await client.request("GET", path, tokens["any-router"]))[0] == 200
-    assert (await client.request("GET", path, tokens["any-viewer"]))[0] == 200
+    assert (await client.request("GET", path, tokens["any-router"])).status == 200
+    assert (await client.request("GET", path, tokens["any-viewer"])).status == 200

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 import pytest_asyncio
@@ -30,7 +30,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.long]
 
-NS = "/v1/namespaces/mine"
+MINE = "/v1/namespaces/mine"
 NAMESPACE_SETTINGS = """
 [namespaces.mine]
 kind = "open"
@@ -42,6 +42,11 @@ balancer = { mode = "off" }
 [namespaces.other]
 kind = "open"
 """
+
+
+class Ownership(NamedTuple):
+    executor: str | None
+    epoch: int
 
 
 @dataclass(slots=True)
@@ -56,26 +61,24 @@ class CompromisedCluster:
     async def request(self, label: str, method: str, path: str, body: Any = None) -> ApiResponse:
         return await self.api.request(method, path, body, headers=self.tokens.bearer(label))
 
-    async def heartbeat(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
+    async def heartbeat(self, label: str, *, executor: str = "", **fields: Any) -> ApiResponse:
         """Send a heartbeat with the token `label`, by default for the executor of that name."""
         self.sequence += 1
         body = {"incarnation": f"{label}-1", "sequence": self.sequence, "host": label, **fields}
         return await self.request(
-            label, "POST", f"{NS}/executors/{executor or label}/heartbeat", body
+            label, "POST", f"{MINE}/executors/{executor or label}/heartbeat", body
         )
 
-    async def ack(self, label: str, executor: str = "", **fields: Any) -> ApiResponse:
+    async def ack(self, label: str, *, executor: str = "", **fields: Any) -> ApiResponse:
         """Send acknowledgements with the token `label`, by default for its own executor."""
         body = {"incarnation": f"{label}-1", **fields}
-        return await self.request(label, "POST", f"{NS}/executors/{executor or label}/acks", body)
+        return await self.request(label, "POST", f"{MINE}/executors/{executor or label}/acks", body)
 
-    def owners(self) -> dict[str, tuple[str | None, int]]:
-        """Return the executor and the epoch of each shard."""
+    def owners(self) -> dict[str, Ownership]:
         shards = self.node.store.state.namespaces["mine"].shards
-        return {key: (shard.executor, shard.epoch) for key, shard in shards.items()}
+        return {key: Ownership(shard.executor, shard.epoch) for key, shard in shards.items()}
 
-    def held_by(self, executor: str) -> dict[str, int]:
-        """Return the epoch of each shard that the executor owns."""
+    def epochs_of_shards_on(self, executor: str) -> dict[str, int]:
         return {key: epoch for key, (owner, epoch) in self.owners().items() if owner == executor}
 
 
@@ -94,37 +97,37 @@ async def cluster(tmp_path: Path) -> AsyncIterator[CompromisedCluster]:
         api = await stack.enter_async_context(api_client(node))
         await until(lambda: "mine" in node.store.state.namespaces)
         await close_claim_window([node], "mine")
-        created = CompromisedCluster(node, api, tokens)
+        cluster = CompromisedCluster(node, api, tokens)
         for name in ("bad", "good"):
-            assert (await created.heartbeat(name, joining=True)).status == 200
+            assert (await cluster.heartbeat(name, joining=True)).status == 200
         for key in range(8):
-            path = f"{NS}/shards/k{key}/owner"
-            assert (await created.request("boss", "GET", path)).status == 200
-        assert created.held_by("bad")
-        assert created.held_by("good")
-        yield created
+            path = f"{MINE}/shards/k{key}/owner"
+            assert (await cluster.request("boss", "GET", path)).status == 200
+        assert cluster.epochs_of_shards_on("bad")
+        assert cluster.epochs_of_shards_on("good")
+        yield cluster
 
 
-def path_of(route: Route, namespace: str) -> str:
+def sample_path(route: Route, namespace: str) -> str:
     names = dict.fromkeys(route.variables, "k0") | {"namespace": namespace, "executor": "bad"}
     return route.path.format_map(names)
 
 
-async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster):
-    allowed = {"heartbeat", "assignments", "acks"}
+async def test_stolen_token_can_read_only_its_own_assignments(cluster: CompromisedCluster):
+    executor_routes = {"heartbeat", "assignments", "acks"}
     for route in ROUTES:
         if "namespace" not in route.variables:
             continue
-        other = await cluster.request("bad", route.method, path_of(route, "other"))
-        absent = await cluster.request("bad", route.method, path_of(route, "absent"))
+        other = await cluster.request("bad", route.method, sample_path(route, "other"))
+        absent = await cluster.request("bad", route.method, sample_path(route, "absent"))
         assert other.status == absent.status == 403, route.path
-        if route.method == "GET" and route.path.rpartition("/")[2] not in allowed:
-            assert (await cluster.request("bad", "GET", path_of(route, "mine"))).status == 403
+        if route.method == "GET" and route.path.rpartition("/")[2] not in executor_routes:
+            assert (await cluster.request("bad", "GET", sample_path(route, "mine"))).status == 403
     response = await cluster.request(
-        "bad", "GET", f"{NS}/executors/bad/assignments?incarnation=bad-1"
+        "bad", "GET", f"{MINE}/executors/bad/assignments?incarnation=bad-1"
     )
     assert {assignment["key"] for assignment in response.body["assignments"]} == set(
-        cluster.held_by("bad")
+        cluster.epochs_of_shards_on("bad")
     )
     # The attacker's own assignments reveal nothing about the other executor.
     assert "good" not in response.text
@@ -132,7 +135,7 @@ async def test_stolen_token_has_minimal_read_access(cluster: CompromisedCluster)
 
 async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
     before = cluster.owners()
-    good_shards = cluster.held_by("good")
+    good_shards = cluster.epochs_of_shards_on("good")
     with_higher_epochs = {key: epoch + 5 for key, epoch in good_shards.items()}
 
     # Claiming the shards of `good` is accepted as a report, but must change no owner.
@@ -145,28 +148,28 @@ async def test_stolen_token_cannot_take_shards(cluster: CompromisedCluster):
     stolen = [{"key": key, "epoch": epoch} for key, epoch in good_shards.items()]
     for kind in ("released", "prepared", "failed"):
         assert (await cluster.ack("bad", **{kind: stolen})).status < 500
-        assert (await cluster.ack("bad", "good", **{kind: stolen})).reason == "forbidden"
+        assert (await cluster.ack("bad", executor="good", **{kind: stolen})).reason == "forbidden"
     # Using another executor's name, or an unused one, fails too.
     for name in ("good", "fresh"):
-        assert (await cluster.heartbeat("bad", name, joining=True)).reason == "forbidden"
-        path = f"{NS}/executors/{name}?incarnation=good-1"
+        assert (await cluster.heartbeat("bad", executor=name, joining=True)).reason == "forbidden"
+        path = f"{MINE}/executors/{name}?incarnation=good-1"
         assert (await cluster.request("bad", "DELETE", path)).reason == "forbidden"
     # Reporting that the other executor's incarnation has crashed frees none of its shards.
     false_crash_report = {"incarnation": "bad-2", "predecessor_dead": "good-1", "joining": True}
     assert (await cluster.heartbeat("bad", **false_crash_report)).status == 200
-    assert {key: cluster.owners()[key] for key in good_shards} == {
-        key: before[key] for key in good_shards
-    }
+    after = cluster.owners()
+    for key in good_shards:
+        assert after[key] == before[key]
 
 
 async def test_false_ownership_report_is_detected(cluster: CompromisedCluster):
-    key, epoch = next(iter(cluster.held_by("good").items()))
-    held = {**cluster.held_by("bad"), key: epoch}
+    key, epoch = next(iter(cluster.epochs_of_shards_on("good").items()))
+    held = {**cluster.epochs_of_shards_on("bad"), key: epoch}
     claims = {held_key: {"epoch": held_epoch} for held_key, held_epoch in held.items()}
 
     async def heartbeat_and_check_for_stray_event() -> bool:
         await cluster.heartbeat("bad", shards=claims)
-        events = (await cluster.request("boss", "GET", f"{NS}/events?limit=50")).body["events"]
+        events = (await cluster.request("boss", "GET", f"{MINE}/events?limit=50")).body["events"]
         # The leader records a stray, a shard reported by a non-owner, as "held astray".
         return any(event["shard"] == key and "held_astray" in event["kind"] for event in events)
 
@@ -179,12 +182,13 @@ async def test_stolen_token_cannot_lower_or_exhaust_epochs(cluster: CompromisedC
         claims = {key: {"epoch": epoch} for key in before}
         assert (await cluster.heartbeat("bad", shards=claims)).status < 500
         assert (await cluster.heartbeat("bad", last_held=dict.fromkeys(before, epoch))).status < 500
-        args = [{"key": key, "epoch": epoch} for key in before]
-        await cluster.ack("bad", released=args, prepared=args, failed=args)
+        acks = [{"key": key, "epoch": epoch} for key in before]
+        await cluster.ack("bad", released=acks, prepared=acks, failed=acks)
     beyond = {"k0": {"epoch": EPOCH_MAX + 1}}
     assert (await cluster.heartbeat("bad", shards=beyond)).reason == "invalid"
     assert (await cluster.heartbeat("bad", shards={"k0": {"epoch": -1}})).reason == "invalid"
-    assert all(epoch >= before[key][1] for key, (_, epoch) in cluster.owners().items())
+    for key, after in cluster.owners().items():
+        assert after.epoch >= before[key].epoch
     # At most one new assignment per shard: no reported epoch has advanced the counter.
     assert cluster.node.store.state.next_epoch - next_epoch_before <= len(before)
 
@@ -196,8 +200,8 @@ async def test_stolen_token_cannot_exhaust_memory(
     shards = len(state.shards)
 
     # Reports of more invented shards than the leader tracks create nothing and stay bounded.
-    for flood in range(2):
-        names = [f"stray-{flood}-{item}" for item in range(STRAYS_MAX + 2_000)]
+    for batch in range(2):
+        names = [f"stray-{batch}-{number}" for number in range(STRAYS_MAX + 2_000)]
         strays = {key: {"epoch": 1, "load": 1.0} for key in names}
         assert (await cluster.heartbeat("bad", shards=strays)).status == 200
         last = dict.fromkeys(names, 1)
@@ -211,7 +215,7 @@ async def test_stolen_token_cannot_exhaust_memory(
     assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
 
     # Labels are limited in number (32) and in length.
-    too_many_labels = {f"l{item}": "x" for item in range(33)}
+    too_many_labels = {f"l{number}": "x" for number in range(33)}
     assert (await cluster.heartbeat("bad", labels=too_many_labels)).reason == "invalid"
     assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
     # The history of closed incarnations is bounded.
@@ -228,31 +232,32 @@ async def test_stolen_token_cannot_exhaust_memory(
 
 
 async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
-    owned = cluster.held_by("bad")
+    owned = cluster.epochs_of_shards_on("bad")
     good_shards = {
-        key: {"epoch": epoch, "load": 0.5} for key, epoch in cluster.held_by("good").items()
+        key: {"epoch": epoch, "load": 0.5}
+        for key, epoch in cluster.epochs_of_shards_on("good").items()
     }
     await cluster.heartbeat("good", shards=good_shards)
 
     # `bad` omits its shard loads. They count as unmeasured, and its CPU use stays visible.
     without_loads = {key: {"epoch": epoch} for key, epoch in owned.items()}
-    assert (
-        await cluster.heartbeat("bad", shards=without_loads, process={"cpu_cores": 1.9})
-    ).status == 200
-    body = (await cluster.request("boss", "GET", f"{NS}/balance")).body
+    response = await cluster.heartbeat("bad", shards=without_loads, process={"cpu_cores": 1.9})
+    assert response.status == 200
+    body = (await cluster.request("boss", "GET", f"{MINE}/balance")).body
     assert body["unmeasured"] == len(owned), "a missing report is shown as unknown, not as zero"
-    record = (await cluster.request("boss", "GET", f"{NS}/executors/bad")).body
+    record = (await cluster.request("boss", "GET", f"{MINE}/executors/bad")).body
     assert record["process"]["cpu_cores"] == pytest.approx(1.9)
     assert record["shards"] == len(owned)
-    # An inflated capacity or an invalid load cannot make it look idle.
-    # The token allows a capacity of at most 2.
+
+    # An inflated capacity or an invalid load cannot make it look idle. The token allows a capacity
+    # of at most 2.
     assert (await cluster.heartbeat("bad", capacity=2.5)).reason == "forbidden"
     for capacity in (0, -1):
         assert (await cluster.heartbeat("bad", capacity=capacity)).reason == "invalid"
     key, epoch = next(iter(owned.items()))
     for load in (-1.0, 1e13):
-        lying = {key: {"epoch": epoch, "load": load}}
-        assert (await cluster.heartbeat("bad", shards=lying)).reason == "invalid"
+        invalid_report = {key: {"epoch": epoch, "load": load}}
+        assert (await cluster.heartbeat("bad", shards=invalid_report)).reason == "invalid"
     # Shards omitted from a report are still assigned to it.
     assert (await cluster.heartbeat("bad", shards={})).status == 200
-    assert set(cluster.held_by("bad")) == set(owned)
+    assert set(cluster.epochs_of_shards_on("bad")) == set(owned)

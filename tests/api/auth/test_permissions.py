@@ -32,11 +32,12 @@ SETTINGS = Settings()
 VIEWER_ROUTE = next(route for route in ROUTES if route.path == "/v1/namespaces")
 
 
-def test_every_permission_is_granted_and_anonymous_has_only_open_routes():
+def test_every_permission_is_granted_to_some_role_and_to_the_unrestricted_caller():
     assert set().union(*GRANTS.values()) == set(Permission)
-    assert {permission for permission in Permission if UNRESTRICTED.may(permission)} == set(
-        Permission
-    )
+    assert all(UNRESTRICTED.may(permission) for permission in Permission)
+
+
+def test_an_anonymous_caller_may_use_only_open_routes():
     for route in ROUTES:
         error = permission_error(
             ANONYMOUS,
@@ -67,19 +68,21 @@ def test_scope_matches_names_and_prefixes(patterns: tuple[str, ...], name: str, 
 
 
 def test_executor_scope_limits_the_report_and_follow_permissions():
-    caller = Caller("one", Role.EXECUTOR, executors=Scope(("e-*",)))
+    caller = Caller(label="one", role=Role.EXECUTOR, executors=Scope(("e-*",)))
 
-    def error(permission: Permission, executor: str) -> str | None:
+    def error_for(permission: Permission, executor: str) -> str | None:
         return permission_error(
             caller, permission, namespace="n", executor=executor, filters_namespaces=False
         )
 
-    assert error(Permission.REPORT, "e-1") is None
+    assert error_for(Permission.REPORT, "e-1") is None
     assert (
-        error(Permission.REPORT, "f-1") == "the 'report' permission is limited to other executors"
+        error_for(Permission.REPORT, "f-1")
+        == "the 'report' permission is limited to other executors"
     )
     assert (
-        error(Permission.FOLLOW, "f-1") == "the 'follow' permission is limited to other executors"
+        error_for(Permission.FOLLOW, "f-1")
+        == "the 'follow' permission is limited to other executors"
     )
 
 
@@ -98,12 +101,12 @@ def test_only_a_valid_authorization_header_is_accepted(text: str):
     token = generate_token()
     line = f'a = {{ role = "operator", sha256 = "{hash_token(token).hex()}" }}'
     access = AccessControl(SETTINGS, SystemClock(), parse_tokens(f"[tokens]\n{line}"))
-    for header in (text, f"Bearer {text}", f"Bearer {token}{text or '.'}", f"Basic {token}"):
+    suffix = text if text.strip() else "."  # white space alone would leave the token valid
+    for header in (text, f"Bearer {text}", f"Bearer {token}{suffix}", f"Basic {token}"):
         request = make_mocked_request("GET", "/v1/namespaces", headers={"Authorization": header})
-        if header.strip() != f"Bearer {token}":
-            with pytest.raises(ApiError) as raised:
-                access.authorize(request, {}, VIEWER_ROUTE)
-            assert raised.value.reason in {"unauthenticated", "rate_limited"}
+        with pytest.raises(ApiError) as raised:
+            access.authorize(request, {}, VIEWER_ROUTE)
+        assert raised.value.reason in {"unauthenticated", "rate_limited"}
     # The scheme's case and surrounding spaces do not matter.
     valid_request = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
     assert access.authorize(valid_request, {}, VIEWER_ROUTE).label == "a"

@@ -23,11 +23,8 @@ def test_bucket_allows_its_rate_plus_a_one_second_burst():
     assert limiter.take("a", per_s=2.0, now=100.25) == pytest.approx(0.25)
     assert limiter.take("a", per_s=2.0, now=100.5) == 0.0
     # A long idle time saves up no more than one second of requests.
-    assert [limiter.take("a", per_s=2.0, now=900.0) for _ in range(3)] == [
-        0.0,
-        0.0,
-        pytest.approx(0.5),
-    ]
+    assert [limiter.take("a", per_s=2.0, now=900.0) for _ in range(2)] == [0.0, 0.0]
+    assert limiter.take("a", per_s=2.0, now=900.0) == pytest.approx(0.5)
 
 
 def test_a_rate_below_one_per_second_allows_the_first_request():
@@ -59,8 +56,8 @@ def test_failures_are_counted_by_address_within_a_window():
     assert failures.count("a", now=20.0) == 2
 
     # The window of "a" began with its first failure, at time 10.
-    assert failures.wait_s("a", 20.0) == pytest.approx(WINDOW_S - 10.0)
-    assert failures.count("a", 10.0 + WINDOW_S) == 1
+    assert failures.wait_s("a", now=20.0) == pytest.approx(WINDOW_S - 10.0)
+    assert failures.count("a", now=10.0 + WINDOW_S) == 1
 
 
 @pytest.mark.parametrize(

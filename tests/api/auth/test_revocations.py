@@ -1,25 +1,27 @@
 """`Revocations` warns when clients still present a removed or expired credential.
 
 `replace(old, new, now_ms)` records a reload of the tokens file, and `record_rejection` a failed
-authentication. A warning lasts for `REPORT_MS` after a rejection, and a credential is recognized
-for `RECENT_MS` after it ended.
+authentication with a token's hash or a certificate's name. A warning lasts for `REPORT_MS` after a
+rejection, and a credential is recognized for `RECENT_MS` after it ended.
 """
 
 from coordinator.api.auth.revocations import RECENT_MS, REPORT_MS, Revocations
-from coordinator.api.auth.tokens import ENTRIES_MAX, hash_token, parse_tokens
+from coordinator.api.auth.tokens import ENTRIES_MAX, TokenStore, hash_token, parse_tokens
 
 SECRET_HASH = hash_token("secret")
 
 
-def token_store(text="secret", extra=""):
-    """Return a parsed tokens file whose only entry, `web`, has the token `text`."""
-    digest = hash_token(text).hex()
-    return parse_tokens(f'tokens.web = {{ role = "executor", sha256 = "{digest}"{extra} }}')
+def tokens_with_web(text: str = "secret", expires_at: str = "") -> TokenStore:
+    """Return a parsed tokens file whose only entry has the label `web` and the token `text`."""
+    fields = f'role = "executor", sha256 = "{hash_token(text).hex()}"'
+    if expires_at:
+        fields += f", expires_at = {expires_at}"
+    return parse_tokens(f"tokens.web = {{ {fields} }}")
 
 
 def test_a_replaced_token_is_reported_while_it_is_used_and_for_a_limited_time():
-    revocations, new = Revocations(), token_store("other")
-    revocations.replace(token_store(), new, now_ms=0)
+    revocations, new = Revocations(), tokens_with_web("other")
+    revocations.replace(tokens_with_web(), new, now_ms=0)
     revocations.replace(new, new, now_ms=1)  # a reload without changes must not forget the removal
     # A token that was never valid causes no warning.
     revocations.record_rejection(hash_token("guess"), new, now_ms=1)
@@ -27,30 +29,29 @@ def test_a_replaced_token_is_reported_while_it_is_used_and_for_a_limited_time():
 
     # The removed token causes a warning, which lasts for `REPORT_MS`.
     revocations.record_rejection(SECRET_HASH, new, now_ms=1)
-    assert "'web', which was removed" in revocations.warnings(REPORT_MS)[0]
-    assert revocations.warnings(REPORT_MS + 1) == []
+    assert "'web', which was removed" in revocations.warnings(now_ms=REPORT_MS)[0]
+    assert revocations.warnings(now_ms=REPORT_MS + 1) == []
 
     # `RECENT_MS` after its removal, the token is no longer recognized.
-    revocations.record_rejection(SECRET_HASH, new, RECENT_MS)
-    assert revocations.warnings(RECENT_MS) == []
+    revocations.record_rejection(SECRET_HASH, new, now_ms=RECENT_MS)
+    assert revocations.warnings(now_ms=RECENT_MS) == []
 
 
 def test_an_expired_token_is_reported_until_it_is_extended():
-    revocations, expired = Revocations(), token_store(extra=", expires_at = 1970-01-01T00:00:01Z")
+    revocations, expired = Revocations(), tokens_with_web(expires_at="1970-01-01T00:00:01Z")
     revocations.record_rejection(SECRET_HASH, expired, now_ms=1000)
     assert "'web', which has expired" in revocations.warnings(now_ms=1000)[0]
-    revocations.replace(
-        expired, token_store(extra=", expires_at = 1970-01-01T00:00:09Z"), now_ms=1001
-    )
+    extended = tokens_with_web(expires_at="1970-01-01T00:00:09Z")
+    revocations.replace(expired, extended, now_ms=1001)
     assert revocations.warnings(now_ms=1001) == []
 
 
 def test_only_the_latest_removals_are_remembered():
-    revocations, new = Revocations(), token_store("other")
+    revocations, new = Revocations(), tokens_with_web("other")
     names = [f"c{number}" for number in range(ENTRIES_MAX)]
     many = parse_tokens("\n".join(f'certificates.{name}.role = "router"' for name in names))
     # Remove `web` first, then `ENTRIES_MAX` certificates, which push it out of the record.
-    revocations.replace(token_store(), many, now_ms=0)
+    revocations.replace(tokens_with_web(), many, now_ms=0)
     revocations.replace(many, new, now_ms=0)
     for key in (SECRET_HASH, *names):
         revocations.record_rejection(key, new, now_ms=0)

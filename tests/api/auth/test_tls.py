@@ -1,17 +1,13 @@
 """TLS on the API port of real nodes: handshakes, client certificates, renewal and forwarding.
 
-`folder` holds a CA and the certificates that it signed. `write_tokens_file(folder)` writes the
-tokens file that the nodes need to start. The bytes `16 03 01` begin a TLS record, so a client that
-sends only those stalls in its handshake.
-
-In `write_tokens_file(folder, boss=...)`, `boss` is the label of a token, and `tokens.bearer(label)`
-is its `Authorization` header. `running_nodes` starts nodes and stops them on exit. A node's
-`_listener.count` is its number of open connections, and `held_back` the number that throttling has
-queued.
+The nodes take their certificate and tokens file from `folder`, and declare the namespace `jobs`.
+`write_tokens_file(folder, boss=...)` replaces that file by one with a token labelled `boss`. A
+node's `_listener.count` is its number of open connections. Tests that take `run` use both event
+loops, because each has its own TLS code.
 """
 
 import asyncio
-import contextlib
+import logging
 import shutil
 import socket
 import ssl
@@ -26,10 +22,12 @@ import uvloop
 
 from coordinator.api import read_tls
 from coordinator.api.server import throttle
-from coordinator.api.server.throttle import HANDSHAKE_GRACE_S, HANDSHAKES_MAX
+from coordinator.api.server.throttle import HANDSHAKES_MAX
 from coordinator.node import Node, StartError
 from shard_coordinator import Operator, errors
 from tests.api.nodes import running_nodes
+from tests.api.raw_http import send_and_read_until_closed
+from tests.api.scraping import Metrics
 from tests.api.tls import tls_cluster_settings, tls_session, wait_for_jobs_namespace
 from tests.api.tokens_file import write_tokens_file
 from tests.consensus.certs import copy_certificates
@@ -40,6 +38,9 @@ pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs t
 
 BOTH_LOOPS = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 Runner = Callable[[Any], None]
+START_OF_TLS_RECORD = b"\x16\x03\x01"
+"""A client that sends only this stalls in its handshake."""
+LIVEZ_REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.fixture(scope="module")
@@ -53,81 +54,79 @@ def certificate_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def folder(certificate_dir: Path, tmp_path: Path) -> Path:
-    return copy_certificates(certificate_dir, tmp_path)
+    """A copy of the certificates, with a tokens file that has no entries."""
+    folder = copy_certificates(certificate_dir, tmp_path)
+    write_tokens_file(folder)
+    return folder
+
+
+def client_context(folder: Path, certificate: str = "") -> ssl.SSLContext:
+    """Trust the folder's CA, and present the named certificate of that folder, if any."""
+    context = ssl.create_default_context(cafile=folder / "ca.pem")
+    if certificate:
+        context.load_cert_chain(folder / f"{certificate}.pem", folder / f"{certificate}.key")
+    return context
+
+
+def get_certificate_serial(folder: Path, port: int) -> str:
+    with (
+        socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S) as plain,
+        client_context(folder).wrap_socket(plain, server_hostname="localhost") as tls_socket,
+    ):
+        assert tls_socket.version() == "TLSv1.3"
+        return str(tls_socket.getpeercert()["serialNumber"])
 
 
 @BOTH_LOOPS
 def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: Runner):
     tokens = write_tokens_file(folder, boss={"role": "operator"})
 
-    async def get_status(node: Node, session: aiohttp.ClientSession) -> int:
-        headers = tokens.bearer("boss")
-        async with session.get(
-            f"{node.settings.api_url}/v1/namespaces", headers=headers
-        ) as response:
+    async def get_status_on_a_new_connection(node: Node) -> int:
+        url = f"{node.settings.api_url}/v1/namespaces"
+        async with (
+            tls_session(folder) as session,
+            session.get(url, headers=tokens.bearer("boss")) as response,
+        ):
             return response.status
 
     async def scenario() -> None:
-        async with (
-            running_nodes(*tls_cluster_settings(folder)) as (node,),
-            tls_session(folder) as session,
-        ):
+        async with running_nodes(*tls_cluster_settings(folder)) as (node,):
             await wait_for_jobs_namespace(node)
-            assert await get_status(node, session) == 200
-            port = node.settings.api_address[1]
-            # A plaintext request gets no HTTP response.
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            with contextlib.suppress(ConnectionResetError):
-                assert b"HTTP" not in await reader.read()
-            writer.close()
+            assert await get_status_on_a_new_connection(node) == 200
+            assert b"HTTP" not in await send_and_read_until_closed(node, LIVEZ_REQUEST)  # no TLS
 
             # Open a TLS connection and use it once.
-            open_reader, open_writer = await asyncio.open_connection(
-                "localhost", port, ssl=ssl.create_default_context(cafile=folder / "ca.pem")
+            _, port = node.settings.api_address
+            reader, writer = await asyncio.open_connection(
+                "localhost", port, ssl=client_context(folder)
             )
-            request_head = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
-            open_writer.write(request_head + b"\r\n")
-            await open_reader.readuntil(b"ok\n")
-            before = await asyncio.to_thread(get_certificate_serial, port)
-            # Renew the certificate while that connection is open.
+            writer.write(LIVEZ_REQUEST)
+            await reader.readuntil(b"ok\n")
+
+            # Renew the certificate. New connections get it, and the open one survives.
+            old_serial = await asyncio.to_thread(get_certificate_serial, folder, port)
             make_certificates(folder, "localhost")
             node.reload()
-            await until(lambda: asyncio.to_thread(lambda: get_certificate_serial(port) != before))
-            assert await get_status(node, session) == 200
-            open_writer.write(request_head + b"Connection: close\r\n\r\n")
-            assert (await open_reader.read()).startswith(b"HTTP/1.1 200"), (
-                "open connections survive"
-            )
-            open_writer.close()
 
-    def get_certificate_serial(port: int) -> str:
-        context = ssl.create_default_context(cafile=folder / "ca.pem")
-        with (
-            socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
-            context.wrap_socket(plain, server_hostname="localhost") as tls_socket,
-        ):
-            assert tls_socket.version() == "TLSv1.3"
-            return str((tls_socket.getpeercert() or {})["serialNumber"])
+            async def is_renewed() -> bool:
+                return await asyncio.to_thread(get_certificate_serial, folder, port) != old_serial
+
+            await until(is_renewed)
+            assert await get_status_on_a_new_connection(node) == 200
+            writer.write(LIVEZ_REQUEST)
+            assert (await reader.readuntil(b"ok\n")).startswith(b"HTTP/1.1 200")
+            writer.close()
 
     run(scenario())
 
 
 def test_slow_handshake_is_aborted(folder: Path):
-    write_tokens_file(folder)
+    settings = tls_cluster_settings(folder, extra_toml="[limits]\nheader_timeout_s = 0.1")
 
     async def scenario() -> None:
-        async with running_nodes(
-            *tls_cluster_settings(folder, extra_toml="[limits]\nheader_timeout_s = 0.3")
-        ) as (node,):
-            port = node.settings.api_address[1]
-            for prefix in (b"", b"\x16\x03\x01"):
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                writer.write(prefix)
-                async with asyncio.timeout(PATIENCE_S):
-                    with contextlib.suppress(ConnectionResetError):
-                        assert await reader.read() == b""
-                writer.close()
+        async with running_nodes(*settings) as (node,):
+            for data in (b"", START_OF_TLS_RECORD):
+                assert await send_and_read_until_closed(node, data) == b""
 
     uvloop.run(scenario())
 
@@ -136,27 +135,25 @@ def test_slow_handshake_is_aborted(folder: Path):
 def test_stalled_handshakes_count_toward_the_connection_limit_and_yield_to_a_new_client(
     folder: Path, run: Runner
 ):
-    write_tokens_file(folder)
-
     async def scenario() -> None:
         limits = "[limits]\nconnections = 8\nconnections_per_address = 8"
         async with running_nodes(*tls_cluster_settings(folder, extra_toml=limits)) as (node,):
-            port = node.settings.api_address[1]
+            _, port = node.settings.api_address
 
             # Twenty clients compete for eight connections. Half begin a handshake, half send
             # nothing.
             slow_clients = [socket.create_connection(("127.0.0.1", port)) for _ in range(20)]
             for slow_client in slow_clients[::2]:
-                slow_client.sendall(b"\x16\x03\x01")
+                slow_client.sendall(START_OF_TLS_RECORD)
             await until(lambda: node._listener.count > 0)
-            honest = "127.0.0.2"  # the first address is at its limit
+            other_address = "127.0.0.2"  # the first address is at its limit
             reader, writer = await asyncio.open_connection(
                 "localhost",
                 port,
-                local_addr=(honest, 0),
-                ssl=ssl.create_default_context(cafile=folder / "ca.pem"),
+                local_addr=(other_address, 0),
+                ssl=client_context(folder),
             )
-            writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            writer.write(LIVEZ_REQUEST)
             async with asyncio.timeout(PATIENCE_S):
                 assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
             assert node._listener.count <= 8
@@ -169,24 +166,31 @@ def test_stalled_handshakes_count_toward_the_connection_limit_and_yield_to_a_new
 
 
 @BOTH_LOOPS
-def test_clients_that_send_nothing_do_not_block_handshakes(folder: Path, run: Runner):
-    write_tokens_file(folder)
+def test_clients_that_send_nothing_do_not_block_handshakes(
+    folder: Path, run: Runner, monkeypatch: pytest.MonkeyPatch
+):
+    # A handshake is aborted after this time if others wait. At first, let them all pile up.
+    monkeypatch.setattr(throttle, "HANDSHAKE_GRACE_S", 60.0)
+    # The header timeout outlasts the test, so it cannot be what makes room.
+    settings = tls_cluster_settings(folder, extra_toml="[limits]\nheader_timeout_s = 60")
 
     async def scenario() -> None:
-        async with running_nodes(*tls_cluster_settings(folder)) as (node,):
-            port = node.settings.api_address[1]
+        async with running_nodes(*settings) as (node,):
+            _, port = node.settings.api_address
 
-            # More clients than may handshake at once connect and send nothing.
-            silent = [
-                socket.create_connection(("127.0.0.1", port)) for _ in range(2 * HANDSHAKES_MAX)
-            ]
-            await until(lambda: node._listener.count == len(silent))
-            context = ssl.create_default_context(cafile=folder / "ca.pem")
-            async with asyncio.timeout(4 * HANDSHAKE_GRACE_S):  # less than `header_timeout_s`
-                _, writer = await asyncio.open_connection("localhost", port, ssl=context)
+            # Silent clients take every handshake slot, and nearly as many wait for one.
+            silent_count = 2 * HANDSHAKES_MAX - 1
+            silent = [socket.create_connection(("127.0.0.1", port)) for _ in range(silent_count)]
+            await until(lambda: node._listener.count == silent_count)
+            # Once the running handshakes are overdue, a real client gets its turn.
+            monkeypatch.setattr(throttle, "HANDSHAKE_GRACE_S", 0.05)
+            async with asyncio.timeout(PATIENCE_S):
+                _, writer = await asyncio.open_connection(
+                    "localhost", port, ssl=client_context(folder)
+                )
             writer.close()
-            for item in silent:
-                item.close()
+            for silent_client in silent:
+                silent_client.close()
             await until(lambda: node._listener.count == 0)
 
     run(scenario())
@@ -197,27 +201,22 @@ def test_failed_handshakes_throttle_the_address(
     folder: Path, run: Runner, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(throttle, "STRIKES_MAX", 3)
-    write_tokens_file(folder)
 
     async def scenario() -> None:
         # `suspects_per_s` is the rate at which connections of throttled addresses are accepted.
         limits = "[limits]\nsuspects_per_s = 20\nheader_timeout_s = 5"
         async with running_nodes(*tls_cluster_settings(folder, extra_toml=limits)) as (node,):
-            port = node.settings.api_address[1]
+            _, port = node.settings.api_address
             # Five plaintext requests fail their handshakes, which exceeds the three strikes.
             for _ in range(5):
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                writer.write(b"GET / HTTP/1.1\r\n\r\n")
-                async with asyncio.timeout(PATIENCE_S):
-                    with contextlib.suppress(ConnectionResetError):
-                        assert b"HTTP" not in await reader.read()
-                writer.close()
-            context = ssl.create_default_context(cafile=folder / "ca.pem")
+                assert b"HTTP" not in await send_and_read_until_closed(node, LIVEZ_REQUEST)
+            context = client_context(folder)
             tasks = [
                 asyncio.ensure_future(asyncio.open_connection("localhost", port, ssl=context))
                 for _ in range(4)
             ]
-            # New connections of the address are now queued, and admitted at 20 per second.
+            # New connections of the address are now queued (`held_back`), and admitted at 20 per
+            # second.
             await until(lambda: node._listener.held_back >= 2)
             for _, writer in await asyncio.gather(*tasks):  # no queued data is lost
                 writer.close()
@@ -230,16 +229,8 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
     tokens = write_tokens_file(folder)
     tokens.path.write_text('[certificates]\n"router.example" = { role = "router" }\n')
 
-    async def status(url: str, certificate: str, ca_folder: Path, method: str = "GET") -> int:
-        context = ssl.create_default_context(cafile=folder / "ca.pem")
-        if certificate:
-            context.load_cert_chain(
-                ca_folder / f"{certificate}.pem", ca_folder / f"{certificate}.key"
-            )
-        async with (
-            aiohttp.ClientSession() as session,
-            session.request(method, url, ssl=context) as response,
-        ):
+    async def get_status(url: str, certificate: str) -> int:
+        async with tls_session(folder, certificate) as session, session.get(url) as response:
             return response.status
 
     async def scenario() -> None:
@@ -249,13 +240,14 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
             url = f"{node.settings.api_url}/v1/namespaces/jobs"
             routing = f"{url}/routing"
             # Authorized: the 503 only means that the namespace's claim window is still open.
-            assert await status(routing, "router.example", folder) == 503
+            assert await get_status(routing, certificate="router.example") == 503
             # A router may not view the namespace, and an unlisted certificate is no credential.
-            assert await status(url, "router.example", folder) == 403
-            assert await status(routing, "nobody.example", folder) == 401
-            assert await status(routing, "", folder) == 401
+            assert await get_status(url, certificate="router.example") == 403
+            assert await get_status(routing, certificate="nobody.example") == 401
+            assert await get_status(routing, certificate="") == 401
+            # A listed name that another CA signed fails the handshake.
             with pytest.raises(aiohttp.ClientError):
-                await status(routing, "router.example", folder / "foreign")
+                await get_status(routing, certificate="foreign/router.example")
 
     uvloop.run(scenario())
 
@@ -272,7 +264,7 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
         )
         async with (
             running_nodes(*settings) as nodes,
-            tls_session(folder, "boss.example") as session,
+            tls_session(folder, certificate="boss.example") as session,
         ):
             await wait_for_jobs_namespace(*nodes)
             (leader,) = [node for node in nodes if node.leader.is_leading]
@@ -292,14 +284,13 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
             assert (await pause_balancer(follower, **tokens.bearer("boss"))).status == 200
             assert paused_by() == "boss"
             # With only a certificate, the follower refers the client to the leader.
-            reply = await pause_balancer(follower)
-            assert reply.status == 503
-            assert reply.headers["X-Leader"] == leader.settings.api_url
+            referral = await pause_balancer(follower)
+            assert referral.status == 503
+            assert referral.headers["X-Leader"] == leader.settings.api_url
             assert (await pause_balancer(leader)).status == 200
             assert paused_by() == "boss.example"
             # The kit follows X-Leader.
-            context = ssl.create_default_context(cafile=folder / "ca.pem")
-            context.load_cert_chain(folder / "boss.example.pem", folder / "boss.example.key")
+            context = client_context(folder, certificate="boss.example")
             async with Operator([follower.settings.api_url], tls=context) as operator:
                 await operator.resume_balance("jobs")
             assert leader.store.state.namespaces["jobs"].info.pause is None
@@ -307,31 +298,29 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
     uvloop.run(scenario())
 
 
-@pytest.mark.parametrize(("days", "left_days"), [(30, 30.0), (3, 3.0)])
+@pytest.mark.parametrize(("days", "is_near_expiry"), [(30, False), (3, True)])
 async def test_certificate_lifetime_is_a_metric_and_a_near_expiry_is_logged(
-    folder: Path, caplog: pytest.LogCaptureFixture, days: int, left_days: float
+    folder: Path, caplog: pytest.LogCaptureFixture, *, days: int, is_near_expiry: bool
 ):
     make_certificates(folder, "localhost", days=days)
-    tokens = write_tokens_file(folder, eye={"role": "metrics"})
+    tokens = write_tokens_file(folder, prometheus={"role": "metrics"})
     async with (
         running_nodes(*tls_cluster_settings(folder)) as (node,),
         tls_session(folder) as session,
     ):
         url = f"{node.settings.api_url}/metrics"
-        async with session.get(url, headers=tokens.bearer("eye")) as response:
-            text = await response.text()
-        name = "shard_coordinator_api_certificate_left_seconds "
-        (left,) = [line.removeprefix(name) for line in text.splitlines() if line.startswith(name)]
-        assert float(left) / 86_400 == pytest.approx(left_days, abs=0.1)
+        async with session.get(url, headers=tokens.bearer("prometheus")) as response:
+            metrics = Metrics(await response.text())
+        left_days = metrics.value("api_certificate_left_seconds") / 86_400
+        assert left_days == pytest.approx(days, abs=0.1)
+        # A reload checks the expiry first, and then logs that it has read the tokens.
+        caplog.set_level(logging.INFO)
         node.reload()
-        if days == 3:
-            await until(lambda: "api_certificate_ends" in caplog.text)
-        else:
-            await asyncio.sleep(0.1)
-            assert "api_certificate_ends" not in caplog.text
+        await until(lambda: "tokens_read" in caplog.text)
+        assert ("api_certificate_ends" in caplog.text) == is_near_expiry
 
 
-def test_expired_certificate_is_reported(folder: Path):
+def test_an_expired_certificate_is_read_with_its_end_time(folder: Path):
     make_certificates(folder, "localhost", days=0)
     (settings,) = tls_cluster_settings(folder)
     ends_at_s = read_tls(settings).ends_at_s
@@ -351,7 +340,6 @@ def test_expired_certificate_is_reported(folder: Path):
 async def test_errors_name_the_invalid_file(
     folder: Path, corrupt: Callable[[Path], object], expected: str
 ):
-    write_tokens_file(folder)
     corrupt(folder)
     with pytest.raises(StartError, match=expected):
         Node(*tls_cluster_settings(folder))
@@ -359,12 +347,14 @@ async def test_errors_name_the_invalid_file(
 
 async def test_kit_reports_an_untrusted_certificate(folder: Path):
     make_certificates(folder, "localhost")
-    write_tokens_file(folder, eye={"role": "viewer"})
+    write_tokens_file(folder, viewer={"role": "viewer"})
     async with running_nodes(*tls_cluster_settings(folder)) as (node,):
         async with Operator([node.settings.api_url], timeout_s=1.0) as operator:
             with pytest.raises(errors.Unavailable, match="its certificate is not trusted: "):
                 await operator.namespaces()
-        raft = node.settings.node.peers["n1"]  # wrong protocol
+
+        # The node's Raft port does not speak TLS.
+        raft = node.settings.node.peers["n1"]
         async with Operator([f"https://{raft}"], timeout_s=1.0) as operator:
             with pytest.raises(errors.Unavailable) as failed:
                 await operator.namespaces()

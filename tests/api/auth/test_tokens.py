@@ -40,14 +40,20 @@ def parse_errors(text: str) -> list[str]:
     return list(caught.value.errors)
 
 
-def entry_for(token: str, rest: str = "") -> str:
-    """Return the TOML of an executor's entry for the token, with `rest` as further fields."""
-    return f'{{ role = "executor", sha256 = "{hash_token(token).hex()}"{rest} }}'
+def entry_for(token: str, extra_field: str = "") -> str:
+    """Return the TOML of an executor's entry for the token."""
+    fields = f'role = "executor", sha256 = "{hash_token(token).hex()}"'
+    return f"{{ {fields}, {extra_field} }}" if extra_field else f"{{ {fields} }}"
+
+
+def file_with_field(field: str) -> str:
+    """Return a tokens file whose only entry, `a`, has the token "x" and this additional field."""
+    return f"[tokens]\na = {entry_for('x', field)}"
 
 
 def test_token_is_found_by_its_hash():
     first, second = generate_token(), generate_token()
-    limit = ', namespaces = ["n*"]'
+    limit = 'namespaces = ["n*"]'
     store = parse_tokens(f'[tokens]\n"a" = {entry_for(first)}\n"b" = {entry_for(second, limit)}')
     entry = store.find_token(first, NOW_MS)
     assert entry is not None
@@ -73,9 +79,9 @@ def test_a_token_that_is_too_long_is_rejected_even_if_listed():
 
 
 def test_token_expires_at_the_configured_time():
-    store = parse_tokens(f"[tokens]\na = {entry_for('t', ', expires_at = 2027-01-15T08:00:00Z')}")
-    assert store.find_token("t", NOW_MS - 1) is not None
-    assert store.find_token("t", NOW_MS) is None
+    store = parse_tokens(file_with_field("expires_at = 2027-01-15T08:00:00Z"))
+    assert store.find_token("x", NOW_MS - 1) is not None
+    assert store.find_token("x", NOW_MS) is None
 
 
 def test_certificate_must_match_exactly_one_entry():
@@ -98,23 +104,17 @@ def test_certificate_must_match_exactly_one_entry():
         ('[tokens]\na = { role = "viewer" }', "tokens.a.sha256: is missing"),
         (f'[tokens]\na = {{ role = "root", sha256 = "{VALID_HASH}" }}', "tokens.a.role: must be '"),
         ('[tokens]\na = { role = "viewer", sha256 = "x" }', "tokens.a.sha256: expected str match"),
-        (
-            f"[tokens]\na = {entry_for('x', ', namespace = []')}",
-            "tokens.a.namespace: unknown key; did",
-        ),
-        (
-            "[tokens]\na = " + entry_for("x", ', executors = ["*a"]'),
-            "tokens.a.exec",
-        ),
+        (file_with_field("namespace = []"), "tokens.a.namespace: unknown key; did you mean"),
+        (file_with_field('executors = ["*a"]'), "tokens.a.executors"),
         (f'[tokens]\n"a b" = {entry_for("x")}', "tokens.a b: does not match"),
         (
             f"[tokens]\na = {entry_for('x')}\nb = {entry_for('x')}",
             "tokens.b.sha256: is already used by 'a'",
         ),
         (
-            f"[tokens]\na = {entry_for('x', ', expires_at = 2027-01-15T08:00:00')}",
-            "tokens.a.expires_at: n",
-        ),
+            file_with_field("expires_at = 2027-01-15T08:00:00"),
+            "tokens.a.expires_at: needs",
+        ),  # no time zone
         (
             f'[tokens]\na = {{ role = "metrics", sha256 = "{VALID_HASH}", namespaces = ["n"] }}',
             "tokens.a.namespaces: the metrics role cannot be limited",
@@ -134,14 +134,10 @@ def test_certificate_must_match_exactly_one_entry():
         ("[certificates]\na = { role = 'viewer', sha256 = '' }", "certificates.a.sha256: unknown"),
         ("", "is empty"),
         ("\ufeff# rendered by a tool\n\n", "is empty"),
-        *(
-            (f"[tokens]\na = {entry_for('x', f', {limit} = []')}", f"tokens.a.{limit}: is empty")
-            for limit in ("namespaces", "executors", "hosts")
-        ),
-        (
-            "[tokens]\na = " + entry_for("x", ', namespaces = ""'),
-            "tokens.a.namespaces: ",
-        ),
+        (file_with_field("namespaces = []"), "tokens.a.namespaces: is empty"),
+        (file_with_field("executors = []"), "tokens.a.executors: is empty"),
+        (file_with_field("hosts = []"), "tokens.a.hosts: is empty"),
+        (file_with_field('namespaces = ""'), "tokens.a.namespaces: "),
         ("[certificates]\na = { role = 'viewer', namespaces = [] }", "certificates.a.namespaces"),
         ("tokens = []", "tokens: must be a table, not a list"),
     ],
@@ -184,10 +180,16 @@ FIELDS = ["role", "sha256", "namespaces", "hosts", "requests_per_s", "expires_at
 
 
 @settings(derandomize=True, max_examples=100, deadline=None)
-@given(st.dictionaries(st.sampled_from(FIELDS), TOML_VALUES, max_size=7), st.text(max_size=8))
-def test_arbitrary_text_parses_or_raises_token_file_error(fields: dict[str, str], label: str):
-    # Half of the examples start from a valid entry, so that they reach the later checks.
-    valid = {"role": '"executor"', "sha256": f'"{VALID_HASH}"'} if len(fields) % 2 else {}
+@given(
+    fields=st.dictionaries(st.sampled_from(FIELDS), TOML_VALUES, max_size=7),
+    label=st.text(max_size=8),
+    starts_valid=st.booleans(),
+)
+def test_arbitrary_text_parses_or_raises_token_file_error(
+    *, fields: dict[str, str], label: str, starts_valid: bool
+):
+    # An example that starts from a valid entry reaches the later checks.
+    valid = {"role": '"executor"', "sha256": f'"{VALID_HASH}"'} if starts_valid else {}
     inline = ", ".join(f"{key} = {value}" for key, value in (valid | fields).items())
     for text in (
         f"[tokens]\n{json.dumps(label)} = {{ {inline} }}",
@@ -240,7 +242,7 @@ def test_the_example_file_parses_and_covers_every_role_and_field():
     text = (Path(__file__).parents[3] / "configs" / "tokens.toml").read_text()
     assert parse_tokens(text).labels >= {"orders-fleet", "front-2.example"}
     tables = tomllib.loads(text)
-    lines = [*tables["tokens"].values(), *tables["certificates"].values()]
-    assert {line["role"] for line in lines} == set(Role)
+    entries = [*tables["tokens"].values(), *tables["certificates"].values()]
+    assert {entry["role"] for entry in entries} == set(Role)
     fields = {field.name for field in msgspec.structs.fields(TokenEntry)}
-    assert set().union(*lines) == fields
+    assert set().union(*entries) == fields

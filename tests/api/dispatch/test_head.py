@@ -3,10 +3,9 @@
 The requests use a raw socket, because an HTTP client would hide a body that was sent by mistake.
 """
 
-import asyncio
-
 from tests.api.client import api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.raw_http import send_and_read_until_closed, status_of
 
 
 async def test_leader_and_followers_serve_head(monkeypatch):
@@ -15,19 +14,12 @@ async def test_leader_and_followers_serve_head(monkeypatch):
     async with running_nodes(*cluster_settings(count=3)) as nodes, api_client(nodes[0]) as api:
         await wait_until_ready(api)
         ns_path = await api.create_namespace()
-        paths = [
-            "/",
-            "/assets/main.js",
-            "/metrics",
-            "/v1/cluster/holds",
-            ns_path,
-            f"{ns_path}/routing",
-        ]
+        existing = ["/", "/assets/main.js", "/metrics", "/v1/cluster/holds"]
+        statuses = dict.fromkeys([*existing, ns_path, f"{ns_path}/routing"], 200)
+        statuses["/v1/namespaces/unknown"] = 404
         for node in nodes:
-            for path in [*paths, "/v1/namespaces/none"]:
-                reader, writer = await asyncio.open_connection(*node.settings.api_address)
+            for path, status in statuses.items():
                 request = f"HEAD {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
-                writer.write(request.encode())
-                head, _, body = (await asyncio.wait_for(reader.read(), 5)).partition(b"\r\n\r\n")
-                writer.close()
-                assert (int(head.split()[1]), body) == (200 if path in paths else 404, b""), path
+                response = await send_and_read_until_closed(node, request.encode())
+                _, _, body = response.partition(b"\r\n\r\n")
+                assert (status_of(response), body) == (status, b""), path

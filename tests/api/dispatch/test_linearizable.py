@@ -3,34 +3,22 @@
 The test counts the calls of `Consensus.when_confirmed`, which requests one such confirmation.
 """
 
+from unittest.mock import Mock
+
 import pytest
 
-from tests.api.client import api_client
-from tests.api.nodes import cluster_settings, running_nodes
-from tests.waiting import until
+from tests.api.client import ready_node_and_client
 
 
 @pytest.mark.parametrize("path", ["balance", "executors", "routing"])
 async def test_linearizable_read_confirms_leadership_once(
     path: str, monkeypatch: pytest.MonkeyPatch
 ):
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
-
-        async def is_leader() -> bool | None:
-            return (await caller.get("/leader")).status == 200 or None
-
-        await until(is_leader)
-        ns_path = await caller.create_namespace()
-        calls = 0
-        confirm = node.consensus.when_confirmed
-
-        def count_and_confirm(*args, **kwargs):
-            nonlocal calls
-            calls += 1
-            return confirm(*args, **kwargs)
-
-        monkeypatch.setattr(node.consensus, "when_confirmed", count_and_confirm)
-        assert (await caller.get(f"{ns_path}/{path}")).status == 200
-        assert calls == 0
-        assert (await caller.get(f"{ns_path}/{path}?consistency=linearizable")).status == 200
-        assert calls == 1
+    async with ready_node_and_client() as (node, api):
+        ns_path = await api.create_namespace()
+        when_confirmed = Mock(wraps=node.consensus.when_confirmed)
+        monkeypatch.setattr(node.consensus, "when_confirmed", when_confirmed)
+        assert (await api.get(f"{ns_path}/{path}")).status == 200
+        assert when_confirmed.call_count == 0
+        assert (await api.get(f"{ns_path}/{path}?consistency=linearizable")).status == 200
+        assert when_confirmed.call_count == 1

@@ -5,6 +5,7 @@ it. `Parameter.error_for` returns an empty string for a valid value.
 """
 
 import re
+from urllib.parse import quote
 
 import pytest
 
@@ -22,10 +23,10 @@ PATH_VARIABLES = {
     "key": "k",
     "reason": "invalid",
 }
-INVALID_FOR_EVERY_PARAMETER = "\u202e nothing, of any kind"
+INVALID_FOR_EVERY_PARAMETER = "\u202e nothing, of any kind\x00"
 
 
-def path_of(route: Route) -> str:
+def sample_path(route: Route) -> str:
     path = route.path
     for name in route.variables:
         path = path.replace(f"{{{name}}}", PATH_VARIABLES.get(name, "x"))
@@ -46,7 +47,7 @@ async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient)
             continue
         response = await api.request(
             route.method,
-            f"{path_of(route)}?{parameter.name}=%E2%80%AE%20nothing,%20of%20any%20kind%00",
+            f"{sample_path(route)}?{parameter.name}={quote(INVALID_FOR_EVERY_PARAMETER)}",
         )
         assert (response.status, response.reason) == (422, "invalid"), (route.path, parameter.name)
         assert response.invalid_field == parameter.name
@@ -57,7 +58,7 @@ async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
     for route in ROUTES:
         if route.is_action:
             response = await api.request(
-                route.method, path_of(route), headers={"Idempotency-Key": "k" * 129}
+                route.method, sample_path(route), headers={"Idempotency-Key": "k" * 129}
             )
             assert response.invalid_field == "Idempotency-Key", route.path
 
@@ -73,7 +74,7 @@ def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parame
 
     # Check whichever constraints the parameter documents: a pattern, choices or a range.
     if "pattern" in schema:
-        assert not re.search(schema["pattern"], INVALID_FOR_EVERY_PARAMETER + "\x00")
+        assert not re.search(schema["pattern"], INVALID_FOR_EVERY_PARAMETER)
     for choice in schema.get("enum", ()):
         assert parameter.error_for(choice) == ""
     if "maximum" in schema:
@@ -91,21 +92,15 @@ def test_valid_cursors_match_the_pattern(text: str):
 
 def test_every_link_supplies_its_targets_parameters():
     """An OpenAPI link says how to call another operation with the values of a response."""
-    targets = {
-        operation["operationId"]: {
-            described["name"] for described in operation["parameters"] if described["in"] == "path"
+    path_parameters, links = {}, []
+    for route in ROUTES:
+        operation = OPENAPI_DOCUMENT["paths"][route.path][route.method.lower()]
+        path_parameters[operation["operationId"]] = {
+            parameter["name"] for parameter in operation["parameters"] if parameter["in"] == "path"
         }
-        for operations in OPENAPI_DOCUMENT["paths"].values()
-        for operation in operations.values()
-    }
-    links = [
-        link
-        for operations in OPENAPI_DOCUMENT["paths"].values()
-        for operation in operations.values()
-        for response in operation["responses"].values()
-        for link in response.get("links", {}).values()
-    ]
+        for response in operation["responses"].values():
+            links += response.get("links", {}).values()
     # Guards against a document without links, for which the loop would check nothing.
     assert len({link["operationId"] for link in links}) > 30
     for link in links:
-        assert targets[link["operationId"]] <= set(link["parameters"])
+        assert path_parameters[link["operationId"]] <= set(link["parameters"])

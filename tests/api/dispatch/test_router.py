@@ -21,15 +21,15 @@ FELL_BACK = "left to aiohttp's router"
 def index():
     route_index = RouteIndex(NAMESPACES)
     for route in NAMESPACE_ROUTES:
-        route_index.register(route.method, route.pattern, handler_of(route))
+        route_index.register(route.method, route.pattern, echo_handler(route))
     return route_index
 
 
-def handler_of(route):
-    async def response(_request, path):
+def echo_handler(route):
+    async def respond(_request, path):
         return web.Response(text=f"{route.method} {route.path} {dict(path)}")
 
-    return response
+    return respond
 
 
 async def fallback(_request):
@@ -37,33 +37,40 @@ async def fallback(_request):
     return web.Response(text=FELL_BACK)
 
 
-async def dispatch(index, request):
-    """Return the response text of a direct dispatch."""
+async def dispatch_directly(index, request):
+    """Return the response text of a direct dispatch_directly."""
     return (await index.bypass_router(fallback)(request)).text
+
+
+async def run_resolved_handler(match_info, method, path):
+    """Return the response text of the handler that `resolve` found, called as aiohttp would."""
+    request = make_mocked_request(method, path)
+    request._match_info = match_info
+    return (await match_info.handler(request)).text
 
 
 @pytest.mark.parametrize(
     "route", NAMESPACE_ROUTES, ids=lambda route: f"{route.method} {route.path}"
 )
 async def test_every_path_resolves_to_its_route_and_variables(index, route):
-    path = route.path.replace("{", "an-").replace("}", "%2F-%C3%A9")
+    path = route.path.format(**{name: f"{name}%2F-%C3%A9" for name in route.variables})
     match_info, _ = await index.resolve(make_mocked_request(route.method, path))
-    response = await match_info.handler(request_with_match(match_info, route.method, path))
-    assert response.text.startswith(f"{route.method} {route.path} ")
+    response = await run_resolved_handler(match_info, route.method, path)
+    assert response.startswith(f"{route.method} {route.path} ")
     assert set(match_info) == set(route.variables)
-    # Direct dispatch declines this path, because its variables are percent-encoded.
-    assert await dispatch(index, make_mocked_request(route.method, path)) == FELL_BACK
+    # Direct dispatch_directly declines this path, because its variables are percent-encoded.
+    assert await dispatch_directly(index, make_mocked_request(route.method, path)) == FELL_BACK
 
 
 @pytest.mark.parametrize(
     "route", NAMESPACE_ROUTES, ids=lambda route: f"{route.method} {route.path}"
 )
 async def test_direct_dispatch_agrees_with_the_router(index, route):
-    path = route.path.format(**{name: f"an-{name}.1:@" for name in route.variables})
+    path = route.path.format(**{name: f"{name}.1:@" for name in route.variables})
     request = make_mocked_request(route.method, path)
     match_info, _ = await index.resolve(request)
-    routed = await match_info.handler(request_with_match(match_info, route.method, path))
-    assert await dispatch(index, request) == routed.text
+    routed = await run_resolved_handler(match_info, route.method, path)
+    assert await dispatch_directly(index, request) == routed
 
 
 @pytest.mark.parametrize(
@@ -80,20 +87,16 @@ async def test_direct_dispatch_agrees_with_the_router(index, route):
 )
 async def test_unusual_requests_fall_back_to_aiohttp(index, method, path, headers):
     request = make_mocked_request(method, f"{NAMESPACES}{path}", headers=headers)
-    assert await dispatch(index, request) == FELL_BACK
-
-
-def request_with_match(match_info, method, path):
-    request = make_mocked_request(method, path)
-    request._match_info = match_info
-    return request
+    assert await dispatch_directly(index, request) == FELL_BACK
 
 
 async def test_variable_may_equal_another_routes_last_segment(index):
-    key = "pin"  # also the name of a verb
+    key = "pin"  # also the last segment of the route that pins a shard
     match_info, _ = await index.resolve(make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}"))
     assert dict(match_info) == {"namespace": "n", "key": "pin"}
-    response = await dispatch(index, make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}"))
+    response = await dispatch_directly(
+        index, make_mocked_request("GET", f"{NAMESPACES}/n/shards/{key}")
+    )
     assert response.startswith("GET /v1/namespaces/{namespace}/shards/{key} ")
 
 
@@ -112,12 +115,12 @@ async def test_few_resources_are_tried_for_any_path(index, monkeypatch):
     tries = 0
     original_match = web.DynamicResource._match
 
-    def counted(self, path):
+    def match_and_count(self, path):
         nonlocal tries
         tries += 1
         return original_match(self, path)
 
-    monkeypatch.setattr(web.DynamicResource, "_match", counted)
+    monkeypatch.setattr(web.DynamicResource, "_match", match_and_count)
     for route in NAMESPACE_ROUTES:
         tries = 0
         await index.resolve(
