@@ -65,3 +65,9 @@ async def http():
     """A client that opens a connection for each request, so that all workers of a port get some."""
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
         yield session
+
+
+@pytest.fixture
+def nodes_use_test_ports(monkeypatch):
+    """Make node processes take their ports from the range that is reserved for this test run."""
+    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)

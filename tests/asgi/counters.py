@@ -8,6 +8,7 @@ import asyncio
 import os
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from starlette.applications import Starlette
 from starlette.background import BackgroundTask
@@ -19,10 +20,16 @@ from shard_coordinator.asgi import ShardMiddleware, exchange
 ballast = []  # memory that a worker allocates on request, to trigger recycling by size
 
 
-def read_journal(folder):
-    """Return rows of action, key, count and process ID."""
+class JournalRow(NamedTuple):
+    action: str  # "load", "save" or "poll"
+    key: str
+    count: int
+    pid: int
+
+
+def read_journal(folder) -> list[JournalRow]:
     rows = map(str.split, (folder / "journal").read_text().splitlines())
-    return [(action, key, int(count), int(pid)) for action, key, count, pid in rows]
+    return [JournalRow(action, key, int(count), int(pid)) for action, key, count, pid in rows]
 
 
 def record(action, key, count):
@@ -32,11 +39,11 @@ def record(action, key, count):
 
 def counting(shard):
     """Load the shard's counter from the journal, and save it when the shard stops."""
-    saved = {key: count for action, key, count, _ in read_journal(Path()) if action == "save"}
+    saved = {row.key: row.count for row in read_journal(Path()) if row.action == "save"}
     counter = {"count": saved.get(shard.key, 0)}
     record("load", shard.key, counter["count"])
     yield counter
-    # Only one worker owns "slow", so the other finishes its shutdown well before it.
+    # The key "slow" lets a test make one worker finish its shutdown well after the other.
     time.sleep(1.5 if shard.key == "slow" else 0.1)
     record("save", shard.key, counter["count"])
 
@@ -99,7 +106,7 @@ routes += [WebSocketRoute("/k/{key}/websocket", websocket), Route("/pid", pid)]
 
 
 def create_app():
-    exchange.POLL_GRACE_S = exchange.STREAM_GRACE_S = 1.0  # only to shorten the test
+    exchange.POLL_GRACE_S = exchange.STREAM_GRACE_S = 1.0  # end endless requests sooner
     namespace = os.environ["NAMESPACE"]
     return ShardMiddleware(
         Starlette(routes=routes), namespace=namespace, key="/k/{key}", state=counting

@@ -14,9 +14,10 @@ from fastapi import FastAPI, Request, Response, WebSocket, WebSocketDisconnect
 from fastapi.responses import StreamingResponse
 
 from shard_coordinator import Misdirected
+from shard_coordinator.asgi import ShardMiddleware
 
 
-def burn(cpu_s):
+def burn_cpu(cpu_s):
     """Keep the calling thread busy for this much CPU time."""
     ends_at = time.thread_time() + cpu_s
     while time.thread_time() < ends_at:
@@ -32,7 +33,7 @@ def build_app(name, events, slow_requests_may_end):
 
     @contextlib.asynccontextmanager
     async def lifespan(_app):
-        yield {"pool": name}
+        yield {"opened_by": name}
         events.append("app shut down")
 
     app = FastAPI(lifespan=lifespan, title=name)
@@ -47,25 +48,26 @@ def build_app(name, events, slow_requests_may_end):
             "worker": name,
             "shard": request.state.shard.key,
             "state": request.state.shard_state,
-            "app": [request.app.title, getattr(request.state, "pool", None)],
+            "app_title": request.app.title,
+            "lifespan_state": getattr(request.state, "opened_by", None),
             "client": request.client.host,
             "url": str(request.url),
-            "tags": request.headers.getlist("x-tag"),
+            "x-tag": request.headers.getlist("x-tag"),
         }
 
     @app.post("/k/{key}/digest")
     async def digest(request: Request):
-        events.append("digest")
+        events.append("digest called")
         return hashlib.sha256(await request.body()).hexdigest()
 
     @app.get("/k/{key}/bytes")
     async def many_bytes(count: int, status: int = 200):
-        events.append("bytes")
+        events.append("bytes called")
         return Response(bytes(range(250)) * count, status)
 
     @app.get("/k/{key}/fail")
     async def fail():
-        events.append("fail")
+        events.append("fail called")
         raise Misdirected("raised by the application")
 
     @app.get("/k/{key}/slow")
@@ -77,22 +79,22 @@ def build_app(name, events, slow_requests_may_end):
             events.append("slow request ended")
         return name
 
-    @app.get("/k/{key}/loop")
-    async def on_the_loop(cpu_s: float):
-        events.append("burn")
+    @app.get("/k/{key}/burn-cpu-on-loop")
+    async def burn_cpu_on_loop(cpu_s: float):
+        events.append("handler ran")
         # Shows in `events` whether the loop ran an iteration between two such requests.
-        asyncio.get_running_loop().call_soon(events.append, "next iteration")
-        burn(cpu_s)
+        asyncio.get_running_loop().call_soon(events.append, "loop iterated")
+        burn_cpu(cpu_s)
 
-    @app.get("/k/{key}/thread")
-    def in_a_thread(cpu_s: float):
-        burn(cpu_s)
+    @app.get("/k/{key}/burn-cpu-in-thread")
+    def burn_cpu_in_thread(cpu_s: float):
+        burn_cpu(cpu_s)
 
     @app.get("/k/{key}/stream")
     async def stream(kind: str = "text/event-stream", size: int = 1, pause_s: float = 600):
         async def chunks():
             while True:
-                events.append("chunk")
+                events.append("chunk sent")
                 yield f"data: {name * size}\n\n"
                 await asyncio.sleep(pause_s)
 
@@ -107,4 +109,11 @@ def build_app(name, events, slow_requests_may_end):
         except WebSocketDisconnect as closed:
             events.append(f"WebSocket closed with {closed.code}")
 
+    return app
+
+
+def create_sharded_app():
+    """For a web server in another process. The application calls itself "web"."""
+    app = build_app("web", events=[], slow_requests_may_end=asyncio.Event())
+    app.add_middleware(ShardMiddleware, namespace="streams", key="/k/{key}")
     return app

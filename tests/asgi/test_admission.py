@@ -17,7 +17,7 @@ from tests.client.handles import running_shard
 
 @pytest.mark.parametrize("is_granted", [True, False])
 async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_granted):
-    shard, handle, _ = running_shard()
+    shard, shard_state, _ = running_shard()
     shards = LocalShards(
         state=None,
         limits=TimeLimits(finish_timeout_s=None, leave_timeout_s=30.0),
@@ -27,6 +27,6 @@ async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_grante
     admission = asyncio.create_task(shards.admit(shard))
     await asyncio.sleep(0)
     assert not admission.done()
-    handle.is_granted = is_granted
+    shard_state.is_granted = is_granted
     is_admitted = await admission
     assert is_admitted is is_granted

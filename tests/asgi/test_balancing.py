@@ -16,18 +16,19 @@ import pytest
 
 from shard_coordinator import Operator
 from tests.ports import free_port
+from tests.rig.web_servers import Servers
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
-async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_closed(servers):
-    async def start(name):
+async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_closed(servers: Servers):
+    async def start_worker(name):
         app = "tests.asgi.counters:create_app"
         await servers.start_uvicorn(name, free_port(), app, "--factory", NAMESPACE="rooms")
 
     (servers.folder / "journal").touch()  # the application's storage
-    await servers.start_dev_node()  # a coordinator
-    await start("a")
+    await servers.start_dev_node()
+    await start_worker("a")
     async with contextlib.AsyncExitStack() as stack:
         http = await stack.enter_async_context(aiohttp.ClientSession(raise_for_status=True))
         operator = await stack.enter_async_context(Operator(servers.endpoints, timeout_s=60))
@@ -36,7 +37,7 @@ async def test_a_second_idle_worker_gets_unused_shards_and_no_websocket_is_close
             socket = http.ws_connect(f"{url}/k/room{number}/websocket")
             rooms.append(await stack.enter_async_context(socket))
             await (await http.get(f"{url}/k/unused{number}/count")).read()
-        await start("b")
+        await start_worker("b")
 
         # Wait for even shard counts, checking all along that every WebSocket still responds.
         async with asyncio.timeout(180):

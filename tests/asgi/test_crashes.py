@@ -26,7 +26,7 @@ from tests.asgi.crashes import (
     get_serving_pid,
     needs_linux,
 )
-from tests.ports import free_port, free_ports
+from tests.ports import free_port
 from tests.rig.nodes import Nodes
 from tests.rig.web_servers import Servers, wait_for_port
 from tests.waiting import until
@@ -34,11 +34,11 @@ from tests.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240), needs_linux]
 
 
+@pytest.mark.usefixtures("nodes_use_test_ports")
 async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_one(
-    servers: Servers, http, monkeypatch
+    servers: Servers, http
 ):
     # Run a cluster of node processes, so that its leader can be killed.
-    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
     nodes = Nodes(servers.folder, servers.processes)
     servers.endpoints = ",".join(nodes.urls)
     async with contextlib.AsyncExitStack() as stack:

@@ -1,8 +1,9 @@
 """The ASGI middleware's forwarding is invisible to both the client and the application.
 
-Two workers run the same FastAPI or Litestar application. Worker a owns the key "x", so it serves
-requests for it locally, and worker b forwards them to a. The main test compares the two, for each
-way of installing the middleware. Applications record what they do in `events`.
+Two workers run the same FastAPI or Litestar application, under uvicorn in this process. Worker "a"
+owns the key "x", so it serves requests for it locally, and worker "b" forwards them to "a". The
+main test compares the two, for each way of installing the middleware. Applications record what they
+do in the list `workers.events`.
 """
 
 # ruff: noqa: FAST003 - the middleware reads the key
@@ -10,6 +11,8 @@ way of installing the middleware. Applications record what they do in `events`.
 import asyncio
 import contextlib
 import http
+from collections.abc import Callable
+from typing import NamedTuple
 
 import aiohttp
 import litestar
@@ -21,9 +24,8 @@ from starlette.background import BackgroundTask
 
 from shard_coordinator import Misdirected
 from shard_coordinator.asgi import ShardMiddleware
-from tests.asgi.workers import WebWorkers
+from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
-from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -53,15 +55,20 @@ def fastapi_app(events):
     app = FastAPI()
 
     @app.exception_handler(Exception)
-    async def conflict(_request, error):
-        events.append("handled")
+    async def respond_with_409(_request, error):
+        events.append("exception handled")
         return JSONResponse([type(error).__name__, str(error), vars(error).get("limit")], 409)
 
     @app.get("/k/{key}")
     async def describe(request: Request):
         url = request.url_for("describe", key="y")
         trace = getattr(request.state, "trace", None)
-        return [request.state.shard.key, request.path_params, url.path, trace]
+        return {
+            "shard": request.state.shard.key,
+            "params": request.path_params,
+            "url": url.path,
+            "trace": trace,
+        }
 
     @app.get("/k/{key}/quota")
     async def quota(key: str):
@@ -79,7 +86,9 @@ def fastapi_app(events):
 
     @app.get("/k/{key}/background")
     async def background():
-        return PlainTextResponse("done", background=BackgroundTask(events.append, "background"))
+        return PlainTextResponse(
+            "done", background=BackgroundTask(events.append, "background task ran")
+        )
 
     @app.get("/k/{key}/broken")
     async def broken():
@@ -89,8 +98,8 @@ def fastapi_app(events):
 
         return StreamingResponse(chunks())
 
-    @app.websocket("/k/{key}/rendered")
-    async def rendered(socket: WebSocket):
+    @app.websocket("/k/{key}/subclass-messages")
+    async def subclass_messages(socket: WebSocket):
         await socket.accept()
         await socket.send_text(StrSubclass("<p>é</p>"))
         await socket.send_bytes(BytesSubclass(b"\xff"))
@@ -110,9 +119,11 @@ def fastapi_app(events):
 
         await socket.accept()
         ticking = asyncio.create_task(tick())
-        while text := (message := await socket.receive()).get("text"):
-            events.append(text)
-        events.append(message["code"])
+        message = await socket.receive()
+        while message["type"] == "websocket.receive":
+            events.append(message["text"])
+            message = await socket.receive()
+        events.append(f"closed with {message['code']}")
         ticking.cancel()
 
     return app
@@ -145,16 +156,17 @@ def inside_other_middleware(events, options):
 
 def mounted_under_prefix(events, options):
     parent = FastAPI()
+    # A mounted application gets no lifespan events, and so cannot have a `state` generator.
     parent.mount("/{region}", with_add_middleware(events, options | {"state": None}))
     return parent
 
 
 def litestar_app(events, **options):
-    def conflict(_request, error):
+    def respond_with_409(_request, error):
         return litestar.Response([type(error).__name__, str(error)], status_code=409)
 
     @contextlib.asynccontextmanager
-    async def pool(_app):
+    async def lifespan(_app):
         yield
         events.append("app shut down")
 
@@ -166,11 +178,11 @@ def litestar_app(events, **options):
     async def quota() -> None:
         raise QuotaError("x", limit=3)
 
-    handlers = {QuotaError: conflict}
+    handlers = {QuotaError: respond_with_409}
     return litestar.Litestar(
         [describe, quota],
         exception_handlers=handlers,
-        lifespan=[pool],
+        lifespan=[lifespan],
         logging_config=None,
         **options,
     )
@@ -184,24 +196,29 @@ def around_litestar(events, options):
     return ShardMiddleware(litestar_app(events), **options)
 
 
+class Response(NamedTuple):
+    status: int  # 101 for an accepted WebSocket
+    body: str = ""
+    headers: dict[str, str] | None = None
+
+
 async def get(http, url):
-    """Return the status, body and headers, in a form that two responses can be compared in."""
     async with http.get(url) as response:
         try:
             body = await response.text()
         except aiohttp.ClientPayloadError:
             body = "broken off"
-        return response.status, body, {**response.headers, "Date": ""}
+        return Response(response.status, body, {**response.headers, "Date": "ignored"})
 
 
 async def read_websocket(http, url):
-    """Return the handshake status and the first three WebSocket messages."""
+    """Return the first three messages as the body, each with its data and close reason."""
     try:
         async with http.ws_connect(url) as socket:
             messages = [await socket.receive() for _ in range(3)]
-            return 101, repr([(message.data, message.extra) for message in messages])
+            return Response(101, repr([(message.data, message.extra) for message in messages]))
     except aiohttp.WSServerHandshakeError as error:
-        return error.status, ""
+        return Response(error.status)
 
 
 async def close_while_receiving(http, url):
@@ -210,54 +227,75 @@ async def close_while_receiving(http, url):
     await socket.receive()
     await socket.send_str("last words")
     await socket.close(code=4001)
-    return 101, ""
+    return Response(101)
 
 
-# Each case has the path below /k/x, the function that sends the request, the expected status, a
-# part of the expected response, and the application's last event to wait for, if any.
-# 4001 is the WebSocket close code that the ticker records, and 101 an accepted handshake.
+class Case(NamedTuple):
+    path: str  # below /k/x
+    status: int
+    body_part: str = ""
+    last_event: str | None = None  # the application may record it after the response
+    send: Callable = get
+
+
 FASTAPI_CASES = [
-    ("", get, 200, '["x",{', None),
-    ("/quota", get, 409, '["QuotaError","x is over its quota",3]', "handled"),
-    ("/misdirected", get, 409, "raised by the application", "handled"),
-    ("/missing", get, 404, "Not Found", None),
-    ("/subclasses", get, 202, "body", None),
-    ("/background", get, 200, "done", "background"),
-    ("/broken", get, 200, "broken off", "handled"),
-    (
-        "/rendered",
-        read_websocket,
-        101,
-        r"[('<p>é</p>', ''), (b'\xff', ''), (4002, 'finished')]",
-        None,
+    Case("", status=200, body_part='{"shard":"x",'),
+    Case(
+        "/quota",
+        status=409,
+        body_part='["QuotaError","x is over its quota",3]',
+        last_event="exception handled",
     ),
-    ("/denied", read_websocket, 402, "", None),
+    Case(
+        "/misdirected",
+        status=409,
+        body_part="raised by the application",
+        last_event="exception handled",
+    ),
+    Case("/missing", status=404, body_part="Not Found"),
+    Case("/subclasses", status=202, body_part="body"),
+    Case("/background", status=200, body_part="done", last_event="background task ran"),
+    Case("/broken", status=200, body_part="broken off", last_event="exception handled"),
+    Case(
+        "/subclass-messages",
+        send=read_websocket,
+        status=101,
+        body_part=r"[('<p>é</p>', ''), (b'\xff', ''), (4002, 'finished')]",
+    ),
+    Case("/denied", send=read_websocket, status=402),
     # Repeated, because the close races with the application's messages.
-    *[("/ticker", close_while_receiving, 101, "", 4001)] * 5,
+    *[Case("/ticker", send=close_while_receiving, status=101, last_event="closed with 4001")] * 5,
 ]
 LITESTAR_CASES = [
-    ("", get, 200, '["x","x","state of x"]', None),
-    ("/quota", get, 409, "x is over its quota", None),
-    ("/missing", get, 404, "Not Found", None),
+    Case("", status=200, body_part='["x","x","state of x"]'),
+    Case("/quota", status=409, body_part="x is over its quota"),
+    Case("/missing", status=404, body_part="Not Found"),
 ]
 
 
-def state_generator(events):
+async def start_owner_and_forwarder(workers: WebWorkers, install, prefix=""):
+    """Start workers "a" and "b". The first request, to "a", makes it the owner of the key "x"."""
+
     async def state(shard):
-        events.append("shard started")
         yield f"state of {shard.key}"
-        events.append("shard stopped")
+        workers.events.append("shard stopped")
 
-    return state
-
-
-async def start_pair(workers: WebWorkers, install, prefix=""):
-    """Start two workers, of which "a" owns the key "x"."""
     for name in "ab":
-        options = {"namespace": NAMESPACE, "endpoints": workers.endpoints, "name": name}
-        options |= {"key": "/k/{key}", "state": state_generator(workers.events)}
+        options = workers.join_options(name) | {"key": "/k/{key}", "state": state}
         await workers.serve(name, install(workers.events, options))
         await workers.get_json(f"{prefix}/k/x", via=name)
+
+
+async def observe(workers: WebWorkers, case: Case, prefix, *, via):
+    """Send the case's request. Return the response and the events that it caused."""
+    workers.events.clear()
+    response = await case.send(workers.http, workers.url(f"{prefix}/k/x{case.path}", via=via))
+    if case.last_event:
+        await workers.wait_for_event(case.last_event)
+    if case.path == "/broken":
+        # A broken response reaches the exception handlers of both workers, so ignore repeats.
+        return response, set(workers.events)
+    return response, list(workers.events)
 
 
 @pytest.mark.parametrize(
@@ -274,70 +312,57 @@ async def start_pair(workers: WebWorkers, install, prefix=""):
 async def test_forwarded_requests_behave_like_local_ones(
     workers: WebWorkers, install, prefix, cases
 ):
-    await start_pair(workers, install, prefix)
-    for path, client, status, text, last_event in cases:
-        results = []
-        for via in "ab":
-            workers.events.clear()
-            response = await client(workers.http, workers.url(f"{prefix}/k/x{path}", via=via))
-            await until(lambda event=last_event: event is None or event in workers.events)
-            # A broken response reaches the exception handlers of both workers, so ignore repeats.
-            events = set(workers.events) if path == "/broken" else [*workers.events]
-            results.append((response, events))
-        local, forwarded = results
-        assert forwarded == local, path
-        (local_status, local_body, *_), _ = local
-        assert local_status == status, path
-        assert text in local_body, path
+    await start_owner_and_forwarder(workers, install, prefix)
+    for case in cases:
+        local_response, local_events = await observe(workers, case, prefix, via="a")
+        assert local_response.status == case.status, case.path
+        assert case.body_part in local_response.body, case.path
+        forwarded = await observe(workers, case, prefix, via="b")
+        assert forwarded == (local_response, local_events), case.path
     # Each application has joined exactly once, however the middleware was installed.
-    assert [executor.executor for executor in await workers.operator.executors(NAMESPACE)] == [
-        "a-0",
-        "b-0",
-    ]
+    joined = [view.executor for view in await workers.operator.executors(NAMESPACE)]
+    assert joined == [executor_name("a"), executor_name("b")]
 
 
 async def test_an_exception_handler_sees_the_shard_of_a_forwarded_request(workers: WebWorkers):
+    def respond_with_state(request, _error):
+        return JSONResponse(request.state.shard_state)
+
     def install(events, options):
         app = with_add_middleware(events, options)
-        app.exception_handlers[Exception] = lambda request, _: JSONResponse(
-            request.state.shard_state
-        )
+        app.exception_handlers[Exception] = respond_with_state
         return app
 
-    await start_pair(workers, install)
+    await start_owner_and_forwarder(workers, install)
     assert await workers.get_json("/k/x/quota", via="b") == "state of x"
 
 
 async def test_shards_stop_before_the_shutdown_of_a_litestar_application(workers: WebWorkers):
-    await start_pair(workers, in_litestar)
+    await start_owner_and_forwarder(workers, in_litestar)
     await workers.stop("a")
     # In this order, a shard can still use resources such as a database pool to save its state.
-    assert [event for event in workers.events if event != "shard started"] == [
-        "shard stopped",
-        "app shut down",
-    ]
+    assert workers.events == ["shard stopped", "app shut down"]
 
 
 async def test_requests_that_share_a_state_dict_get_their_own_shard(workers: WebWorkers):
     """Hypercorn 0.17 gives one dict to all HTTP/2 requests of a connection."""
-    shared, arrived = {"pool": 1}, asyncio.Barrier(2)
+    shared_state, both_have_arrived = {"pool": 1}, asyncio.Barrier(2)
 
-    def install(options):
-        app = FastAPI()
-        app.add_middleware(ShardMiddleware, **options)
+    async def state(shard):
+        yield f"state of {shard.key}"
 
-        @app.get("/k/{key}")
-        async def describe(request: Request, wait: int = 0):
-            if wait:
-                await arrived.wait()
-            return request.state.shard_state
+    app = FastAPI()
+    app.add_middleware(ShardMiddleware, key="/k/{key}", state=state, **workers.join_options("a"))
 
-        return lambda scope, receive, send: app(scope | {"state": shared}, receive, send)
+    @app.get("/k/{key}")
+    async def describe(request: Request):
+        await both_have_arrived.wait()
+        return request.state.shard_state
 
-    options = {"namespace": NAMESPACE, "endpoints": workers.endpoints, "key": "/k/{key}"}
-    options |= {"state": state_generator(workers.events), "name": "a"}
-    await workers.serve("a", install(options), interface="asgi3")
-    # The barrier keeps both requests open at once. Each must see the state of its own shard, and
-    # the middleware must not write to the shared dict.
-    states = await asyncio.gather(*(workers.get_json(f"/k/{key}?wait=1", via="a") for key in "xy"))
-    assert (states, shared) == (["state of x", "state of y"], {"pool": 1})
+    async def app_with_shared_state(scope, receive, send):
+        await app(scope | {"state": shared_state}, receive, send)
+
+    await workers.serve("a", app_with_shared_state)
+    states = await asyncio.gather(*(workers.get_json(f"/k/{key}", via="a") for key in "xy"))
+    assert states == ["state of x", "state of y"]
+    assert shared_state == {"pool": 1}

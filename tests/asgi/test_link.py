@@ -1,13 +1,11 @@
 """Links, over which one ASGI worker forwards requests to another.
 
 A link is one WebSocket that carries the frames of many requests in batches. It is *busy* if it sent
-a batch within `_BUSY_S`, and then waits one loop iteration to collect more frames. The `pair`
-fixture runs the workers a and b, of which a owns the key "x".
+a batch within `_BUSY_S`, and then waits one loop iteration to collect more frames.
 
-Worker c joins as the executor "c-0", and likewise for the others. `workers.get_json("/k/x",
-via=worker)` requests the key "x" through that worker; the response names the worker that served it.
-The `digest` route returns the SHA-256 of the request body. `workers.events` records each shard's
-"shard started" and each "digest" call.
+`workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
+receives a request, and `workers.events` lists what the shards and handlers of all workers did.
+`workers[NAME]` is the middleware's internal `Worker`.
 """
 
 import asyncio
@@ -66,17 +64,16 @@ async def test_a_request_sent_to_a_worker_that_is_not_the_owner_is_retried_at_th
     await workers.start("b")
     await workers.start("c")
     sender, non_owner = workers["b"], workers["c"]
-    await until(
-        lambda: "c-0" in sender.router.executors() and "b-0" in non_owner.router.executors()
-    )
+    await until(lambda: non_owner.name in sender.router.executors())
+    await until(lambda: sender.name in non_owner.router.executors())
     await until(lambda: non_owner.router.owner("x"))
     # Make b send its first attempt to c, as if its routing table were out of date.
-    link = await sender.peers.link(sender.router.executors()["c-0"].address, sender.name)
+    link = await sender.peers.link(sender.router.executors()[non_owner.name].address, sender.name)
     monkeypatch.setattr(sender, "link_to_owner", lambda _: link)
-    async with workers.http.post(workers.url("/k/x/digest", via="b"), data=body) as response:
-        assert await response.json() == hashlib.sha256(body).hexdigest()
+    digest = await workers.post_json("/k/x/digest", via="b", data=body)
+    assert digest == hashlib.sha256(body).hexdigest()
     assert link._opened == 1  # only one request was sent to c
-    assert workers.events == ["shard started", "digest"]  # the handler ran once
+    assert workers.events == ["shard started", "digest called"]  # the handler ran once
 
 
 @pytest.mark.long
@@ -88,3 +85,17 @@ async def test_a_request_for_a_known_owner_skips_the_retry_loop(workers: WebWork
     # `Switchboard.call` is the retry loop. Using it would now raise an error.
     monkeypatch.setattr(workers["b"].switchboard, "call", None)
     assert await workers.who_serves("/k/x", via="b") == "a"
+
+
+@pytest.mark.long
+async def test_a_lost_link_gives_502_without_a_retry(workers: WebWorkers):
+    await workers.start("a", owning="x")
+    await workers.start("b")
+    slow = asyncio.create_task(workers.get("/k/x/slow", via="b"))
+    await workers.wait_for_event("slow request began")
+    # Close the link while it carries the request.
+    (link,) = workers["b"].peers._links.values()
+    await link.result()._socket.close()
+    assert (await slow).status == 502
+    assert await workers.who_serves("/k/x", via="b") == "a"
+    assert workers.events == ["shard started", "slow request began"]

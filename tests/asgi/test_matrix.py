@@ -1,30 +1,33 @@
 """No shard state is lost when a web worker ends, under each supported ASGI server.
 
 Two worker processes run the application in `counters.py`, which keeps a counter per key in memory
-and saves it when the shard stops. At the end, the saved counts must equal the increments that
-clients were told of. A step names the `Service` method that ends the workers or their incarnations;
-with "busy", streams, WebSockets, polls and background tasks are still open.
+and saves it when the shard stops. The test evicts, reloads, recycles or stops the workers, with and
+without open requests. At the end, the saved counts must equal the acknowledged increments.
 
-The `servers` fixture runs the web servers as processes, and `workers` supplies only a coordinator
-node and its `operator` client. The *journal* is the file in which the application records each
-load and save of a counter, and each arrival of a poll.
+The application records each load and save of a counter, and each arrival of a long poll, in a file,
+the *journal*.
 """
 
 import asyncio
 import collections
 import contextlib
 import dataclasses
+import functools
 import itertools
 import os
 import signal
+from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import aiohttp
 import pytest
 
 from tests.asgi.counters import read_journal
+from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.ports import free_port
+from tests.rig.web_servers import Servers
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
@@ -38,8 +41,8 @@ class Server:
     """How to start, recycle and reload one ASGI server."""
 
     command: str
-    recycling: str | None  # options that make it replace workers after some use
-    reloading: str = ""  # options needed for a reload by SIGHUP
+    recycling_options: str = ""  # make it replace workers after some use
+    reloading_options: str = ""  # needed for a reload by SIGHUP
     recycles_by_memory: bool = False
     instances: int = 1  # server processes to start, to get two workers
     reveals_truncation: bool = True  # whether a client can tell that a response was cut short
@@ -48,38 +51,26 @@ class Server:
 SERVERS = {
     "uvicorn": Server(
         "uvicorn --workers 2 --port {port}",
-        "--limit-max-requests 300",
-        reloading="--timeout-worker-healthcheck 60",  # also limits a replacement's startup
+        recycling_options="--limit-max-requests 300",
+        reloading_options="--timeout-worker-healthcheck 60",  # also limits a replacement's startup
     ),
-    "gunicorn": Server(GUNICORN + "asgi --asgi-disconnect-grace-period 60", "--max-requests 300"),
-    "gunicorn+uvicorn": Server(GUNICORN + "uvicorn.workers.UvicornWorker", "--max-requests 300"),
+    "gunicorn": Server(
+        GUNICORN + "asgi --asgi-disconnect-grace-period 60", recycling_options="--max-requests 300"
+    ),
+    "gunicorn+uvicorn": Server(
+        GUNICORN + "uvicorn.workers.UvicornWorker", recycling_options="--max-requests 300"
+    ),
     "hypercorn": Server(
-        "hypercorn -w 2 -b 127.0.0.1:{port} --graceful-timeout 30", "--max-requests 300"
+        "hypercorn -w 2 -b 127.0.0.1:{port} --graceful-timeout 30",
+        recycling_options="--max-requests 300",
     ),
     "granian": Server(
         "granian --interface asgi --workers 2 --port {port} --respawn-interval 0",
-        "--workers-max-rss 200 --rss-sample-interval 1",
+        recycling_options="--workers-max-rss 200 --rss-sample-interval 1",
         recycles_by_memory=True,
     ),
-    "daphne": Server("daphne -b 127.0.0.1 -p {port}", None, instances=2, reveals_truncation=False),
+    "daphne": Server("daphne -b 127.0.0.1 -p {port}", instances=2, reveals_truncation=False),
 }
-# Starting a server is the main cost, so each run has several steps. The last one ends the server.
-RUNS = {
-    "evict": ["evict", "evict busy", "stop"],
-    "reload": ["reload", "reload busy", "stop busy"],
-    "recycle": ["recycle", "recycle busy", "interrupt"],
-}
-CASES = [
-    pytest.param(server, steps, id=f"{name}-{run}")
-    for name, server in SERVERS.items()
-    for run, steps in RUNS.items()
-    if server.recycling
-]
-# Daphne is one process without a supervisor, so it can neither reload nor recycle.
-CASES += [
-    pytest.param(SERVERS["daphne"], steps, id=f"daphne-{steps[0].split()[0]}")
-    for steps in (RUNS["evict"], ["stop busy"], ["interrupt"])
-]
 WORK_KINDS = ("idle", "events", "ndjson", "websocket", "poll", "background")
 # Each worker owns two keys of each kind. Chance decides which requests are forwarded. The key
 # "slow" takes longer to save, so that one worker ends well after the other.
@@ -89,11 +80,11 @@ KEYS = ["slow", *(f"{kind}-{number}" for kind in WORK_KINDS for number in range(
 class Service:
     """Two workers of one kind of server, and their clients.
 
-    `acknowledged` counts each key's increments that clients were told of. `open_work` holds the
+    `acknowledged` counts the increments that got a response, by key. `open_work` holds the
     client tasks of streams, WebSockets and polls, which check how a shard's stop ends them.
     """
 
-    def __init__(self, servers, operator, http):
+    def __init__(self, servers: Servers, operator, http):
         self.servers, self.operator, self.http = servers, operator, http
         self.acknowledged = collections.Counter()
         self.open_work = []
@@ -105,9 +96,8 @@ class Service:
         urls = list(self.servers.urls.values())
         return urls[next(self._request_numbers) % len(urls)] + path
 
-    def journal(self, action):
-        """Return the key, count and process ID of each journal row with this action."""
-        return [row[1:] for row in read_journal(self.servers.folder) if row[0] == action]
+    def journal_rows(self, action):
+        return [row for row in read_journal(self.servers.folder) if row.action == action]
 
     async def start(self, server, options):
         self.server = server
@@ -119,7 +109,7 @@ class Service:
             port = free_port()
             argv = f"{server.command.format(port=port)} {options} app:app".split()
             await self.servers.start(f"web-{number}", port, *argv, NAMESPACE=NAMESPACE)
-        self.pids = await self.find_workers()
+        self.pids = await self.wait_for_worker_pids()
 
     async def get_pid(self, grow=()):
         """Return the serving worker's process ID, or None if the request fails.
@@ -134,7 +124,7 @@ class Service:
             ):
                 return await response.json()
 
-    async def find_workers(self):
+    async def wait_for_worker_pids(self):
         """Wait until two workers have joined and respond."""
         pids = set()
         async with asyncio.timeout(WAIT_S):
@@ -144,19 +134,19 @@ class Service:
                 await asyncio.sleep(0.3)  # few requests, because they count towards recycling
         return pids
 
-    async def count(self, key):
+    async def increment(self, key):
         """Increment a key's counter, and assert that no earlier increment was lost."""
         async with self.http.get(self.url(f"/k/{key}/count")) as response:
             self.acknowledged[key] += 1
             assert await response.json() == self.acknowledged[key], key
 
-    async def count_and_divide_keys(self):
-        """Count each key once, and divide the keys between the workers."""
-        await asyncio.gather(*map(self.count, KEYS))
+    async def increment_and_divide_keys(self):
+        """Divide the keys between the workers, and increment each key before and afterwards."""
+        await asyncio.gather(*map(self.increment, KEYS))
         names = sorted(view.executor for view in await self.operator.executors(NAMESPACE))
         await asyncio.gather(*map(self._move, KEYS, itertools.cycle(names)))
-        await asyncio.gather(*map(self.count, KEYS))
-        last_loader_by_key = {key: pid for key, _, pid in self.journal("load")}
+        await asyncio.gather(*map(self.increment, KEYS))
+        last_loader_by_key = {row.key: row.pid for row in self.journal_rows("load")}
         assert set(last_loader_by_key.values()) == self.pids
 
     async def _move(self, key, name):
@@ -169,30 +159,32 @@ class Service:
     async def begin_work(self, key):
         """Begin the kind of work that the key is named after, and leave it open."""
         kind = key.partition("-")[0]
-        if kind == "poll":
-            before = self._count_polls(key)
-            self.open_work.append(asyncio.create_task(self._poll(key)))
-            await until(lambda: self._count_polls(key) > before, WAIT_S)
-            return
-        if kind == "background":
-            async with self.http.get(self.url(f"/k/{key}/background")) as response:
-                await response.read()
-        elif kind == "websocket":
-            socket = await self.http.ws_connect(self.url(f"/k/{key}/websocket"))
-            await socket.send_str("count")
-            await socket.receive_json()
-            self.open_work.append(asyncio.create_task(self._wait_for_close(socket)))
-        elif kind in {"events", "ndjson"}:
-            media_type = "text/event-stream" if kind == "events" else "application/x-ndjson"
-            response = await self.http.get(self.url(f"/k/{key}/stream?type={media_type}"))
-            await response.content.readline()
-            self.open_work.append(asyncio.create_task(self._read_stream(kind, response)))
-        else:
-            return
-        self.acknowledged[key] += 1
+        match kind:
+            case "poll":
+                before = self._count_polls(key)
+                self.open_work.append(asyncio.create_task(self._poll(key)))
+                await until(lambda: self._count_polls(key) > before, WAIT_S)
+            case "background":
+                async with self.http.get(self.url(f"/k/{key}/background")) as response:
+                    await response.read()
+                self.acknowledged[key] += 1
+            case "websocket":
+                socket = await self.http.ws_connect(self.url(f"/k/{key}/websocket"))
+                await socket.send_str("count")
+                await socket.receive_json()
+                self.acknowledged[key] += 1
+                self.open_work.append(asyncio.create_task(self._wait_for_close(socket)))
+            case "events" | "ndjson":
+                media_type = "text/event-stream" if kind == "events" else "application/x-ndjson"
+                response = await self.http.get(self.url(f"/k/{key}/stream?type={media_type}"))
+                await response.content.readline()
+                self.acknowledged[key] += 1
+                self.open_work.append(asyncio.create_task(self._read_stream(kind, response)))
+            case _:
+                assert kind in {"idle", "slow"}
 
     def _count_polls(self, key):
-        return [row[0] for row in self.journal("poll")].count(key)
+        return [row.key for row in self.journal_rows("poll")].count(key)
 
     async def _poll(self, key):
         # The handler never responds, so the middleware ends the poll when its shard stops.
@@ -227,36 +219,69 @@ class Service:
 
     async def recycle(self):
         """Make the server replace both workers, by their request count or their memory use."""
-        saves_before = len(self.journal("save"))
+        saves_before = len(self.journal_rows("save"))
         grow = self.pids if self.server.recycles_by_memory else ()
         async with asyncio.timeout(WAIT_S):
             # Send requests until each old worker has saved a shard, which shows that it is ending.
-            while not self.pids <= {pid for _, _, pid in self.journal("save")[saves_before:]}:
-                if await self.get_pid(grow) not in self.pids or grow:
+            while not self.pids <= {row.pid for row in self.journal_rows("save")[saves_before:]}:
+                pid = await self.get_pid(grow)
+                brings_recycling_closer = pid in self.pids and not self.server.recycles_by_memory
+                if not brings_recycling_closer:
                     await asyncio.sleep(0.1)
         await self._wait_for_replacements()
 
     async def evict(self):
         """Evict each worker in turn. Both processes keep serving."""
-        for before in await self.operator.executors(NAMESPACE):
-            await self.operator.evict_executor(NAMESPACE, before.executor, reason="test")
 
-            async def has_rejoined(before=before):
-                views = await self.operator.executors(NAMESPACE)
-                return any(
-                    (view.executor, view.evicted) == (before.executor, False) for view in views
-                )
+        async def has_rejoined(name):
+            views = await self.operator.executors(NAMESPACE)
+            return name in {view.executor for view in views if not view.evicted}
 
-            await until(has_rejoined, WAIT_S)
-        assert await self.find_workers() == self.pids
+        for view in await self.operator.executors(NAMESPACE):
+            await self.operator.evict_executor(NAMESPACE, view.executor, reason="test")
+            await until(functools.partial(has_rejoined, view.executor), WAIT_S)
+        assert await self.wait_for_worker_pids() == self.pids
 
     async def _wait_for_replacements(self):
         await until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in self.pids), WAIT_S)
-        self.pids = await self.find_workers()
+        self.pids = await self.wait_for_worker_pids()
+
+
+class Step(NamedTuple):
+    end_workers: Callable  # a method of `Service`
+    has_open_work: bool = False  # streams, WebSockets, polls and background tasks
+
+
+# Starting a server is the main cost, so each case has several steps. The last one ends the server.
+EVICT = [Step(Service.evict), Step(Service.evict, has_open_work=True), Step(Service.stop)]
+RELOAD = [
+    Step(Service.reload),
+    Step(Service.reload, has_open_work=True),
+    Step(Service.stop, has_open_work=True),
+]
+RECYCLE = [
+    Step(Service.recycle),
+    Step(Service.recycle, has_open_work=True),
+    Step(Service.interrupt),
+]
+
+
+def list_cases():
+    for name, server in SERVERS.items():
+        yield pytest.param(server, "", EVICT, id=f"{name}-evict")
+        if name == "daphne":  # has no supervisor, so it can neither reload nor recycle
+            yield pytest.param(
+                server, "", [Step(Service.stop, has_open_work=True)], id="daphne-stop"
+            )
+            yield pytest.param(server, "", [Step(Service.interrupt)], id="daphne-interrupt")
+        else:
+            yield pytest.param(server, server.reloading_options, RELOAD, id=f"{name}-reload")
+            yield pytest.param(server, server.recycling_options, RECYCLE, id=f"{name}-recycle")
 
 
 @pytest.fixture
-async def service(workers, servers):
+async def service(workers: WebWorkers, servers: Servers):
+    """The servers run as processes. `workers` supplies only the coordinator node."""
     servers.endpoints = workers.endpoints[0]
     # A new connection for each request, so that both workers get some.
     connector = aiohttp.TCPConnector(force_close=True)
@@ -264,24 +289,22 @@ async def service(workers, servers):
         yield Service(servers, workers.operator, http)
 
 
-@pytest.mark.parametrize(("server", "steps"), CASES)
-async def test_saved_counts_equal_acknowledged_counts(service, server, steps):
-    options = {"recycle": server.recycling, "reload": server.reloading}
-    await service.start(server, options.get(steps[0], ""))
+@pytest.mark.parametrize(("server", "options", "steps"), list(list_cases()))
+async def test_saved_counts_equal_acknowledged_counts(service: Service, server, options, steps):
+    await service.start(server, options)
     for step in steps:
-        method_name, _, is_busy = step.partition(" ")
-        await service.count_and_divide_keys()
-        if is_busy:
+        await service.increment_and_divide_keys()
+        if step.has_open_work:
             await asyncio.gather(*map(service.begin_work, KEYS))
-        await getattr(service, method_name)()
+        await step.end_workers(service)
         async with asyncio.timeout(WAIT_S):
             await asyncio.gather(*service.open_work)
 
-    last_saved_counts = {key: count for key, count, _ in service.journal("save")}
+    last_saved_counts = {row.key: row.count for row in service.journal_rows("save")}
     assert last_saved_counts == service.acknowledged
     rows = read_journal(service.servers.folder)
     for key in KEYS:
-        actions = [action for action, row_key, _, _ in rows if row_key == key and action != "poll"]
+        actions = [row.action for row in rows if row.key == key and row.action != "poll"]
         # Loads and saves alternate: no two workers ever held the key at once.
         assert actions == ["load", "save"] * (len(actions) // 2), key
 

@@ -1,19 +1,17 @@
 """Requests through `ShardMiddleware` while shards are retired for being idle or finished.
 
-`pair` has web workers "a" and "b", of which "a" owns the key "x". `via` is the worker that receives
-a request. `events` records "shard started" and "shard stopped" of each shard's state.
+A shard is retired after `idle_shard_ttl_s` without use, or when it calls `finish()`. `max_shards`
+limits how many shards exist at once.
 
-`workers.get_json(path, via=via)` sends a GET, by default for `/k/x`, and returns the "shard" and
-"worker" that served it. `workers` is the same harness before any worker starts; worker "b" joins as
-the executor "b-0". A shard is retired after `idle_shard_ttl_s` without use, or when it calls
-`finish()`. `max_shards` limits how many shards exist at once.
+`workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
+receives a request, and `workers.events` lists what the shards and handlers of all workers did.
 """
 
 import asyncio
 
 import pytest
 
-from tests.asgi.workers import WebWorkers
+from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
@@ -47,11 +45,11 @@ async def test_requests_wait_for_room_below_max_shards_and_for_idle_shards_to_be
 async def test_an_open_websocket_keeps_its_shard(workers: WebWorkers):
     await workers.start("a", owning="x")
     await workers.start("b")
-    async with workers.http.ws_connect(workers.url("/k/x/ws", via="b")):
+    async with workers.open_websocket("/k/x/ws", via="b"):
         await workers.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5})
         await asyncio.sleep(2)
         assert "shard stopped" not in workers.events
-    await until(lambda: "shard stopped" in workers.events)
+    await workers.wait_for_event("shard stopped")
 
 
 @pytest.mark.parametrize("via", ["a", "b"])
@@ -66,7 +64,7 @@ async def test_a_shard_that_calls_finish_while_starting_still_serves_the_request
     await workers.start("a", state=state)
     await workers.start("b", state=state)
     # With "b" cordoned, the shard must start on "a".
-    await workers.operator.cordon_executor(NAMESPACE, "b-0", reason="test")
+    await workers.operator.cordon_executor(NAMESPACE, executor_name("b"), reason="test")
     assert await workers.who_serves("/k/x", via=via) == "a"
     # One start was enough: the shard was not retired and created again for the request.
     assert workers.events == ["shard started"]

@@ -17,9 +17,9 @@ from tests.ports import free_port
 from tests.waiting import until
 
 
-def executor_name(worker):
+def executor_name(worker, number=0):
     """The middleware appends a number to a worker's name, and counts from 0 on each machine."""
-    return f"{worker}-0"
+    return f"{worker}-{number}"
 
 
 class ServerWithoutSignals(uvicorn.Server):
@@ -110,10 +110,23 @@ class WebWorkers:
     def url(self, path, *, via):
         return f"http://127.0.0.1:{self._servers[via].server.config.port}{path}"
 
+    def open_response(self, path, *, via, **options):
+        """Send a GET and leave the body unread. Use it with `await` or `async with`."""
+        return self.http.get(self.url(path, via=via), **options)
+
+    def open_websocket(self, path, *, via, **options):
+        return self.http.ws_connect(self.url(path, via=via), **options)
+
     async def get(self, path, *, via, **options):
-        async with self.http.get(self.url(path, via=via), **options) as response:
+        async with self.open_response(path, via=via, **options) as response:
             await response.read()
             return response
+
+    async def post_json(self, path, *, via, **options):
+        """Send a POST, assert a 200, and return the response's JSON body."""
+        async with self.http.post(self.url(path, via=via), **options) as response:
+            assert response.status == 200
+            return await response.json()
 
     async def get_json(self, path, *, via, **options):
         """Send a GET, assert a 200, and return the JSON body."""
@@ -124,6 +137,9 @@ class WebWorkers:
     async def who_serves(self, path, *, via, **options):
         """Send a GET, and return the name of the worker whose application responded."""
         return (await self.get_json(path, via=via, **options))["worker"]
+
+    async def wait_for_event(self, event, count=1):
+        await until(lambda: self.events.count(event) >= count)
 
     async def begin_handoff(self, key, *, to):
         await self.operator.move_shard(NAMESPACE, key, to=executor_name(to), reason="test")

@@ -1,0 +1,19 @@
+"""Extracts the `ShardMiddleware` examples from the manual, and reads what they save."""
+
+import contextlib
+import re
+import sqlite3
+
+from tests.docs.pages import ROOT
+
+
+def write_examples(page, folder):
+    """Write each Python block that the page introduces with "as `NAME.py`" to that file."""
+    text = (ROOT / page).read_text()
+    for name, source in re.findall(r"as\s`(\w+\.py)`[^`]*```python\n(.*?)```", text, re.DOTALL):
+        (folder / name).write_text(source)
+
+
+def read_saved_counts(folder):
+    with contextlib.closing(sqlite3.connect(folder / "counts.db")) as database:
+        return dict(database.execute("SELECT * FROM counts"))

@@ -1,0 +1,107 @@
+"""What happens to shards and open requests when a web worker exits.
+
+A shard's stop runs the code after the `yield` of the `state` generator, in which an application
+saves. It cuts off a response of unknown length after `STREAM_GRACE_S`. `test_matrix.py` covers each
+supported server.
+
+`workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
+receives a request, and `workers.events` lists what the shards and handlers of all workers did.
+`workers[NAME]` is the middleware's internal `Worker`. The route `/stream` never ends, and `/slow`
+waits like a long poll.
+"""
+
+import asyncio
+import contextlib
+import sqlite3
+
+import aiohttp
+import pytest
+
+from shard_coordinator.asgi import exchange, worker
+from tests.asgi.workers import WebWorkers
+from tests.ports import free_port
+from tests.rig.web_servers import Servers
+
+pytestmark = pytest.mark.long
+
+
+async def test_endless_responses_of_many_shards_share_one_wait_at_exit(
+    workers: WebWorkers, monkeypatch
+):
+    monkeypatch.setattr(exchange, "STREAM_GRACE_S", 2.0)
+    # 60 shards stop two at a time. If each waited 2 s for its stream, the exit would run out of
+    # time before all had stopped.
+    await workers.start("a", max_concurrent_callbacks=2)  # one wait per stop would take 60 s
+    urls = [workers.url(f"/k/{key}/stream?kind=application/x-ndjson", via="a") for key in range(60)]
+    streams = await asyncio.gather(*map(workers.http.get, urls))
+    await workers.stop("a")  # no signal: the server only closes its socket, as when it recycles
+    assert workers.events.count("shard stopped") == 60
+    assert workers.events[-1] == "app shut down"  # the application's own lifespan ends last
+    for stream in streams:
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await stream.read()
+
+
+async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fails_fast(
+    workers: WebWorkers, monkeypatch
+):
+    # For this long after an exit signal, the worker keeps its shards and serves requests.
+    monkeypatch.setattr(worker, "_LAST_REQUESTS_S", 3.0)
+    await workers.start("a", owning="x", timeout_s=600)  # a wait for an owner would hang
+    workers["a"]._leave()  # as a signal does, before the server closes its socket
+    await asyncio.sleep(0.3)
+    # The readiness probe fails at once, while the shard still serves.
+    assert (await workers.get("/readyz", via="a")).status == 503
+    assert await workers.who_serves("/k/x", via="a") == "a"
+    await workers.wait_for_event("shard stopped")
+    assert (await workers.get("/k/x", via="a")).status == 503
+
+
+async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(
+    workers: WebWorkers, monkeypatch
+):
+    await workers.start("a", owning="x")
+    await workers.start("b")
+    monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
+    # How long this worker lets a GET go without a response before it cancels it.
+    workers["b"].shards.limits.poll_s = 0.1
+    poll = asyncio.create_task(workers.get("/k/x/slow", via="b"))
+    stream = await workers.open_response("/k/x/stream?kind=application/x-ndjson", via="b")
+    await workers.wait_for_event("slow request began")
+    await workers.stop("b")
+    assert (await poll).status == 504
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await stream.read()
+    assert "shard stopped" not in workers.events  # the shard is on "a", which keeps running
+
+
+async def test_a_synchronous_state_generator_starts_and_stops_in_one_thread(workers: WebWorkers):
+    """SQLite raises if a connection is used outside the thread that opened it."""
+
+    def state(shard):
+        with contextlib.closing(sqlite3.connect(":memory:")) as database:
+            yield shard.key
+            database.execute("SELECT 1")
+            workers.events.append("saved")
+
+    await workers.start("a", state=state)
+    await asyncio.gather(*(workers.get_json(f"/k/{key}", via="a") for key in range(40)))
+    await workers.stop("a")
+    assert workers.events.count("saved") == 40
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.usefixtures("dev_node")
+async def test_open_streams_do_not_keep_a_server_process_from_exiting(servers: Servers, http):
+    app = "tests.asgi.service:create_sharded_app"  # its stream begins with "data: web"
+    streams, sockets = {}, {}
+    for name in ("owner", "forwarder"):
+        await servers.start_uvicorn(name, free_port(), app, "--factory")
+        streams[name] = await http.get(f"{servers.urls[name]}/k/x/stream")
+        sockets[name] = await http.ws_connect(f"{servers.urls[name]}/k/x/ws")
+    for name in ("forwarder", "owner"):
+        assert not streams[name].content.is_eof()
+        _, close_message = await asyncio.gather(servers.stop(name), sockets[name].receive())
+        assert close_message.data == aiohttp.WSCloseCode.SERVICE_RESTART
+        assert await streams[name].read() == b"data: web\n\n"  # ends cleanly
+        assert "Traceback" not in servers.read_log(name)

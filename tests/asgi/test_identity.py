@@ -1,0 +1,102 @@
+"""A web worker's identity: its number, its key pair and the address that it advertises.
+
+The `WorkerNumber` ends the worker's executor name, and is held by locking a file in the temporary
+folder, of which each test has its own. With its key pair (`Credentials`), a worker proves who it is
+when it opens a *link* to forward requests to another worker.
+
+`workers` runs web workers in this process, and `workers[NAME]` is the middleware's `Worker`.
+"""
+
+import tempfile
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from shard_coordinator import Misdirected
+from shard_coordinator.asgi import identity
+from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip
+from shard_coordinator.asgi.peers import PeerClient
+from tests.asgi.workers import WebWorkers, executor_name
+from tests.client.cluster import NAMESPACE
+
+
+def test_a_replacement_gets_the_number_of_the_worker_that_exited():
+    first, second = WorkerNumber("shop"), WorkerNumber("shop")
+    other_service = WorkerNumber("blog")
+    first.close()
+    replacement = WorkerNumber("shop")
+    assert (first.value, second.value, replacement.value) == (0, 1, 0)
+    assert other_service.value == 0
+    for number in (second, other_service, replacement):
+        number.close()
+
+
+def test_a_lock_folder_that_other_users_can_write_to_is_refused():
+    WorkerNumber("shop").close()
+    (lock_folder,) = Path(tempfile.gettempdir()).iterdir()
+    lock_folder.chmod(0o777)
+    with pytest.raises(PermissionError, match="TMPDIR"):
+        WorkerNumber("shop")
+
+
+def test_a_worker_without_a_temporary_folder_uses_shared_memory_or_says_what_it_needs(
+    tmp_path, monkeypatch
+):
+    def read_only():
+        raise FileNotFoundError("No usable temporary directory found")
+
+    monkeypatch.setattr(tempfile, "gettempdir", read_only)
+    monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path))
+    WorkerNumber("a").close()
+    Credentials().server_context()
+    # The key pair has left no file. Only the lock file of "a" number 0 remains.
+    assert [path.name for path in tmp_path.glob("*/*")] == ["a+0"]
+    monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path / "missing"))
+    with pytest.raises(OSError, match=r"need a writable folder .* set TMPDIR"):
+        WorkerNumber("a")
+
+
+def test_a_proof_of_identity_is_valid_only_from_its_sender_to_its_recipient():
+    a, b, c = Credentials(), Credentials(), Credentials()
+    # An address contains the fingerprint of its owner's key. Hosts and ports are arbitrary here.
+    proof = a.proof_for(b.address("::1", 2))
+    assert b.accepts(proof, a.address("::1", 1))
+    assert not c.accepts(proof, a.address("::1", 1))  # another recipient
+    assert not b.accepts(proof, c.address("::1", 3))  # another sender
+    assert not any(b.accepts(invalid, a.address("::1", 1)) for invalid in ("", "é", proof[1:]))
+
+
+def test_a_worker_advertises_a_loopback_address_only_if_all_nodes_are_on_loopback(monkeypatch):
+    assert local_ip(["http://localhost:7070"]) == "127.0.0.1"
+
+    def source_ip(host):
+        if host == "unresolved":
+            raise OSError("unknown name")
+        return {"here": "127.0.0.1", "there": "192.0.2.1"}[host]
+
+    monkeypatch.setattr(identity, "_source_ip", source_ip)
+    assert local_ip(["http://here", "http://unresolved", "http://there"]) == "192.0.2.1"
+    with pytest.raises(OSError, match="unresolved"):
+        local_ip(["http://here", "http://unresolved"])
+
+
+@pytest.mark.long
+async def test_a_link_between_workers_needs_the_registered_key_pair_on_both_sides(
+    workers: WebWorkers,
+):
+    await workers.start("a", owning="x")
+    await workers.start("b")
+    address = (await workers.operator.executor(NAMESPACE, executor_name("a"))).address
+    assert address.startswith("wss://127.0.0.1:")
+    # The server refuses a key that is not registered, under a known or an unknown executor name.
+    unregistered = PeerClient(Credentials())
+    for name in (executor_name("b"), executor_name("c")):
+        with pytest.raises(Misdirected, match="403"):
+            await unregistered.link(address, name)
+    await unregistered.close()
+    # The client refuses a server with another key. An address is wss://HOST:PORT#FINGERPRINT, and
+    # this one has the port of worker "a" but another fingerprint.
+    other_key_address = Credentials().address("127.0.0.1", urlsplit(address).port)
+    with pytest.raises(Misdirected, match="FingerprintMismatch"):
+        await workers["b"].peers.link(other_key_address, executor_name("b"))

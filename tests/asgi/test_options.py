@@ -1,0 +1,51 @@
+"""`ShardMiddleware` checks its options, and passes those of the executor on."""
+
+import asyncio
+import inspect
+
+import pytest
+from fastapi import FastAPI
+
+from shard_coordinator import Executor
+from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.connection import Access
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"key": "room"},
+        {"key": "/{a}/{b}"},
+        {"key": asyncio.sleep},  # a coroutine function
+        {"state": dict},  # not a generator function
+        {"shard_count": 0},
+        {"peer_host": "0.0.0.0"},
+        {"sate": None},  # misspelled
+    ],
+)
+def test_the_error_for_a_wrong_option_names_it(option):
+    (name,) = option
+    with pytest.raises((TypeError, ValueError), match=name):
+        ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
+
+
+async def test_a_wrong_option_fails_the_startup_of_fastapi():
+    app, sent = FastAPI(), asyncio.Queue()
+    app.add_middleware(ShardMiddleware, namespace="n", key="/{k:int}")
+
+    async def receive():
+        return {"type": "lifespan.startup"}
+
+    with pytest.raises(ValueError, match="one placeholder"):
+        await app({"type": "lifespan"}, receive, sent.put)
+    message = sent.get_nowait()
+    assert message["type"] == "lifespan.startup.failed"
+    assert "one placeholder" in message["message"]
+
+
+def test_the_executor_accepts_every_option_that_is_passed_on():
+    accepted = {*inspect.signature(Executor).parameters, *Access.__annotations__}
+    passed_on = ExecutorOptions.__annotations__.keys()
+    assert {"token_file", "lock_dir"} < passed_on  # so the next check is not vacuous
+    assert passed_on <= accepted

@@ -1,0 +1,74 @@
+"""How `ShardMiddleware` responds while the coordinator is unreachable.
+
+A worker declares an *outage* after `OUTAGE_S` without a current lease. It then fails requests for
+shard keys (`/k/KEY`) instead of holding them, and fails its readiness probe (`/readyz`).
+
+`workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
+receives a request, and `workers[NAME]` is the middleware's internal `Worker`.
+"""
+
+import asyncio
+import time
+
+import pytest
+
+from shard_coordinator.asgi import worker
+from tests.asgi.workers import WebWorkers
+from tests.client.cluster import NAMESPACE, InProcessCluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.long
+
+# The longest that a request may wait for an owner. Such a wait would outlast the test.
+LONG_TIMEOUT_S = 600
+
+
+async def test_an_outage_cancels_requests_and_then_gives_503_without_waiting(
+    workers: WebWorkers, monkeypatch
+):
+    await workers.operator.change_policy(NAMESPACE, {"lease_ttl_s": 2.0})
+    await workers.start("a", timeout_s=LONG_TIMEOUT_S)
+    slow = asyncio.create_task(workers.get("/k/x/slow", via="a"))
+    await workers.wait_for_event("slow request began")
+    monkeypatch.setattr(worker, "OUTAGE_S", 0.2)
+    await workers.cluster.stop()
+    assert (await slow).status == 504
+    for path in ("/k/x", "/k/new", "/readyz"):
+        response = await workers.get(path, via="a")
+        assert (response.status, response.headers["Retry-After"]) == (503, "1")
+
+
+async def test_a_stalled_event_loop_is_not_an_outage(workers: WebWorkers, monkeypatch):
+    await workers.start("a")
+    monkeypatch.setattr(worker, "OUTAGE_S", 1.0)
+    stalled = workers["a"]
+    # Begin with a current lease, so that no earlier time counts toward an outage.
+    await until(lambda: stalled._ticks_without_lease == 0)
+    # Block the event loop for longer than OUTAGE_S, until the lease renewal is overdue.
+    time.sleep(1.0)  # noqa: ASYNC251
+    while stalled._is_connected:
+        time.sleep(0.1)  # noqa: ASYNC251
+    assert not stalled.is_in_outage
+
+
+async def test_a_worker_started_during_an_outage_keeps_trying(
+    workers: WebWorkers, monkeypatch, caplog
+):
+    await workers.cluster.stop()
+    # The worker points at a node that has not started. Only paths without a key work.
+    late_cluster = InProcessCluster(node_count=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(worker, "OUTAGE_S", 0.2)
+        await workers.start(
+            "a", endpoints=late_cluster.endpoints, join_timeout_s=0.5, timeout_s=LONG_TIMEOUT_S
+        )
+        assert (await workers.get("/plain", via="a")).status == 200
+        assert (await workers.get("/readyz", via="a")).status == 503
+        assert (await workers.get("/k/x", via="a")).status == 503
+    await until(lambda: "join_failed" in caplog.text)
+    # The node starts after a join has timed out. The fixture takes it over, to stop it later.
+    await late_cluster.start()
+    workers.cluster.nodes, workers.cluster.urls = late_cluster.nodes, late_cluster.urls
+    await until(lambda: workers["a"].is_ready)
+    assert (await workers.get("/readyz", via="a")).status == 200
+    assert await workers.who_serves("/k/x", via="a") == "a"

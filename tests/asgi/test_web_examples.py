@@ -1,0 +1,149 @@
+"""The examples of docs/web.md for Django, Flask and periodic saves, under real web servers.
+
+Each example counts requests per key. `/count/KEY` returns the count and, as "worker", the PID of
+the worker process. `servers` starts and stops web server processes by name, in `servers.folder`,
+and `dev_node` is an operator client of their coordinator node.
+"""
+
+import asyncio
+import contextlib
+import functools
+import os
+import runpy
+import signal
+import types
+
+import pytest
+
+from shard_coordinator import FencedOut, Operator
+from tests.asgi.examples import read_saved_counts, write_examples
+from tests.ports import free_port
+from tests.rig.web_servers import Servers, wait_for_port
+from tests.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+
+
+@pytest.mark.usefixtures("dev_node")
+async def test_django_forwards_to_the_owner_and_takes_over_when_it_exits(servers: Servers, http):
+    write_examples("docs/web.md", servers.folder)
+    (servers.folder / "settings.py").write_text(
+        'SECRET_KEY = "test"\nROOT_URLCONF = "urls"\nALLOWED_HOSTS = ["127.0.0.1"]\n'
+    )
+    responses = []
+    for name in "ab":  # "b" has to forward
+        app = "asgi:application"
+        await servers.start_uvicorn(name, free_port(), app, DJANGO_SETTINGS_MODULE="settings")
+        for method in ("GET", "POST"):
+            async with http.request(method, f"{servers.urls[name]}/count/x", data="b") as response:
+                responses.append(await response.json())
+    owner = servers.processes.running["a"].pid
+    assert responses == [{"count": count, "worker": owner} for count in (1, 2, 3, 4)]
+    await servers.stop("a")
+    async with http.get(f"{servers.urls['b']}/count/x") as response:
+        # The Django example saves nothing, so the new owner counts from 1.
+        assert await response.json() == {"count": 1, "worker": servers.processes.running["b"].pid}
+    assert "Traceback" not in servers.read_log("a") + servers.read_log("b")
+
+
+async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_exit(
+    servers: Servers, dev_node: Operator, http
+):
+    port = free_port()
+    settings = "python:shard_coordinator.examples.flask_counters"
+    argv = ["gunicorn", "-c", settings, "--workers=2", f"--bind=127.0.0.1:{port}"]
+    await servers.start("web", port, *argv, HOME=str(servers.folder))
+    await wait_for_port(port)
+
+    async def increment(key):
+        """Return the key's count and the name of the executor that owns it."""
+        async with http.post(f"{servers.urls['web']}/counters/{key}") as response:
+            assert response.status == 200
+            count, owner = (await response.text()).split()
+            return int(count), owner
+
+    async def list_executors():
+        return {view.executor for view in await dev_node.executors("counters")}
+
+    async def has_two_workers():
+        return len(await list_executors()) == 2
+
+    async def has_arrived(key, executor):
+        shard = await dev_node.shard("counters", key)
+        return shard.executor == executor and shard.next is None
+
+    await increment("first")
+    await until(has_two_workers, within_s=60)
+    # Pin a key to each worker. All requests for the key must run there.
+    executor_by_key = dict(zip(["x", "y"], await list_executors(), strict=True))
+    for key, executor in executor_by_key.items():
+        await dev_node.declare_shards("counters", [key])
+        await dev_node.pin_shard("counters", key, executor, reason="test")
+        await until(functools.partial(has_arrived, key, executor))
+        results = await asyncio.gather(*(increment(key) for _ in range(40)))
+        assert sorted(results) == [(count, executor) for count in range(1, 41)]
+        await dev_node.unpin_shard("counters", key)
+
+    servers.processes.send_signal("web", signal.SIGTTOU)  # gunicorn stops one worker
+    await servers.wait_for_log("web", "Worker exiting")
+    # Requests keep succeeding during the exit, and then all run on the remaining worker.
+    while await has_two_workers():
+        await asyncio.gather(increment("x"), increment("y"))
+    results = await asyncio.gather(increment("x"), increment("y"))
+    assert {owner for _, owner in results} == await list_executors()
+
+    await servers.stop("web")
+    assert await list_executors() == set()
+    assert "Traceback" not in servers.read_log("web")
+
+
+def write_app_with_periodic_saves(folder):
+    """Edit the README's `app.py` as a reader would, to use the `counting.py` of docs/web.md.
+
+    Both files define the `state` generator `counting`, which saves counts to `counts.db`. The
+    README's saves only when a shard stops.
+    """
+    write_examples("README.md", folder)
+    write_examples("docs/web.md", folder)
+    lines = (folder / "app.py").read_text().splitlines()
+    (app_creation,) = [index for index, line in enumerate(lines) if line.startswith("app = ")]
+    lines.insert(app_creation, "from counting import counting")
+    (folder / "app.py").write_text("\n".join(lines))
+
+
+@pytest.mark.usefixtures("dev_node")
+async def test_periodic_saves_survive_a_crash(servers: Servers, http):
+    write_app_with_periodic_saves(servers.folder)
+    await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
+
+    async def increment():
+        async with http.post(f"{servers.urls['a']}/count/x") as response:
+            return await response.json()
+
+    owner_pid = (await increment())["worker"]
+    await until(lambda: read_saved_counts(servers.folder) == {"x": 1})
+    os.kill(owner_pid, signal.SIGKILL)
+    # The two original workers have logged this, and the third is the replacement.
+    await servers.wait_for_log("a", "Application startup complete", count=3)
+    assert (await increment())["count"] == 2
+    await servers.stop("a")
+    assert read_saved_counts(servers.folder) == {"x": 2}
+
+
+async def test_periodic_saves_of_a_previous_owner_are_rejected(tmp_path, monkeypatch, caplog):
+    write_examples("docs/web.md", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    counting = contextlib.asynccontextmanager(runpy.run_path("counting.py")["counting"])
+    key = "../" + "x" * 253  # the longest key, and unsafe as a file name
+    old_owner = counting(types.SimpleNamespace(namespace="n", key=key, epoch=1))
+    new_owner = counting(types.SimpleNamespace(namespace="n", key=key, epoch=2))
+    # The owner under epoch 1 pauses, while the owner under epoch 2 starts and saves a count of 5.
+    old_counter = await old_owner.__aenter__()
+    async with new_owner as new_counter:
+        new_counter["count"] = 5
+    # The old owner resumes. Both its periodic save and its final save are rejected.
+    old_counter["count"] = 1
+    await until(lambda: "cannot save" in caplog.text)
+    with pytest.raises(FencedOut):
+        await old_owner.__aexit__(None, None, None)
+    assert read_saved_counts(tmp_path) == {key: 5}
