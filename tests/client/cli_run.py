@@ -29,6 +29,15 @@ class CommandResult:
     def lines(self):
         return self.out.splitlines()
 
+    @property
+    def rows(self):
+        """The words of each line of stdout."""
+        return [line.split() for line in self.lines]
+
+    @property
+    def warnings(self):
+        return [line for line in self.err.splitlines() if line.startswith("warning: ")]
+
 
 def run_shardctl(*arguments):
     """Run `shardctl`, and assert that it prints no traceback."""

@@ -12,7 +12,6 @@ import pytest
 from shard_coordinator import Operator
 from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.client.callback_log import CallbackLog
-from tests.client.cli_run import run_shardctl
 from tests.client.cluster import SHORT_LEASE_POLICY, InProcessCluster, session_loop_fixture
 
 _NAMESPACE_NUMBERS = itertools.count(1)
@@ -71,14 +70,3 @@ async def namespace(cluster: InProcessCluster, operator: Operator) -> AsyncItera
 @pytest.fixture
 def callback_log() -> CallbackLog:
     return CallbackLog()
-
-
-@pytest.fixture
-def shardctl(cluster, namespace):
-    """A function that runs `shardctl` against the shared node and the test's namespace."""
-
-    async def call(*arguments):
-        common = ("--endpoints", ",".join(cluster.endpoints), "-n", namespace)
-        return await asyncio.to_thread(run_shardctl, *common, *arguments)
-
-    return call

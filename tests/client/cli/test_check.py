@@ -1,10 +1,8 @@
 """`shardctl cluster check` reports a cluster's faults, whichever node it is pointed at.
 
-It asks every node for its status, prints OK, WARNING or CRITICAL, and exits with 0, 1 or 2. The
+It requests every node's status, prints OK, WARNING or CRITICAL, and exits with 0, 1 or 2. The
 first tests run real nodes. In the others, `scripted_server` returns the given responses in order.
 """
-
-import asyncio
 
 import pytest
 from msgspec.structs import replace
@@ -12,14 +10,14 @@ from msgspec.structs import replace
 from coordinator.config.settings import StorageSettings
 from shard_coordinator import Executor, Operator, errors
 from tests.api.nodes import cluster_settings, running_nodes
-from tests.client.cli_run import run_shardctl
+from tests.client.cli.running import shardctl_at
 from tests.client.scripted import ok, scripted_server
 from tests.ports import free_port
 from tests.waiting import until
 
 
 async def check(url):
-    return await asyncio.to_thread(run_shardctl, "--endpoints", url, "cluster", "check")
+    return await shardctl_at(url, "cluster check")
 
 
 @pytest.mark.long
@@ -61,19 +59,18 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
             assert result.status == 1
             for text in ("missing namespaces: jobs", "namespace create", "storage.dir"):
                 assert text in result.out
-        outcome = [
-            await asyncio.to_thread(run_shardctl, "--endpoints", url, "status") for url in urls
-        ]
-        assert any("missing namespaces: jobs" in result.out for result in outcome)
+        statuses = [await shardctl_at(url, "status") for url in urls]
+        assert any("missing namespaces: jobs" in status.out for status in statuses)
         await operator.create_namespace("jobs")
         assert (await check(urls[0])).status == 0
 
 
 @pytest.mark.parametrize(
-    ("responders", "expected"), [("aabac", "OK: 3 nodes"), ("ab", "WARNING: no status from c")]
+    ("responders", "expected"),
+    [(["a", "a", "b", "a", "c"], "OK: 3 nodes"), (["a", "b"], "WARNING: no status from c")],
 )
-async def test_nodes_behind_a_load_balancer_are_asked_through_it(responders, expected):
-    """No node is reachable at its own URL. `responders` is the order in which they respond."""
+async def test_nodes_behind_a_load_balancer_are_reached_through_it(responders, expected):
+    """No node is reachable at its own URL. The balancer picks `responders` in order."""
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_port()}"} for name in "abc"]
     responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
     async with scripted_server(*responses) as balancer:
@@ -94,3 +91,10 @@ async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported(
 async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
     async with scripted_server(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
         assert (await check(a.url)).out.startswith("WARNING: no status from b;")
+
+
+async def test_check_is_critical_when_no_node_responds():
+    closed_url = f"http://127.0.0.1:{free_port()}"
+    result = await shardctl_at(closed_url, "--request-timeout 0.2 cluster check")
+    assert result.status == 2
+    assert result.out.startswith("CRITICAL")

@@ -1,11 +1,10 @@
 """`shardctl ... --wait` reports each shard whose `on_stop` failed during the wait.
 
-Such a shard may not have saved its state, so the command exits with STOP_FAILED. The `shardctl`
-fixture runs the command against a real node, in a namespace of the test's own.
+Such a shard may not have saved its state, so the command exits with STOP_FAILED.
 
-`callback_log.new_executor(..., "e1")` is a real executor on the host "host-e1", and its `running()`
-has the shards that it has started. A result has the exit code (`status`), stdout (`out`, also as
-`lines` and `json`) and stderr (`err`). `balance now` asks the balancer for an immediate rebalance.
+`shardctl` runs a command line against a real node, in the test's own `namespace`, and returns its
+exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err`). `new_executor`
+creates a real executor there.
 """
 
 import asyncio
@@ -32,50 +31,45 @@ async def failing_stop(_shard):
         "shard park a --reason r",
         "shard delete a --yes",
         "executor drain e1 --reason r",
-        "executor drain --host host-e1 --reason r",
-        "balance now",
+        "executor drain --host h1 --reason r",
+        "balance now",  # moves shards to the empty e2
     ],
 )
 async def test_a_failed_save_is_printed_and_changes_the_exit_code(
-    shardctl, cluster, namespace, *, operator, callback_log, command
+    shardctl, new_executor, operator, namespace, command
 ):
-    async with callback_log.new_executor(
-        cluster.endpoints, namespace, "e1", on_stop=failing_stop
-    ) as first:
+    async with new_executor("e1", host="h1", on_stop=failing_stop) as first:
         await operator.declare_shards(namespace, list("abcdef"))
         await until(lambda: len(first.running()) == 6)
-        async with callback_log.new_executor(cluster.endpoints, namespace, "e2"):
+        async with new_executor("e2"):
             if command == "balance now":
                 await operator.change_policy(namespace, {"balancer": {"mode": "on"}})
-            result = await shardctl(*command.split(), "--wait")
-    assert (result.status, FAILURE in result.err) == (cli_errors.STOP_FAILED, True), result.err
+            result = await shardctl(f"{command} --wait")
+    assert result.status == cli_errors.STOP_FAILED, result.err
+    assert FAILURE in result.err
 
 
 async def test_a_failed_stop_counts_for_its_own_drain_but_not_for_a_later_command(
-    shardctl, cluster, namespace, operator, callback_log
+    shardctl, new_executor, operator, namespace
 ):
-    async with callback_log.new_executor(
-        cluster.endpoints, namespace, "e1", on_stop=failing_stop
-    ) as first:
+    async with new_executor("e1", on_stop=failing_stop) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
-        async with callback_log.new_executor(cluster.endpoints, namespace, "e2") as second:
+        async with new_executor("e2") as second:
             drain = await operator.drain_executor(namespace, "e1", reason="test")
             await until(second.running)
-            assert (await shardctl("drain", "wait", drain.id)).status == cli_errors.STOP_FAILED
-            assert (await shardctl("shard", "park", "a", "--reason", "r", "--wait")).status == 0
+            assert (await shardctl(f"drain wait {drain.id}")).status == cli_errors.STOP_FAILED
+            assert (await shardctl("shard park a --reason r --wait")).status == 0
 
 
 @pytest.mark.long
-async def test_a_stop_that_never_ends_is_reported(
-    shardctl, cluster, namespace, operator, callback_log
-):
+async def test_a_stop_that_never_ends_is_reported(shardctl, new_executor, operator, namespace):
     async def hang(_shard):
         await asyncio.Event().wait()
 
-    async with callback_log.new_executor(cluster.endpoints, namespace, "e1", on_stop=hang) as first:
+    async with new_executor("e1", on_stop=hang) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
-        result = await shardctl("shard", "park", "a", "--reason", "r", "--wait")
+        result = await shardctl("shard park a --reason r --wait")
     assert result.status == cli_errors.STOP_FAILED
     assert "a may have lost state on e1: its lease ended before its stop did" in result.err

@@ -10,6 +10,7 @@ import io
 import os
 import re
 import shlex
+from typing import NamedTuple
 
 import pytest
 
@@ -30,8 +31,8 @@ POLICY = {
     "initial_hold_s": 0.0,
     "balancer": {"mode": "off", "high_mark": 0.85, "smoothing_horizon_s": 0.1},
 }
-ANY = "…"
-"""Matches any number of lines."""
+ANY_LINES = "…"
+"""In a transcript, this stands for any number of lines."""
 _VOLATILE = (
     (r"\d{4}-\d\d-\d\dT[0-9:.]+Z", "TIME"),
     (r"d-[0-9a-f]{12}", "DRAIN"),
@@ -51,25 +52,30 @@ def normalize(line: str) -> str:
 
 
 def matches(printed: list[str], expected: list[str]) -> bool:
-    """Compare actual output with an example."""
-    pattern = "".join(
-        "(?:.*\n)*?" if line == ANY else re.escape(normalize(line)) + "\n" for line in expected
-    )
-    return re.fullmatch(pattern, "".join(f"{normalize(line)}\n" for line in printed)) is not None
+    """Whether actual output agrees with the output in a transcript."""
+    pattern = ""
+    for line in expected:
+        pattern += "(?:.*\n)*?" if line == ANY_LINES else re.escape(normalize(line)) + "\n"
+    text = "".join(f"{normalize(line)}\n" for line in printed)
+    return re.fullmatch(pattern, text) is not None
 
 
-def parse_transcript(block: str) -> list[tuple[str, list[str]]]:
-    """Split a transcript into commands and their expected output."""
-    parsed: list[tuple[str, list[str]]] = []
+class Example(NamedTuple):
+    command: str
+    output: list[str]
+
+
+def parse_transcript(block: str) -> list[Example]:
+    examples: list[Example] = []
     for line in block.splitlines():
         if line.startswith("$ "):
-            parsed.append((line[2:], []))
+            examples.append(Example(line.removeprefix("$ "), output=[]))
         else:
-            parsed[-1][1].append(line)
-    return parsed
+            examples[-1].output.append(line)
+    return examples
 
 
-def run_shardctl(line: str, *common: str) -> tuple[int, list[str]]:
+def run_with_merged_output(line: str, *common: str) -> tuple[int, list[str]]:
     """Run a command and return its exit code and combined stdout and stderr."""
     program, *arguments = shlex.split(line)
     assert program == "shardctl"
@@ -79,41 +85,39 @@ def run_shardctl(line: str, *common: str) -> tuple[int, list[str]]:
     return status, both.getvalue().splitlines()
 
 
+EXECUTORS = [f"matching-{number}" for number in range(1, HOSTS + 1)]
+KEYS = [f"orders/{number}" for number in range(HOSTS * len(LOADS))]
+# The shards are dealt out to the executors in turn, the heaviest first.
+OWNER_BY_KEY = {key: EXECUTORS[index % HOSTS] for index, key in enumerate(KEYS)}
+LOAD_BY_KEY = {key: LOADS[index // HOSTS] for index, key in enumerate(KEYS)}
+
+
 @contextlib.asynccontextmanager
-async def example_fleet(cluster, operator, callback_log):
-    """Eight hosts with an executor and three shards each, all of them measured."""
+async def example_fleet(cluster, operator):
+    """The namespace "orders" of the page, once the leader has measured every shard's load."""
     await operator.create_namespace("orders", policy=POLICY)
     await cluster.close_claim_window("orders")
-    keys = [f"orders/{number}" for number in range(HOSTS * len(LOADS))]
-    await operator.declare_shards("orders", keys)
-    placed = asyncio.Event()
+    await operator.declare_shards("orders", KEYS)
+    is_set_up = asyncio.Event()
     async with contextlib.AsyncExitStack() as stack:
-        first, *_ = [
-            await stack.enter_async_context(example_executor(cluster, callback_log, number, placed))
-            for number in range(1, HOSTS + 1)
-        ]
-        await until(lambda: first.lease_state.name == "CONNECTED")
-        homes = (f"matching-{number % HOSTS + 1}" for number in range(len(keys)))
-        await asyncio.gather(*(move_to(operator, *pair) for pair in zip(keys, homes, strict=True)))
-        placed.set()
-        await until(lambda: all_measured(operator))
+        for number, name in enumerate(EXECUTORS, start=1):
+            await stack.enter_async_context(example_executor(cluster, name, number, is_set_up))
+        await asyncio.gather(
+            *(move_until_owned_by(operator, key, OWNER_BY_KEY[key]) for key in KEYS)
+        )
+        is_set_up.set()
+        await until(lambda: has_expected_loads(operator))
         yield
     await operator.delete_namespace("orders", force=True)
 
 
-def example_executor(cluster, callback_log, number, placed):
-    """Executor `number`. Until `placed` is set, it reports load only for its intended shards."""
-    name = f"matching-{number}"
-
+def example_executor(cluster, name, number, is_set_up):
     async def start(shard):
-        callback_log.record(name, "start", shard)
-        # Shard N belongs on executor N % HOSTS + 1, and has the load LOADS[N // HOSTS].
-        rank, home = divmod(int(shard.key.split("/")[1]), HOSTS)
         # The first executor starts with every shard, and must not look saturated afterwards.
-        if placed.is_set() or home + 1 == number:
-            shard.set_load(LOADS[rank])
+        if OWNER_BY_KEY[shard.key] == name or is_set_up.is_set():
+            shard.set_load(LOAD_BY_KEY[shard.key])
 
-    return callback_log.new_executor(
+    return CallbackLog().new_executor(
         cluster.endpoints,
         "orders",
         name,
@@ -124,19 +128,17 @@ def example_executor(cluster, callback_log, number, placed):
     )
 
 
-async def move_to(operator: Operator, key: str, home: str) -> None:
-    """Move a shard to the executor that the examples expect."""
-
-    async def is_there() -> bool:
+async def move_until_owned_by(operator: Operator, key: str, owner: str) -> None:
+    async def move_unless_there() -> bool:
         view = await operator.shard("orders", key)
-        if view.state == "owned" and view.executor != home:
-            await operator.move_shard("orders", key, home, reason="set up")
-        return view.state == "owned" and view.executor == home
+        if view.state == "owned" and view.executor != owner:
+            await operator.move_shard("orders", key, owner, reason="set up")
+        return view.state == "owned" and view.executor == owner
 
-    await until(is_there)
+    await until(move_unless_there)
 
 
-async def all_measured(operator: Operator) -> bool:
+async def has_expected_loads(operator: Operator) -> bool:
     balance = await operator.balance("orders")
     even = all(abs(executor.load - sum(LOADS)) < 1e-6 for executor in balance.executors)
     return not balance.unmeasured and even and len(balance.executors) == HOSTS
@@ -147,13 +149,12 @@ async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
     text = PAGE.read_text()
     updated_page = text
     outdated: list[str] = []
-    callback_log = CallbackLog()
-    async with example_fleet(cluster, operator, callback_log):
+    async with example_fleet(cluster, operator):
         for block in BLOCK.findall(text):
             transcript = ""
             for line, expected in parse_transcript(block):
                 common = ("--endpoints", cluster.endpoints[0])
-                status, printed = await asyncio.to_thread(run_shardctl, line, *common)
+                status, printed = await asyncio.to_thread(run_with_merged_output, line, *common)
                 assert status == 0, (line, printed)
                 is_current = matches(printed, expected)
                 example = "\n".join([f"$ {line}", *(expected if is_current else printed), ""])
@@ -168,12 +169,10 @@ async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
 
 
 def test_each_task_takes_two_commands_at_most():
-    tasks = re.split(r"^## ", PAGE.read_text(), flags=re.MULTILINE)[1:]
-    transcripts = {task.splitlines()[0]: BLOCK.findall(task) for task in tasks}
-    examples = {title: blocks for title, blocks in transcripts.items() if blocks}
-    assert len(examples) >= 6  # the page was parsed
-    assert [
-        title
-        for title, blocks in examples.items()
-        if sum(len(parse_transcript(b)) for b in blocks) > 2
-    ] == []
+    sections = re.split(r"^## ", PAGE.read_text(), flags=re.MULTILINE)[1:]
+    command_counts = {}
+    for section in sections:
+        title = section.splitlines()[0]
+        command_counts[title] = len(parse_transcript("".join(BLOCK.findall(section))))
+    assert sum(count > 0 for count in command_counts.values()) >= 6  # the page was parsed
+    assert [title for title, count in command_counts.items() if count > 2] == []

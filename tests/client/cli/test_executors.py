@@ -1,0 +1,87 @@
+"""The output and exit codes of `shardctl executor`, apart from drains.
+
+`shardctl` runs a command line against a real node, in the test's own `namespace`, and returns its
+exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err`). `new_executor`
+creates a real executor there.
+"""
+
+import asyncio
+import json
+
+import pytest
+
+from shard_coordinator import errors
+from tests.client.cli.running import shardctl_at
+from tests.client.scripted import ok, problem, scripted_server
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_executors_are_listed_and_shown(shardctl, new_executor):
+    async with new_executor("e1", host="h1", address="e1:80", version="7") as executor:
+        rows = (await shardctl("executor list")).rows
+        assert rows[0][:5] == ["EXECUTOR", "STATUS", "HOST", "ADDRESS", "SHARDS"]
+        assert rows[1][:5] == ["e1", "active", "h1", "e1:80", "0"]
+        assert (await shardctl("executor list --no-header")).lines[0].startswith("e1")
+        wide = await shardctl("executor list -o wide")
+        assert executor.incarnation in wide.out
+        as_lines = await shardctl("executor list -o jsonl")
+        assert [json.loads(line)["version"] for line in as_lines.lines] == ["7"]
+        assert (await shardctl("executor list --host other")).out == ""
+        for arguments in ("e1", "--executor e1"):
+            result = await shardctl(f"executor show {arguments} -o json")
+            assert result.json["executor"] == "e1"
+
+
+async def test_executor_list_reports_restarting_executors(
+    shardctl, new_executor, operator, namespace
+):
+    await operator.declare_shards(namespace, ["a", "b"])
+    async with new_executor("e1") as executor:
+        await until(lambda: len(executor.running()) == 2)
+        await executor.leave(back_within_s=20.0)
+        listed = await shardctl("executor list")
+        assert listed.status == 0
+        assert listed.out == ""
+        assert listed.err == "no executors\ne1 is restarting: 2 shards are reserved for 20 s\n"
+        assert "reserved" in (await shardctl("shard show a")).out
+
+
+async def test_executors_and_hosts_are_cordoned_and_uncordoned(shardctl, new_executor):
+    async with new_executor("e1", host="h1") as executor:
+        assert (await shardctl("executor cordon e1 -o json")).json["status"] == "cordoned"
+        await until(lambda: executor.status == "cordoned")
+        assert (await shardctl("executor uncordon e1 -o json")).json["status"] == "active"
+        await until(lambda: executor.status == "active")
+        assert (await shardctl("executor cordon --hostname h1 -o name")).lines == ["h1"]
+
+
+async def test_a_forced_eviction_warns_and_ends_the_executor(shardctl, new_executor):
+    executor, has_joined = new_executor("e1"), asyncio.Event()
+
+    async def run_executor():
+        async with executor:
+            has_joined.set()
+            await asyncio.sleep(20)  # the eviction interrupts this
+
+    running = asyncio.create_task(run_executor())
+    await has_joined.wait()
+    evicted = await shardctl("executor evict e1 --reason sick --force --yes")
+    assert evicted.status == 0
+    assert "warning: its shards were reassigned" in evicted.err
+    with pytest.raises(errors.IncarnationClosed):
+        await running
+
+
+async def test_empty_host_option_does_not_turn_an_executor_into_a_host(shardctl):
+    result = await shardctl("executor cordon e1 --host ''")
+    assert "executor_not_found" in result.err
+
+
+async def test_a_cordon_succeeds_even_if_the_executors_cannot_be_listed():
+    # The cordon is accepted. The listing, which would reveal a mistyped host, is refused.
+    async with scripted_server(ok({"host": "h1"}), problem(403, "forbidden")) as node:
+        result = await shardctl_at(node.url, "-n jobs executor cordon --host h1")
+    assert result.status == 0
+    assert "could not list the executors on host 'h1'" in result.err
