@@ -1,141 +1,86 @@
 """Opens a test database with each SQL driver that `SqlFence` supports.
 
-`SqlFence.admit` records a shard's epoch in the caller's transaction, and rejects a lower one.
-`kind` is "sqlite", "postgresql" or "mariadb". Each `open_*` generator yields a `Client` for one
-driver, and `CLIENTS` lists every combination that the tests run.
+Each `open_*` context manager yields a `Client` for one driver, and `DRIVERS` lists every
+combination of driver and row type that the tests run.
 """
 
 import contextlib
 import inspect
 import sqlite3
+from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import aiomysql
 import asyncpg
 import psycopg
-import psycopg2.extras
+import psycopg2
 import pymysql
-import pytest
 import sqlalchemy
+from psycopg.rows import class_row, dict_row, scalar_row
+from psycopg2.extras import RealDictCursor
 from sqlalchemy import orm
 from sqlalchemy.ext import asyncio as sqlalchemy_async
 
 from shard_coordinator.fencing import SqlFence
+from tests.client.fencing.databases import Database, WrappedCursor
 
 
-def case(kind, *values, name=""):
-    """Test parameters, marked slow if they need a SQL server."""
-    marks = [] if kind == "sqlite" else [pytest.mark.slow]
-    return pytest.param(kind, *values, marks=marks, id=f"{kind}-{name}".rstrip("-"))
-
-
-def on(*kinds):
-    """Run the decorated test once for each of these kinds of database."""
-    return pytest.mark.parametrize("kind", [case(kind) for kind in kinds])
-
-
-async def resolved(result):
+async def await_if_needed(result):
     """Await `result` if it is awaitable, so that one test serves blocking and async drivers."""
     return await result if inspect.isawaitable(result) else result
 
 
-class Database:
-    """A database, its usual blocking driver, and a fence configured as for version 0.1.0."""
-
-    def __init__(self, kind, login):
-        self.kind, self.login = kind, login
-        self.connections = contextlib.ExitStack()
-        self.paramstyle = "qmark" if kind == "sqlite" else "pyformat"
-        options = {"insert_verb": "INSERT IGNORE", "insert_clause": ""} if kind == "mariadb" else {}
-        self.fence = SqlFence(self.paramstyle, **options)
-        self._own = self.connect()
-
-    def connect(self, *, autocommit=False, **options):
-        options |= self.login
-        if self.kind == "sqlite":
-            level = None if autocommit else "DEFERRED"
-            connection = sqlite3.connect(**options, isolation_level=level, check_same_thread=False)
-        elif self.kind == "postgresql":
-            connection = psycopg.connect(**options, autocommit=autocommit)
-        else:
-            connection = pymysql.connect(
-                **options, database="fence", autocommit=autocommit, ssl_disabled=True
-            )
-        self.connections.callback(connection.close)
-        return connection
-
-    def url(self, driver):
-        parts = {"database": "fence", **self.login}
-        return sqlalchemy.URL.create(driver, parts.pop("user", None), **parts)
-
-    def run(self, sql):
-        cursor = self._own.cursor()
-        cursor.execute(sql)
-        rows = list(cursor.fetchall()) if cursor.description else []
-        self._own.commit()
-        return rows
-
-    def admit(self, token, connection=None):
-        """Admit in a transaction of its own."""
-        connection = connection or self._own
-        try:
-            self.fence.admit(connection.cursor(), token)
-            connection.commit()
-        finally:
-            connection.rollback()
-
-
 class Client:
-    """The same async interface for every driver. `target` is its cursor, connection or session."""
+    """The same async interface for every driver.
+
+    `target` is what the fence gets: a cursor, connection or session. `text` wraps a SQL string.
+    """
 
     def __init__(self, fence, target, *, is_async=False, text=str):
         self.fence, self.target, self.is_async, self.text = fence, target, is_async, text
 
-    async def run(self, sql):
-        await resolved(self.target.execute(self.text(sql)))
+    async def execute(self, sql):
+        await await_if_needed(self.target.execute(self.text(sql)))
 
     async def admit(self, token):
         admit = self.fence.admit_async if self.is_async else self.fence.admit
-        await resolved(admit(self.target, token))
+        await await_if_needed(admit(self.target, token))
 
 
-class WrappedCursor:
-    """Hides the driver and offers only the `Cursor` protocol."""
-
-    def __init__(self, cursor):
-        self._cursor, self.execute, self.fetchone = cursor, cursor.execute, cursor.fetchone
-
-    @property
-    def rowcount(self):
-        return self._cursor.rowcount
-
-
-async def open_sqlite(db, autocommit, row_type):
+@contextlib.asynccontextmanager
+async def open_sqlite(db: Database, autocommit, row_type=None):
     connection = db.connect(autocommit=autocommit)
     connection.row_factory = row_type
     yield Client(db.fence, connection.cursor())
 
 
-async def open_dbapi(db, autocommit, options):
+@contextlib.asynccontextmanager
+async def open_dbapi(db: Database, autocommit, **options):
     yield Client(SqlFence(db.paramstyle), db.connect(autocommit=autocommit, **options).cursor())
 
 
-async def open_wrapped(db, autocommit, _):
+@contextlib.asynccontextmanager
+async def open_wrapped(db: Database, autocommit):
     yield Client(db.fence, WrappedCursor(db.connect(autocommit=autocommit).cursor()))
 
 
-async def open_psycopg2(db, autocommit, row_type):
+@contextlib.asynccontextmanager
+async def open_psycopg2(db: Database, autocommit, row_type=None):
     with contextlib.closing(psycopg2.connect(**db.login, cursor_factory=row_type)) as connection:
         connection.autocommit = autocommit
         yield Client(db.fence, connection.cursor())
 
 
-async def open_async_psycopg(db, autocommit, row_type):
+@contextlib.asynccontextmanager
+async def open_async_psycopg(db: Database, autocommit, row_type=None):
     async with await psycopg.AsyncConnection.connect(**db.login, autocommit=autocommit) as opened:
         yield Client(db.fence, opened.cursor(row_factory=row_type), is_async=True)
 
 
-async def open_asyncpg(db, autocommit, _):
+@contextlib.asynccontextmanager
+async def open_asyncpg(db: Database, autocommit):
     connection = await asyncpg.connect(**db.login)
     try:
         if not autocommit:
@@ -145,64 +90,75 @@ async def open_asyncpg(db, autocommit, _):
         await connection.close()
 
 
-async def open_aiomysql(db, autocommit, row_type):
+@contextlib.asynccontextmanager
+async def open_aiomysql(db: Database, autocommit, row_type):
     async with aiomysql.connect(**db.login, db="fence", autocommit=autocommit) as connection:
         yield Client(SqlFence("pyformat"), await connection.cursor(row_type), is_async=True)
 
 
-async def open_sqlalchemy(db, autocommit, variant):
-    driver, form = variant
+@contextlib.asynccontextmanager
+async def open_sqlalchemy(db: Database, autocommit, driver, form):
     is_async = "async" in driver or "aio" in driver
     options = {"isolation_level": "AUTOCOMMIT"} if autocommit else {}
     if is_async:
-        engine = sqlalchemy_async.create_async_engine(db.url(driver), **options)
+        engine = sqlalchemy_async.create_async_engine(db.sqlalchemy_url(driver), **options)
         sessions = sqlalchemy_async.async_sessionmaker(engine)
         scoped = sqlalchemy_async.async_scoped_session(sessions, lambda: 0)
     else:
-        engine = sqlalchemy.create_engine(db.url(driver), **options)
+        engine = sqlalchemy.create_engine(db.sqlalchemy_url(driver), **options)
         sessions = orm.sessionmaker(engine)
         scoped = orm.scoped_session(sessions)
     forms = {"connection": engine.connect, "session": sessions, "scoped": lambda: scoped}
-    target = await resolved(forms[form]())
+    target = await await_if_needed(forms[form]())
     try:
         yield Client(SqlFence(), target, is_async=is_async, text=sqlalchemy.text)
     finally:
-        await resolved(target.close())
-        await resolved(engine.dispose())
+        await await_if_needed(target.close())
+        await await_if_needed(engine.dispose())
 
 
-# Each entry is (kind of database, test id, opener, the opener's last argument).
-CLIENTS = [
-    ("sqlite", "tuple", open_sqlite, None),
-    ("sqlite", "row", open_sqlite, sqlite3.Row),
-    ("sqlite", "dict", open_sqlite, lambda cursor, row: dict(sqlite3.Row(cursor, row))),
-    ("postgresql", "psycopg", open_dbapi, {}),
-    ("postgresql", "dict", open_dbapi, {"row_factory": psycopg.rows.dict_row}),
-    ("postgresql", "scalar", open_dbapi, {"row_factory": psycopg.rows.scalar_row}),
-    ("postgresql", "object", open_dbapi, {"row_factory": psycopg.rows.class_row(SimpleNamespace)}),
-    ("postgresql", "wrapped", open_wrapped, None),
-    ("postgresql", "psycopg2", open_psycopg2, None),
-    ("postgresql", "psycopg2-dict", open_psycopg2, psycopg2.extras.RealDictCursor),
-    ("postgresql", "async", open_async_psycopg, None),
-    ("postgresql", "async-dict", open_async_psycopg, psycopg.rows.dict_row),
-    ("postgresql", "asyncpg", open_asyncpg, None),
-    ("mariadb", "pymysql", open_dbapi, {}),
-    ("mariadb", "dict", open_dbapi, {"cursorclass": pymysql.cursors.DictCursor}),
-    ("mariadb", "unbuffered", open_dbapi, {"cursorclass": pymysql.cursors.SSCursor}),
-    ("mariadb", "wrapped", open_wrapped, None),
-    ("mariadb", "aiomysql", open_aiomysql, aiomysql.Cursor),
-    ("mariadb", "aiomysql-dict", open_aiomysql, aiomysql.DictCursor),
-    *(
-        (kind, f"sqlalchemy-{driver}-{form}", open_sqlalchemy, (driver, form))
-        for kind, driver in [
-            ("sqlite", "sqlite"),
-            ("postgresql", "postgresql+psycopg"),
-            ("postgresql", "postgresql+psycopg2"),
-            ("postgresql", "postgresql+psycopg_async"),
-            ("postgresql", "postgresql+asyncpg"),
-            ("mariadb", "mariadb+pymysql"),
-            ("mariadb", "mysql+aiomysql"),
-        ]
-        for form in ("connection", "session", "scoped")
-    ),
+class Driver(NamedTuple):
+    kind: str  # of database
+    name: str
+    open_client: Callable
+
+
+def row_as_dict(cursor, row):
+    return dict(sqlite3.Row(cursor, row))
+
+
+DRIVERS = [
+    Driver("sqlite", "tuple", open_sqlite),
+    Driver("sqlite", "row", partial(open_sqlite, row_type=sqlite3.Row)),
+    Driver("sqlite", "dict", partial(open_sqlite, row_type=row_as_dict)),
+    Driver("postgresql", "psycopg", open_dbapi),
+    Driver("postgresql", "dict", partial(open_dbapi, row_factory=dict_row)),
+    Driver("postgresql", "scalar", partial(open_dbapi, row_factory=scalar_row)),
+    Driver("postgresql", "object", partial(open_dbapi, row_factory=class_row(SimpleNamespace))),
+    Driver("postgresql", "wrapped", open_wrapped),
+    Driver("postgresql", "psycopg2", open_psycopg2),
+    Driver("postgresql", "psycopg2-dict", partial(open_psycopg2, row_type=RealDictCursor)),
+    Driver("postgresql", "async", open_async_psycopg),
+    Driver("postgresql", "async-dict", partial(open_async_psycopg, row_type=dict_row)),
+    Driver("postgresql", "asyncpg", open_asyncpg),
+    Driver("mariadb", "pymysql", open_dbapi),
+    Driver("mariadb", "dict", partial(open_dbapi, cursorclass=pymysql.cursors.DictCursor)),
+    Driver("mariadb", "unbuffered", partial(open_dbapi, cursorclass=pymysql.cursors.SSCursor)),
+    Driver("mariadb", "wrapped", open_wrapped),
+    Driver("mariadb", "aiomysql", partial(open_aiomysql, row_type=aiomysql.Cursor)),
+    Driver("mariadb", "aiomysql-dict", partial(open_aiomysql, row_type=aiomysql.DictCursor)),
+]
+KIND_BY_SQLALCHEMY_DRIVER = {
+    "sqlite": "sqlite",
+    "postgresql+psycopg": "postgresql",
+    "postgresql+psycopg2": "postgresql",
+    "postgresql+psycopg_async": "postgresql",
+    "postgresql+asyncpg": "postgresql",
+    "mariadb+pymysql": "mariadb",
+    "mysql+aiomysql": "mariadb",
+}
+DRIVERS += [
+    Driver(kind, f"sqlalchemy-{driver}-{form}", partial(open_sqlalchemy, driver=driver, form=form))
+    for driver, kind in KIND_BY_SQLALCHEMY_DRIVER.items()
+    for form in ("connection", "session", "scoped")
 ]

@@ -4,7 +4,7 @@ import pytest
 
 from shard_coordinator.fencing import SqlFence
 from tests.client.fencing import servers
-from tests.client.fencing.clients import Database
+from tests.client.fencing.databases import Database
 
 
 @pytest.fixture(scope="package")
@@ -35,8 +35,8 @@ def db(request, kind, tmp_path):
     login = {"database": str(tmp_path / "db")} if is_file else request.getfixturevalue(kind)
     database = Database(kind, login)
     with database.connections:
-        database.run("DROP TABLE IF EXISTS shard_fence")
-        database.run("DROP TABLE IF EXISTS jobs")
-        database.run(SqlFence().schema)
-        database.run("CREATE TABLE jobs (shard TEXT, state TEXT)")
+        database.execute("DROP TABLE IF EXISTS shard_fence")
+        database.execute("DROP TABLE IF EXISTS jobs")
+        database.execute(SqlFence().schema)
+        database.execute("CREATE TABLE jobs (shard TEXT, state TEXT)")
         yield database

@@ -17,7 +17,7 @@ BLOCKS = dict(re.findall(r"```(?:python|sql) (\w+)\n(.*?)```", PAGE, re.DOTALL))
 )
 
 
-def example(name, **variables):
+def run_example(name, **variables):
     """Run the Python block `name` with these globals, and return the names that it defines."""
     exec(compile(BLOCKS[name], f"fencing.md:{name}", "exec"), variables)  # noqa: S102 - our own page
     return variables

@@ -41,7 +41,7 @@ def unprivileged_user():
 
 
 @contextlib.contextmanager
-def workspace(setup=""):
+def folder_and_port(setup=""):
     """Yield a folder for the server's user, who cannot enter root's tmp_path, and a free port.
 
     `setup` is written to the file "setup" in it, for the server to read when it initializes.
@@ -56,7 +56,7 @@ def workspace(setup=""):
         yield folder, port
 
 
-def initialize(folder, command):
+def run_initializer(folder, command):
     result = subprocess.run(
         command,
         cwd=folder,
@@ -70,7 +70,7 @@ def initialize(folder, command):
 
 
 @contextlib.contextmanager
-def running(folder, command, connect, stop=signal.SIGKILL):
+def running_server(folder, command, connect, stop_signal=signal.SIGKILL):
     """Run a server process, waiting until `connect` succeeds."""
     log = folder / "log"
     with log.open("w") as output:
@@ -88,7 +88,7 @@ def running(folder, command, connect, stop=signal.SIGKILL):
             time.sleep(0.05)
         yield
     finally:
-        process.send_signal(stop)
+        process.send_signal(stop_signal)
         process.wait(TIMEOUT_S)
 
 
@@ -96,16 +96,17 @@ def running(folder, command, connect, stop=signal.SIGKILL):
 def postgresql():
     """Run a server with the database `fence`, and yield the arguments to connect with."""
     initdb, server = find_program("initdb", "postgresql"), find_program("postgres", "postgresql")
-    with workspace(PASSWORD) as (folder, port):
+    with folder_and_port(setup=PASSWORD) as (folder, port):
         options = f"-D data -U {USER} -A password --pwfile=setup -E UTF8 --no-locale --no-sync"
-        initialize(folder, [initdb, *options.split()])
+        run_initializer(folder, [initdb, *options.split()])
         login = {"host": HOST, "port": port, "user": USER, "password": PASSWORD}
+        # -F turns fsync off, and the empty -k turns the Unix socket off.
         command = [server, "-D", "data", "-F", "-h", HOST, "-p", str(port), "-k", ""]
 
         def connect():
             return psycopg.connect(**login, dbname="postgres", autocommit=True)
 
-        with running(folder, command, connect, signal.SIGQUIT):
+        with running_server(folder, command, connect, stop_signal=signal.SIGQUIT):
             with connect() as connection:
                 connection.execute("CREATE DATABASE fence")  # the default for this user
             yield login
@@ -121,7 +122,7 @@ def mariadb():
         f"CREATE USER {USER}@'{HOST}' IDENTIFIED BY '{PASSWORD}';\n"
         f"GRANT ALL ON fence.* TO {USER}@'{HOST}';\n"
     )
-    with workspace(setup) as (folder, port):
+    with folder_and_port(setup) as (folder, port):
         options = [
             "--no-defaults",
             f"--datadir={folder}/data",
@@ -130,19 +131,19 @@ def mariadb():
             "--innodb-log-file-size=8M",
             "--innodb-flush-log-at-trx-commit=0",
         ]
-        initialize(folder, [install, *options, "--skip-test-db"])
+        run_initializer(folder, [install, *options, "--skip-test-db"])
         login = {"host": HOST, "port": port, "user": USER, "password": PASSWORD}
         options += [f"--bind-address={HOST}", f"--port={port}", f"--socket={folder}/socket"]
         # From MariaDB 11.6 on, this would turn a stale snapshot into a server error.
         options += ["--loose-innodb-snapshot-isolation=OFF", f"--init-file={folder}/setup"]
-        with running(folder, [server, *options], lambda: pymysql.connect(**login)):
+        with running_server(folder, [server, *options], lambda: pymysql.connect(**login)):
             yield login
 
 
 @contextlib.contextmanager
 def redis_server():
     server = find_program("redis-server", "redis-server")
-    with workspace() as (folder, port):
+    with folder_and_port() as (folder, port):
         command = [server, "--bind", HOST, "--port", str(port), "--save", ""]
-        with running(folder, command, lambda: socket.create_connection((HOST, port))):
+        with running_server(folder, command, lambda: socket.create_connection((HOST, port))):
             yield port

@@ -1,12 +1,11 @@
 """Runs the SQL examples of docs/fencing.md on real PostgreSQL and MariaDB servers.
 
 A fence stores the highest epoch of each shard, and `admit` raises `FencedOut` for a lower one.
-`example(name)` executes the page's block of that name and returns what it defines. `token(5)` is a
-shard at epoch 5, and `@on(...)` selects the server behind the `db` fixture.
+`run_example(name)` executes the page's block of that name and returns what it defines. The page's
+`load` and `save` both call `admit`, so a read by a new owner already locks the former one out.
 
-`db` is a database with an empty table `jobs(shard, state)` and its `fence`. `db.run(sql)` returns a
-query's rows, and `db.admit(token)` passes the fence on another connection. The page's `load` and
-`save` both call `admit`, so a read by a new owner already locks the former one out.
+`db` is a database with a `fence` and an empty table `jobs(shard, state)`. A `token` stands for the
+owner of the shard "a".
 """
 
 import asyncpg
@@ -16,8 +15,8 @@ import pytest
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from shard_coordinator import FencedOut
-from tests.client.fencing.clients import on
-from tests.client.fencing.examples import BLOCKS, PAGE, example, token
+from tests.client.fencing.databases import Database, run_on_databases
+from tests.client.fencing.examples import BLOCKS, PAGE, run_example, token
 
 
 def test_the_page_has_no_untested_block():
@@ -27,56 +26,58 @@ def test_the_page_has_no_untested_block():
     assert PAGE.count("```") == 2 * len(BLOCKS)
 
 
-@on("postgresql")
-def test_the_psycopg_example_rejects_a_former_owner(db):
-    page, connection = example("sql"), db.connect()
-    assert page["load"](connection, token(5)) == []
-    page["save"](connection, token(5), "begun")
-    assert page["load"](connection, token(7)) == [("begun",)]
+@run_on_databases("postgresql")
+def test_the_psycopg_example_rejects_a_former_owner(db: Database):
+    page, connection = run_example("sql"), db.connect()
+    assert page["load"](connection, token(epoch=5)) == []
+    page["save"](connection, token(epoch=5), "begun")
+    assert page["load"](connection, token(epoch=7)) == [("begun",)]
     with pytest.raises(FencedOut):
-        page["save"](connection, token(5), "late")
-    page["save"](connection, token(7), "done")
-    assert db.run("SELECT state FROM jobs ORDER BY state") == [("begun",), ("done",)]
+        page["save"](connection, token(epoch=5), "late")
+    page["save"](connection, token(epoch=7), "done")
+    assert db.execute("SELECT state FROM jobs ORDER BY state") == [("begun",), ("done",)]
 
 
-@on("postgresql")
-async def test_the_asyncpg_example_rejects_a_former_owner(db):
-    save = example("async")["save_with_asyncpg"]
+@run_on_databases("postgresql")
+async def test_the_asyncpg_example_rejects_a_former_owner(db: Database):
+    save = run_example("async")["save_with_asyncpg"]
     async with asyncpg.create_pool(**db.login, min_size=1) as pool:
-        await save(pool, token(7), "one")
+        await save(pool, token(epoch=7), "one")
         with pytest.raises(FencedOut):
-            await save(pool, token(5), "late")
+            await save(pool, token(epoch=5), "late")
         # Passing the pool in place of a connection gets an error that says what to pass.
         with pytest.raises(TypeError, match=r"Pool.*asyncpg connection"):
-            await db.fence.admit_async(pool, token(7))
-    assert db.run("SELECT state FROM jobs") == [("one",)]
+            await db.fence.admit_async(pool, token(epoch=7))
+    assert db.execute("SELECT state FROM jobs") == [("one",)]
 
 
-@on("postgresql")
-async def test_the_sqlalchemy_example_rejects_a_former_owner(db):
-    save = example("async")["save_with_sqlalchemy"]
-    engine = create_async_engine(db.url("postgresql+asyncpg"))
+@run_on_databases("postgresql")
+async def test_the_sqlalchemy_example_rejects_a_former_owner(db: Database):
+    save = run_example("async")["save_with_sqlalchemy"]
+    engine = create_async_engine(db.sqlalchemy_url("postgresql+asyncpg"))
     try:
-        await save(async_sessionmaker(engine), token(7), "one")
+        await save(async_sessionmaker(engine), token(epoch=7), "one")
         with pytest.raises(FencedOut):
-            await save(async_sessionmaker(engine), token(5), "late")
+            await save(async_sessionmaker(engine), token(epoch=5), "late")
         # Passing the engine in place of a session gets an error that says what to pass.
         with pytest.raises(TypeError, match=r"AsyncEngine.*session"):
-            await db.fence.admit_async(engine, token(7))
+            await db.fence.admit_async(engine, token(epoch=7))
     finally:
         await engine.dispose()
-    assert db.run("SELECT state FROM jobs") == [("one",)]
+    assert db.execute("SELECT state FROM jobs") == [("one",)]
 
 
-@on("postgresql", "mariadb")
-def test_the_idle_timeout_unblocks_the_successor_of_a_paused_owner(db):
+@run_on_databases("postgresql", "mariadb")
+def test_the_idle_timeout_unblocks_the_successor_of_a_paused_owner(db: Database):
     paused = db.connect()
     cursor = paused.cursor()
     # Shorten the page's idle timeout from 10 s to 1 s.
     cursor.execute(BLOCKS[f"{db.kind}_timeout"].replace("10", "1"))
-    db.fence.admit(cursor, token(5))
+    db.fence.admit(cursor, token(epoch=5))
     cursor.execute("INSERT INTO jobs VALUES ('a', 'late')")
-    db.admit(token(7))  # waits for the row lock until the server ends the paused transaction
+    db.admit_and_commit(
+        token(epoch=7)
+    )  # waits for the row lock until the server ends the paused transaction
     with pytest.raises((psycopg.Error, pymysql.OperationalError)):
         paused.commit()
-    assert db.run("SELECT * FROM jobs") == []
+    assert db.execute("SELECT * FROM jobs") == []

@@ -1,9 +1,9 @@
 """`SqlFence` on SQLite: its arguments, and the behaviour that needs no database server.
 
 The fence stores each shard's highest epoch in a table. `admit`, called inside the writer's
-transaction, raises `FencedOut` for a lower epoch. `token(5)` is shard "a" at epoch 5.
-`FencingStore` is a test helper that logs fenced writes, and its `faults()` lists fencing
-violations.
+transaction, raises `FencedOut` for a lower epoch. A `token` stands for the owner of a shard, by
+default "a". `FencingStore` is a test helper that logs the writes that pass its fence or are
+refused.
 """
 
 import sqlite3
@@ -13,49 +13,49 @@ import pytest
 
 from shard_coordinator import FencedOut
 from shard_coordinator.fencing import SqlFence
-from tests.client.fencing.examples import example, token
+from tests.client.fencing.examples import run_example, token
 from tests.fencing_store import FencingStore
 
 
 @pytest.fixture
 def database(tmp_path):
-    opened = sqlite3.connect(tmp_path / "data.sqlite")
-    opened.execute(SqlFence().schema)
-    yield opened
-    opened.close()
+    connection = sqlite3.connect(tmp_path / "data.sqlite")
+    connection.execute(SqlFence().schema)
+    yield connection
+    connection.close()
 
 
 def test_lower_epochs_are_rejected(database):
     fence, cursor = SqlFence(), database.cursor()
     for epoch in (5, 5, 7, 7):
         fence.admit(cursor, token(epoch))
-    fence.admit(cursor, token(1, key="b"))  # each shard has its own epoch
-    with pytest.raises(FencedOut) as late:
-        fence.admit(cursor, token(6))
-    assert late.value.highest == 7
+    fence.admit(cursor, token(epoch=1, key="b"))  # each shard has its own epoch
+    with pytest.raises(FencedOut) as rejected:
+        fence.admit(cursor, token(epoch=6))
+    assert rejected.value.highest == 7
 
 
 def test_a_rejected_transaction_can_be_rolled_back(database):
     fence, cursor = SqlFence(), database.cursor()
-    fence.admit(cursor, token(7))
+    fence.admit(cursor, token(epoch=7))
     database.execute("CREATE TABLE data (value)")
     database.commit()
     cursor.execute("BEGIN")
     cursor.execute("INSERT INTO data VALUES (1)")
     with pytest.raises(FencedOut):
-        fence.admit(cursor, token(6))
+        fence.admit(cursor, token(epoch=6))
     cursor.execute("ROLLBACK")
     assert database.execute("SELECT * FROM data").fetchall() == []
 
 
 def test_rollback_discards_the_epoch(database):
     fence, cursor = SqlFence(), database.cursor()
-    fence.admit(cursor, token(5))
+    fence.admit(cursor, token(epoch=5))
     database.commit()
     cursor.execute("BEGIN")
-    fence.admit(cursor, token(9))
+    fence.admit(cursor, token(epoch=9))
     cursor.execute("ROLLBACK")
-    fence.admit(cursor, token(6))  # would raise if epoch 9 had been kept
+    fence.admit(cursor, token(epoch=6))  # would raise if epoch 9 had been kept
 
 
 class OtherDialect:
@@ -89,7 +89,7 @@ def test_custom_placeholders_inserts_and_row_counts(database):
     for epoch in (5, 5, 7, 7):
         fence.admit(cursor, token(epoch))
     with pytest.raises(FencedOut):
-        fence.admit(cursor, token(6))
+        fence.admit(cursor, token(epoch=6))
     assert not any("?" in statement for statement in cursor.statements)
 
 
@@ -112,7 +112,7 @@ def test_concurrent_writers_never_lower_the_epoch(tmp_path):
             with FencingStore(path) as store:
                 for _ in range(20):
                     try:
-                        store.write(token(epoch), f"w{epoch}")
+                        store.write(token(epoch), f"writer-{epoch}")
                     except FencedOut:
                         return
 
@@ -132,7 +132,7 @@ def test_the_test_store_detects_unfenced_writes(tmp_path):
         for epoch, writer in ((5, "x"), (7, "y"), (6, "x"), (6, "y")):
             store.write(token(epoch), writer)
         # Epoch 6 is written after epoch 7, and then by a second writer.
-        kinds = [fault.split(":")[0] for fault in store.violations()]
+        kinds = [violation.partition(":")[0] for violation in store.violations()]
         assert kinds == ["epoch falls", "two writers"]
 
 
@@ -140,17 +140,17 @@ def test_a_row_can_store_its_own_epoch(database):
     database.execute("CREATE TABLE rooms (shard PRIMARY KEY, state, epoch)")
     database.execute("INSERT INTO rooms VALUES ('a', '', 0)")
     # The "conditional" block of docs/fencing.md updates a row only if its epoch is not higher.
-    save_row = example("conditional")["save_row"]
-    save_row(database, token(5), "one")
-    save_row(database, token(7), "two")
+    save_row = run_example("conditional")["save_row"]
+    save_row(database, token(epoch=5), "one")
+    save_row(database, token(epoch=7), "two")
     with pytest.raises(LookupError):
-        save_row(database, token(6), "late")
+        save_row(database, token(epoch=6), "late")
     assert database.execute("SELECT state, epoch FROM rooms").fetchall() == [("two", 7)]
 
 
 def test_a_connection_in_place_of_a_cursor_is_explained(database):
     with pytest.raises(TypeError, match=r"connection\.cursor"):
-        SqlFence().admit(database, token(5))
+        SqlFence().admit(database, token(epoch=5))
 
 
 def test_an_error_during_the_transaction_check_is_not_reported_as_autocommit(database):
@@ -163,4 +163,4 @@ def test_an_error_during_the_transaction_check_is_not_reported_as_autocommit(dat
             super().execute(statement, arguments)
 
     with pytest.raises(ConnectionResetError):
-        SqlFence().admit(Disconnecting(database.cursor()), token(5))
+        SqlFence().admit(Disconnecting(database.cursor()), token(epoch=5))

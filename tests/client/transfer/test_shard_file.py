@@ -1,7 +1,7 @@
 """Reading and writing the CSV and JSON files of `shardctl shard import` and `export`.
 
 The forms that people and spreadsheets write must all give the same records, or an error that names
-the row. A record is `ShardRecord(key, executor, load, ...)`.
+the row.
 """
 
 import csv
@@ -19,10 +19,15 @@ from shard_coordinator.transfer.sheet import read_text
 PLAIN = "key,executor,load,pinned\nzoë,e1,1234.5,true\n007,,0.25,\n"
 
 
-def parse(data):
-    """Return the records, and the notes about anything that was skipped."""
+def parse_with_notes(data):
     file = io.BytesIO(data.encode() if isinstance(data, str) else data)
-    return parse_shards(read_text(file, "f"), "f")
+    name = "shards.csv"  # for error messages
+    return parse_shards(read_text(file, name), name)
+
+
+def parse(data):
+    records, _notes = parse_with_notes(data)
+    return records
 
 
 @pytest.mark.parametrize(
@@ -45,8 +50,11 @@ def parse(data):
     ],
 )
 def test_every_form_of_the_same_list_gives_the_same_records(data):
-    expected = [ShardRecord("zoë", "e1", 1234.5, pin="e1"), ShardRecord("007", load=0.25)]
-    assert parse(data)[0] == expected
+    expected = [
+        ShardRecord("zoë", executor="e1", load=1234.5, pin="e1"),
+        ShardRecord("007", load=0.25),
+    ]
+    assert parse(data) == expected
 
 
 @pytest.mark.parametrize(
@@ -85,7 +93,7 @@ def test_errors_name_the_row(data, message):
 
 def test_skipped_rows_and_columns_are_reported():
     # "sum" and a name with a leading apostrophe are real keys. Only the last row is a total.
-    records, notes = parse("key,load,exector\nsum,1\n's-Gravenhage,2\nTotal,3\n")
+    records, notes = parse_with_notes("key,load,exector\nsum,1\n's-Gravenhage,2\nTotal,3\n")
     assert [record.key for record in records] == ["sum", "'s-Gravenhage"]
     assert notes == ["skipped the total in row 4", "ignored the unknown columns exector"]
 
@@ -109,10 +117,9 @@ def test_text_that_a_spreadsheet_would_change_gets_an_apostrophe():
     plain = ["42", "tenant-1", "3f2a9c", "/orders"]
     data = to_csv([ShardRecord(key, parked=key) for key in CHANGED_BY_SPREADSHEETS + plain])
     rows = list(csv.DictReader(io.StringIO(data.decode())))
-    for column in ("key", "park_reason"):
-        assert [row[column] for row in rows] == [
-            f"'{key}" for key in CHANGED_BY_SPREADSHEETS
-        ] + plain
+    expected = [f"'{key}" for key in CHANGED_BY_SPREADSHEETS] + plain
+    assert [row["key"] for row in rows] == expected
+    assert [row["park_reason"] for row in rows] == expected
 
 
 NAMES = st.sampled_from(["e1", "1", "01", "NULL", "NA", "true", "10.0.0.1:80"])
@@ -135,5 +142,5 @@ RECORDS = st.builds(
 
 @given(st.lists(RECORDS, max_size=4, unique_by=lambda record: record.key))
 def test_round_trip_is_exact(records):
-    assert parse(to_csv(records))[0] == records
-    assert parse(to_json_lines(records))[0] == records
+    assert parse(to_csv(records)) == records
+    assert parse(to_json_lines(records)) == records

@@ -1,8 +1,8 @@
-"""A standby cluster takes over executors from a first cluster, on virtual time.
+"""A standby cluster takes over executors from a primary cluster, on virtual time.
 
-The standby cannot know which leases the first cluster granted, so it must wait one lease before it
-starts a shard, and must issue higher epochs. Usually it has restored a backup of the first. A test
-switches an executor over by setting `cluster` on its transport.
+The standby cannot know which leases the primary cluster granted, so it must wait one lease before
+it starts a shard, and must issue higher epochs. Usually it has restored a backup of the primary. A
+test switches an executor over by setting `cluster` on its transport.
 
 Each `LocalCluster` is an in-process coordinator with 10 s leases; `down()` stops it, and `owners()`
 maps each key to its executor. `log.new_executor(...)` creates an executor. The log's `calls` list
@@ -16,8 +16,8 @@ import pytest
 
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import CallbackLog
+from tests.client.transfer.clusters import NAMESPACE
 
-NS = "test"
 LEASE_S = 10.0
 
 
@@ -25,10 +25,10 @@ class SwitchableTransport:
     """A transport that an operator points at another cluster, as a proxy would."""
 
     def __init__(self, cluster):
-        self.cluster, self._first_url = cluster, cluster.url
+        self.cluster, self._primary_url = cluster, cluster.url
 
     async def request(self, method, url, **options):
-        url = url.replace(self._first_url, self.cluster.url)
+        url = url.replace(self._primary_url, self.cluster.url)
         return await self.cluster.transport().request(method, url, **options)
 
     async def close(self):
@@ -53,7 +53,7 @@ async def three_executors(cluster, log):
     transports = {name: SwitchableTransport(cluster) for name in ("e1", "e2", "e3")}
     async with contextlib.AsyncExitStack() as stack:
         for name, transport in transports.items():
-            executor = log.new_executor(cluster.endpoints, NS, name, transport=transport)
+            executor = log.new_executor(cluster.endpoints, NAMESPACE, name, transport=transport)
             await stack.enter_async_context(executor)
         await cluster.place({"a": "e1", "b": "e2", "c": "e3"})
         yield transports
@@ -71,16 +71,16 @@ async def advance_and_assert_one_owner(cluster, log, seconds):
 async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_path, has_election):
     log = CallbackLog()
     async with (
-        LocalCluster() as first,
+        LocalCluster() as primary,
         younger_cluster() as standby,
-        three_executors(first, log) as transports,
+        three_executors(primary, log) as transports,
     ):
-        await first.operator().save_backup(tmp_path / "backup")
+        await primary.operator().save_backup(tmp_path / "backup")
         await standby.operator().restore_backup(tmp_path / "backup")
         # Idle time before any executor arrives must not count as the wait.
         await standby.advance(3 * LEASE_S)
         callbacks_before = len(log.calls)
-        first.down()
+        primary.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
         await advance_and_assert_one_owner(standby, log, seconds=3)
         if has_election:
@@ -96,15 +96,15 @@ async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_pa
 async def test_a_new_executor_on_a_standby_gets_shards_only_after_the_old_leases_end(tmp_path):
     log = CallbackLog()
     async with (
-        LocalCluster() as first,
+        LocalCluster() as primary,
         younger_cluster() as standby,
-        three_executors(first, log) as transports,
+        three_executors(primary, log) as transports,
     ):
-        await first.operator().save_backup(tmp_path / "backup")
+        await primary.operator().save_backup(tmp_path / "backup")
         await standby.operator().restore_backup(tmp_path / "backup")
         await standby.advance(3 * LEASE_S)
-        first.down()
-        async with log.new_executor(standby.endpoints, NS, "e4"):
+        primary.down()
+        async with log.new_executor(standby.endpoints, NAMESPACE, "e4"):
             await advance_and_assert_one_owner(standby, log, seconds=1.2 * LEASE_S)
             assert standby.owners() == dict.fromkeys("abc", "e4")
         for transport in transports.values():  # so that they can leave
@@ -115,16 +115,16 @@ async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
     log = CallbackLog()
     async with (
         LocalCluster() as standby,
-        younger_cluster() as first,
-        three_executors(first, log) as transports,
+        younger_cluster() as primary,
+        three_executors(primary, log) as transports,
     ):
         await standby.declare("a", "b", "c")
         # The standby is the older cluster here, so its own epochs are below this one.
-        highest = log.handles["e3", "c"].epoch
-        first.down()
+        old_epoch = log.handles["e3", "c"].epoch
+        primary.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
         await advance_and_assert_one_owner(standby, log, seconds=2 * LEASE_S)
-        assert log.handles[standby.owners()["c"], "c"].epoch > highest
+        assert log.handles[standby.owners()["c"], "c"].epoch > old_epoch
         transports["e3"].cluster = standby  # so that it can leave
 
 
@@ -137,12 +137,12 @@ async def test_epochs_rise_after_a_restore_into_an_older_cluster(tmp_path, is_in
             # These moves issue epochs that the backup does not know.
             for name in ("e2", "e3", "e1") * 3:
                 await lost.move("a", name)
-            highest = (await lost.operator().shard(NS, "a")).epoch
+            old_epoch = (await lost.operator().shard(NAMESPACE, "a")).epoch
         if is_in_service:
-            await stack.enter_async_context(log.new_executor(older.endpoints, NS, "e4"))
+            await stack.enter_async_context(log.new_executor(older.endpoints, NAMESPACE, "e4"))
             await older.declare("a")
         await older.operator().restore_backup(tmp_path / "backup")
         if not is_in_service:
-            await stack.enter_async_context(log.new_executor(older.endpoints, NS, "e4"))
+            await stack.enter_async_context(log.new_executor(older.endpoints, NAMESPACE, "e4"))
         await older.advance(2 * LEASE_S)
-        assert log.handles["e4", "a"].epoch > highest
+        assert log.handles["e4", "a"].epoch > old_epoch
