@@ -43,11 +43,25 @@ def test_cpu_load_outweighs_session_count():
     )
 
 
+@pytest.fixture(autouse=True)
+def patient_load_requests(monkeypatch):
+    """A worker that is late in reporting its load gets no sessions, as on a busy machine."""
+    monkeypatch.setattr("shard_coordinator.asgi.sessions._SURVEY_TIMEOUT_S", 20.0)
+
+
+def fix_cpu_use(worker, *, cores):
+    """Replace the worker's measurement, which is that of the whole test process."""
+    worker.sessions.sample = lambda: None
+    worker.sessions._own.cpu = cores
+
+
 async def start_two_workers(workers: WebWorkers):
-    """Start workers "a" and "b", and wait until "a" is aware of both."""
+    """Start the idle workers "a" and "b", and wait until "a" is aware of both."""
     await start_sticky_worker(workers, "a")
     await start_sticky_worker(workers, "b")
     await until(lambda: len(workers["a"].router.executors()) == 2)
+    for name in "ab":
+        fix_cpu_use(workers[name], cores=0.0)
 
 
 async def is_session_known(workers: WebWorkers, session: Session, *, via):
@@ -69,6 +83,7 @@ async def test_sessions_spread_over_workers_and_stay_there_after_a_scale_out(wor
     assert min(counts["a"], counts["b"]) >= 6
 
     await start_sticky_worker(workers, "c")
+    fix_cpu_use(workers["c"], cores=0.0)
     for session, via in itertools.product(sessions, "abc"):
         body = await workers.get_json("/session", via=via, headers=session.headers)
         assert body["worker"] == session.worker
@@ -79,12 +94,10 @@ async def test_sessions_spread_over_workers_and_stay_there_after_a_scale_out(wor
 
 
 @pytest.mark.long
-async def test_a_worker_with_a_busy_core_gets_no_new_sessions(workers: WebWorkers, monkeypatch):
+async def test_a_worker_with_a_busy_core_gets_no_new_sessions(workers: WebWorkers):
     await start_two_workers(workers)
-    for name, cpu in (("a", 0.1), ("b", 0.95)):  # they share this process's CPU clock
-        # Turn the measurement off, and set the worker's CPU use by hand, in cores.
-        monkeypatch.setattr(workers[name].sessions, "sample", lambda: None)
-        workers[name].sessions._own.cpu = cpu
+    fix_cpu_use(workers["a"], cores=0.1)
+    fix_cpu_use(workers["b"], cores=0.95)
     assert {(await begin_session(workers, via="a")).worker for _ in range(10)} == {"a"}
 
 
