@@ -30,6 +30,15 @@ class CallbackLog:
         """Return the executor and callback name of each callback for this shard, in order."""
         return [(call.executor, call.callback) for call in self.calls if call.key == key]
 
+    def names_for(self, key: str) -> list[str]:
+        """Return the name of each callback for this shard, in order."""
+        return [call.callback for call in self.calls if call.key == key]
+
+    def latest_handle(self, key: str) -> Shard:
+        """Return the `Shard` that the latest callback for this key received."""
+        executor, _ = self.calls_for(key)[-1]
+        return self.handles[executor, key]
+
     def stopped_keys(self) -> list[str]:
         return [call.key for call in self.calls if call.callback == "stop"]
 

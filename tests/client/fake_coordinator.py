@@ -10,18 +10,21 @@ import random
 import time
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import quote
 
 from shard_coordinator import Executor
 from shard_coordinator.testing.virtual_time import VirtualTime
 from shard_coordinator.transport import Response, TransportFailed
+from tests.client.assignments import Assignment
 from tests.client.callback_log import CallbackLog
+from tests.client.transports import route_of
+from tests.waiting import until
 
-INTERVAL_S = 0.01
-TTL_S = 10.0
-CLUSTER = "c1"
+HEARTBEAT_INTERVAL_S = 0.01
+LEASE_TTL_S = 10.0
 
 
-class Clock:
+class SkippableClock:
     """The lease clock: the event loop's time plus any skipped time."""
 
     def __init__(self, virtual_time: VirtualTime | None) -> None:
@@ -45,100 +48,35 @@ class FakeCoordinator:
     """Responds to heartbeats, polls and acknowledgements as the test configures it."""
 
     def __init__(self, virtual_time: VirtualTime | None = None) -> None:
-        self.clock = Clock(virtual_time)
+        self.clock = SkippableClock(virtual_time)
+        self._assignments_changed = asyncio.Event()
+
+        # What successful responses contain.
+        self.cluster_id = "c1"
         self.revision = 1
-        self.entries: dict[str, tuple[int, str]] = {}
-        self.ttl_s = TTL_S
+        self.assignments: dict[str, Assignment] = {}
+        self.lease_ttl_s = LEASE_TTL_S
+        self.heartbeat_interval_s = HEARTBEAT_INTERVAL_S
         self.on_lease_loss = "stop"
-        self.cluster = CLUSTER
-        self.is_down = False  # refuse connections
         self.not_renewed: list[str] = []  # keys that renewals exclude from the lease
+
+        # Faults. While one of the first three is set, every such request gets that response.
+        self.heartbeat_error: Response | None = None
+        self.poll_error: Response | None = None
+        self.ack_error: Response | None = None
+        self.is_down = False  # refuse connections
+        self.acks_to_drop = 0  # this many acknowledgements arrive, but get no response
+        self.stale_poll_count = 0  # this many first polls get an empty set at revision 0
+        self.heartbeat_delay_s = 0.0
+        self.on_heartbeat: Callable[[], object] = lambda: None
+
+        # The requests so far: bodies of the first two kinds, and URLs of the others.
         self.heartbeats: list[dict[str, Any]] = []
         self.acks: list[dict[str, Any]] = []
-        self.polls: list[str] = []  # URLs
-        self.left: list[str] = []  # URLs of deregistrations
-        self.heartbeat_error: Response | None = None
-        self.acks_to_drop = 0  # so many acknowledgements arrive, but get no response
-        self.ack_response: Response | None = None
-        self.poll_error: Response | None = None
-        self.polls_behind = 0  # so many first polls get an empty set at revision 0
-        self.response_delay_s = 0.0  # heartbeat response delay
-        self.on_heartbeat: Callable[[], object] = lambda: None
-        self.changed = asyncio.Event()
+        self.polls: list[str] = []
+        self.deregistrations: list[str] = []
 
-    def assign(self, **entries: tuple[int, str]) -> None:
-        """Replace all assignments, each given as key=(epoch, "run" | "prepare" | "release")."""
-        self.revision += 1
-        self.entries = entries
-        self.changed.set()
-
-    async def request(
-        self, method: str, url: str, *, headers: Any, body: bytes | None, timeout_s: float
-    ) -> Response:
-        del headers, timeout_s
-        if self.is_down:
-            raise TransportFailed("nobody there", was_sent=False)
-        route = url.split("?", maxsplit=1)[0].rsplit("/", maxsplit=1)[-1]
-        if method == "DELETE":
-            self.left.append(url)
-            return Response(204)
-        if route == "assignments":
-            return await self._poll(url)
-        payload = json.loads(body or b"{}")
-        if route == "acks":
-            self.acks.append(payload)
-            if self.acks_to_drop:
-                self.acks_to_drop -= 1
-                raise TransportFailed("lost", was_sent=True)
-            return self.ack_response or self._ok({"cursor": self._cursor})
-        self.heartbeats.append(payload)
-        self.on_heartbeat()
-        await asyncio.sleep(self.response_delay_s)
-        if self.heartbeat_error is not None:
-            return self.heartbeat_error
-        response = {
-            "lease_ttl_s": self.ttl_s,
-            "heartbeat_interval_s": INTERVAL_S,
-            "cursor": self._cursor,
-            "on_lease_loss": self.on_lease_loss,
-            "not_renewed": self.not_renewed,
-        }
-        return self._ok(response)
-
-    async def close(self) -> None:
-        pass
-
-    @property
-    def _cursor(self) -> str:
-        return f"{self.cluster}:{self.revision}"
-
-    async def _poll(self, url: str) -> Response:
-        self.polls.append(url)
-        if self.poll_error is not None:
-            return self.poll_error
-        if len(self.polls) <= self.polls_behind:
-            return self._ok({"cursor": f"{self.cluster}:0", "assignments": []})
-        # The caller is up to date, so wait for a change, as a long poll does.
-        if f"after={self.cluster}%3A{self.revision}&" in url:
-            self.changed.clear()
-            try:
-                async with asyncio.timeout(0.1):
-                    await self.changed.wait()
-            except TimeoutError:
-                return Response(304)
-            if self.is_down:
-                raise TransportFailed("gone meanwhile", was_sent=True)
-        lines = [
-            {"key": key, "epoch": epoch, "state": state}
-            for key, (epoch, state) in self.entries.items()
-        ]
-        return self._ok({"cursor": self._cursor, "lease_ttl_s": self.ttl_s, "assignments": lines})
-
-    @staticmethod
-    def _ok(body: Any) -> Response:
-        return Response(200, {}, json.dumps(body).encode())
-
-    def executor(self, callback_log: CallbackLog | None = None, **options: Any) -> Executor:
+    def new_executor(self, callback_log: CallbackLog | None = None, **options: Any) -> Executor:
         """Create an executor that uses this transport and clock, and the same jitter every time."""
         name = options.pop("name", "e1")
         options.setdefault("rng", random.Random(name))
@@ -146,3 +84,88 @@ class FakeCoordinator:
         return callback_log.new_executor(
             ["http://fake"], "jobs", name, transport=self, clock=self.clock, **options
         )
+
+    def assign(self, **assignments_by_key: Assignment) -> None:
+        """Replace all assignments."""
+        self.revision += 1
+        self.assignments = assignments_by_key
+        self._assignments_changed.set()
+
+    async def wait_for_heartbeats(self, count: int) -> None:
+        """Wait until `count` more heartbeats have arrived."""
+        total = len(self.heartbeats) + count
+        await until(lambda: len(self.heartbeats) >= total)
+
+    async def wait_for_polls(self, count: int) -> None:
+        """Wait until `count` more polls have arrived."""
+        total = len(self.polls) + count
+        await until(lambda: len(self.polls) >= total)
+
+    async def request(
+        self, method: str, url: str, *, body: bytes | None, **_options: Any
+    ) -> Response:
+        if self.is_down:
+            raise TransportFailed("connection refused", was_sent=False)
+        if method == "DELETE":
+            self.deregistrations.append(url)
+            return Response(204)
+        if route_of(url) == "assignments":
+            return await self._poll(url)
+        if route_of(url) == "acks":
+            return self._acknowledge(json.loads(body))
+        return await self._heartbeat(json.loads(body))
+
+    async def close(self) -> None:
+        pass
+
+    @property
+    def _cursor(self) -> str:
+        return f"{self.cluster_id}:{self.revision}"
+
+    async def _heartbeat(self, heartbeat: dict[str, Any]) -> Response:
+        self.heartbeats.append(heartbeat)
+        self.on_heartbeat()
+        await asyncio.sleep(self.heartbeat_delay_s)
+        renewal = {
+            "lease_ttl_s": self.lease_ttl_s,
+            "heartbeat_interval_s": self.heartbeat_interval_s,
+            "cursor": self._cursor,
+            "on_lease_loss": self.on_lease_loss,
+            "not_renewed": self.not_renewed,
+        }
+        return self.heartbeat_error or self._ok(renewal)
+
+    def _acknowledge(self, acks: dict[str, Any]) -> Response:
+        self.acks.append(acks)
+        if self.acks_to_drop:
+            self.acks_to_drop -= 1
+            raise TransportFailed("no response", was_sent=True)
+        return self.ack_error or self._ok({"cursor": self._cursor})
+
+    async def _poll(self, url: str) -> Response:
+        self.polls.append(url)
+        if self.poll_error is not None:
+            return self.poll_error
+        if len(self.polls) <= self.stale_poll_count:
+            return self._ok({"cursor": f"{self.cluster_id}:0", "assignments": []})
+        # If the caller is up to date, wait for a change, as a long poll does.
+        if f"after={quote(self._cursor)}&" in url:
+            self._assignments_changed.clear()
+            try:
+                async with asyncio.timeout(0.1):
+                    await self._assignments_changed.wait()
+            except TimeoutError:
+                return Response(304)
+            if self.is_down:
+                raise TransportFailed("connection lost", was_sent=True)
+        assignments = [
+            {"key": key, "epoch": epoch, "state": state}
+            for key, (epoch, state) in self.assignments.items()
+        ]
+        return self._ok(
+            {"cursor": self._cursor, "lease_ttl_s": self.lease_ttl_s, "assignments": assignments}
+        )
+
+    @staticmethod
+    def _ok(body: Any) -> Response:
+        return Response(200, {}, json.dumps(body).encode())

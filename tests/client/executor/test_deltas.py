@@ -15,31 +15,36 @@ from tests.client.callback_log import noop
 
 
 class RecordingTransport:
-    """Records assignment responses. Polls keep or lose `Prefer` as `keeps_header` cycles."""
+    """Records poll responses. Polls get the kinds of response in `kinds`, in rotation."""
 
-    def __init__(self, cluster, keeps_header):
-        self.inner, self.keeps_header, self.bodies = cluster.transport(), cycle(keeps_header), []
+    def __init__(self, cluster, kinds):
+        self.inner = cluster.transport()
         self.close = self.inner.close
+        self.kinds = cycle(kinds)
+        self.poll_responses = []
 
     async def request(self, method, url, *, headers, **options):
-        if "/assignments" in url and not next(self.keeps_header):
+        is_poll = "/assignments" in url
+        if is_poll and next(self.kinds) == "full set":
             del headers["Prefer"]
         response = await self.inner.request(method, url, headers=headers, **options)
-        if "/assignments" in url and response.status == 200:
-            self.bodies.append(json.loads(response.body))
+        if is_poll and response.status == 200:
+            self.poll_responses.append(json.loads(response.body))
         return response
 
 
-@pytest.mark.parametrize(
-    "keeps_header", [(True,), (False,), (True, False)], ids=["deltas", "full sets", "alternating"]
-)
-async def test_shards_move_away_and_back(keeps_header):
+def kind_of(poll_response):
+    return "delta" if "removed" in poll_response else "full set"
+
+
+@pytest.mark.parametrize("kinds", [["delta"], ["full set"], ["delta", "full set"]], ids=", ".join)
+async def test_shards_move_away_and_back(kinds):
     callbacks = {"on_start": noop, "on_stop": noop}
     async with LocalCluster(shard_count=20, policy={"balancer": {"mode": "on"}}) as cluster:
-        transport = RecordingTransport(cluster, keeps_header)
+        transport = RecordingTransport(cluster, kinds)
         async with cluster.executor("a", transport=transport, **callbacks) as first:
             await asyncio.sleep(30)
-            transport.bodies.clear()
+            transport.poll_responses.clear()
             # The balancer moves half of the shards to "b". They return when "b" leaves.
             async with cluster.executor("b", **callbacks) as second:
                 await asyncio.sleep(120)
@@ -47,9 +52,7 @@ async def test_shards_move_away_and_back(keeps_header):
                 assert not first.running().keys() & second.running().keys()
             await asyncio.sleep(10)
             assert len(first.running()) == 20
-            # Deltas came if the header was kept, and full sets if not. No delta lists more than the
-            # 10 shards that moved.
-            assert {"removed" in body for body in transport.bodies} == set(keeps_header)
-            assert all(
-                len(body["assignments"]) <= 10 for body in transport.bodies if "removed" in body
-            )
+            assert {kind_of(response) for response in transport.poll_responses} == set(kinds)
+            # No delta lists more than the 10 shards that moved.
+            deltas = [body for body in transport.poll_responses if kind_of(body) == "delta"]
+            assert all(len(delta["assignments"]) <= 10 for delta in deltas)

@@ -1,17 +1,12 @@
 """An `Executor` with a real node on virtual time: joining, callbacks, load, leases, leaving.
 
 The lease is 1.5 s. It is SUSPENDED while renewals are late, and LOST when shards must stop.
-`cluster.cut` partitions an executor from the node until `heal`. `callback_log.calls_for("a")` lists
-the (executor, callback) pairs of shard "a" in order. `callback_log.handles` has the `Shard` handles
-that the callbacks received.
+Balancing is off, and a release times out after 1 s. `cluster.cut` partitions an executor from the
+node until `heal`. The *body* is the code inside `async with executor`.
 
-The *body* is the code inside `async with executor`. A *hung* callback is one that does not return.
-
-`executor.running()` maps each started shard to its epoch. A handle's `may_act()` says whether its
-executor may work on the shard now. `new_executor("e1")` has the host "host-e1" and the address
-"e1:80". `on_lease` is called with each new lease state. Balancing is off, and a release times out
-after 1 s. `cluster.advance`, `until` and `settle` let virtual time pass: for a duration, until a
-condition holds, and for pending work.
+`executor.running()` maps each started shard to its epoch. `callback_log` records the callbacks of
+all executors, and the latest `Shard` handle by executor and key. A handle's `may_act()` says
+whether its executor may work on the shard now.
 """
 
 import asyncio
@@ -26,10 +21,20 @@ from shard_coordinator import IncarnationClosed, LeaseState, NotFound, TimedOut
 from shard_coordinator.executor.local_shard import START_TRIES_MAX
 from shard_coordinator.testing import LocalCluster
 from tests.client.cluster import SHORT_LEASE_POLICY
-from tests.ports import free_port
+from tests.client.transports import url_without_server
 from tests.waiting import until
 
 LEASE_S = SHORT_LEASE_POLICY["lease_ttl_s"]
+
+
+class HangingStop:
+    """An `on_stop` callback that does not return until the test sets `may_end`."""
+
+    def __init__(self):
+        self.may_end = asyncio.Event()
+
+    async def __call__(self, _shard):
+        await self.may_end.wait()
 
 
 @pytest.fixture
@@ -66,11 +71,11 @@ async def test_an_executor_runs_its_shards_and_deregisters_on_exit(
 ):
     await operator.declare_shards(namespace, ["a", "b/ü"])
     async with new_executor(
-        "e1", zone="z", capacity=2.0, version="1", labels={"k": "v"}
+        "e1", host="h", address="h:80", zone="z", capacity=2.0, version="1", labels={"k": "v"}
     ) as executor:
         await until(lambda: set(executor.running()) == {"a", "b/ü"})
         view = await operator.executor(namespace, "e1")
-        assert (view.host, view.address, view.zone) == ("host-e1", "e1:80", "z")
+        assert (view.host, view.address, view.zone) == ("h", "h:80", "z")
         assert (view.capacity, view.version, view.labels) == (2.0, "1", {"k": "v"})
         assert view.incarnation == executor.incarnation
         assert executor.lease_state is LeaseState.CONNECTED
@@ -113,7 +118,7 @@ async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
 
 
 async def test_joining_times_out_with_a_reason(callback_log):
-    dead_endpoints = [f"http://127.0.0.1:{free_port()}"]
+    dead_endpoints = [url_without_server()]
     with pytest.raises(TimedOut, match=r"127\.0\.0\.1"):
         async with callback_log.new_executor(dead_endpoints, "jobs", "e1", join_timeout_s=0.3):
             pytest.fail("entered")
@@ -258,13 +263,12 @@ async def test_a_shard_is_prepared_at_its_target_before_it_is_released(
 # Load
 
 
-async def wait_for_load_of_a(operator, namespace, load):
+async def wait_for_reported_load(operator, namespace, key, load):
+    async def is_reported():
+        return (await operator.shard(namespace, key)).load == pytest.approx(load)
+
     async with asyncio.timeout(5):
-        while True:
-            view = await operator.shard(namespace, "a")
-            if view.load == pytest.approx(load):
-                return
-            await asyncio.sleep(0.05)
+        await until(is_reported)
 
 
 async def test_a_load_that_is_set_on_a_shard_reaches_the_coordinator(
@@ -275,7 +279,7 @@ async def test_a_load_that_is_set_on_a_shard_reaches_the_coordinator(
         await until(executor.running)
         callback_log.handles["e1", "a"].set_load(0.25)
 
-        await wait_for_load_of_a(operator, namespace, 0.25)
+        await wait_for_reported_load(operator, namespace, "a", load=0.25)
 
 
 async def test_loads_can_come_from_a_single_callback(new_executor, operator, namespace):
@@ -286,7 +290,7 @@ async def test_loads_can_come_from_a_single_callback(new_executor, operator, nam
         loads=lambda: {"a": 0.5, "unknown": 1.0, "wrong": -1.0},
     ) as executor:
         await until(executor.running)
-        await wait_for_load_of_a(operator, namespace, 0.5)
+        await wait_for_reported_load(operator, namespace, "a", load=0.5)
 
 
 async def test_a_failing_loads_callback_does_not_delay_heartbeats(new_executor):
@@ -338,13 +342,8 @@ async def test_may_act_turns_false_when_the_lease_ends_even_if_on_stop_hangs(
     new_executor, callback_log, operator, namespace, cluster
 ):
     await operator.declare_shards(namespace, ["a"])
-    stop_may_end = asyncio.Event()
-
-    async def hang(shard):
-        callback_log.record("e1", "stop", shard)
-        await stop_may_end.wait()
-
-    async with new_executor("e1", on_stop=hang) as first:
+    hanging_stop = HangingStop()
+    async with new_executor("e1", on_stop=hanging_stop) as first:
         await until(first.running)
         shard = callback_log.handles["e1", "a"]
         async with new_executor("e2") as second:
@@ -355,7 +354,7 @@ async def test_may_act_turns_false_when_the_lease_ends_even_if_on_stop_hangs(
             cluster.heal("e1")
             await until(lambda: first.lease_state is LeaseState.CONNECTED)
             assert first.running() == {}  # the pending stops belong to the lost incarnation
-        stop_may_end.set()
+        hanging_stop.may_end.set()
 
 
 async def test_a_short_partition_stops_nothing(
@@ -377,13 +376,8 @@ async def test_a_hung_stop_in_a_handoff_costs_only_that_shard_its_lease(
     new_executor, callback_log, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    stop_may_end = asyncio.Event()
-
-    async def hang(shard):
-        callback_log.record("e1", "stop", shard)
-        await stop_may_end.wait()
-
-    async with new_executor("e1", on_stop=hang) as first:
+    hanging_stop = HangingStop()
+    async with new_executor("e1", on_stop=hanging_stop) as first:
         await until(lambda: len(first.running()) == 2)
         async with new_executor("e2") as second:
             await operator.move_shard(namespace, "a", "e2", reason="test")
@@ -391,7 +385,7 @@ async def test_a_hung_stop_in_a_handoff_costs_only_that_shard_its_lease(
             assert not callback_log.handles["e1", "a"].may_act()
             assert callback_log.handles["e1", "b"].may_act()
             assert first.lease_state is LeaseState.CONNECTED
-            stop_may_end.set()
+            hanging_stop.may_end.set()
 
 
 async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_the_lease(
@@ -399,19 +393,14 @@ async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": 10.0, "heartbeat_interval_s": 1.0})
     await operator.declare_shards(namespace, ["a"])
-    states, stop_may_end = [], asyncio.Event()
-
-    async def hang(shard):
-        callback_log.record("e1", "stop", shard)
-        await stop_may_end.wait()
-
-    async with new_executor("e1", on_stop=hang, on_lease=states.append) as first:
+    states = []
+    hanging_stop = HangingStop()
+    async with new_executor("e1", on_stop=hanging_stop, on_lease=states.append) as first:
         await until(first.running)
         shard, incarnation = callback_log.handles["e1", "a"], first.incarnation
         await cluster.advance(15.0)  # until only the longer lease applies
         cluster.cut("e1")
-        # The executor gives up its lease a little before the coordinator would, and begins the
-        # stop.
+        # The executor gives up its lease and begins the stop a little before the real expiry.
         await cluster.until(lambda: first.lease_state is LeaseState.LOST)
         cluster.heal("e1")  # before the coordinator expires the lease, so the incarnation survives
         lease_ends_at = cluster.now() + shard.lease_left_s
@@ -424,7 +413,7 @@ async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_
             assert shard.lease_left_s == 0.0
             assert first.incarnation == incarnation
             assert first.lease_state is LeaseState.CONNECTED
-            stop_may_end.set()
+            hanging_stop.may_end.set()
             await cluster.settle()
         assert states.count(LeaseState.LOST) == 1
 
@@ -438,9 +427,8 @@ async def test_a_newer_process_with_the_same_name_makes_the_older_one_raise(
     await operator.declare_shards(namespace, ["a"])
 
     async def run_older():
-        async with new_executor("e1") as older:
-            await asyncio.wait_for(asyncio.Event().wait(), 30)
-        return older
+        async with new_executor("e1"):
+            await asyncio.sleep(30)
 
     older = asyncio.create_task(run_older())
     await until(lambda: callback_log.calls)
@@ -449,7 +437,7 @@ async def test_a_newer_process_with_the_same_name_makes_the_older_one_raise(
             await older
         await until(newer.running)
     assert closed.value.cause == "superseded"
-    assert [event for _, event in callback_log.calls_for("a")] == ["start", "stop", "start", "stop"]
+    assert callback_log.names_for("a") == ["start", "stop", "start", "stop"]
 
 
 async def test_an_evicted_executor_stops_its_shards_and_raises(

@@ -1,8 +1,7 @@
 """Leader changes in a real three-node cluster do not affect executors and routers.
 
-`three_nodes` runs the nodes in this process. `callback_log.calls` records each start and stop as
-(executor, callback, key), and `on_lease` reports each new lease state. `len(router)` is the number
-of shards in the router's table.
+`three_nodes` runs the nodes in this process, with an open namespace named `NAMESPACE`. `on_lease`
+reports each new lease state. `len(router)` is the number of shards in the router's table.
 """
 
 import asyncio

@@ -22,34 +22,29 @@ def callbacks_for(function):
     return callbacks
 
 
-def is_main_thread():
-    return threading.current_thread() is threading.main_thread()
-
-
 def new_executor(cluster, name="e1", **options):
     return Executor(cluster.endpoints, namespace="test", name=name, **options)
 
 
 async def test_a_generator_starts_before_its_yield_and_stops_after_it():
-    calls = []
+    may_act_in_start, may_act_in_stop = {}, {}
     async with LocalCluster() as cluster:
         executor = new_executor(cluster)
 
         @executor.shard
         async def run(shard):
-            # The last item is whether the shard may act: true in a start, false in a stop.
-            calls.append(("start", shard.key, shard.may_act()))
+            may_act_in_start[shard.key] = shard.may_act()
             yield
-            calls.append(("stop", shard.key, shard.may_act()))
+            may_act_in_stop[shard.key] = shard.may_act()
 
         async with executor:
             await cluster.declare("orders", "mail")
-            assert sorted(calls) == [("start", "mail", True), ("start", "orders", True)]
-            calls.clear()
-            await cluster.operator().drain_shard("test", "mail", reason="test")
+            assert may_act_in_start == {"mail": True, "orders": True}
+            assert may_act_in_stop == {}
+            await cluster.operator().drain_shard("test", "mail", reason="test")  # parks it
             await cluster.settle()
-            assert calls == [("stop", "mail", False)]
-        assert calls[1:] == [("stop", "orders", False)]
+            assert may_act_in_stop == {"mail": False}
+        assert may_act_in_stop == {"mail": False, "orders": False}
 
 
 async def test_an_error_before_the_yield_is_a_failed_start():
@@ -138,18 +133,19 @@ async def test_a_generator_must_yield_exactly_once():
 
 
 async def test_a_synchronous_generator_runs_outside_the_main_thread():
-    calls = []
+    threads = {}
 
     def run(shard):
-        calls.append((shard.key, is_main_thread()))
+        threads[f"start {shard.key}"] = threading.current_thread()
         yield
-        calls.append(("stop", is_main_thread()))
+        threads[f"stop {shard.key}"] = threading.current_thread()
 
     callbacks = callbacks_for(run)
     await callbacks.start(LoneShard("orders"))
-    assert calls == [("orders", False)]
+    assert list(threads) == ["start orders"]
     await callbacks.stop(LoneShard("orders"))
-    assert calls[1:] == [("stop", False)]
+    assert list(threads) == ["start orders", "stop orders"]
+    assert threading.main_thread() not in threads.values()
 
 
 async def test_stopping_a_shard_whose_generator_never_started_does_nothing():

@@ -10,13 +10,14 @@ a capacity of one core. `on_lease` is called with each new lease state; the defa
 
 import asyncio
 import json
-import re
 from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 
 from coordinator.core.tracking.soft_state import SoftState
 from shard_coordinator import LeaseState, LoadRecorder
+from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 from tests.compat.release import read_fixture
@@ -41,52 +42,56 @@ async def slow_start(_shard):
     await asyncio.sleep(100)
 
 
+class RecordedResponse(NamedTuple):
+    status: int
+    at: float
+
+
 class DowngradableTransport:
     """While `is_old_node` is set, makes the node treat heartbeats as an older release does.
 
-    It renames the newer fields, so that the node rejects them as unknown. `responses` records the
-    status and time of each such heartbeat's response.
+    It renames the newer fields, so that the node rejects them as unknown.
     """
 
     def __init__(self, cluster):
         self.inner, self.now = cluster.transport(), cluster.now
         self.close = self.inner.close
         self.is_old_node = False
-        self.responses = []
+        self.old_node_responses = []
 
     async def request(self, method, url, *, body, **options):
         if not (self.is_old_node and url.endswith("/heartbeat")):
             return await self.inner.request(method, url, body=body, **options)
-        released_fields = RELEASED_SCHEMAS["HeartbeatRequest"]["properties"]
-        sent = {
-            k if k in released_fields else f"unknown_{k}": v for k, v in json.loads(body).items()
-        }
-        response = await self.inner.request(method, url, body=json.dumps(sent).encode(), **options)
-        self.responses.append((response.status, self.now()))
+        heartbeat = json.loads(body)
+        for name in heartbeat.keys() - RELEASED_SCHEMAS["HeartbeatRequest"]["properties"].keys():
+            heartbeat[f"unknown_{name}"] = heartbeat.pop(name)
+        body = json.dumps(heartbeat).encode()
+        response = await self.inner.request(method, url, body=body, **options)
+        self.old_node_responses.append(RecordedResponse(response.status, at=self.now()))
         fields = json.loads(response.body)
         fields.pop("accepts_starting", None)
         return replace(response, body=json.dumps(fields).encode())
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"),
+    ("options", "is_declared", "capacity"),
     [
-        ({}, (False, 1.0)),
-        ({"capacity": 1.0}, (True, 1.0)),
-        ({"recorder": LoadRecorder()}, (True, 1.0)),
-        ({"recorder": LoadRecorder(), "capacity": 4}, (True, 4.0)),
+        ({}, False, 1.0),
+        ({"capacity": 1.0}, True, 1.0),
+        ({"recorder": LoadRecorder()}, True, 1.0),
+        ({"recorder": LoadRecorder(), "capacity": 4}, True, 4.0),
     ],
 )
-async def test_capacity_is_declared_by_argument_or_recorder(heartbeats, options, expected):
-    """`expected` is (whether a capacity is declared, the capacity). It is 1.0 if undeclared."""
+async def test_capacity_is_declared_by_argument_or_recorder(
+    heartbeats, options, is_declared, capacity
+):
     async with (
         LocalCluster() as cluster,
         cluster.executor("e", on_start=noop, on_stop=noop, **options),
     ):
         await asyncio.sleep(5)
-    assert {
-        (heartbeat.declares_capacity, heartbeat.profile.capacity) for heartbeat in heartbeats
-    } == {expected}
+    assert {heartbeat.declares_capacity for heartbeat in heartbeats} == {is_declared}
+    assert {heartbeat.profile.capacity for heartbeat in heartbeats} == {capacity}
 
 
 async def test_queued_and_unfinished_starts_are_reported(heartbeats):
@@ -116,11 +121,10 @@ async def test_a_heartbeat_that_an_older_leader_rejects_is_retried_at_once_witho
             # An older leader takes over. It rejects one heartbeat, and accepts all later ones.
             transport.is_old_node = True
             await asyncio.sleep(30)
-            (first_status, rejected_at), *accepted = transport.responses
-            assert 400 <= first_status < 500
-            assert {status for status, _ in accepted} == {200}
-            _, retried_at = accepted[0]
-            assert retried_at == pytest.approx(rejected_at, abs=0.05)
+            rejected, *accepted = transport.old_node_responses
+            assert 400 <= rejected.status < 500
+            assert {response.status for response in accepted} == {200}
+            assert accepted[0].at == pytest.approx(rejected.at, abs=0.05)
             # A current leader is back, so heartbeats list the unfinished start again.
             transport.is_old_node = False
             await asyncio.sleep(10)
@@ -131,30 +135,25 @@ async def test_a_heartbeat_that_an_older_leader_rejects_is_retried_at_once_witho
             assert states == [LeaseState.CONNECTED]
 
 
-async def test_a_leader_that_is_behind_the_assignments_renews_no_lease():
+async def test_a_leader_that_is_behind_the_assignments_renews_no_lease(monkeypatch):
     """A heartbeat response with an older cursor than the executor's assignments is no renewal."""
-    async with (
-        LocalCluster(shard_count=1) as cluster,
-        cluster.executor(
-            "e",
-            on_start=noop,
-            on_stop=noop,
-            transport=(transport := DowngradableTransport(cluster)),
-            on_lease=(states := []).append,
-        ),
-    ):
-        await asyncio.sleep(30)
+    states = []
+    async with LocalCluster(shard_count=1) as cluster:
+        transport = cluster.transport()
         request = transport.request
 
-        async def from_old_state(method, url, **options):
-            """Set the cursor of each heartbeat response back to revision 1."""
+        async def respond_to_heartbeats_at_revision_1(method, url, **options):
             response = await request(method, url, **options)
             if not url.endswith("/heartbeat"):
                 return response
-            return replace(
-                response, body=re.sub(rb'("cursor":"[^:]+):\d+', rb"\1:1", response.body)
-            )
+            fields = json.loads(response.body)
+            fields["cursor"] = f"{Cursor.parse(fields['cursor']).cluster_id}:1"
+            return replace(response, body=json.dumps(fields).encode())
 
-        transport.request = from_old_state
-        await asyncio.sleep(11)  # longer than the lease
-        assert LeaseState.LOST in states
+        async with cluster.executor(
+            "e", on_start=noop, on_stop=noop, transport=transport, on_lease=states.append
+        ):
+            await asyncio.sleep(30)
+            monkeypatch.setattr(transport, "request", respond_to_heartbeats_at_revision_1)
+            await asyncio.sleep(11)  # longer than the lease
+            assert LeaseState.LOST in states

@@ -3,15 +3,11 @@
 With it, a lease that expires while no quorum is reachable becomes CONTINUED: shards keep running,
 but none start. Any sign of a working coordinator makes it LOST instead, and the shards stop.
 
-`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
-`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
+`fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
+While `fake.heartbeat_error` or `poll_error` is set, it is the response to every such request.
 `fake.clock.skip` advances the lease's clock without running timers, like a paused process.
-
-`fake.is_down` refuses all connections. While `fake.heartbeat_error` or `fake.poll_error` is set, it
-is the response to every such request. A lease is SUSPENDED while renewals are late.
-`callback_log.calls_for("a")` lists the (executor, callback) pairs of shard "a" in order.
-`callback_log.handles["e1", "a"]` is the latest `Shard` handle that the executor "e1" got for "a".
-Its `may_act()` says whether the executor may work on the shard now.
+`callback_log` records the start and stop callbacks and the `Shard` handles that they receive. A
+handle's `may_act()` says whether the executor may work on the shard now.
 """
 
 import asyncio
@@ -21,7 +17,8 @@ import pytest
 
 from shard_coordinator import IncarnationClosed, LeaseState
 from shard_coordinator.transport import Response
-from tests.client.fake_coordinator import TTL_S, FakeCoordinator, error_response
+from tests.client.assignments import to_run
+from tests.client.fake_coordinator import LEASE_TTL_S, FakeCoordinator, error_response
 from tests.waiting import until
 
 
@@ -29,7 +26,7 @@ from tests.waiting import until
 async def fake(virtual_time):
     coordinator = FakeCoordinator(virtual_time)
     coordinator.on_lease_loss = "continue"
-    coordinator.assign(a=(5, "run"))
+    coordinator.assign(a=to_run(epoch=5))
     return coordinator
 
 
@@ -37,30 +34,36 @@ async def begin_outage(fake, executor):
     """Make every node unreachable, and skip 90 % of the lease in steps, so that retries fail."""
     await until(executor.running)
     fake.is_down = True
-    fake.clock.skip(0.3 * TTL_S)
+    fake.clock.skip(0.3 * LEASE_TTL_S)
     await asyncio.sleep(0.1)  # some tries fail
-    fake.clock.skip(0.3 * TTL_S)
+    fake.clock.skip(0.3 * LEASE_TTL_S)
     await asyncio.sleep(0.1)
-    fake.clock.skip(0.3 * TTL_S)
+    fake.clock.skip(0.3 * LEASE_TTL_S)
+
+
+async def run_outage_until_continued(fake, executor):
+    await begin_outage(fake, executor)
+    await until(lambda: executor.lease_state is LeaseState.CONTINUED)
 
 
 async def test_shards_continue_when_no_node_is_reachable(fake, callback_log):
     states = []
-    async with fake.executor(callback_log, leave_timeout_s=0.2, on_lease=states.append) as executor:
-        await begin_outage(fake, executor)
-        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        fake.clock.skip(10 * TTL_S)
+    async with fake.new_executor(
+        callback_log, leave_timeout_s=0.2, on_lease=states.append
+    ) as executor:
+        await run_outage_until_continued(fake, executor)
+        fake.clock.skip(10 * LEASE_TTL_S)
         await asyncio.sleep(0.1)
-        shard = callback_log.handles["e1", "a"]
+        shard = callback_log.latest_handle("a")
         assert shard.may_act()
         assert shard.lease_left_s == 0.0  # the shard may have another owner by now
         assert states[-1] is LeaseState.CONTINUED
         assert LeaseState.LOST not in states
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
-        fake.assign(a=(5, "run"), b=(6, "run"))
+        fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
         await until(lambda: len(executor.running()) == 2)
-        assert callback_log.calls_for("a") == [("e1", "start")]
+        assert callback_log.names_for("a") == ["start"]
 
 
 async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fake, callback_log):
@@ -68,10 +71,11 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
         await asyncio.sleep(0.3)
 
     async def run_executor():
-        async with fake.executor(callback_log, leave_timeout_s=5.0, on_stop=slow_stop) as executor:
-            await begin_outage(fake, executor)
-            await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-            fake.clock.skip(10 * TTL_S)
+        async with fake.new_executor(
+            callback_log, leave_timeout_s=5.0, on_stop=slow_stop
+        ) as executor:
+            await run_outage_until_continued(fake, executor)
+            fake.clock.skip(10 * LEASE_TTL_S)
             is_continued.set()
             await asyncio.sleep(10)
 
@@ -79,7 +83,7 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
     executor_task = asyncio.create_task(run_executor())
     async with asyncio.timeout(5):
         await is_continued.wait()
-    shard = callback_log.handles["e1", "a"]
+    shard = callback_log.latest_handle("a")
     assert shard.may_act()
     # The first cancellation begins the shutdown, and the others interrupt it.
     for _ in range(20):
@@ -91,11 +95,10 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
     assert not shard.may_act()
 
 
-async def test_nothing_starts_while_continued(fake, callback_log):
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await begin_outage(fake, executor)
-        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        fake.assign(a=(5, "run"), b=(6, "run"))
+async def test_nothing_starts_while_continued(fake):
+    async with fake.new_executor(leave_timeout_s=0.2) as executor:
+        await run_outage_until_continued(fake, executor)
+        fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
         fake.heartbeat_error = error_response(503, "recovering")
         fake.is_down = False
         await asyncio.sleep(0.2)
@@ -106,10 +109,10 @@ async def test_nothing_starts_while_continued(fake, callback_log):
 
 async def test_the_default_is_to_stop(fake, callback_log):
     fake.on_lease_loss = "stop"
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
+    async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
         await begin_outage(fake, executor)
         await until(lambda: executor.lease_state is LeaseState.LOST)
-        await until(lambda: callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")])
+        await until(lambda: callback_log.names_for("a") == ["start", "stop"])
 
 
 @pytest.mark.parametrize(
@@ -129,31 +132,31 @@ async def test_the_default_is_to_stop(fake, callback_log):
     ids=["no leader contact", "old leader contact"],
 )
 async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbeat(
-    fake, callback_log, response, state, contact
+    fake, response, state, contact
 ):
     """Polls succeed meanwhile, but do not show that their node has heard from a leader lately."""
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
+    fake.lease_ttl_s = 2.0
+    async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.heartbeat_error = response
         # 304 means no change. The contact header is the time since the node heard from a leader.
         fake.poll_error = Response(304, {"x-revision": "2", **contact})
-        await asyncio.sleep(1.1 * TTL_S)
+        await asyncio.sleep(1.1 * fake.lease_ttl_s)
         assert executor.lease_state is state
 
 
-async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake, callback_log):
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await begin_outage(fake, executor)
-        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
+async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake):
+    async with fake.new_executor(leave_timeout_s=0.2) as executor:
+        await run_outage_until_continued(fake, executor)
         fake.heartbeat_error = Response(502)
         fake.poll_error = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
-async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
+async def test_shards_stop_if_polls_show_a_quorum(fake):
     """Heartbeats fail but polls succeed, so the coordinator works and may reassign the shards."""
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
+    async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await until(executor.running)
         request = fake.request
 
@@ -167,22 +170,20 @@ async def test_shards_stop_if_polls_show_a_quorum(fake, callback_log):
         executor._components.connection._transport.request = refuse_only_heartbeats
         # Use up the lease in steps, with time for polls to succeed in between.
         for _ in range(4):
-            fake.clock.skip(0.24 * TTL_S)
+            fake.clock.skip(0.24 * LEASE_TTL_S)
             await asyncio.sleep(0.3)
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
-async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, callback_log):
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await begin_outage(fake, executor)
-        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        fake.clock.skip(TTL_S)
-        # Cluster c1 granted the lease. A 404 from c2 only shows that c2 lacks the namespace.
+async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake):
+    async with fake.new_executor(leave_timeout_s=0.2) as executor:
+        await run_outage_until_continued(fake, executor)
+        fake.clock.skip(LEASE_TTL_S)
+        # The fake granted the lease as cluster c1. A 404 from c2 only shows that c2 is new.
         unknown = error_response(404, "namespace_not_found")
         fake.heartbeat_error = Response(404, {"x-cluster-id": "c2"}, unknown.body)
         fake.is_down = False
-        count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 3)
+        await fake.wait_for_heartbeats(4)
         assert executor.lease_state is LeaseState.CONTINUED
         # A 404 from the cluster that granted the lease means the namespace was deleted.
         fake.heartbeat_error = Response(404, {"x-cluster-id": "c1"}, unknown.body)
@@ -194,50 +195,47 @@ async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake, callback_
     [error_response(404, "namespace_not_found"), error_response(403, "forbidden")],
 )
 async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, response):
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await begin_outage(fake, executor)
-        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        shard = callback_log.handles["e1", "a"]
-        fake.clock.skip(TTL_S)
+    async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
+        await run_outage_until_continued(fake, executor)
+        shard = callback_log.latest_handle("a")
+        fake.clock.skip(LEASE_TTL_S)
         fake.heartbeat_error = response
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
         assert not shard.may_act()
-        await until(lambda: callback_log.calls_for("a") == [("e1", "start"), ("e1", "stop")])
+        await until(lambda: callback_log.names_for("a") == ["start", "stop"])
 
 
 async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-        await begin_outage(fake, executor)
-        await until(lambda: executor.lease_state is LeaseState.CONTINUED)
-        shard, first = callback_log.handles["e1", "a"], executor.incarnation
+    async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
+        await run_outage_until_continued(fake, executor)
+        shard, first = callback_log.latest_handle("a"), executor.incarnation
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.incarnation != first)
         assert not shard.may_act()
         fake.heartbeat_error = None
-        fake.assign(a=(9, "run"))
+        fake.assign(a=to_run(epoch=9))
         await until(lambda: executor.running() == {"a": 9})
 
 
 async def test_a_superseded_executor_ends(fake, callback_log):
     async def run_executor():
-        async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
-            await begin_outage(fake, executor)
-            await until(lambda: executor.lease_state is LeaseState.CONTINUED)
+        async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
+            await run_outage_until_continued(fake, executor)
             fake.heartbeat_error = error_response(409, "incarnation_closed", cause="superseded")
             fake.is_down = False
             await asyncio.sleep(10)
 
     with pytest.raises(IncarnationClosed):
         await run_executor()
-    assert not callback_log.handles["e1", "a"].may_act()
+    assert not callback_log.latest_handle("a").may_act()
 
 
-async def test_a_stall_past_the_lease_does_not_continue(fake, callback_log):
+async def test_a_stall_past_the_lease_does_not_continue(fake):
     """A process that was paused for the whole lease has seen no evidence of an outage."""
-    async with fake.executor(callback_log, leave_timeout_s=0.2) as executor:
+    async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.is_down = True
-        fake.clock.skip(2 * TTL_S)
+        fake.clock.skip(2 * LEASE_TTL_S)
         await until(lambda: executor.lease_state is LeaseState.LOST)

@@ -4,13 +4,14 @@ An executor with `lock_dir` holds a file lock for its name, and writes its incar
 file. The next process that gets the lock reads it as `predecessor`, which is "" if nothing is
 proven. It sends this *proof of death* when it joins, and need not wait for the old lease to expire.
 
-`take()` tries to acquire the lock without waiting. `write(incarnation)` records an incarnation that
-the coordinator has acknowledged: it first tries to take the lock, and writes nothing without it. It
-also clears `predecessor`, which a joined executor no longer needs. `close()` releases the lock, as
-the death of the process would.
+`take()` tries to acquire the lock without waiting. `write(incarnation)` is called once the executor
+has joined. It tries to take the lock too, and writes nothing without it. `close()` releases the
+lock, as the death of the process would.
 """
 
 import asyncio
+import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -21,46 +22,42 @@ import zlib
 import pytest
 
 from shard_coordinator.executor.name_lock import NameLock
+from tests.client.assignments import to_run
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
 # Arguments: the folder, the incarnation, and optionally "children", which also starts one forked
 # child and one subprocess.
+# Joins as the incarnation "i1", starts a forked child and a subprocess if asked to, and sleeps.
 LOCK_HOLDER_SCRIPT = """
 import os, subprocess, sys, time
 from shard_coordinator.executor.name_lock import NameLock
 
 lock = NameLock(sys.argv[1], "jobs", "e1")
-held = lock.take()
-lock.write(sys.argv[2])
-children = []
-if "children" in sys.argv:
+assert lock.take()
+assert lock.predecessor == ""
+lock.write("i1")
+child_pids = []
+if "--with-children" in sys.argv:
     read_end, write_end = os.pipe()
-    children.append(os.fork())
-    if children[0] == 0:
+    forked_pid = os.fork()
+    if forked_pid == 0:
         os.write(write_end, b"!")
         time.sleep(20)
         os._exit(0)
-    os.read(read_end, 1)  # the child closes its copy when it first runs, which may be late
-    started = subprocess.Popen(["sleep", "20"], close_fds=False)
-    children.append(started.pid)
-print(held, lock.predecessor, *children, flush=True)
+    os.read(read_end, 1)  # the child closes its copy of the lock when it first runs
+    child_pids = [forked_pid, subprocess.Popen(["sleep", "20"], close_fds=False).pid]
+print(child_pids, flush=True)
 time.sleep(20)
 """
+LOCK_FILE = "jobs+e1.lock"  # of the executor "e1" in the namespace "jobs"
 
 
-def start_holder(folder, incarnation, *options):
-    """Start a process that takes the lock, records `incarnation` and exits after 20 s.
-
-    Returns the process and the words that it prints: whether it holds the lock, its predecessor if
-    there is one, and the PIDs of its children.
-    """
-    process = subprocess.Popen(
-        [sys.executable, "-c", LOCK_HOLDER_SCRIPT, str(folder), incarnation, *options],
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    return process, process.stdout.readline().split()
+def start_holder(folder, *options):
+    """Start the script, and return its process and its children's PIDs once it holds the lock."""
+    command = [sys.executable, "-c", LOCK_HOLDER_SCRIPT, str(folder), *options]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE)
+    return process, json.loads(process.stdout.readline())
 
 
 def kill(process):
@@ -73,9 +70,23 @@ def new_lock(folder, name="e1"):
     return NameLock(folder, "jobs", name)
 
 
+def held_lock(folder, incarnation):
+    """Return the lock of a live process that has joined as this incarnation."""
+    lock = new_lock(folder)
+    assert lock.take()
+    lock.write(incarnation)
+    return lock
+
+
+def read_predecessor(folder):
+    """Take the lock as the next process would, and return the incarnation that it proves dead."""
+    with contextlib.closing(new_lock(folder)) as lock:
+        assert lock.take()
+        return lock.predecessor
+
+
 def test_the_next_holder_learns_the_killed_incarnation(tmp_path):
-    process, output = start_holder(tmp_path, "i1")
-    assert output == ["True"]  # it holds the lock, and has no predecessor
+    process, _ = start_holder(tmp_path)
     name_lock = new_lock(tmp_path)
     assert not name_lock.take()
     assert name_lock.predecessor == ""
@@ -88,21 +99,17 @@ def test_the_next_holder_learns_the_killed_incarnation(tmp_path):
 
 
 def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
-    process, (held, *children) = start_holder(tmp_path, "i1", "children")
-    assert held == "True"
-    assert len(children) == 2
+    process, child_pids = start_holder(tmp_path, "--with-children")
     try:
-        name_lock = new_lock(tmp_path)
-        assert not name_lock.take()  # closing the children's copies did not release it
+        assert len(child_pids) == 2
+        assert not new_lock(tmp_path).take()  # closing the children's copies did not release it
         kill(process)
-        for child in children:
-            os.kill(int(child), 0)  # signal 0 raises if the child has exited
-        assert name_lock.take()
-        assert name_lock.predecessor == "i1"
-        name_lock.close()
+        for pid in child_pids:
+            os.kill(pid, 0)  # signal 0 raises if the child has exited
+        assert read_predecessor(tmp_path) == "i1"
     finally:
-        for child in children:
-            os.kill(int(child), signal.SIGKILL)
+        for pid in child_pids:
+            os.kill(pid, signal.SIGKILL)
 
 
 def test_each_name_and_namespace_has_its_own_lock(tmp_path):
@@ -122,36 +129,26 @@ def test_the_longest_names_fit_a_file_system(tmp_path):
     name_lock.close()
 
 
-def test_the_lock_keeps_the_old_incarnation_until_the_new_one_is_acknowledged(tmp_path):
-    # The first process joins as i1 and dies.
-    first = new_lock(tmp_path)
-    first.take()
-    first.write("i1")
-    first.close()
-    # Two processes die before they join. They write nothing, so each still finds i1.
-    for _ in range(2):
-        second = new_lock(tmp_path)
-        assert second.take()
-        assert second.predecessor == "i1"
-        second.close()
-    # The third joins under an incarnation of the greatest length, which replaces i1.
-    third = new_lock(tmp_path)
-    third.take()
-    third.write("i" * 64)
-    assert third.predecessor == ""
-    # It joins again as i3. The shorter name must replace the longer one completely.
-    third.write("i3")
-    third.close()
-    fourth = new_lock(tmp_path)
-    fourth.take()
-    assert fourth.predecessor == "i3"
-    fourth.close()
+def test_processes_that_die_before_they_join_leave_the_old_incarnation_in_the_file(tmp_path):
+    held_lock(tmp_path, "i1").close()
+    assert read_predecessor(tmp_path) == "i1"
+    assert read_predecessor(tmp_path) == "i1"
 
 
-def test_a_lock_acquired_after_joining_is_written_but_proves_nothing(tmp_path):
-    previous, current = new_lock(tmp_path), new_lock(tmp_path)
-    previous.take()
-    previous.write("i1")
+def test_joining_clears_the_predecessor(tmp_path):
+    held_lock(tmp_path, "i1").close()
+    with contextlib.closing(held_lock(tmp_path, "i2")) as lock:
+        assert lock.predecessor == ""
+
+
+def test_a_short_incarnation_replaces_the_longest_one_completely(tmp_path):
+    with contextlib.closing(held_lock(tmp_path, "i" * 64)) as lock:
+        lock.write("i3")
+    assert read_predecessor(tmp_path) == "i3"
+
+
+def test_a_lock_acquired_after_joining_proves_only_its_own_death(tmp_path):
+    previous, current = held_lock(tmp_path, "i1"), new_lock(tmp_path)
     # `current` joins while `previous` holds the lock, so this write does nothing.
     current.write("i2")
     assert not current.is_held
@@ -161,11 +158,7 @@ def test_a_lock_acquired_after_joining_is_written_but_proves_nothing(tmp_path):
     assert current.is_held
     assert current.predecessor == ""
     current.close()
-    # The record that it wrote proves its own death to the next process.
-    successor = new_lock(tmp_path)
-    successor.take()
-    assert successor.predecessor == "i2"
-    successor.close()
+    assert read_predecessor(tmp_path) == "i2"
 
 
 def lock_record(name):
@@ -173,53 +166,41 @@ def lock_record(name):
     return b"%-64s%08x\n" % (name, zlib.crc32(name))
 
 
-@pytest.mark.parametrize(
-    "content",
-    [
-        b"",
-        lock_record(b"i1")[:-1],
-        lock_record(b"i1") + b"x",
-        lock_record(b"i1").replace(b"i1", b"i2"),
-        lock_record(b"i1\ni2"),
-        lock_record(b"\xc3\xbc"),
-        os.urandom(1 << 16),
-    ],
-    ids=[
-        "empty",
-        "truncated",
-        "extra byte",
-        "wrong checksum",
-        "two names",
-        "not ASCII",
-        "random bytes",
-    ],
-)
+INVALID_CONTENTS = {
+    "empty": b"",
+    "truncated": lock_record(b"i1")[:-1],
+    "extra byte": lock_record(b"i1") + b"x",
+    "wrong checksum": lock_record(b"i1").replace(b"i1", b"i2"),
+    "two names": lock_record(b"i1\ni2"),
+    "not ASCII": lock_record("ü".encode()),
+    "random bytes": os.urandom(1 << 16),
+}
+
+
+@pytest.mark.parametrize("content", INVALID_CONTENTS.values(), ids=INVALID_CONTENTS)
 def test_content_not_written_by_a_holder_is_no_proof_of_death(tmp_path, content):
-    (tmp_path / "jobs+e1.lock").write_bytes(content)
+    (tmp_path / LOCK_FILE).write_bytes(content)
     name_lock = new_lock(tmp_path)
     assert name_lock.take()
     assert name_lock.predecessor == ""
     # The new holder still writes a valid record over the start of the file.
     name_lock.write("i2")
     name_lock.close()
-    assert (tmp_path / "jobs+e1.lock").read_bytes()[:73] == lock_record(b"i2")  # 64 + 8 + 1
+    assert (tmp_path / LOCK_FILE).read_bytes().startswith(lock_record(b"i2"))
 
 
-def test_a_longer_file_that_was_overwritten_still_proves_nothing(tmp_path):
-    (tmp_path / "jobs+e1.lock").write_bytes(b"x" * 200)
-    for _ in range(2):  # before and after a record overwrites the start of the file
-        name_lock = new_lock(tmp_path)
-        name_lock.take()
-        assert name_lock.predecessor == ""
-        name_lock.write("i2")
-        name_lock.close()
+def test_a_valid_record_at_the_start_of_a_longer_file_is_no_proof_of_death(tmp_path):
+    (tmp_path / LOCK_FILE).write_bytes(b"x" * 200)
+    assert read_predecessor(tmp_path) == ""
+    held_lock(tmp_path, "i2").close()
+    assert read_predecessor(tmp_path) == ""
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_another_users_file_is_rejected(tmp_path):
-    path = tmp_path / "jobs+e1.lock"
+    path = tmp_path / LOCK_FILE
     path.write_bytes(lock_record(b"i1"))
-    os.chown(path, 1, 1)
+    os.chown(path, uid=1, gid=1)
     with pytest.raises(PermissionError, match=r"own.*jobs\+e1\.lock"):
         new_lock(tmp_path).take()
 
@@ -256,8 +237,8 @@ def test_a_closed_descriptor_is_never_written_to(tmp_path):
         os.close(other)
 
 
-# With an executor. `fake` is a scripted coordinator that records `heartbeats`, and answers them
-# with `heartbeat_error` while that is set. The proof of death is their field "predecessor_dead".
+# With an executor. `fake` is a scripted coordinator that records `heartbeats`. They get
+# `heartbeat_error` while that is set. The proof of death is their field "predecessor_dead".
 
 
 @pytest.fixture
@@ -265,61 +246,40 @@ async def fake():
     return FakeCoordinator()
 
 
-def leave_dead_predecessor(folder, incarnation):
-    """Leave the lock file of a previous process."""
-    name_lock = new_lock(folder)
-    name_lock.take()
-    name_lock.write(incarnation)
-    name_lock.close()
-
-
-async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(
-    fake, callback_log, tmp_path
-):
-    leave_dead_predecessor(tmp_path, "i0")
+async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(fake, tmp_path):
+    held_lock(tmp_path, "i0").close()
     fake.heartbeat_error = error_response(503, "no_leader")
-    executor = fake.executor(callback_log, lock_dir=tmp_path)
+    executor = fake.new_executor(lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
     await until(lambda: len(fake.heartbeats) >= 2)
     fake.heartbeat_error = None
     await entering
-    count_before = len(fake.heartbeats)
-    await until(lambda: len(fake.heartbeats) > count_before + 1)
+    await fake.wait_for_heartbeats(2)
     await executor.__aexit__(None, None, None)
     proofs = [heartbeat.get("predecessor_dead") for heartbeat in fake.heartbeats]
     joining_count = proofs.index(None)  # heartbeats up to and including the first success
     assert joining_count >= 2
     assert set(proofs[:joining_count]) == {"i0"}
     assert set(proofs[joining_count:]) == {None}
-    successor = new_lock(tmp_path)
-    assert successor.take()
-    assert successor.predecessor == executor.incarnation
-    successor.close()
+    assert read_predecessor(tmp_path) == executor.incarnation
 
 
-async def test_a_held_lock_does_not_block_joining(fake, callback_log, tmp_path):
-    previous = new_lock(tmp_path)
-    previous.take()
-    previous.write("i0")
-    async with fake.executor(callback_log, lock_dir=tmp_path) as executor:
+async def test_a_held_lock_does_not_block_joining(fake, tmp_path):
+    previous = held_lock(tmp_path, "i0")
+    async with fake.new_executor(lock_dir=tmp_path) as executor:
         assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
         previous.close()
         name_lock = executor._components.lock
         # The executor takes the freed lock later, so that its own successor gets a proof.
         await until(lambda: name_lock.is_held)
         assert all("predecessor_dead" not in heartbeat for heartbeat in fake.heartbeats)
-    successor = new_lock(tmp_path)
-    successor.take()
-    assert successor.predecessor == executor.incarnation
-    successor.close()
+    assert read_predecessor(tmp_path) == executor.incarnation
 
 
-async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, callback_log, tmp_path):
-    previous = new_lock(tmp_path)
-    previous.take()
-    previous.write("i0")
+async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, tmp_path):
+    previous = held_lock(tmp_path, "i0")
     fake.heartbeat_error = error_response(503, "no_leader")
-    executor = fake.executor(callback_log, lock_dir=tmp_path)
+    executor = fake.new_executor(lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
     await until(lambda: len(fake.heartbeats) >= 2)
     previous.close()
@@ -329,34 +289,30 @@ async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, call
     await executor.__aexit__(None, None, None)
 
 
-async def test_the_lock_records_the_rejoined_incarnation(fake, callback_log, tmp_path):
-    async with fake.executor(callback_log, lock_dir=tmp_path) as executor:
+async def test_the_lock_records_the_rejoined_incarnation(fake, tmp_path):
+    async with fake.new_executor(lock_dir=tmp_path) as executor:
         first = executor.incarnation
         fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
         await until(lambda: executor.incarnation != first)
         fake.heartbeat_error = None
-        count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        await fake.wait_for_heartbeats(3)
         current = executor.incarnation
-    successor = new_lock(tmp_path)
-    successor.take()
-    assert successor.predecessor == current
-    successor.close()
+    assert read_predecessor(tmp_path) == current
 
 
-async def test_an_unusable_folder_raises_immediately(fake, callback_log, tmp_path):
+async def test_an_unusable_folder_raises_immediately(fake, tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(OSError, match="file"):
-        async with fake.executor(callback_log, lock_dir=tmp_path / "file"):
+        async with fake.new_executor(lock_dir=tmp_path / "file"):
             pytest.fail("entered")
     assert fake.heartbeats == []
 
 
-async def test_the_lock_is_kept_while_shards_still_run(fake, callback_log, tmp_path):
-    fake.assign(a=(5, "run"))
+async def test_the_lock_is_kept_while_shards_still_run(fake, tmp_path):
+    fake.assign(a=to_run(epoch=5))
     # The stop takes 1 s, so the executor exits after its timeout of 0.2 s with the stop running.
-    executor = fake.executor(
-        callback_log, lock_dir=tmp_path, on_stop=lambda _: time.sleep(1.0), leave_timeout_s=0.2
+    executor = fake.new_executor(
+        lock_dir=tmp_path, on_stop=lambda _: time.sleep(1.0), leave_timeout_s=0.2
     )
     async with executor:
         await until(executor.running)

@@ -3,31 +3,29 @@
 During the new cluster's claim window, polls fail with "recovering", and heartbeats claim the shards
 that still run. `last_held` in a heartbeat lists those that stopped when the lease was lost.
 
-`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
-`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
-
-The fake begins as cluster "c1", and records the `heartbeats` and `polls` that it receives.
-`fake.is_down` refuses all connections, and `fake.clock.skip` advances the lease's clock.
-`executor.running()` maps each started shard to its epoch. `callback_log.handles["e1", "a"]` is the
-latest `Shard` handle that the executor "e1" got for "a". Its `may_act()` says whether the executor
-may work on the shard now. The last test uses a real node instead, where `cut` partitions an
-executor and `owned(key)` is a shard's handle, or None.
+`fake` is a scripted coordinator on virtual time, which begins as cluster "c1" and records the
+requests that it receives. `fake.clock.skip` advances the lease's clock. `executor.running()` maps
+each started shard to its epoch. `callback_log` has the `Shard` handles that the callbacks received,
+whose `may_act()` says whether the executor may work on the shard now.
 """
 
 import asyncio
+import json
 
 import pytest
 
 from shard_coordinator import LeaseState
 from shard_coordinator.testing import LocalCluster
-from tests.client.fake_coordinator import TTL_S, FakeCoordinator, error_response
+from shard_coordinator.transport import Response
+from tests.client.assignments import to_run
+from tests.client.fake_coordinator import LEASE_TTL_S, FakeCoordinator, error_response
 from tests.waiting import until
 
 
 @pytest.fixture
 async def fake(virtual_time):
     coordinator = FakeCoordinator(virtual_time)
-    coordinator.assign(a=(5, "run"), b=(6, "run"))
+    coordinator.assign(a=to_run(epoch=5), b=to_run(epoch=6))
     return coordinator
 
 
@@ -36,24 +34,23 @@ RECOVERING = error_response(503, "recovering", retry_after_s=0.01)
 
 def switch_to_new_cluster(fake):
     """Switch to a new cluster whose claim window is open."""
-    fake.cluster, fake.revision = "c2", 3
+    fake.cluster_id, fake.revision = "c2", 3
     fake.poll_error = RECOVERING
-    fake.entries = {}
+    fake.assignments = {}
 
 
 async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake, callback_log):
-    async with fake.executor(callback_log) as executor:
+    async with fake.new_executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
-        shard, incarnation = callback_log.handles["e1", "a"], executor.incarnation
+        shard, incarnation = callback_log.latest_handle("a"), executor.incarnation
         switch_to_new_cluster(fake)
-        count_before, polls = len(fake.heartbeats), len(fake.polls)
-        await until(lambda: len(fake.heartbeats) > count_before + 5 and len(fake.polls) > polls + 5)
+        await asyncio.gather(fake.wait_for_heartbeats(6), fake.wait_for_polls(6))
         claims = fake.heartbeats[-1]
         assert {key: held["epoch"] for key, held in claims["shards"].items()} == {"a": 5, "b": 6}
         assert claims["incarnation"] == incarnation
         assert "joining" not in claims
         assert shard.may_act()
-        fake.assign(a=(50, "run"), b=(60, "run"))
+        fake.assign(a=to_run(epoch=50), b=to_run(epoch=60))
         fake.poll_error = None
         await until(lambda: executor.running() == {"a": 50, "b": 60})
         assert shard.epoch == 50
@@ -61,67 +58,54 @@ async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake
         assert callback_log.stopped_keys() == []
 
 
-async def test_assignments_from_the_old_cluster_are_ignored(fake, callback_log):
-    async with fake.executor(callback_log) as executor:
+async def test_assignments_from_the_old_cluster_are_ignored(fake):
+    async with fake.new_executor() as executor:
         await until(lambda: len(executor.running()) == 2)
         switch_to_new_cluster(fake)
-        count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        await fake.wait_for_heartbeats(3)
         # Heartbeats keep reaching the new cluster c2. Polls reach the old cluster c1, whose empty
         # assignments have a higher revision and would stop both shards if they were accepted.
-        fake.on_heartbeat = lambda: setattr(fake, "cluster", "c2")
-        original = fake._poll
-
-        async def poll_old_cluster(url):
-            fake.cluster, fake.poll_error, fake.revision = "c1", None, 99
-            try:
-                return await original(url)
-            finally:
-                fake.cluster, fake.revision = "c2", 3
-
-        fake._poll = poll_old_cluster
-        polls = len(fake.polls)
-        await until(lambda: len(fake.polls) > polls + 3)
+        old_cluster = {"cursor": "c1:99", "lease_ttl_s": LEASE_TTL_S, "assignments": []}
+        fake.poll_error = Response(200, {}, json.dumps(old_cluster).encode())
+        await fake.wait_for_polls(4)
         assert executor.running() == {"a": 5, "b": 6}
 
 
 async def test_a_claimed_shard_stops_if_the_new_cluster_assigns_it_elsewhere(fake, callback_log):
-    async with fake.executor(callback_log) as executor:
+    async with fake.new_executor(callback_log) as executor:
         await until(lambda: len(executor.running()) == 2)
-        shard = callback_log.handles["e1", "b"]
+        shard = callback_log.latest_handle("b")
         switch_to_new_cluster(fake)
         # The new cluster gave "b" to another executor that claimed it too.
-        fake.assign(a=(50, "run"))
+        fake.assign(a=to_run(epoch=50))
         fake.poll_error = None
         await until(lambda: executor.running() == {"a": 50})
         assert not shard.may_act()
 
 
-async def test_last_held_is_reported_until_assignments_arrive(fake, callback_log):
-    async with fake.executor(callback_log) as executor:
+async def test_last_held_is_reported_until_assignments_arrive(fake):
+    async with fake.new_executor() as executor:
         await until(lambda: len(executor.running()) == 2)
         fake.is_down = True
-        fake.clock.skip(2 * TTL_S)
+        fake.clock.skip(2 * LEASE_TTL_S)
         await until(lambda: executor.lease_state is LeaseState.LOST and not executor.running())
         switch_to_new_cluster(fake)
         fake.is_down = False
         count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 5)
-        # Nothing runs, so heartbeats claim no shards, but name those that were held and their
-        # epochs.
+        await fake.wait_for_heartbeats(6)
+        # Nothing runs, so heartbeats claim no shards, but name the last held ones.
         for heartbeat in fake.heartbeats[count_before + 1 :]:
             assert (heartbeat["shards"], heartbeat["last_held"]) == ({}, {"a": 5, "b": 6})
-        fake.assign(a=(50, "run"), b=(60, "run"))
+        fake.assign(a=to_run(epoch=50), b=to_run(epoch=60))
         fake.poll_error = None
         await until(lambda: executor.running() == {"a": 50, "b": 60})
-        count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        await fake.wait_for_heartbeats(3)
         assert "last_held" not in fake.heartbeats[-1]
 
 
-async def test_shards_start_promptly_after_a_long_claim_window(fake, callback_log):
+async def test_shards_start_promptly_after_a_long_claim_window(fake):
     fake.poll_error = RECOVERING
-    async with fake.executor(callback_log) as executor:
+    async with fake.new_executor() as executor:
         # So many rejected polls must not make the executor back off.
         await until(lambda: len(fake.polls) > 30)
         fake.poll_error = None
@@ -130,7 +114,7 @@ async def test_shards_start_promptly_after_a_long_claim_window(fake, callback_lo
 
 
 async def test_the_claim_window_covers_the_longest_reported_lease(callback_log):
-    """The holder is unreachable, and the cluster that granted its lease is gone."""
+    """With a real node: an owner is unreachable, and its lease is from the lost cluster."""
     async with (
         LocalCluster(shard_count=2, policy={"lease_ttl_s": 10.0}) as cluster,
         callback_log.new_executor(cluster.endpoints, "test", "e1") as first,
@@ -140,7 +124,7 @@ async def test_the_claim_window_covers_the_longest_reported_lease(callback_log):
         await cluster.operator().change_policy("test", {"lease_ttl_s": 40.0})
         await cluster.advance(5.0)
         cut_at, shard = cluster.now(), callback_log.handles["e2", "1"]
-        cluster.cut("e2")
+        cluster.cut("e2")  # drops its requests
         await cluster.forget()  # all state is lost; e1 then reports the lease of 40 s
         await cluster.advance(1.0)
         # e1 must not get the shard while e2 may still act, which lasts for most of 40 s.

@@ -7,6 +7,7 @@ calls `may_act()` on every shard handle every 5 ms.
 import asyncio
 import contextlib
 import random
+from collections import defaultdict
 
 import pytest
 
@@ -24,22 +25,23 @@ class OwnershipChecker:
     """Tracks all shard handles and checks which may act."""
 
     def __init__(self):
-        self.handles = {}  # key -> (executor, handle id) -> handle
+        self.executors_by_handle = {}
+        self.start_epochs = defaultdict(list)  # by key
         self.check_count = 0
-        self.holders = set()  # each (key, executor) that was seen acting
-        self.epochs = {}  # the latest, by key
+        self.owners_seen = set()  # each (key, executor) that was seen acting
 
-    def record(self, executor, shard):
-        self.handles.setdefault(shard.key, {})[executor, id(shard)] = shard
-        assert shard.epoch >= self.epochs.get(shard.key, 0), "epochs only grow"
-        self.epochs[shard.key] = shard.epoch
+    def record_start(self, executor, shard):
+        self.executors_by_handle[shard] = executor
+        self.start_epochs[shard.key].append(shard.epoch)
 
     async def watch(self):
         while True:
-            for key, handles in self.handles.items():
-                acting = [holder for holder, shard in handles.items() if shard.may_act()]
-                assert len(acting) <= 1, f"{key}: {acting}"
-                self.holders.update((key, executor) for executor, _ in acting)
+            owners = {}
+            for shard, executor in self.executors_by_handle.items():
+                if shard.may_act():
+                    assert shard.key not in owners, f"{shard} also runs on {owners[shard.key]}"
+                    owners[shard.key] = executor
+            self.owners_seen.update(owners.items())
             self.check_count += 1
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -49,18 +51,16 @@ async def inject_faults(rng, cluster):
     operator, namespace = cluster.operator(), cluster.namespace
     end = cluster.now() + FAULTS_S
     while cluster.now() < end:
-        match rng.randrange(4):
-            case 0:
-                name = rng.choice(NAMES)
+        match rng.choice(["partition", "move", "move", "drain"]):
+            case "partition":
+                name, duration_s = rng.choice(NAMES), rng.choice([0.3, 1.0, 2.5])
                 cluster.cut(name)
-                asyncio.get_running_loop().call_later(
-                    rng.choice([0.3, 1.0, 2.5]), cluster.heal, name
-                )
-            case 1 | 2:
+                asyncio.get_running_loop().call_later(duration_s, cluster.heal, name)
+            case "move":
                 key, name = rng.choice(KEYS), rng.choice(NAMES)
                 with contextlib.suppress(ShardCoordinatorError):  # gone, or moving already
                     await operator.move_shard(namespace, key, name, reason="test")
-            case _:
+            case "drain":
                 host = f"host-{rng.choice(NAMES)}"
                 drain = await operator.drain_host(namespace, host, reason="test", force=True)
                 await asyncio.sleep(rng.uniform(0.0, 0.3))
@@ -74,9 +74,9 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
     rng = random.Random(seed)
     checker = OwnershipChecker()
 
-    def executor(cluster, name):
+    def new_executor(cluster, name):
         async def start(shard):
-            checker.record(name, shard)
+            checker.record_start(name, shard)
             await asyncio.sleep(rng.choice([0.0, 0.0, 0.05, 0.3]))
 
         async def stop(_):
@@ -87,9 +87,9 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
     async with LocalCluster(policy=SHORT_LEASE_POLICY, seed=seed) as cluster:
         await cluster.declare(*KEYS)
         async with (
-            executor(cluster, "e1") as e1,
-            executor(cluster, "e2") as e2,
-            executor(cluster, "e3") as e3,
+            new_executor(cluster, "e1") as e1,
+            new_executor(cluster, "e2") as e2,
+            new_executor(cluster, "e3") as e3,
         ):
             watching = asyncio.create_task(checker.watch())
             await inject_faults(rng, cluster)
@@ -104,4 +104,6 @@ async def test_two_executors_never_act_on_a_shard_at_once(seed):
             assert not watching.done(), watching.exception()
             watching.cancel()
     assert checker.check_count > FAULTS_S / CHECK_INTERVAL_S / 2  # the checker kept running
-    assert len(checker.holders) > len(KEYS)  # shards did change hands
+    assert len(checker.owners_seen) > len(KEYS)  # shards did change owners
+    for epochs in checker.start_epochs.values():
+        assert epochs == sorted(epochs)

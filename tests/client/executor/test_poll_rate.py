@@ -5,7 +5,7 @@ timeout, and at most 20 s. The tests run on virtual time.
 
 The *release timeout* is how long an owner may take to stop a shard in a handoff. The tests observe
 polls by wrapping `calls.assignments`, which builds each poll's request. `LocalCluster` is a real
-node, and `FakeCoordinator` answers every poll with its `poll_error`.
+node, and `FakeCoordinator` is a scripted one.
 """
 
 import asyncio
@@ -16,41 +16,39 @@ from shard_coordinator import calls
 from shard_coordinator.executor.assignments import PollTiming
 from shard_coordinator.executor.heartbeats import attempt_timeout_s
 from shard_coordinator.testing import LocalCluster
+from tests.client.callback_log import noop
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 
 
-async def nothing(_shard):
-    pass
-
-
 @pytest.mark.parametrize(
-    ("lease_s", "release_s", "longest_s"),
+    ("lease_s", "release_timeout_s", "longest_wait_s"),
     [(10, 120, 5), (45, 30, 5), (45, 60, 10), (45, 120, 20), (600, 600, 20)],
 )
 async def test_polls_wait_longer_only_if_the_lease_and_the_release_timeout_are_both_long(
-    monkeypatch, lease_s, release_s, longest_s
+    monkeypatch, lease_s, release_timeout_s, longest_wait_s
 ):
-    waits, assignments = [], calls.assignments
+    waits, build_poll = [], calls.assignments
 
     def record_wait(*args, after, wait_s):
         waits.append(wait_s)
-        return assignments(*args, after=after, wait_s=wait_s)
+        return build_poll(*args, after=after, wait_s=wait_s)
 
-    policy = {"lease_ttl_s": lease_s, "handoff": {"release_timeout_s": release_s}}
+    policy = {"lease_ttl_s": lease_s, "handoff": {"release_timeout_s": release_timeout_s}}
     async with (
         LocalCluster(shard_count=1, policy=policy) as cluster,
-        cluster.executor("a", on_start=nothing, on_stop=nothing),
+        cluster.executor("a", on_start=noop, on_stop=noop),
     ):
         await asyncio.sleep(lease_s + 10)
         monkeypatch.setattr(calls, "assignments", record_wait)
         await asyncio.sleep(100)
-        assert 0.75 * longest_s <= min(waits) <= max(waits) <= longest_s  # jittered
+        assert 0.75 * longest_wait_s <= min(waits) <= max(waits) <= longest_wait_s  # jittered
 
 
-async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time, callback_log):
+async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time):
     fake = FakeCoordinator(virtual_time)
+    fake.heartbeat_interval_s = 1.0
     fake.poll_error = error_response(503, "recovering", retry_after_s=20.0)
-    async with fake.executor(callback_log):
+    async with fake.new_executor():
         await asyncio.sleep(59)
         assert len(fake.polls) in {2, 3}  # about one in 20 s
 
@@ -65,17 +63,17 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(
     most half of the lease.
     """
     monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", polls_per_s)
-    times, assignments = [], calls.assignments
+    times, build_poll = [], calls.assignments
 
     def record_time(*args, **options):
         times.append(asyncio.get_running_loop().time())
-        return assignments(*args, **options)
+        return build_poll(*args, **options)
 
     # The namespace "new" has a claim window as long as its lease, so it rejects every poll below.
     async with LocalCluster() as cluster:
         await cluster.operator().create_namespace("new", kind="open", policy={"lease_ttl_s": 40})
         monkeypatch.setattr(calls, "assignments", record_time)
-        async with cluster.executor("a", namespace="new", on_start=nothing, on_stop=nothing):
+        async with cluster.executor("a", namespace="new", on_start=noop, on_stop=noop):
             await asyncio.sleep(35)
     # The executor adds up to 50 % of jitter, and the request itself takes a moment.
     assert pause_s <= times[1] - times[0] <= 1.5 * pause_s + 0.1

@@ -3,13 +3,8 @@
 The recorder charges CPU time to the shard whose `busy(key)` block is open. The signals, from
 `ProcessMonitor`, are total CPU use, event loop lag and the user's `backlog` figure.
 
-`fake` is a `FakeCoordinator` on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
-`fake.assign(a=(5, "run"))` replaces the executor's assignments: run shard "a" under epoch 5.
-
-The executor is in the namespace "jobs". `fake.heartbeats` has the bodies received, and
-`fake.is_down` refuses connections. A test simulates work by advancing both wall time
-(`fake.clock.skip`) and CPU time (`clocks.cpu_s`) inside a `busy` block. `recorder.take(namespace)`
-returns and resets the CPU time that has not been collected yet.
+`fake` is a scripted coordinator on virtual time for the namespace "jobs". It requests a heartbeat
+every 10 ms, and records their bodies in `heartbeats`.
 """
 
 import asyncio
@@ -18,99 +13,99 @@ import pytest
 
 from shard_coordinator import LoadRecorder
 from shard_coordinator.executor.process_monitor import ProcessMonitor
+from tests.client.assignments import to_run
 from tests.client.fake_coordinator import FakeCoordinator
 from tests.waiting import until
 
 
-class ManualClocks:
-    """A recorder whose clocks the test moves."""
+class SimulatedCpu:
+    """A recorder on the fake coordinator's clock, with a CPU clock that only `work` advances."""
 
     def __init__(self, clock):
+        self.clock = clock
         self.cpu_s = 0.0
         self.recorder = LoadRecorder(clock=clock, cpu_clock=lambda: self.cpu_s)
+
+    def work(self, key, *, wall_s, cpu_s):
+        with self.recorder.busy(key):
+            self.clock.skip(wall_s)
+            self.cpu_s += cpu_s
 
 
 @pytest.fixture
 async def fake(virtual_time):
     coordinator = FakeCoordinator(virtual_time)
-    coordinator.assign(a=(5, "run"), b=(6, "run"))
+    coordinator.assign(a=to_run(epoch=5), b=to_run(epoch=6))
     return coordinator
 
 
-def loads(heartbeat):
-    return {key: held.get("load") for key, held in heartbeat["shards"].items()}
+def loads_in(heartbeat):
+    return {key: shard.get("load") for key, shard in heartbeat["shards"].items()}
 
 
-def reported_loads(fake, since, key):
-    """Return a shard's loads in the heartbeats after the first `since`."""
-    return [
-        load
-        for heartbeat in fake.heartbeats[since:]
-        if (load := loads(heartbeat).get(key)) is not None
-    ]
+def nonzero_loads(fake, key, *, since):
+    """Return a shard's loads above zero in the heartbeats from index `since` on."""
+    loads = (loads_in(heartbeat).get(key) for heartbeat in fake.heartbeats[since:])
+    return [load for load in loads if load]
 
 
 async def test_shards_report_their_share_of_the_cpu_in_cores_and_idle_ones_report_zero(fake):
-    clocks = ManualClocks(fake.clock)
-    async with fake.executor(recorder=clocks.recorder) as executor:
+    cpu = SimulatedCpu(fake.clock)
+    async with fake.new_executor(recorder=cpu.recorder) as executor:
         await until(lambda: len(executor.running()) == 2)
-        await until(lambda: fake.heartbeats and loads(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
-        with clocks.recorder.busy("a"):
-            fake.clock.skip(2.0)
-            clocks.cpu_s += 1.0
-        count_before = len(fake.heartbeats)
-        await until(lambda: any(reported_loads(fake, count_before, "a")))
-        busy = next(
-            heartbeat for heartbeat in fake.heartbeats[count_before:] if loads(heartbeat)["a"]
+        await until(
+            lambda: fake.heartbeats and loads_in(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0}
         )
-        assert loads(busy)["a"] == pytest.approx(0.5, rel=0.1)  # 1 s of CPU in 2 s
-        assert loads(busy)["b"] == 0.0
+        cpu.work("a", wall_s=2.0, cpu_s=1.0)
+        count_before = len(fake.heartbeats)
+        await until(lambda: nonzero_loads(fake, "a", since=count_before))
+        busy = next(
+            heartbeat for heartbeat in fake.heartbeats[count_before:] if loads_in(heartbeat)["a"]
+        )
+        assert loads_in(busy)["a"] == pytest.approx(0.5, rel=0.1)  # 1 s of CPU in 2 s
+        assert loads_in(busy)["b"] == 0.0
 
 
 async def test_cpu_time_from_a_failed_heartbeat_is_reported_in_a_later_one(fake):
-    clocks = ManualClocks(fake.clock)
-    async with fake.executor(recorder=clocks.recorder) as executor:
+    cpu = SimulatedCpu(fake.clock)
+    async with fake.new_executor(recorder=cpu.recorder) as executor:
         await until(lambda: len(executor.running()) == 2)
-        await until(lambda: loads(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
+        await until(lambda: loads_in(fake.heartbeats[-1]) == {"a": 0.0, "b": 0.0})
         fake.is_down = True
-        with clocks.recorder.busy("a"):
-            fake.clock.skip(1.0)
-            clocks.cpu_s += 1.0
+        cpu.work("a", wall_s=1.0, cpu_s=1.0)
         await asyncio.sleep(0.1)  # these heartbeats are lost
-        assert clocks.recorder.take("jobs") == {}  # the executor has taken the CPU time
+        assert cpu.recorder.take("jobs") == {}  # the executor has already collected the CPU time
         count_before = len(fake.heartbeats)
         fake.is_down = False
-        await until(lambda: any(reported_loads(fake, count_before, "a")))
-        assert max(reported_loads(fake, count_before, "a")) > 0.5  # 1 s of CPU in about 1.1 s
+        await until(lambda: nonzero_loads(fake, "a", since=count_before))
+        assert max(nonzero_loads(fake, "a", since=count_before)) > 0.5  # 1 s of CPU in about 1.1 s
 
 
 async def test_cpu_time_is_reported_once_if_two_executors_share_a_recorder(fake):
-    clocks = ManualClocks(fake.clock)
+    cpu = SimulatedCpu(fake.clock)
     async with (
-        fake.executor(recorder=clocks.recorder) as executor,
-        fake.executor(name="e2", recorder=clocks.recorder) as second,
+        fake.new_executor(recorder=cpu.recorder) as executor,
+        fake.new_executor(name="e2", recorder=cpu.recorder) as second,
     ):
         # Both use the same namespace, so one takes all the load and it is counted once.
         await until(lambda: len(executor.running()) == len(second.running()) == 2)
         await asyncio.sleep(0.05)
-        with clocks.recorder.busy("a"):
-            fake.clock.skip(1.0)
-            clocks.cpu_s += 1.0
+        cpu.work("a", wall_s=1.0, cpu_s=1.0)
         count_before = len(fake.heartbeats)
-        await until(lambda: any(reported_loads(fake, count_before, "a")))
+        await until(lambda: nonzero_loads(fake, "a", since=count_before))
         await asyncio.sleep(0.1)
-        assert len([load for load in reported_loads(fake, count_before, "a") if load]) == 1
+        assert len(nonzero_loads(fake, "a", since=count_before)) == 1
 
 
 async def test_loads_and_recorder_are_mutually_exclusive(fake):
     with pytest.raises(ValueError, match="not both"):
-        fake.executor(recorder=LoadRecorder(), loads=dict)
+        fake.new_executor(recorder=LoadRecorder(), loads=dict)
 
 
 async def test_heartbeats_report_the_backlog(fake):
-    waiting = iter([3, 4.5])
+    backlog_values = iter([3, 4.5])
 
-    async with fake.executor(backlog=lambda: next(waiting)):
+    async with fake.new_executor(backlog=lambda: next(backlog_values)):
         await until(lambda: len(fake.heartbeats) >= 4)
         backlogs = [heartbeat["process"].get("backlog") for heartbeat in fake.heartbeats]
     # The third call raises. Heartbeats continue without a backlog.

@@ -1,13 +1,11 @@
 """Heartbeats omit unchanged shards, and list them at once when the leader needs them.
 
 A *report* is a heartbeat that lists the shards and their loads. While nothing changes, one is due
-every 10 s, which is every fifth heartbeat. Each test has one executor with four shards of load 0.1,
-and a real node on virtual time.
+every 10 s, which is every fifth heartbeat. Each test has a real node on virtual time, and the
+executor "a" with the shards "0" to "3", each of load 0.1.
 
-The shards are "0" to "3", and the executor is "a". `backlog` is the user's figure for queued work,
-and `loads` is a callback that returns the load of each shard. `shard.in_use()` marks a shard as
-serving a connection. `cluster.elect` simulates an election, and `cluster.forget` the loss of all
-state.
+Among the executor's options, `backlog` returns the user's figure for queued work, and `loads` the
+load of each shard. `shard.in_use()` marks a shard as serving a connection.
 """
 
 import asyncio
@@ -21,7 +19,7 @@ from shard_coordinator.testing import LocalCluster
 
 
 class Service:
-    """An executor's callbacks, and its transport, which records (time, heartbeat) in `sent`.
+    """An executor's callbacks, and its transport, which records the heartbeats.
 
     With `is_old_node`, responses lack the fields that older releases do not send.
     """
@@ -29,19 +27,24 @@ class Service:
     def __init__(self, cluster):
         self.cluster, self.inner = cluster, cluster.transport()
         self.close = self.inner.close
-        self.shards, self.stops, self.sent, self.is_old_node = {}, 0, [], False
+        self.is_old_node = False
+        self.shards = {}
+        self.stop_count = 0
+        self.heartbeats = []
+        self.heartbeat_times = []
 
     async def start(self, shard):
         self.shards[shard.key] = shard
         shard.set_load(0.1)
 
     async def stop(self, _shard):
-        self.stops += 1
+        self.stop_count += 1
 
     async def request(self, method, url, **options):
         if not url.endswith("/heartbeat"):
             return await self.inner.request(method, url, **options)
-        self.sent.append((self.cluster.now(), json.loads(options["body"])))
+        self.heartbeats.append(json.loads(options["body"]))
+        self.heartbeat_times.append(self.cluster.now())
         response = await self.inner.request(method, url, **options)
         if not self.is_old_node:
             return response
@@ -51,26 +54,30 @@ class Service:
 
     async def wait_for_report(self):
         """Return just after a periodic report, when the next one is furthest away."""
-        self.sent.clear()
-        await self.cluster.until(lambda: any(self.lists_shards))
+        self.heartbeats.clear()
+        await self.cluster.until(lambda: any(self.report_flags))
         await asyncio.sleep(0.1)
-        self.sent.clear()
+        self.heartbeats.clear()
+        self.heartbeat_times.clear()
+
+    async def wait_for_heartbeats(self, total):
+        await self.cluster.until(lambda: len(self.heartbeats) == total)
 
     @property
-    def lists_shards(self):
+    def report_flags(self):
         """For each recorded heartbeat, whether it was a report."""
-        return ["shards" in body for _, body in self.sent]
+        return ["shards" in body for body in self.heartbeats]
 
     @property
     def reported_totals(self):
         """The total load in each recorded report."""
-        reports = (body["shards"] for _, body in self.sent if "shards" in body)
+        reports = (body["shards"] for body in self.heartbeats if "shards" in body)
         return [sum(held.get("load", 0.0) for held in report.values()) for report in reports]
 
 
 @asynccontextmanager
 async def settled_service(**options):
-    """Yield a service in its steady state, just after a periodic report and with `sent` empty."""
+    """Yield a service just after a periodic report, with its recorded heartbeats cleared."""
     async with LocalCluster(shard_count=4) as cluster:
         service = Service(cluster)
         async with cluster.executor(
@@ -83,10 +90,10 @@ async def settled_service(**options):
 
 async def test_one_heartbeat_in_five_lists_the_shards_and_all_carry_the_backlog():
     async with settled_service(backlog=lambda: 3.0) as service:
-        await service.cluster.until(lambda: len(service.sent) == 10)
-        assert service.lists_shards == [False, False, False, False, True] * 2
+        await service.wait_for_heartbeats(total=10)
+        assert service.report_flags == [False, False, False, False, True] * 2
         assert service.reported_totals == pytest.approx([0.4, 0.4])
-        assert {body["process"]["backlog"] for _, body in service.sent} == {3.0}
+        assert {body["process"]["backlog"] for body in service.heartbeats} == {3.0}
 
 
 async def test_a_small_change_is_averaged_into_the_periodic_report():
@@ -97,7 +104,7 @@ async def test_a_small_change_is_averaged_into_the_periodic_report():
         loads_by_key["0"] = 1.0
         await service.cluster.until(lambda: service.reported_totals)
         # The report was the usual fifth heartbeat, so the change caused no early one.
-        assert len(service.sent) == 5
+        assert len(service.heartbeats) == 5
         # The load was 1.05 for about half of the period, and 1.0 for the rest.
         assert 1.005 < service.reported_totals[0] < 1.045
 
@@ -110,18 +117,18 @@ async def test_a_small_change_is_averaged_into_the_periodic_report():
 async def test_a_change_is_reported_in_the_next_heartbeats(change):
     async with settled_service() as service:
         change(service.shards["0"])
-        await service.cluster.until(lambda: len(service.sent) == 5)
-        assert all(service.lists_shards)
+        await service.wait_for_heartbeats(total=5)
+        assert all(service.report_flags)
 
 
 async def test_heartbeats_list_a_shard_as_connected_while_its_in_use_block_is_open():
     async with settled_service() as service:
         with service.shards["2"].in_use():
-            await service.cluster.until(lambda: len(service.sent) == 2)
-        await service.cluster.until(lambda: len(service.sent) == 3)
-        assert all(service.lists_shards)
+            await service.wait_for_heartbeats(total=2)
+        await service.wait_for_heartbeats(total=3)
+        assert all(service.report_flags)
         # "connected" lists the shards that have an open connection.
-        assert [body.get("connected") for _, body in service.sent] == [["2"], ["2"], None]
+        assert [body.get("connected") for body in service.heartbeats] == [["2"], ["2"], None]
 
 
 async def test_an_older_node_is_not_sent_connections():
@@ -130,38 +137,38 @@ async def test_an_older_node_is_not_sent_connections():
         await service.wait_for_report()
         with service.shards["2"].in_use():
             await asyncio.sleep(10)
-        assert {"connected" in body for _, body in service.sent} == {False}
+        assert {"connected" in body for body in service.heartbeats} == {False}
 
 
 async def test_a_nearly_full_executor_always_reports():
-    async with settled_service(capacity=0.45) as service:  # 0.4 is above 85 % of it
+    async with settled_service(capacity=0.45) as service:  # the total load is above 85 % of it
         await asyncio.sleep(30)
-        assert set(service.lists_shards) == {True}
+        assert set(service.report_flags) == {True}
 
 
 @pytest.mark.parametrize("event", ["election", "state loss", "older leader"])
 async def test_a_leader_that_lacks_the_shard_list_gets_a_report_at_once(event):
     async with settled_service() as service:
         if event == "election":
-            await service.cluster.elect(0.1)
+            await service.cluster.elect(seconds=0.1)
         elif event == "state loss":
             await service.cluster.forget()
         else:
             service.is_old_node = True
         await asyncio.sleep(30)
         # The first heartbeat omits the shards, and a report follows without the usual interval.
-        assert service.lists_shards[:2] == [False, True]
-        (first_at, _), (second_at, _), *_ = service.sent
+        assert service.report_flags[:2] == [False, True]
+        first_at, second_at = service.heartbeat_times[:2]
         assert second_at - first_at < 0.1
         # Only an older leader needs the list in every heartbeat.
-        assert all(service.lists_shards[1:]) == service.is_old_node
-        assert service.stops == 0
+        assert all(service.report_flags[1:]) == service.is_old_node
+        assert service.stop_count == 0
         assert service.cluster.owners() == dict.fromkeys("0123", "a")
 
 
 async def test_a_failed_heartbeat_is_followed_by_a_report():
     async with settled_service() as service:
         service.cluster.drop_heartbeats("a")
-        await service.cluster.until(lambda: len(service.sent) == 2)
+        await service.wait_for_heartbeats(total=2)
         service.cluster.heal("a")
-        assert service.lists_shards == [False, True]
+        assert service.report_flags == [False, True]

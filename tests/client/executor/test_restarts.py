@@ -2,12 +2,17 @@
 
 After a crash, that takes a *proof of death*: the new process acquires the file lock in `lock_dir`
 that the old one held. A planned restart announces `back_within_s`, which reserves the shards.
+
+`cluster` is one real node that the tests share, `namespace` is an empty open namespace of the
+test's own, and `operator` is a client of that node.
 """
 
 import asyncio
 import contextlib
+import functools
 import sys
 import time
+from collections import defaultdict
 
 import pytest
 
@@ -58,84 +63,72 @@ async def wait_for_running_keys(child, count):
         return {key.decode() for key in keys}
 
 
-async def owners_and_epochs(operator, namespace):
-    """Return each shard's owner and epoch."""
-    return {shard.key: (shard.executor, shard.epoch) async for shard in operator.shards(namespace)}
-
-
 async def wait_until_placed(operator, namespace):
-    """Wait until all shards are assigned, and return their owners and epochs."""
-    for _ in range(200):
-        placements = await owners_and_epochs(operator, namespace)
-        owners = {holder for holder, _ in placements.values()}
-        if None not in owners:
-            break
-        await asyncio.sleep(0.02)
-    assert owners == {"e1", "e2"}
-    return placements
+    """Wait until all shards are assigned, and return the epochs by key of e1 and of e2."""
 
+    async def shards_once_placed():
+        shards = [shard async for shard in operator.shards(namespace)]
+        return shards if all(shard.executor for shard in shards) else None
 
-def shards_of(placement, executor):
-    return {key: epoch for key, (holder, epoch) in placement.items() if holder == executor}
+    epochs = defaultdict(dict)
+    for shard in await until(shards_once_placed):
+        epochs[shard.executor][shard.key] = shard.epoch
+    assert epochs.keys() == {"e1", "e2"}
+    return epochs["e1"], epochs["e2"]
 
 
 @pytest.fixture
-def executor(cluster, namespace, callback_log):
-    def create(name, **options):
-        return callback_log.new_executor(cluster.endpoints, namespace, name, **options)
-
-    return create
+def new_executor(cluster, namespace, callback_log):
+    return functools.partial(callback_log.new_executor, cluster.endpoints, namespace)
 
 
 @pytest.mark.parametrize("is_proven", [True, False], ids=["with the lock", "without the lock"])
 async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_before_the_lease_ends(
-    cluster, operator, namespace, executor, *, tmp_path, is_proven
+    cluster, operator, namespace, new_executor, *, tmp_path, is_proven
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
     await operator.declare_shards(namespace, KEYS[:4])
     # e1 runs in a subprocess and e2 in this process. Each gets some of the shards.
-    async with executor_process(cluster, namespace, tmp_path) as crashed:
-        await wait_for_running_keys(crashed, 4)
-        async with executor("e2") as other:
+    async with executor_process(cluster, namespace, tmp_path) as e1_process:
+        await wait_for_running_keys(e1_process, count=4)
+        async with new_executor("e2") as e2:
             await operator.declare_shards(namespace, KEYS)
-            before = await wait_until_placed(operator, namespace)
-            owned, unmoved = shards_of(before, "e1"), shards_of(before, "e2")
-            await until(lambda: other.running() == unmoved)
-            await wait_for_running_keys(crashed, len(owned))
+            e1_epochs, e2_epochs = await wait_until_placed(operator, namespace)
+            await until(lambda: e2.running() == e2_epochs)
+            await wait_for_running_keys(e1_process, count=len(e1_epochs))
             # e1 crashes, and restarts in this process.
-            crashed.kill()
-            await crashed.wait()
+            e1_process.kill()
+            await e1_process.wait()
             crashed_at = time.monotonic()
-            async with executor("e1", lock_dir=tmp_path if is_proven else None) as restarted:
-                if not is_proven:
+            async with new_executor("e1", lock_dir=tmp_path if is_proven else None) as e1:
+                if is_proven:
+                    # e1 gets its own shards back under new epochs, and e2 is unaffected.
+                    await until(lambda: e1.running().keys() == e1_epochs.keys(), within_s=3)
+                    assert time.monotonic() - crashed_at < LEASE_S / 2
+                    assert all(epoch > e1_epochs[key] for key, epoch in e1.running().items())
+                    assert e2.running() == e2_epochs
+                else:
                     await asyncio.sleep(0.8)
-                    assert restarted.running() == {}  # it has to wait for the old lease
-                    return
-                # With the proof, e1 gets its own shards back under new epochs, and e2 is
-                # unaffected.
-                await until(lambda: restarted.running().keys() == owned.keys(), within_s=3)
-                assert time.monotonic() - crashed_at < LEASE_S / 2
-                assert all(epoch > owned[key] for key, epoch in restarted.running().items())
-                assert other.running() == unmoved
+                    assert e1.running() == {}  # it has to wait for the old lease
 
 
 async def test_a_second_process_supersedes_a_live_one_that_holds_the_lock(
-    cluster, operator, namespace, executor, tmp_path
+    cluster, operator, namespace, new_executor, tmp_path
 ):
     await operator.change_policy(namespace, {"lease_ttl_s": LEASE_S})
     await operator.declare_shards(namespace, KEYS[:4])
     async with executor_process(cluster, namespace, tmp_path) as first:
-        owned = await wait_for_running_keys(first, 4)
-        async with executor("e1", lock_dir=tmp_path) as second:
+        owned = await wait_for_running_keys(first, count=4)
+        async with new_executor("e1", lock_dir=tmp_path) as second:
             # The first process is superseded, stops its shards and deregisters.
             await until(lambda: set(second.running()) == owned, within_s=LEASE_S / 2)
             assert await asyncio.wait_for(first.wait(), 5) != 0  # its exit code
 
 
-async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespace, executor):
+async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespace, new_executor):
     await operator.declare_shards(namespace, KEYS)
-    async with executor("e2") as other:
-        async with executor("e1", back_within_s=20.0, leave_timeout_s=5.0) as leaving:
+    async with new_executor("e2") as other:
+        async with new_executor("e1", back_within_s=20.0, leave_timeout_s=5.0) as leaving:
             await until(lambda: len(other.running()) == 8)
             for key in KEYS[:4]:
                 await operator.move_shard(namespace, key, "e1", reason="test")
@@ -143,7 +136,7 @@ async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespac
             before = leaving.running()
         await asyncio.sleep(0.5)
         assert set(other.running()) == set(KEYS[4:])
-        async with executor("e1") as restarted:
+        async with new_executor("e1") as restarted:
             await until(lambda: set(restarted.running()) == set(KEYS[:4]))
             assert all(restarted.running()[key] > before[key] for key in KEYS[:4])
             assert set(other.running()) == set(KEYS[4:])

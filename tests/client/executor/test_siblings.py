@@ -1,18 +1,16 @@
 """An executor reports a sibling as exited only if the kernel has released that sibling's lock.
 
 *Siblings* are executors on one machine whose names differ only in their final number. Each holds a
-`MachineLock` file that records its incarnation. `exited_siblings()` returns the incarnations, by
-name, of the files that are no longer locked, so that the leader need not wait for their leases. In
-these tests, closing a lock stands for the death of its process.
+`MachineLock` file, such as `jobs+e2.lock`, that records its incarnation. `exited_siblings()`
+returns the incarnations, by name, of the files that are no longer locked, so that the leader need
+not wait for their leases. In these tests, closing a lock stands for the death of its process.
 
-An empty result therefore means that no exit is proven. A record is valid only in the file (inode)
-to which it was written, and under the same kernel boot ID, because a copy is unlocked even while
-its process lives. `write` takes the lock if it can, and moves to a new file if its own was
-replaced.
+A record is valid only in the file (inode) to which it was written, and under the same kernel boot
+ID, because a copy is unlocked even while its process lives.
 
-`new_lock("e2", "i2")` is the lock of executor "e2", held by its incarnation "i2", in the file
-`jobs+e2.lock`. `take()` tries to acquire a lock. After that, `predecessor` is the dead incarnation
-that the file recorded, or "" if there is none.
+`take()` tries to acquire a lock. After that, `predecessor` is the dead incarnation that the file
+recorded, or "" if there is none. `write(incarnation)` takes the lock if it can, and moves to a new
+file if its own was replaced.
 """
 
 import fcntl
@@ -64,7 +62,7 @@ def folder(tmp_path):
 
 @pytest.fixture
 def new_lock(folder):
-    """Returns a function that creates a lock, and records an incarnation if one is given."""
+    """A function that creates an executor's lock. With an incarnation, it also takes the lock."""
     locks = []
 
     def create(name, incarnation="", namespace="jobs", kind=MachineLock):
@@ -95,14 +93,14 @@ def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(fo
 
 def test_siblings_differ_only_in_their_final_number(new_lock):
     for name in ("a.b-0", "a.b-12", "axb-1", "a.b-1-1", "other-1"):
-        new_lock(name, "dead").close()
-    new_lock("a.b-3", "dead", namespace="other").close()
+        new_lock(name, incarnation="dead").close()
+    new_lock("a.b-3", incarnation="dead", namespace="other").close()
     # Its own name, other stems and other namespaces do not count. The dot is no wildcard.
     assert new_lock("a.b-0").exited_siblings() == {"a.b-12": "dead"}
 
 
 def test_a_siblings_check_leaves_the_record_for_the_replacement_to_read(new_lock):
-    new_lock("e2", "i2").close()
+    new_lock("e2", incarnation="i2").close()
     assert new_lock("e1").exited_siblings() == new_lock("e3").exited_siblings() == {"e2": "i2"}
     replacement = new_lock("e2")
     assert replacement.take()
@@ -112,10 +110,10 @@ def test_a_siblings_check_leaves_the_record_for_the_replacement_to_read(new_lock
 def test_a_replacement_that_starts_during_a_siblings_check_gets_the_lock_afterwards(
     folder, new_lock
 ):
-    new_lock("e2", "i2").close()
+    new_lock("e2", incarnation="i2").close()
     with (folder / "jobs+e2.lock").open() as check:
         fcntl.flock(check, fcntl.LOCK_SH)  # as `exited_siblings` does
-        replacement = new_lock("e2", "i3")
+        replacement = new_lock("e2", incarnation="i3")
         assert not replacement.is_held
     replacement.write("i3")
     replacement.close()
@@ -126,7 +124,7 @@ def test_a_replacement_that_starts_during_a_siblings_check_gets_the_lock_afterwa
 def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(
     folder, new_lock, is_copied
 ):
-    holder, moved = new_lock("e2", "i2"), folder.with_name("moved")
+    holder, moved = new_lock("e2", incarnation="i2"), folder.with_name("moved")
     # e2 lives, but its locked file is no longer at the expected path.
     folder.rename(moved)
     if is_copied:
@@ -146,22 +144,27 @@ def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(
     assert new_lock("e1").exited_siblings() == {"e2": "i2"}
 
 
-@pytest.mark.parametrize("boot_id", ["another", None])
-def test_a_record_from_another_or_an_unknown_kernel_proves_nothing(
-    new_lock, tmp_path, monkeypatch, boot_id
-):
-    new_lock("e2", "i2").close()
+def test_a_record_from_another_boot_proves_nothing(new_lock, tmp_path, monkeypatch):
+    new_lock("e2", incarnation="i2").close()
+    (tmp_path / "boot_id").write_text("another")
     monkeypatch.setattr(name_lock, "_BOOT_ID", tmp_path / "boot_id")
-    if boot_id is None:
-        new_lock("e3", "i3").close()
-    else:
-        (tmp_path / "boot_id").write_text(boot_id)
+    assert new_lock("e1").exited_siblings() == {}
+
+
+def test_without_a_boot_id_no_record_proves_anything(new_lock, tmp_path, monkeypatch):
+    new_lock("e2", incarnation="i2").close()
+    monkeypatch.setattr(name_lock, "_BOOT_ID", tmp_path / "missing")
+    new_lock("e3", incarnation="i3").close()
     assert new_lock("e1").exited_siblings() == {}
 
 
 def test_a_backup_proves_nothing_even_in_the_original_inode(folder, new_lock):
     """The holder has moved on to a new file, but it keeps the original one locked too."""
-    holder, path, moved = new_lock("e2", "i2"), folder / "jobs+e2.lock", folder / "moved"
+    holder, path, moved = (
+        new_lock("e2", incarnation="i2"),
+        folder / "jobs+e2.lock",
+        folder / "moved",
+    )
     # Back up the record, and move the file away so that the holder creates a new one.
     backup = path.read_bytes()
     path.rename(moved)
@@ -175,9 +178,9 @@ def test_a_backup_proves_nothing_even_in_the_original_inode(folder, new_lock):
 
 
 def test_other_files_prove_nothing(folder, new_lock):
-    """A plain `NameLock` record, a symlink, a FIFO and a folder have the names of siblings."""
-    new_lock("e2", "i2", kind=NameLock).close()
-    new_lock("x", "i3").close()
+    """A record without inode and boot ID (`NameLock`), a symlink, a FIFO and a folder."""
+    new_lock("e2", incarnation="i2", kind=NameLock).close()
+    new_lock("x", incarnation="i3").close()
     (folder / "jobs+e3.lock").symlink_to("jobs+x.lock")
     os.mkfifo(folder / "jobs+e4.lock")
     (folder / "jobs+e5.lock").mkdir()
@@ -187,8 +190,8 @@ def test_other_files_prove_nothing(folder, new_lock):
 class ExitReportRecorder(FakeCoordinator):
     """Records the reports of exits, and responds with `responses` and then with 204."""
 
-    def __init__(self, *responses):
-        super().__init__()
+    def __init__(self, *responses, virtual_time=None):
+        super().__init__(virtual_time)
         self.responses, self.reports = list(responses), []
 
     async def request(self, method, url, **options):
@@ -197,16 +200,12 @@ class ExitReportRecorder(FakeCoordinator):
         self.reports.append(url.rpartition("/")[2].removesuffix("&exited=true"))
         return self.responses.pop(0) if self.responses else Response(204)
 
-    async def wait_20_heartbeats(self):
-        wanted = len(self.heartbeats) + 20
-        await until(lambda: len(self.heartbeats) > wanted)
-
     def watching_executor(self, folder):
-        return self.executor(lock_dir=folder, watch_siblings=True)
+        return self.new_executor(lock_dir=folder, watch_siblings=True)
 
 
 @pytest.mark.parametrize(
-    ("responses", "count"),
+    ("responses", "report_count"),
     [
         ([Response(202), error_response(503, "no_leader"), Response(202)], 4),
         ([error_response(422, "invalid")], 1),
@@ -215,17 +214,20 @@ class ExitReportRecorder(FakeCoordinator):
     ids=["election", "older node", "limited token"],
 )
 async def test_a_siblings_exit_is_reported_until_the_leader_completes_or_refuses_it(
-    folder, new_lock, responses, count
+    folder, new_lock, virtual_time, responses, report_count
 ):
     """202 means accepted but not yet done, and an election would forget it. 204 means done."""
-    fake, sibling = ExitReportRecorder(*responses), new_lock("e2", "i2")
+    fake, sibling = (
+        ExitReportRecorder(*responses, virtual_time=virtual_time),
+        new_lock("e2", incarnation="i2"),
+    )
     async with fake.watching_executor(folder):
-        await fake.wait_20_heartbeats()
+        await fake.wait_for_heartbeats(20)
         assert fake.reports == []
         sibling.close()
-        await until(lambda: len(fake.reports) >= count)
-        await fake.wait_20_heartbeats()
-    assert fake.reports == ["e2?incarnation=i2"] * count
+        await until(lambda: len(fake.reports) >= report_count)
+        await fake.wait_for_heartbeats(20)
+    assert fake.reports == ["e2?incarnation=i2"] * report_count
 
 
 async def test_an_executor_that_deregistered_leaves_nothing_to_report(folder, new_lock):

@@ -1,13 +1,12 @@
 """After an event loop stall, `on_lease` reports LOST before any other callback runs.
 
-No shard may act after that, even one whose start is still running. The executor talks to a
-`FakeCoordinator` with a lease of 0.3 s, and `virtual_time.skip` simulates the stall.
-`fake.assign(a=(5, "run"))` replaces its assignments: run shard "a" under epoch 5.
+No shard may act after that, even one whose start is still running. `on_lease` is the user's
+callback for each new lease state: CONNECTED, SUSPENDED (renewals are late) or LOST (shards must
+stop). A shard handle's `may_act()` says whether the executor may work on it now.
 
-`on_lease` is the user's callback for each new lease state: CONNECTED, SUSPENDED (renewals are late)
-or LOST (shards must stop). `loads` is the user's callback that samples shard loads. A shard
-handle's `may_act()` says whether the executor may work on it now. `executor.running()` maps each
-started shard to its epoch. While `fake.heartbeat_error` is set, every heartbeat gets that response.
+`fake` is a scripted coordinator, and `virtual_time.skip` simulates the stall. While
+`fake.heartbeat_error` is set, every heartbeat gets that response. `executor.running()` maps each
+started shard to its epoch.
 """
 
 import asyncio
@@ -15,48 +14,68 @@ import asyncio
 import pytest
 
 from shard_coordinator import LeaseState
-from tests.client.fake_coordinator import INTERVAL_S, FakeCoordinator, error_response
+from tests.client.assignments import to_release, to_run
+from tests.client.fake_coordinator import HEARTBEAT_INTERVAL_S, FakeCoordinator, error_response
 from tests.waiting import until
 
 LEASE_S = 0.3
 
 
 class StallLog:
-    """Records callbacks in order, causes one stall, and checks that no shard acts after it."""
+    """Records callbacks as lines such as "start a" and "lease lost", and causes one stall.
 
-    def __init__(self, stall):
-        self.stall = stall
+    The executor would catch an assertion in a callback, so violations are collected in `errors`.
+    """
+
+    def __init__(self, virtual_time):
+        self.virtual_time = virtual_time
         self.lines = []
+        self.errors = []
         self.shards = {}
         self.states = []
-        self.stall_requested = asyncio.Event()
+        self.is_stall_requested = False
         self.stall_index = None  # the index in `lines` at which the stall ended
+
+    def may_any_shard_act(self):
+        return any(shard.may_act() for shard in self.shards.values())
 
     def record_lease_state(self, state):
         self.states.append(state)
-        self.lines.append(("lease", state.value))
+        self.lines.append(f"lease {state.value}")
 
-    def record(self, event, shard):
+    def record(self, callback, shard):
         self.shards[shard.key] = shard
-        self.lines.append((event, shard.key))
+        self.lines.append(f"{callback} {shard.key}")
         # From the stall until the lease is regained, LOST has been reported and no shard may act.
-        if self.stall_index is not None and self.states[-1] is not LeaseState.CONNECTED:
-            assert LeaseState.LOST in self.states
-            assert not any(shard.may_act() for shard in self.shards.values())
+        is_after_stall = (
+            self.stall_index is not None and self.states[-1] is not LeaseState.CONNECTED
+        )
+        if is_after_stall and (LeaseState.LOST not in self.states or self.may_any_shard_act()):
+            self.errors.append(f"{callback} {shard.key} ran before the loss took effect")
 
     def stall_if_requested(self):
-        if self.stall_requested.is_set() and self.stall_index is None:
-            assert any(shard.may_act() for shard in self.shards.values())
-            self.stall(3 * LEASE_S)
-            self.stall_index = len(self.lines)
-            assert not any(shard.may_act() for shard in self.shards.values())
+        if not self.is_stall_requested or self.stall_index is not None:
+            return
+        if not self.may_any_shard_act():
+            self.errors.append("no shard could act before the stall")
+        self.virtual_time.skip(3 * LEASE_S)
+        self.stall_index = len(self.lines)
+        if self.may_any_shard_act():
+            self.errors.append("a shard could act right after the stall")
+
+    async def wait_for_stall_and_loss(self):
+        await until(lambda: self.stall_index is not None and LeaseState.LOST in self.states)
+
+    def first_line_after_stall(self):
+        """Return the first callback after the stall, ignoring a report of SUSPENDED."""
+        return next(line for line in self.lines[self.stall_index :] if line != "lease suspended")
 
 
 @pytest.fixture
 async def fake(virtual_time):
     coordinator = FakeCoordinator(virtual_time)
-    coordinator.ttl_s = LEASE_S
-    coordinator.assign(a=(5, "run"), b=(6, "run"))
+    coordinator.lease_ttl_s = LEASE_S
+    coordinator.assign(a=to_run(epoch=5), b=to_run(epoch=6))
     return coordinator
 
 
@@ -70,7 +89,7 @@ def logging_executor(fake, log, **options):
     async def stop(shard):
         log.record("stop", shard)
 
-    return fake.executor(
+    return fake.new_executor(
         leave_timeout_s=0.2,
         on_start=start,
         on_stop=stop,
@@ -79,27 +98,22 @@ def logging_executor(fake, log, **options):
     )
 
 
-def first_line_after_stall(log):
-    """Return the first callback after the stall, ignoring a report of SUSPENDED."""
-    return next(line for line in log.lines[log.stall_index :] if line != ("lease", "suspended"))
-
-
 async def test_a_blocking_callback_loses_the_lease_and_on_lease_runs_first(fake, virtual_time):
-    log = StallLog(virtual_time.skip)
+    log = StallLog(virtual_time)
     async with logging_executor(fake, log, max_concurrent_callbacks=4) as executor:
         await until(lambda: len(executor.running()) == 2)
-        fake.assign(a=(5, "run"), b=(6, "run"), c=(7, "run"), d=(8, "run"), e=(9, "run"))
-        log.stall_requested.set()
-        await until(lambda: log.stall_index is not None)
-        await until(lambda: LeaseState.LOST in log.states)
-        assert first_line_after_stall(log) == ("lease", "lost")
-        await until(lambda: ("stop", "b") in log.lines)
+        fake.assign(**fake.assignments, c=to_run(epoch=7), d=to_run(epoch=8), e=to_run(epoch=9))
+        log.is_stall_requested = True
+        await log.wait_for_stall_and_loss()
+        assert log.first_line_after_stall() == "lease lost"
+        await until(lambda: "stop b" in log.lines)
         # Starts that were queued before the stall do not run after it.
-        lost_at = log.lines.index(("lease", "lost"))
-        await until(lambda: ("lease", "connected") in log.lines[lost_at:])
-        back_at = log.lines.index(("lease", "connected"), lost_at)
-        assert not [line for line in log.lines[lost_at:back_at] if line[0] == "start"]
+        lost_at = log.lines.index("lease lost")
+        await until(lambda: "lease connected" in log.lines[lost_at:])
+        regained_at = log.lines.index("lease connected", lost_at)
+        assert not any(line.startswith("start") for line in log.lines[lost_at:regained_at])
         await until(lambda: len(executor.running()) == 5)
+        assert log.errors == []
 
 
 async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tried_again(
@@ -113,7 +127,7 @@ async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tri
             virtual_time.skip(3 * LEASE_S)
             raise OSError("the disk is slow, and then full")
 
-    async with fake.executor(
+    async with fake.new_executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append
     ) as executor:
         await until(lambda: len(executor.running()) == 2)
@@ -121,35 +135,42 @@ async def test_a_start_that_blocks_the_loop_past_the_lease_and_then_fails_is_tri
     assert len(tries) == 3  # two shards, and one retry
 
 
-@pytest.mark.parametrize("callback", ["stop", "loads"])
-async def test_on_lease_runs_before_every_other_kind_of_callback(fake, virtual_time, callback):
-    log = StallLog(virtual_time.skip)
+async def test_on_lease_runs_before_a_stop_that_was_decided_before_the_stall(fake, virtual_time):
+    log = StallLog(virtual_time)
+    async with logging_executor(fake, log) as executor:
+        await until(lambda: len(executor.running()) == 2)
+        runner = executor._components.runner
+        perform = runner._perform  # schedules the callback for an action, such as a stop
+
+        def perform_and_stall(action):
+            perform(action)
+            log.stall_if_requested()
+
+        runner._perform = perform_and_stall
+        log.is_stall_requested = True
+        fake.assign(a=to_release(epoch=5), b=to_run(epoch=6))
+        await log.wait_for_stall_and_loss()
+        assert log.first_line_after_stall() == "lease lost"
+        assert log.errors == []
+
+
+async def test_on_lease_runs_before_the_callback_that_samples_loads(fake, virtual_time):
+    log = StallLog(virtual_time)
+    sample_interval_s = HEARTBEAT_INTERVAL_S / 2
 
     # A plain function could have been passed to its thread before the stall, and run after it.
-    async def loads():
-        log.lines.append(("loads", ""))
+    async def sample_loads():
+        log.lines.append("loads")
         # Stall just before the next sample, so that it is the first thing to do afterwards.
-        asyncio.get_running_loop().call_later(INTERVAL_S / 2 - 0.001, log.stall_if_requested)
+        asyncio.get_running_loop().call_later(sample_interval_s - 0.001, log.stall_if_requested)
         return {}
 
-    async with logging_executor(
-        fake, log, loads=loads if callback == "loads" else None
-    ) as executor:
+    async with logging_executor(fake, log, loads=sample_loads) as executor:
         await until(lambda: len(executor.running()) == 2)
-        log.stall_requested.set()
-        if callback == "stop":
-            fake.assign(a=(5, "release"), b=(6, "run"))
-            # Stall between the decision to stop and the stop callback.
-            runner, perform = executor._components.runner, executor._components.runner._perform
-
-            def perform_and_stall(action):
-                perform(action)
-                log.stall_if_requested()
-
-            runner._perform = perform_and_stall
-        await until(lambda: log.stall_index is not None)
-        await until(lambda: LeaseState.LOST in log.states)
-        assert first_line_after_stall(log) == ("lease", "lost")
+        log.is_stall_requested = True
+        await log.wait_for_stall_and_loss()
+        assert log.first_line_after_stall() == "lease lost"
+        assert log.errors == []
 
 
 async def test_may_act_is_false_inside_on_lease(fake):
@@ -157,27 +178,24 @@ async def test_may_act_is_false_inside_on_lease(fake):
 
     def on_lease_change(state):
         if state is LeaseState.LOST:
-            observed.append(
-                [
-                    {"may_act": shard.may_act(), "has_lease_left": shard.lease_left_s > 0}
-                    for shard in shards
-                ]
+            observed.extend(
+                {"may_act": shard.may_act(), "has_lease": shard.lease_left_s > 0}
+                for shard in shards
             )
 
-    async with fake.executor(
+    async with fake.new_executor(
         leave_timeout_s=0.2,
         on_start=shards.append,
         on_stop=lambda _: None,
         on_lease=on_lease_change,
     ) as executor:
         await until(lambda: len(executor.running()) == 2)
-        fake.ttl_s = 2.0  # the stops begin 0.2 s before its end
-        count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        fake.lease_ttl_s = 2.0  # the stops begin 0.2 s before its end
+        await fake.wait_for_heartbeats(3)
         fake.heartbeat_error = error_response(503, "no_leader")
         await until(lambda: observed)
         # Neither shard may act, although a little of the lease is left for the stops.
-        assert observed == [[{"may_act": False, "has_lease_left": True}] * 2]
+        assert observed == [{"may_act": False, "has_lease": True} for _ in ("a", "b")]
 
 
 async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
@@ -189,7 +207,7 @@ async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
     async def stop(shard):
         stopped.append(shard.key)
 
-    async with fake.executor(
+    async with fake.new_executor(
         leave_timeout_s=0.2, on_start=lambda _: None, on_stop=stop, on_lease=raises
     ) as executor:
         await until(lambda: len(executor.running()) == 2)
@@ -204,7 +222,9 @@ async def test_on_lease_must_be_a_plain_function(fake):
         pytest.fail("called")
 
     with pytest.raises(TypeError, match="on_lease"):
-        fake.executor(leave_timeout_s=0.2, on_start=print, on_stop=print, on_lease=on_lease_change)
+        fake.new_executor(
+            leave_timeout_s=0.2, on_start=print, on_stop=print, on_lease=on_lease_change
+        )
 
 
 async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
@@ -215,8 +235,8 @@ async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
         if len(started) == 1:
             await start_may_end.wait()
 
-    fake.assign(a=(5, "run"))
-    async with fake.executor(
+    fake.assign(a=to_run(epoch=5))
+    async with fake.new_executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
     ) as executor:
         await until(lambda: started)
@@ -229,7 +249,7 @@ async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
         # The shard may have another owner, even though the executor's lease is valid.
         assert not started[0].may_act()
         # A new epoch does not revive the old handle. A new start follows the hung one.
-        fake.assign(a=(9, "run"))
+        fake.assign(a=to_run(epoch=9))
         await asyncio.sleep(0.1)
         assert not started[0].may_act()
         start_may_end.set()
@@ -244,41 +264,19 @@ async def test_a_hung_start_never_acts_again_once_renewals_have_excluded_its_sha
         started.append(shard)
         await start_may_end.wait()
 
-    fake.assign(a=(5, "run"))
-    async with fake.executor(
+    fake.assign(a=to_run(epoch=5))
+    async with fake.new_executor(
         leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None
     ) as executor:
         await until(lambda: started)
-        fake.assign(a=(5, "release"))
+        fake.assign(a=to_release(epoch=5))
         fake.not_renewed = ["a"]  # the release is overdue, so renewals exclude the shard
         await until(lambda: not started[0].may_act())
         fake.not_renewed = []  # granted to another executor
         fake.assign()
-        count_before = len(fake.heartbeats)
-        await until(lambda: len(fake.heartbeats) > count_before + 2)
+        await fake.wait_for_heartbeats(3)
         assert executor.lease_state is LeaseState.CONNECTED
         assert not started[0].may_act()
         await until(lambda: started[0].lease_left_s == 0.0)  # its own lease is not renewed
         assert executor.lease_state is LeaseState.CONNECTED
         start_may_end.set()
-
-
-async def test_the_executor_regains_its_lease_after_a_start_blocks_past_it_and_raises(
-    fake, virtual_time
-):
-    states, attempts = [], []
-
-    def stall():
-        virtual_time.skip(3 * LEASE_S)
-        raise ZeroDivisionError
-
-    async def start(shard):
-        attempts.append(shard.key)
-        if len(attempts) == 1:
-            stall()
-
-    async with fake.executor(
-        leave_timeout_s=0.2, on_start=start, on_stop=lambda _: None, on_lease=states.append
-    ) as executor:
-        await until(lambda: LeaseState.LOST in states)
-        await until(lambda: len(executor.running()) == 2)

@@ -5,6 +5,7 @@ as text, or None after a success.
 """
 
 import asyncio
+import contextvars
 import functools
 import threading
 
@@ -12,6 +13,7 @@ import pytest
 
 from shard_coordinator._support import callbacks
 from shard_coordinator._support.callbacks import run_callback, try_callback
+from tests.waiting import until
 
 
 async def test_coroutines_run_on_the_loop_and_plain_functions_in_threads():
@@ -25,13 +27,13 @@ async def test_coroutines_run_on_the_loop_and_plain_functions_in_threads():
 async def test_every_kind_of_callable_is_supported():
     class AsyncCallable:
         async def __call__(self, word):
-            return f"{word} {threading.current_thread() is threading.main_thread()}"
+            assert threading.current_thread() is threading.main_thread()
+            return word
 
     async def describe(word, number):
         return f"{word} {number}"
 
-    # "True" shows that the object ran on the event loop's thread.
-    assert await run_callback(AsyncCallable(), "object") == "object True"
+    assert await run_callback(AsyncCallable(), "object") == "object"
     assert await run_callback(functools.partial(describe, number=1), "partial") == "partial 1"
     assert await run_callback(lambda word: describe(word, 2), "lambda") == "lambda 2"
     assert await run_callback(lambda: "plain") == "plain"
@@ -75,35 +77,50 @@ async def test_a_task_that_is_cancelled_stays_cancelled():
         await task
 
 
-async def test_a_thread_may_end_after_its_caller_was_cancelled():
-    release = threading.Event()
-    task = asyncio.create_task(run_callback(release.wait, 5))
-    await asyncio.sleep(0.02)
-    task.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await task
-    release.set()
-    await asyncio.sleep(0.05)  # the thread now finishes with nobody waiting, and must not raise
+class BlockingCallback:
+    """A plain callback that blocks its thread until `finish`."""
+
+    def __init__(self):
+        self.thread = None
+        self._may_end = threading.Event()
+
+    def __call__(self):
+        self.thread = threading.current_thread()
+        self._may_end.wait(30)
+
+    async def start_and_cancel_caller(self):
+        caller = asyncio.create_task(run_callback(self))
+        await until(lambda: self.thread)
+        caller.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await caller
+
+    def finish(self):
+        self._may_end.set()
+        self.thread.join(30)
+        assert not self.thread.is_alive()
 
 
-def test_a_thread_may_outlive_its_loop():
-    release = threading.Event()
+async def test_a_thread_that_ends_after_its_caller_was_cancelled_causes_no_error():
+    loop_errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, error: loop_errors.append(error))
+    callback = BlockingCallback()
+    await callback.start_and_cancel_caller()
+    callback.finish()
+    await asyncio.sleep(0)  # the loop receives the result, for which nobody waits
+    assert loop_errors == []
 
-    async def leave_early():
-        waiting = asyncio.create_task(run_callback(release.wait, 5))
-        await asyncio.sleep(0.02)
-        waiting.cancel()
 
-    asyncio.run(leave_early())
-    thread = next(t for t in threading.enumerate() if t.name == "shard-callback")
-    release.set()
-    thread.join(5)
-    assert not thread.is_alive()
+def test_a_thread_that_ends_after_its_loop_causes_no_error(monkeypatch):
+    thread_errors = []
+    monkeypatch.setattr(threading, "excepthook", thread_errors.append)
+    callback = BlockingCallback()
+    asyncio.run(callback.start_and_cancel_caller())
+    callback.finish()
+    assert thread_errors == []
 
 
 async def test_context_variables_reach_a_thread():
-    import contextvars
-
     word = contextvars.ContextVar("word", default="")
     word.set("inherited")
     assert await run_callback(word.get) == "inherited"

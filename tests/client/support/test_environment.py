@@ -3,6 +3,7 @@
 import asyncio
 import os
 import ssl
+from typing import NamedTuple
 
 import pytest
 
@@ -17,25 +18,30 @@ def _clean_environment(monkeypatch):
         monkeypatch.delenv(name)
 
 
-async def url_and_token(*endpoints, **access):
-    """Return the base URL and credentials of an operator's request, without using the network."""
-    observed = []
+class SentRequest(NamedTuple):
+    base_url: str
+    authorization: str | None
 
-    class Recorder:
+
+async def first_request(*endpoints, **options):
+    """Create an operator with these arguments, and capture a request instead of sending it."""
+    requests = []
+
+    class CapturingTransport:
         async def request(self, _method, url, *, headers, **_):
-            observed.append((url.partition("/v1/")[0], headers.get("Authorization")))
+            requests.append(SentRequest(url.partition("/v1/")[0], headers.get("Authorization")))
             return Response(200, {}, b'{"namespaces": []}')
 
-    await Operator(*endpoints, transport=Recorder(), **access).namespaces()
-    return observed[0]
+    await Operator(*endpoints, transport=CapturingTransport(), **options).namespaces()
+    return requests[0]
 
 
 async def test_the_default_is_a_local_node(monkeypatch):
-    assert await url_and_token() == ("http://127.0.0.1:7070", None)
+    assert await first_request() == SentRequest("http://127.0.0.1:7070", authorization=None)
     # An empty variable counts as unset.
     for name in ("ENDPOINTS", "TOKEN", "TOKEN_FILE", "CA_FILE"):
         monkeypatch.setenv(f"SHARDCTL_{name}", "")
-    assert await url_and_token() == ("http://127.0.0.1:7070", None)
+    assert await first_request() == SentRequest("http://127.0.0.1:7070", authorization=None)
 
 
 async def test_every_client_reads_the_environment(monkeypatch):
@@ -68,21 +74,19 @@ async def test_an_argument_overrides_a_token_file_which_overrides_a_token(monkey
     path.chmod(0o600)
     monkeypatch.setenv("SHARDCTL_TOKEN", "variable")
     monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(path))
-    assert (await url_and_token())[1] == "Bearer file"
-    assert (await url_and_token(token="argument"))[1] == "Bearer argument"
+    assert (await first_request()).authorization == "Bearer file"
+    assert (await first_request(token="argument")).authorization == "Bearer argument"
 
 
 async def test_explicit_endpoints_get_no_credentials_from_the_environment(monkeypatch):
     monkeypatch.setenv("SHARDCTL_TOKEN", "for-another-cluster")
     monkeypatch.setenv("SHARDCTL_CA_FILE", "/nowhere")
-    assert await url_and_token("a:1") == ("http://a:1", None)
+    assert await first_request("a:1") == SentRequest("http://a:1", authorization=None)
 
 
 async def test_tls_options_make_https_the_default_scheme():
-    assert await url_and_token("a", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)) == (
-        "https://a:7070",
-        None,
-    )
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    assert await first_request("a", tls=tls) == SentRequest("https://a:7070", authorization=None)
 
 
 @pytest.mark.parametrize("name", ["ENDPOINTS", "CA_FILE", "CERTIFICATE", "KEY"])

@@ -3,12 +3,8 @@
 `measure(key, coroutine)` and `call(key, function)` measure thread CPU time. The process's remaining
 CPU time goes to `busy(key)` sections, or else to the measured shards in proportion.
 
-A *tenant* is a shard. `burn_cpu` and `compute` return the CPU seconds that they used, which the
-tests pass to `assert_shares` as the expected amounts.
-
-A *window* is the period since the last call of `recorder.window()`. Its `shares` are CPU seconds by
-`(namespace, key)`, and `cpu_s` is the process's total. `ThreadCpu` is the recorder's per-thread
-accounting; `take()` returns its CPU seconds by shard, for at most `names_max` shards.
+`recorder.window()` covers the period since its last call. Its `shares` are CPU seconds by
+`(namespace, key)`, and `cpu_s` is the process's total.
 """
 
 import asyncio
@@ -22,6 +18,7 @@ import uvloop
 from shard_coordinator import LoadRecorder
 from shard_coordinator._support.thread_cpu import ThreadCpu
 from shard_coordinator.testing import LocalCluster
+from tests.client.callback_log import noop
 
 
 def burn_cpu(seconds):
@@ -33,7 +30,7 @@ def burn_cpu(seconds):
 
 
 async def compute(seconds):
-    """Use this much CPU time, yielding to the event loop in between."""
+    """Use this much CPU time in steps that yield to the event loop, and return the exact amount."""
     used = 0.0
     while used < seconds:
         used += burn_cpu(0.005)
@@ -55,17 +52,19 @@ def assert_shares(recorder, **used):
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_a_tenant_that_computes_beside_nine_that_wait_is_charged_its_cpu(run):
+def test_a_shard_that_computes_beside_nine_that_wait_is_charged_its_cpu(run):
     async def wait():
         for _ in range(10):
             await asyncio.sleep(0.03)
-        return 0.0
 
     async def main():
         recorder = LoadRecorder()
-        tenants = {"heavy": compute(0.3)} | {f"io{number}": wait() for number in range(9)}
-        used = await asyncio.gather(*(recorder.measure(*pair) for pair in tenants.items()))
-        assert_shares(recorder, **dict(zip(tenants, used, strict=True)))
+        waiting_keys = [f"io{number}" for number in range(9)]
+        heavy_s, *_ = await asyncio.gather(
+            recorder.measure("heavy", compute(0.3)),
+            *(recorder.measure(key, wait()) for key in waiting_keys),
+        )
+        assert_shares(recorder, heavy=heavy_s, **dict.fromkeys(waiting_keys, 0.0))
 
     run(main())
 
@@ -97,7 +96,8 @@ async def test_nested_work_threads_and_busy_sections_are_each_charged_once():
         return {"inner": inner, "thread": thread, "outer": burn_cpu(0.15)}
 
     with recorder.busy("section"):
-        used = await recorder.measure("outer", outer()) | {"section": burn_cpu(0.15)}
+        used = await recorder.measure("outer", outer())
+        used["section"] = burn_cpu(0.15)
     assert_shares(recorder, **used)
 
 
@@ -177,7 +177,7 @@ def test_the_error_for_the_wrong_kind_of_work_names_the_right_method():
 
 
 def test_memory_is_bounded_when_loads_are_never_collected():
-    cpu = ThreadCpu(names_max=3)
+    cpu = ThreadCpu(names_max=3)  # the recorder's accounting, here for at most three shards
     for key in "abcde":
         cpu.call(("", key), int)  # no namespace, and a trivial function
     assert len(cpu.take()) == 3
@@ -186,12 +186,9 @@ def test_memory_is_bounded_when_loads_are_never_collected():
 async def test_the_coordinator_receives_the_measured_loads():
     recorder = LoadRecorder()
 
-    async def nothing(_shard):
-        pass
-
     async with (
         LocalCluster() as cluster,
-        cluster.executor("e", on_start=nothing, on_stop=nothing, recorder=recorder) as executor,
+        cluster.executor("e", on_start=noop, on_stop=noop, recorder=recorder) as executor,
     ):
         await cluster.declare("heavy", "waiting")
         await cluster.advance(5)

@@ -1,30 +1,28 @@
 """`LocalCluster`, the in-process coordinator that the kit offers for users' tests.
 
 It runs the real leader and API without Raft or sockets, and switches the event loop to virtual
-time. The tests cover its placement helpers and each fault that it injects. `wire` is its simulated
-network. Leases last 10 s, and `callback_log.calls_for(key)` lists a shard's callbacks as
-`(executor, "start" or "stop")`.
+time. `wire` is its simulated network, its default namespace is "test", and leases last 10 s.
+`declare` creates shards, `place({key: executor})` also moves them there, and `settle` runs all work
+that needs no timer.
 
 The faults: `cut` and `drop_heartbeats` drop an executor's requests until `heal`, and `expire` drops
 its heartbeats until its lease has ended. `down` and `up` stop and resume the coordinator, `elect`
-replaces the leader, and `forget` loses all its data. `until` advances time until a condition holds,
-and fails after 60 virtual seconds.
+replaces the leader, and `forget` loses all its data.
 
-The default namespace is "test". `declare` creates shards, `place({key: executor})` also moves them
-there, and `settle` runs all work that needs no timer. `callback_log.handles[executor, key]` is the
-latest shard handle, and an executor's `running()` maps its keys to their epochs. A lease is
-CONNECTED, then SUSPENDED once a renewal is late, then LOST.
+`callback_log` records the callbacks of all executors, and the latest `Shard` handle by executor and
+key. A lease is CONNECTED, then SUSPENDED once a renewal is late, then LOST.
 """
 
 import asyncio
 import contextlib
 import time
+from collections import Counter
 
 import pytest
 
-import shard_coordinator
 from shard_coordinator import IncarnationClosed, LeaseState, NoLeader, Operator, Router
 from shard_coordinator.errors import Invalid, Unreachable
+from shard_coordinator.executor import executor as executor_module
 from shard_coordinator.executor.local_shard import START_RETRY_S
 from shard_coordinator.testing import LocalCluster, TimeLimitReached
 from shard_coordinator.testing.cluster import SETTLE_S
@@ -35,8 +33,7 @@ def new_executor(cluster, callback_log, name, **options):
     return callback_log.new_executor(cluster.endpoints, cluster.namespace, name, **options)
 
 
-async def test_clients_connect_by_endpoints_without_a_socket():
-    callback_log = CallbackLog()
+async def test_clients_connect_by_endpoints_without_a_socket(callback_log):
     async with (
         LocalCluster(namespace="jobs") as cluster,
         Router(cluster.endpoints, namespace="jobs") as router,
@@ -54,28 +51,29 @@ async def test_clients_connect_by_endpoints_without_a_socket():
         assert (await router.lookup("new")).executor == "e1"
 
 
-async def test_a_fixed_namespace_has_its_shards_from_the_start():
-    callback_log = CallbackLog()
+async def test_a_fixed_namespace_has_its_shards_from_the_start(callback_log):
     async with (
         LocalCluster(shard_count=4) as cluster,
-        new_executor(cluster, callback_log, "e1") as instance,
+        new_executor(cluster, callback_log, "e1") as executor,
     ):
         await cluster.settle()
-        assert sorted(instance.running()) == ["0", "1", "2", "3"]
+        assert sorted(executor.running()) == ["0", "1", "2", "3"]
 
 
 async def test_a_virtual_minute_sends_heartbeats_without_real_delay():
-    async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as instance:
-        wall, sent, began_at = time.monotonic(), cluster.wire.requests_total, cluster.now()
+    async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as executor:
+        real_began_at, began_at = time.monotonic(), cluster.now()
+        requests_before = cluster.wire.requests_total
         await asyncio.sleep(60)
         assert cluster.now() - began_at == pytest.approx(60)
-        assert cluster.wire.requests_total - sent > 30  # a heartbeat every 2 s, plus polls
-        assert instance.lease_state is LeaseState.CONNECTED
-        assert time.monotonic() - wall < 30
+        assert (
+            cluster.wire.requests_total - requests_before > 30
+        )  # a heartbeat every 2 s, plus polls
+        assert executor.lease_state is LeaseState.CONNECTED
+        assert time.monotonic() - real_began_at < 30
 
 
-async def test_a_shard_moves_by_handoff_and_never_overlaps():
-    callback_log = CallbackLog()
+async def test_a_shard_moves_by_handoff_and_never_overlaps(callback_log):
     async with (
         LocalCluster() as cluster,
         new_executor(cluster, callback_log, "e1"),
@@ -92,8 +90,7 @@ async def test_a_shard_moves_by_handoff_and_never_overlaps():
         assert not callback_log.handles["e1", "orders"].may_act()
 
 
-async def test_a_pinned_shard_returns_to_its_executor():
-    callback_log = CallbackLog()
+async def test_a_pinned_shard_returns_to_its_executor(callback_log):
     async with (
         LocalCluster() as cluster,
         new_executor(cluster, callback_log, "e1"),
@@ -104,16 +101,15 @@ async def test_a_pinned_shard_returns_to_its_executor():
         await cluster.until(lambda: cluster.owners() == {"orders": "e1"})
 
 
-async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
-    callback_log = CallbackLog()
+async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away(callback_log):
     states: list[LeaseState] = []
     async with (
         LocalCluster() as cluster,
-        new_executor(cluster, callback_log, "e1", on_lease=states.append) as instance,
+        new_executor(cluster, callback_log, "e1", on_lease=states.append) as executor,
         new_executor(cluster, callback_log, "e2"),
     ):
         await cluster.place({"orders": "e1"})
-        before = instance.incarnation
+        before = executor.incarnation
         callback_log.calls.clear()
         states.clear()
         await cluster.expire("e1")
@@ -122,22 +118,21 @@ async def test_a_lease_that_expires_is_lost_before_its_shards_are_given_away():
         assert cluster.owners() == {"orders": "e2"}
         # The expired executor joins again as a new incarnation.
         await cluster.advance(10)
-        assert instance.lease_state is LeaseState.CONNECTED
-        assert instance.incarnation != before
+        assert executor.lease_state is LeaseState.CONNECTED
+        assert executor.incarnation != before
 
 
 async def test_dropped_heartbeats_suspend_the_lease_until_the_executor_is_healed():
-    async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as instance:
+    async with LocalCluster() as cluster, new_executor(cluster, CallbackLog(), "e1") as executor:
         cluster.drop_heartbeats("e1")
         # Several heartbeats are missed, but the 10 s lease has not ended.
         await cluster.advance(6)
-        assert instance.lease_state is LeaseState.SUSPENDED
+        assert executor.lease_state is LeaseState.SUSPENDED
         cluster.heal("e1")
-        await cluster.until(lambda: instance.lease_state is LeaseState.CONNECTED, within_s=5)
+        await cluster.until(lambda: executor.lease_state is LeaseState.CONNECTED, within_s=5)
 
 
-async def test_a_partitioned_executor_receives_no_updates():
-    callback_log = CallbackLog()
+async def test_a_partitioned_executor_receives_no_updates(callback_log):
     async with (
         LocalCluster() as cluster,
         new_executor(cluster, callback_log, "e1"),
@@ -154,12 +149,13 @@ async def test_a_partitioned_executor_receives_no_updates():
         await cluster.until(lambda: ("e1", "start") in callback_log.calls_for("orders"))
 
 
-async def test_during_an_outage_routers_keep_their_table_and_executors_lose_their_leases():
-    callback_log = CallbackLog()
+async def test_during_an_outage_routers_keep_their_table_and_executors_lose_their_leases(
+    callback_log,
+):
     async with (
         LocalCluster() as cluster,
         cluster.router() as router,
-        new_executor(cluster, callback_log, "e1") as instance,
+        new_executor(cluster, callback_log, "e1") as executor,
     ):
         await cluster.declare("orders")
         cluster.down()
@@ -168,16 +164,15 @@ async def test_during_an_outage_routers_keep_their_table_and_executors_lose_thei
         await cluster.advance(30)
         assert router.owner("orders") is not None
         assert router.is_stale
-        assert instance.lease_state is LeaseState.LOST
+        assert executor.lease_state is LeaseState.LOST
         assert not callback_log.handles["e1", "orders"].may_act()
         cluster.up()
-        await cluster.until(instance.running)
+        await cluster.until(executor.running)
         await cluster.until(lambda: not router.is_stale)
 
 
-async def test_an_election_moves_nothing_and_ends_no_lease():
-    callback_log = CallbackLog()
-    async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as instance:
+async def test_an_election_moves_nothing_and_ends_no_lease(callback_log):
+    async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as executor:
         await cluster.declare("orders")
         election = asyncio.create_task(cluster.elect(seconds=1.5))
         await cluster.advance(0.5)
@@ -185,24 +180,22 @@ async def test_an_election_moves_nothing_and_ends_no_lease():
             await cluster.operator(timeout_s=0.5).drain_executor("test", "e1", reason="x")
         await election
         await cluster.advance(30)
-        assert instance.lease_state is LeaseState.CONNECTED
+        assert executor.lease_state is LeaseState.CONNECTED
         assert callback_log.calls_for("orders") == [("e1", "start")]
 
 
-async def test_after_a_total_loss_shards_stay_where_they_are_under_higher_epochs():
-    callback_log = CallbackLog()
-    async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as instance:
+async def test_after_a_total_loss_shards_stay_where_they_are_under_higher_epochs(callback_log):
+    async with LocalCluster() as cluster, new_executor(cluster, callback_log, "e1") as executor:
         await cluster.declare("orders")
-        before = instance.running()["orders"]
+        before = executor.running()["orders"]
         await cluster.forget()  # all nodes lose their data
         await cluster.advance(20)
         assert cluster.owners() == {"orders": "e1"}
-        assert instance.running()["orders"] > before
+        assert executor.running()["orders"] > before
         assert callback_log.calls_for("orders") == [("e1", "start")]
 
 
-async def test_several_namespaces_share_a_cluster():
-    callback_log = CallbackLog()
+async def test_several_namespaces_share_a_cluster(callback_log):
     async with LocalCluster(namespace="jobs") as cluster:
         await cluster.create_namespace("mail", shard_count=2)
         async with (
@@ -231,53 +224,47 @@ async def test_the_balancer_works_when_it_is_switched_on():
 
 async def test_the_same_seed_gives_the_same_run():
     async def run_scenario():
-        callback_log = CallbackLog()
+        calls = []
+
+        async def record(shard):
+            calls.append((shard.key, shard.epoch))
+
         async with (
             LocalCluster(shard_count=6, seed=7) as cluster,
-            cluster.executor("e1", on_start=_record(callback_log), on_stop=_record(callback_log)),
-            cluster.executor("e2", on_start=_record(callback_log), on_stop=_record(callback_log)),
+            cluster.executor("e1", on_start=record, on_stop=record),
+            cluster.executor("e2", on_start=record, on_stop=record),
         ):
             began_at = cluster.now()
             await cluster.expire("e1")
             await cluster.elect()
             took_s = round(cluster.now() - began_at, 3)
-            return [(event, key) for _, event, key in callback_log.calls], took_s, cluster.owners()
+            return list(calls), took_s, cluster.owners()
 
     assert await run_scenario() == await run_scenario()
-
-
-def _record(callback_log):
-    """Return a callback that logs the shard's epoch in place of an event name."""
-
-    async def callback(shard):
-        callback_log.record("any", str(shard.epoch), shard)
-
-    return callback
 
 
 async def test_an_invalid_policy_raises_and_restores_real_time():
     with pytest.raises(Invalid):
         async with LocalCluster(policy={"lease_ttl_s": -1}):
             pass
-    wall = time.monotonic()
+    real_began_at = time.monotonic()
     await asyncio.sleep(0.02)
-    assert time.monotonic() - wall >= 0.015
+    assert time.monotonic() - real_began_at >= 0.015
 
 
 async def test_exit_disconnects_clients_and_restores_the_lease_clock():
-    real_time_s = shard_coordinator.executor.executor.lease_now_s()
+    real_time_s = executor_module.lease_now_s()
     async with LocalCluster() as cluster:
         endpoints = cluster.endpoints
-        assert shard_coordinator.executor.executor.lease_now_s() == cluster.now()
-    assert abs(shard_coordinator.executor.executor.lease_now_s() - real_time_s) < 5
+        assert executor_module.lease_now_s() == cluster.now()
+    assert abs(executor_module.lease_now_s() - real_time_s) < 5
     with pytest.raises(Unreachable):
         # The endpoints of an exited cluster no longer lead anywhere.
         async with Operator(endpoints, timeout_s=0.5) as operator:
             await operator.namespaces()
 
 
-async def test_an_executor_that_is_superseded_ends_as_in_production():
-    callback_log = CallbackLog()
+async def test_an_executor_that_is_superseded_ends_as_in_production(callback_log):
     async with LocalCluster() as cluster:
         with pytest.raises(IncarnationClosed):
             # The second executor with the same name supersedes the first.
@@ -292,7 +279,7 @@ async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything
     lease_states, callback_log = [], CallbackLog()
     async with (
         LocalCluster() as cluster,
-        new_executor(cluster, callback_log, "e1", on_lease=lease_states.append) as instance,
+        new_executor(cluster, callback_log, "e1", on_lease=lease_states.append) as executor,
     ):
         await cluster.declare("orders")
         shard = callback_log.handles["e1", "orders"]
@@ -300,11 +287,11 @@ async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything
         callback_log.calls.clear()
         cluster.block(30)  # time passes while nothing runs
         assert not shard.may_act()
-        assert instance.owned("orders") is None
+        assert executor.owned("orders") is None
         await cluster.settle()
         assert lease_states[0] is LeaseState.LOST
         assert callback_log.calls_for("orders")[0] == ("e1", "stop")
-        await cluster.until(lambda: instance.owned("orders"))
+        await cluster.until(lambda: executor.owned("orders"))
 
 
 async def test_two_clusters_share_the_time_of_a_loop():
@@ -373,24 +360,25 @@ def test_a_start_retry_due_within_a_rounding_error_runs_on_a_busy_loop():
     async def main():
         # A small clock value, at which a float can still represent a difference of 1e-12 s.
         asyncio.get_running_loop().time = lambda: 100.0
-        attempts = []
+        keys = [f"k{number}" for number in range(12)]
+        attempts = Counter()
 
         async def fail(shard):
-            attempts.append(shard.key)
+            attempts[shard.key] += 1
             raise ConnectionError("the database is down")
 
         async with LocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
             for number in range(6):
-                instance = cluster.executor(f"e{number}", on_start=fail, on_stop=fail)
-                await stack.enter_async_context(instance)
-            await cluster.declare(*"abcdefghijkl")
+                executor = cluster.executor(f"e{number}", on_start=fail, on_stop=fail)
+                await stack.enter_async_context(executor)
+            await cluster.declare(*keys)
             # Stop 1e-12 s before the first retries are due. `declare` has already used `SETTLE_S`.
             await cluster.advance(START_RETRY_S - SETTLE_S - 1e-12)
             for _ in range(100):  # other tasks keep the loop busy
                 await asyncio.sleep(0)
             # Every shard has had its first attempt and one retry.
-            assert min(map(attempts.count, "abcdefghijkl")) == 2
+            assert min(attempts[key] for key in keys) == 2
             await cluster.advance(2)
-            assert min(map(attempts.count, "abcdefghijkl")) >= 3
+            assert min(attempts[key] for key in keys) >= 3
 
     asyncio.run(main())

@@ -15,19 +15,23 @@ import pytest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-PLAIN, WITH_FIXTURES = HERE / "user_tests.py", HERE / "user_tests_with_fixtures.py"
-BESIDE_ASYNCIO = (
-    *("-p", "pytest_asyncio.plugin"),
-    *("-o", "asyncio_default_fixture_loop_scope=function"),
-)
+PLAIN = HERE / "user_tests.py"
+WITH_FIXTURES = HERE / "user_tests_with_fixtures.py"
+BESIDE_ASYNCIO = [
+    "-p",
+    "pytest_asyncio.plugin",
+    "-o",
+    "asyncio_default_fixture_loop_scope=function",
+]
 
 
 def run_user_tests(folder, files, *options):
     """Run pytest, require success and return its output."""
     plugins = ("-p", "shard_coordinator.testing.plugin", *options, "-p", "no:cacheprovider")
-    where = ("--rootdir", str(folder), "-c", os.devnull, "--import-mode=importlib")
+    # Keep this repository's pytest configuration out of the run.
+    isolation = ("--rootdir", str(folder), "-c", os.devnull, "--import-mode=importlib")
     result = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-W", "error", *plugins, *where, *files],
+        [sys.executable, "-m", "pytest", "-q", "-W", "error", *plugins, *isolation, *files],
         capture_output=True,
         text=True,
         cwd=folder,

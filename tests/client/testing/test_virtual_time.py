@@ -14,25 +14,21 @@ from shard_coordinator._support.callbacks import run_callback
 from shard_coordinator.testing.virtual_time import TimeLimitReached, VirtualTime
 
 
-@pytest.fixture
-def run():
-    """Runs a coroutine function on a loop of its own, whose time is virtual."""
+def run_on_virtual_time(main, limit_s=1e6):
+    """Run `main(clock)` on an event loop of its own."""
 
-    def running(main, limit_s=1e6):
-        async def inside():
-            clock = VirtualTime(asyncio.get_running_loop(), limit_s)
-            clock.take()
-            try:
-                return await main(clock)
-            finally:
-                clock.give_back()
+    async def with_clock():
+        clock = VirtualTime(asyncio.get_running_loop(), limit_s)
+        clock.take()
+        try:
+            return await main(clock)
+        finally:
+            clock.give_back()
 
-        return asyncio.run(inside())
-
-    return running
+    return asyncio.run(with_clock())
 
 
-def test_a_virtual_hour_runs_timers_in_order_without_real_delay(run):
+def test_a_virtual_hour_runs_timers_in_order_without_real_delay():
     async def main(clock):
         began_at, times_seen = clock.now(), []
 
@@ -43,12 +39,12 @@ def test_a_virtual_hour_runs_timers_in_order_without_real_delay(run):
         await asyncio.gather(*map(record_after, (3600, 1, 60)))
         return times_seen
 
-    wall = time.monotonic()
-    assert run(main) == [(1, 1.0), (60, 60.0), (3600, 3600.0)]
-    assert time.monotonic() - wall < 5
+    real_began_at = time.monotonic()
+    assert run_on_virtual_time(main) == [(1, 1.0), (60, 60.0), (3600, 3600.0)]
+    assert time.monotonic() - real_began_at < 5
 
 
-def test_no_time_passes_while_anything_is_ready_to_run(run):
+def test_no_time_passes_while_anything_is_ready_to_run():
     async def main(clock):
         began_at = clock.now()
         timer = asyncio.create_task(asyncio.sleep(0.001))
@@ -57,10 +53,10 @@ def test_no_time_passes_while_anything_is_ready_to_run(run):
         assert not timer.done()
         assert clock.now() == began_at
 
-    run(main)
+    run_on_virtual_time(main)
 
 
-def test_asyncio_timeout_uses_virtual_time(run):
+def test_asyncio_timeout_uses_virtual_time():
     async def main(clock):
         began_at = clock.now()
         with pytest.raises(TimeoutError):
@@ -68,13 +64,13 @@ def test_asyncio_timeout_uses_virtual_time(run):
                 await asyncio.Event().wait()
         assert clock.now() - began_at == pytest.approx(30)
 
-    run(main)
+    run_on_virtual_time(main)
 
 
 @pytest.mark.parametrize(
     "in_thread", [asyncio.to_thread, run_callback], ids=["executor", "callback"]
 )
-def test_work_in_threads_is_waited_for_and_takes_no_time(run, in_thread):
+def test_work_in_threads_is_waited_for_and_takes_no_time(in_thread):
     async def main(clock):
         began_at = clock.now()
         timer = asyncio.create_task(asyncio.sleep(0.01))
@@ -82,10 +78,10 @@ def test_work_in_threads_is_waited_for_and_takes_no_time(run, in_thread):
         assert clock.now() == began_at
         assert not timer.done()
 
-    run(main)
+    run_on_virtual_time(main)
 
 
-def test_time_advances_while_a_thread_is_blocked(run):
+def test_time_advances_while_a_thread_is_blocked():
     """Otherwise a test of a hung stop would itself hang."""
 
     async def main(_clock):
@@ -96,12 +92,12 @@ def test_time_advances_while_a_thread_is_blocked(run):
         # True: the thread was released after the virtual hour, before its real 30 s timeout.
         assert await hung
 
-    wall = time.monotonic()
-    run(main)
-    assert time.monotonic() - wall < 10
+    real_began_at = time.monotonic()
+    run_on_virtual_time(main)
+    assert time.monotonic() - real_began_at < 10
 
 
-def test_sockets_work_in_virtual_time(run):
+def test_sockets_work_in_virtual_time():
     async def main(_clock):
         async def echo(reader, writer):
             writer.write(await reader.readline())
@@ -115,38 +111,38 @@ def test_sockets_work_in_virtual_time(run):
         writer.close()
         server.close()
 
-    run(main)
+    run_on_virtual_time(main)
 
 
-def test_the_time_limit_ends_a_stuck_test(run):
+def test_the_time_limit_ends_a_stuck_test():
     async def main(_clock):
-        async def beat():
+        async def send_heartbeats():
             while True:  # noqa: ASYNC110 - as heartbeats do
                 await asyncio.sleep(1)
 
-        heartbeat_task = asyncio.create_task(beat())
+        heartbeat_task = asyncio.create_task(send_heartbeats())
         try:
             await asyncio.Event().wait()
         finally:
             heartbeat_task.cancel()
 
     with pytest.raises(TimeLimitReached):
-        run(main, limit_s=100)
+        run_on_virtual_time(main, limit_s=100)
 
 
 def test_real_time_resumes_without_going_backwards():
     async def main():
         loop = asyncio.get_running_loop()
-        clock = VirtualTime(loop, 1e6)
+        clock = VirtualTime(loop, limit_s=1e6)
         clock.take()
         await asyncio.sleep(1000)
         virtual_now = loop.time()
         clock.give_back()
         clock.give_back()  # a second call is harmless
         assert loop.time() >= virtual_now
-        wall = time.monotonic()
+        real_began_at = time.monotonic()
         await asyncio.sleep(0.02)
-        assert time.monotonic() - wall >= 0.015
+        assert time.monotonic() - real_began_at >= 0.015
         await asyncio.to_thread(int)  # threads still work
 
     asyncio.run(main())
@@ -156,7 +152,7 @@ def test_a_loop_may_end_while_its_time_is_virtual():
     """`asyncio.run` must shut down its thread pool without hanging or raising."""
 
     async def main():
-        VirtualTime(asyncio.get_running_loop(), 1e6).take()
+        VirtualTime(asyncio.get_running_loop(), limit_s=1e6).take()
         await asyncio.to_thread(int)
         await asyncio.sleep(10)
 
@@ -168,7 +164,7 @@ def test_an_unsupported_loop_is_rejected():
     loop = uvloop.new_event_loop()
     try:
         with pytest.raises(RuntimeError, match="asyncio's own event loop"):
-            VirtualTime(loop, 1.0)
+            VirtualTime(loop, limit_s=1.0)
     finally:
         loop.close()
 
@@ -179,9 +175,7 @@ def test_a_timer_runs_at_its_deadline_and_not_before_on_a_busy_loop(uptime_s, de
     async def main():
         loop = asyncio.get_running_loop()
         loop.time = lambda: uptime_s  # at 1e8, the tiny delays are lost in rounding
-        # `shared` switches the loop to virtual time unless it already is, here with a limit of 10
-        # s.
-        clock = VirtualTime.shared(loop, 10)
+        clock = VirtualTime.shared(loop, limit_s=10)  # switches the loop to virtual time
         deadline, ran_at = clock.now() + delay_s, loop.create_future()
         loop.call_at(deadline, lambda: ran_at.set_result(clock.now()))
         await asyncio.sleep(0)

@@ -67,11 +67,10 @@ async def test_a_shard_that_moved_is_counted_elsewhere(shard_cluster: LocalClust
         Counters(shard_cluster.endpoints, "a") as a,
         Counters(shard_cluster.endpoints, "b") as b,
     ):
-        await shard_cluster.declare("clicks")
-        new_owner, source, target = ("a", b, a) if "clicks" in b.shards else ("b", a, b)
-        await shard_cluster.move("clicks", new_owner)
-        assert target.count("clicks") == 1
-        assert "clicks" not in source.shards
+        await shard_cluster.place({"clicks": "a"})
+        await shard_cluster.move("clicks", to="b")
+        assert b.count("clicks") == 1
+        assert "clicks" not in a.shards
 
 
 async def test_an_outage_of_ten_minutes_stops_the_service_and_it_comes_back(
@@ -86,20 +85,20 @@ async def test_an_outage_of_ten_minutes_stops_the_service_and_it_comes_back(
         await shard_cluster.until(lambda: "clicks" in service.shards)
 
 
-async def test_an_executor_whose_heartbeats_are_lost_stops_before_another_starts(
+async def test_an_executor_whose_heartbeats_are_lost_loses_its_shard_to_another(
     shard_cluster: LocalCluster,
 ) -> None:
     async with (
         Counters(shard_cluster.endpoints, "a") as a,
         Counters(shard_cluster.endpoints, "b") as b,
     ):
-        await shard_cluster.declare("clicks")
-        owner = shard_cluster.owners()["clicks"]
-        await shard_cluster.expire(owner)
-        assert "clicks" in (b if owner == "a" else a).shards
+        await shard_cluster.place({"clicks": "a"})
+        await shard_cluster.expire("a")
+        assert "clicks" not in a.shards
+        assert "clicks" in b.shards
 
 
-def test_callbacks_can_be_called_by_hand() -> None:
+def test_a_service_can_be_given_a_shard_without_a_cluster() -> None:
     service = Counters(["http://nobody.test"], "a")
     shard = LoneShard("clicks")
     service.shards["clicks"], service.counts["clicks"] = shard, 0

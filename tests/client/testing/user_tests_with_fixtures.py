@@ -11,8 +11,8 @@ from shard_coordinator.testing import LocalCluster
 
 
 @pytest_asyncio.fixture
-async def started(shard_cluster: LocalCluster) -> AsyncIterator[list[str]]:
-    """Which shards a service has started."""
+async def running_keys(shard_cluster: LocalCluster) -> AsyncIterator[list[str]]:
+    """Run an executor, and yield the keys of the shards that it runs."""
     keys: list[str] = []
 
     async def start(shard: Shard) -> None:
@@ -28,20 +28,20 @@ async def started(shard_cluster: LocalCluster) -> AsyncIterator[list[str]]:
 
 
 async def test_a_fixture_may_start_the_cluster(
-    started: list[str], shard_cluster: LocalCluster
+    running_keys: list[str], shard_cluster: LocalCluster
 ) -> None:
     await shard_cluster.declare("clicks")
-    assert started == ["clicks"]
+    assert running_keys == ["clicks"]
 
 
 async def test_each_test_has_a_cluster_of_its_own(
-    started: list[str], shard_cluster: LocalCluster
+    running_keys: list[str], shard_cluster: LocalCluster
 ) -> None:
-    assert started == []
+    assert running_keys == []
     assert shard_cluster.owners() == {}
 
 
 async def test_time_is_real_without_a_cluster_fixture() -> None:
-    wall = time.monotonic()
+    began_at = time.monotonic()
     await asyncio.sleep(0.02)
-    assert time.monotonic() - wall >= 0.015
+    assert time.monotonic() - began_at >= 0.015
