@@ -1,33 +1,28 @@
 """Runs a real controller and state machine against simulated executors, in virtual time.
 
-Each executor's clock runs at its own rate, within the error that leases allow for. Every tick
-checks that no two executors may run the same shard.
-
-The controller is the leader's decision code: each `step` returns commands for the state machine.
-Its soft state is what the leader keeps only in memory, such as leases and loads. A claim window is
-the time after a loss of state in which executors report what they run. A release is overdue if the
-owner did not stop the shard in time; the leader then no longer renews that shard's lease.
+Time advances in ticks of 0.1 s. In each tick the executors send the heartbeats that are due and
+follow their assignments, the leader steps its controller, and the world asserts that no two
+executors may run the same shard.
 """
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
-from typing import Any, Self, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Self, TypeVar
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.membership import close_command, join_command
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.types import (
-    Claim,
     CloseCause,
-    ExecutorProfile,
-    ExecutorStatus,
+    HandoffStart,
     NamespaceKind,
 )
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.status import gather_balance_status
+from coordinator.core.state.assignments import Assignment
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims
@@ -37,14 +32,20 @@ from tests.core import command_builders as cmd
 from tests.core.builders import EPOCH_BASE, close_claim_window, state_without_namespaces
 from tests.core.command_builders import NS
 from tests.core.invariants import invariant_violations
+from tests.core.simulated_executor import CLOCK_ERROR, UNDECLARED_CAPACITY, SimExecutor
 
-_Sent = TypeVar("_Sent")
+_Command = TypeVar("_Command")
+
+_StateVersion = tuple[ClusterState, int]
 
 TICK_S = 0.1
-CLOCK_ERROR = 0.01
+LEASE_S = Policy().lease_ttl_s
+LEASE_EXPIRY_S = LEASE_S * (1 + CLOCK_ERROR)
+"""How long after an executor's last heartbeat the leader treats its lease as expired."""
 EPOCHS_PER_CLUSTER = 1_000_000
 """More epochs than any test uses, so that a new cluster starts above the previous one."""
 WALL_MS = 1_700_000_000_000
+"""The wall-clock time at which `World.now` was zero."""
 
 
 @dataclass(frozen=True)
@@ -55,141 +56,24 @@ class ReportedShard:
     load: float | None
 
 
-@dataclass
-class SimExecutor:
-    """A simulated executor process. It follows the protocol unless a test injects a fault."""
+class OwnerChange(NamedTuple):
+    """A shard got a new owner, or lost its owner if `owner` is None."""
 
-    name: str
-    host: str = ""
-    rate: float = 1.0
-    """The speed of its clock."""
-    incarnation_number: int = 1
-    is_alive: bool = True
-    is_partitioned: bool = False
-    """Running, but partitioned from the coordinator."""
-    hangs_stopping: set[str] = field(default_factory=set)
-    """Shards whose stop (or warm-up) never ends."""
-    fails_to_start: set[str] = field(default_factory=set)
-    """Shards that it cannot start."""
-    starts_slowly: set[str] = field(default_factory=set)
-    """Shards that it reports as still starting."""
-    connected: set[str] = field(default_factory=set)
-    """Shards that have open connections while it runs them."""
-    crashes_on_start: set[str] = field(default_factory=set)
-    """Shards whose start kills the process."""
-    keeps_running: set[str] = field(default_factory=set)
-    """Shards that it keeps running after acknowledging their stop."""
-    restarts_after_s: float | None = None
-    """The supervisor's restart delay; None disables restarts."""
-    proves_predecessor_dead: bool = False
-    """After a restart, it proves with a lock file that its predecessor is dead."""
-    died_at: float = 0.0
-    deaths: int = 0
-    status: ExecutorStatus = ExecutorStatus.ACTIVE
-    back_within_s: float = 0.0
-    version: str = ""
-    capacity: float = 1.0
-    """The default of 1.0 is sent as an undeclared capacity."""
-    zone: str = ""
-    max_shards: int | None = None
-    predecessor_dead: str = ""
-    """The incarnation that its heartbeats report as certainly dead, or ""."""
-    joining: bool = True
-    """True until the first heartbeat of this incarnation is acknowledged."""
-    sequence: int = 0
-    running: dict[str, int] = field(default_factory=dict)
-    """The epoch of each shard that it runs, by key."""
-    last_held: dict[str, int] = field(default_factory=dict)
-    """Shards stopped after a lost lease, kept until the next assignments arrive."""
-    stopped: set[tuple[str, int]] = field(default_factory=set)
-    """The keys and epochs that it released or failed to start. It never starts these again."""
-    sent_at: float = float("-inf")
-    """When its last acknowledged heartbeat was sent."""
-    lease_length_s: float = 0.0
-    """The length of the lease that the leader granted for that heartbeat."""
-    ends_at: dict[str, float] = field(default_factory=dict)
-    """The end of the last lease of each shard that is no longer renewed."""
-    next_heartbeat_at: float = 0.0
-    close_cause: str = ""
+    at: float
+    key: str
+    owner: str | None
 
-    @property
-    def incarnation(self) -> str:
-        return f"{self.name}-{self.incarnation_number}"
 
-    @property
-    def profile(self) -> ExecutorProfile:
-        return ExecutorProfile(
-            host=self.host or f"h-{self.name}",
-            capacity=self.capacity,
-            zone=self.zone,
-            max_shards=self.max_shards,
-            status=self.status,
-            back_within_s=self.back_within_s,
-            version=self.version,
-        )
+class LoggedCommand(NamedTuple):
+    """A command of the controller that the state machine has applied or refused."""
 
-    @property
-    def lease_end(self) -> float:
-        """The world's time at which its own clock, less a safety margin, ends the lease."""
-        return self.sent_at + self.lease_length_s * (1 - CLOCK_ERROR) / self.rate
-
-    def may_act(self, key: str, now: float) -> bool:
-        """Whether the process is alive, and neither its lease nor that of the shard has ended."""
-        return self.is_alive and now < min(self.lease_end, self.ends_at.get(key, self.lease_end))
-
-    def has_lease(self, now: float) -> bool:
-        """Whether its lease is valid. No shard has the key "", so no shard's deadline applies."""
-        return self.may_act("", now)
-
-    def announce_leaving(self, back_within_s: float = 0.0) -> None:
-        """Announce a shutdown in an immediate heartbeat."""
-        self.status, self.back_within_s = ExecutorStatus.LEAVING, back_within_s
-        self.next_heartbeat_at = 0.0
-
-    def start_again(self, version: str = "") -> None:
-        """Start a new process under the same name after a clean shutdown."""
-        self.status, self.back_within_s = ExecutorStatus.ACTIVE, 0.0
-        self.version = version
-        self.predecessor_dead = ""
-        self._begin_incarnation()
-
-    def restart(self, *, is_proven_dead: bool = False) -> None:
-        """The process ends and a new one begins under the same name."""
-        self.predecessor_dead = self.incarnation if is_proven_dead else ""
-        self._begin_incarnation()
-
-    def _begin_incarnation(self) -> None:
-        """Begin the next incarnation, without shards or a lease."""
-        self.incarnation_number += 1
-        self.joining, self.is_alive = True, True
-        self.running, self.ends_at, self.stopped = {}, {}, set()
-        self.sent_at, self.sequence, self.next_heartbeat_at = float("-inf"), 0, 0.0
-        self.hangs_stopping = set()
-
-    def crash(self, now: float) -> None:
-        """Crash the process."""
-        self.is_alive, self.died_at = False, now
-        self.deaths += 1
-        self.running.clear()
-
-    def stop_on_lease_loss(self) -> None:
-        """Stop every shard, including hung ones, because the lease expired."""
-        self.last_held |= self.running
-        self.running.clear()
-
-    def handle_closed(self, cause: str) -> None:
-        """React to a refused heartbeat: join again if the lease expired, or else exit."""
-        self.close_cause = cause
-        self.stop_on_lease_loss()
-        if cause == CloseCause.EXPIRED:
-            self.predecessor_dead = ""
-            self._begin_incarnation()
-        else:
-            self.is_alive = False
+    at: float
+    command: commands.Command
+    outcome: commands.Outcome
 
 
 class World:
-    """One leader and its executors, named e1, e2 and so on.
+    """One leader, the executors e1, e2 and so on, and the shards "0", "1" and so on.
 
     `load_of` gives a shard's reported load by key; None reports no load. With `is_recovering`,
     the namespace starts with an open claim window. `controller` is None while there is no leader.
@@ -228,13 +112,14 @@ class World:
         """How often the controller has been stepped."""
         self.max_steps_per_tick = 0
         """Most steps within one tick."""
-        self.command_log: list[tuple[float, commands.Command, commands.Outcome]] = []
-        """Each applied command of the controller, with its time and outcome."""
-        self.owner_changes: list[tuple[float, str, str | None]] = []
-        """Each change of an owner: when, which shard, to whom."""
+        self.command_log: list[LoggedCommand] = []
+        self.owner_changes: list[OwnerChange] = []
         self.state_losses = 0
         """How often the cluster has lost its state."""
-        self._owners: dict[str, str | None] = {}
+        self._logged_owners: dict[str, str | None] = {}
+        self._logged_version: _StateVersion | None = None
+        self._assignments: dict[str, tuple[_StateVersion, list[Assignment]]] = {}
+        """The assignments of each incarnation, and the version of the state that they are from."""
         self._revision_at_last_step = -1
         """The state's next revision after the last step. A change wakes the controller."""
         for number in range(1, executors + 1):
@@ -252,6 +137,14 @@ class World:
         return self.controller.soft_state(self.namespace, self.now)
 
     @property
+    def wall_ms(self) -> int:
+        return WALL_MS + round(self.now * 1000)
+
+    @property
+    def epochs(self) -> dict[str, int]:
+        return {key: shard.epoch for key, shard in self.namespace.shards.items()}
+
+    @property
     def owners(self) -> dict[str, str | None]:
         return {key: shard.executor for key, shard in sorted(self.namespace.shards.items())}
 
@@ -260,34 +153,45 @@ class World:
         """The number of shards that each executor owns."""
         return {name: len(self.namespace.owned(name)) for name in sorted(self.namespace.executors)}
 
+    def keys_owned_by(self, name: str) -> list[str]:
+        return sorted(self.namespace.owned(name))
+
     def executor_status(self, name: str) -> str:
+        """The status that operators see, such as "draining"."""
         return self.namespace.status_of(self.namespace.executors[name])
 
-    def new_owners_since(self, since: float) -> set[str | None]:
-        """The new owners since the given time; None stands for an unassignment."""
-        return {owner for at, _, owner in self.owner_changes if at > since}
+    def fleet_totals(self) -> Fleet:
+        """The controller's current view of each executor's load and shard count."""
+        return build_fleet(self.namespace, self.soft_state, self.now)
 
     def executors_running(self, key: str) -> list[str]:
-        """The executors that may run the shard now."""
+        """The executors that have started the shard, and whose lease on it is still valid."""
         return [
             executor.name
             for executor in self.executors.values()
-            if key in executor.running
-            and key not in executor.keeps_running
-            and executor.may_act(key, self.now)
+            if key in executor.running and key in executor.active_keys(self.now)
         ]
 
-    def leader_commands(self, kind: type[_Sent], since: float = 0.0) -> list[_Sent]:
-        """The leader's commands of one kind."""
+    def shards_moved_since(self, since: float) -> list[str]:
+        """The shard's key for each change of owner after the given time."""
+        return [change.key for change in self.owner_changes if change.at > since]
+
+    def new_owners_since(self, since: float) -> set[str | None]:
+        """The executors that got shards after the given time, and None if one lost its owner."""
+        return {change.owner for change in self.owner_changes if change.at > since}
+
+    def leader_commands(self, kind: type[_Command], since: float = 0.0) -> list[_Command]:
+        """The controller's commands of one type."""
         return [
             command
             for at, command, _ in self.command_log
             if isinstance(command, kind) and at >= since
         ]
 
-    def shards_moved_since(self, since: float) -> list[str]:
-        """The shard's key for each change of owner since the given time."""
-        return [key for at, key, _ in self.owner_changes if at > since]
+    def started_handoffs(self, since: float = 0.0) -> list[HandoffStart]:
+        """The handoffs that the controller started. An operator's moves are not among them."""
+        starts = self.leader_commands(commands.StartHandoffs, since)
+        return [move for command in starts for move in command.moves]
 
     def is_settled(self) -> bool:
         """Whether no handoff is open and every shard runs, except parked and retiring ones."""
@@ -301,11 +205,25 @@ class World:
     def add_executor(self, name: str, host: str = "") -> SimExecutor:
         """Start an executor. It joins with its first heartbeat, in the next tick."""
         # Clocks as far apart as the bound allows: the first is slow, the second fast, and so on.
-        rate = (0.99, 1.01, 1.0)[len(self.executors) % 3]
-        executor = SimExecutor(name, host=host, rate=rate)
+        rates = (1 - CLOCK_ERROR, 1 + CLOCK_ERROR, 1.0)
+        rate = rates[len(self.executors) % len(rates)]
+        executor = SimExecutor(name, host=host, clock_rate=rate)
         executor.next_heartbeat_at = self.now
         self.executors[name] = executor
         return executor
+
+    def crash(self, *names: str) -> None:
+        for name in names:
+            self.executors[name].crash(self.now)
+
+    def partition(self, *names: str) -> None:
+        """Make the coordinator unreachable for these executors, which keep running."""
+        for name in names:
+            self.executors[name].is_partitioned = True
+
+    def heal_partition(self, *names: str) -> None:
+        for name in names:
+            self.executors[name].is_partitioned = False
 
     def apply_command(self, command: commands.Command) -> commands.Outcome:
         """Apply a command at once and check the invariants."""
@@ -323,11 +241,11 @@ class World:
         command = close_command(
             self.namespace,
             soft,
-            build_fleet(self.namespace, soft, self.now),
+            self.fleet_totals(),
             self.namespace.executors[name],
             cause=CloseCause.LEFT,
             now=self.now,
-            at_ms=WALL_MS + round(self.now * 1000),
+            at_ms=self.wall_ms,
         )
         soft.leases.close(name, executor.incarnation)
         controller.record_outcome(command, self.apply_command(command), self.state, self.now)
@@ -342,7 +260,7 @@ class World:
         self.state.apply(
             cmd.create_namespace(info.kind, shard_count=info.shard_count, policy=info.policy)
         )
-        self._owners = {}
+        self._logged_owners = {}
         self.elect_leader()
 
     def lose_leader(self) -> None:
@@ -354,7 +272,6 @@ class World:
         self.wake_at = self.now
 
     def run_for(self, seconds: float) -> Self:
-        """Let time pass."""
         for _ in range(round(seconds / TICK_S)):
             self.tick()
         return self
@@ -381,7 +298,7 @@ class World:
         for executor in list(self.executors.values()):
             if executor.is_alive and not executor.is_partitioned:
                 if self.controller is not None and self.now >= executor.next_heartbeat_at:
-                    self._heartbeat(self.controller, executor)
+                    self._handle_heartbeat(self.controller, executor)
                 self._follow_assignments(executor)
             if not executor.has_lease(self.now):
                 executor.stop_on_lease_loss()
@@ -389,14 +306,15 @@ class World:
             if (
                 delay_s is not None
                 and not executor.is_alive
-                and self.now - executor.died_at >= delay_s
+                and self.now - executor.crashed_at >= delay_s
             ):
                 executor.restart(is_proven_dead=executor.proves_predecessor_dead)
         if self.controller is not None and (
             self.now >= self.wake_at or self.state.next_revision != self._revision_at_last_step
         ):
             self._run_leader(self.controller)
-        self._log_and_check_owners()
+        self._log_owner_changes()
+        self._assert_no_shard_runs_twice()
 
     # What happens within a tick.
 
@@ -405,8 +323,7 @@ class World:
         steps = 0
         while True:
             steps += 1
-            at_ms = WALL_MS + round(self.now * 1000)
-            step = controller.step(self.state, self.now, at_ms)
+            step = controller.step(self.state, self.now, self.wall_ms)
             for command in step.commands:
                 self._propose(controller, command)
             # An immediate wake-up without commands is the next slice of a pass.
@@ -428,13 +345,13 @@ class World:
         outcome = None
         if roll > 0.1:
             outcome = self.state.apply(command)
-            self.command_log.append((self.now, command, outcome))
+            self.command_log.append(LoggedCommand(self.now, command, outcome))
         controller.record_outcome(command, outcome if roll > 0.2 else None, self.state, self.now)
 
-    def _heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
+    def _handle_heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
         """Handle one heartbeat as the leader does."""
         policy = self.namespace.info.policy
-        executor.next_heartbeat_at = self.now + policy.heartbeat_interval_s / executor.rate
+        executor.next_heartbeat_at = self.now + policy.heartbeat_interval_s / executor.clock_rate
         executor.sequence += 1
         soft = controller.soft_state(self.namespace, self.now)
         heartbeat = Heartbeat(
@@ -450,14 +367,18 @@ class World:
             starting=executor.starts_slowly & executor.running.keys(),
             connected=executor.connected & executor.running.keys(),
             memory=self.shard_memory,
-            declares_capacity=executor.capacity != 1.0,
+            declares_capacity=executor.capacity != UNDECLARED_CAPACITY,
             predecessor_dead=executor.predecessor_dead,
-            last_held={k: e for k, e in executor.last_held.items() if k not in executor.running},
+            last_held={
+                key: epoch
+                for key, epoch in executor.last_held.items()
+                if key not in executor.running
+            },
             received_at=self.now,
-            at_ms=WALL_MS + round(self.now * 1000),
+            at_ms=self.wall_ms,
         )
-        # The leader may have to commit a join, claims or an inheritance first, and then validates
-        # the heartbeat again.
+        # The leader may first have to commit a join, claims, or the transfer of a previous
+        # incarnation's shards (INHERIT). It then validates the heartbeat again.
         for _ in range(5):
             verdict = soft.validate_heartbeat(self.namespace, heartbeat)
             if isinstance(verdict, commands.Refused):
@@ -470,7 +391,7 @@ class World:
             if verdict is RequiredAction.WAIT:
                 return
             if verdict is RequiredAction.CLAIM:
-                self._adopt(controller, soft, heartbeat)
+                self._commit_claims(controller, soft, heartbeat)
                 continue
             if verdict is RequiredAction.INHERIT:
                 command = cmd.inherit_shards(
@@ -481,12 +402,12 @@ class World:
                     command, self.apply_command(command), self.state, self.now
                 )
                 continue
-            outcome = self._admit(controller, executor, heartbeat, verdict)
+            outcome = self._commit_join_or_profile(controller, executor, heartbeat, verdict)
             if outcome is not None:
                 executor.handle_closed(outcome.cause)
                 return
 
-    def _adopt(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
+    def _commit_claims(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
         """Commit the claims that a heartbeat makes during a claim window."""
         for chunk in chunk_claims(soft.claims.uncommitted(self.namespace, heartbeat)):
             command = commands.AdoptClaims(
@@ -499,16 +420,16 @@ class World:
             )
             controller.record_outcome(command, self.apply_command(command), self.state, self.now)
 
-    def _admit(
+    def _commit_join_or_profile(
         self,
         controller: Controller,
         executor: SimExecutor,
         heartbeat: Heartbeat,
-        need: RequiredAction,
+        action: RequiredAction,
     ) -> commands.Refused | None:
         """Commit the executor's join or changed profile. Return the refusal, if there is one."""
         soft = controller.soft_state(self.namespace, self.now)
-        if need is RequiredAction.UPDATE:
+        if action is RequiredAction.UPDATE:
             self.apply_command(
                 commands.UpdateExecutor(
                     namespace=NS,
@@ -521,8 +442,7 @@ class World:
         record = self.namespace.executors.get(executor.name)
         if record is not None:
             soft.leases.close(record.id, record.incarnation)
-        at_ms = WALL_MS + round(self.now * 1000)
-        outcome = self.apply_command(join_command(self.namespace, soft, heartbeat, at_ms))
+        outcome = self.apply_command(join_command(self.namespace, soft, heartbeat, self.wall_ms))
         if isinstance(outcome, commands.Refused):
             if record is not None:
                 soft.leases.reopen(record.id, record.incarnation)
@@ -531,106 +451,72 @@ class World:
         return None
 
     def _extend_lease(self, executor: SimExecutor, rejected: Iterable[str]) -> None:
-        """Extend the executor's lease, except on its overdue shards and rejected claims."""
+        """Extend the lease, except on rejected claims and on shards whose stop is overdue."""
         # A shard that was not renewed stays unrenewed for its epoch, despite later responses.
         for key in (*self.namespace.overdue_of(executor.name), *rejected):
             if key in executor.running:
-                executor.ends_at.setdefault(key, executor.lease_end)
+                executor.unrenewed_until.setdefault(key, executor.lease_end)
         executor.joining = False
-        executor.sent_at = self.now
+        executor.lease_renewed_at = self.now
         executor.lease_length_s = self.namespace.info.policy.lease_ttl_s
 
     def _follow_assignments(self, executor: SimExecutor) -> None:
         """Start and stop shards to match the assignments, and acknowledge the results."""
-        # Acknowledgements need a leader, and are retried until there is one.
+        # Acknowledgements action a leader, and are retried until there is one.
         if not executor.has_lease(self.now) or self.controller is None:
             return
         # No assignments are served during a claim window.
         if self.namespace.info.window is not None:
             return
-        executor.last_held.clear()
-        rows = self.namespace.assignments(executor.name, executor.incarnation)
-        duties = {key: (epoch, duty) for key, epoch, duty in rows}
-        released: list[Claim] = []
-        prepared: list[Claim] = []
-        failed: list[Claim] = []
-        # Stop the shards that are no longer assigned.
-        for key in [key for key in executor.running if key not in duties]:
-            if key not in executor.hangs_stopping | executor.keeps_running:
-                del executor.running[key]
-        for key, (epoch, duty) in duties.items():
-            claim = Claim(key, epoch)
-            if duty == "prepare":
-                if key not in executor.hangs_stopping:
-                    prepared.append(claim)
-            elif duty == "release":
-                if key not in executor.running or key not in executor.hangs_stopping:
-                    if key not in executor.keeps_running:
-                        executor.running.pop(key, None)
-                    executor.stopped.add((key, epoch))
-                    released.append(claim)
-            elif (
-                (key, epoch) in executor.stopped
-                or executor.running.get(key) == epoch
-                or (key in executor.running and key in executor.hangs_stopping)
-            ):
-                # Do not start a shard that has ended, already runs, or is still stopping.
-                continue
-            elif key in executor.crashes_on_start:
-                executor.crash(self.now)
-                return
-            elif key in executor.fails_to_start:
-                executor.running.pop(key, None)
-                executor.stopped.add((key, epoch))
-                failed.append(claim)
-            else:
-                executor.running[key] = epoch
-                executor.ends_at.pop(key, None)
-        if released or prepared or failed:
-            self._acknowledge(executor, released, prepared, failed)
+        ack = executor.follow_assignments(self._assignments_of(executor), self.now)
+        if ack is not None:
+            self.acks.append(ack)
+            self.apply_command(ack)
 
-    def _acknowledge(
-        self,
-        executor: SimExecutor,
-        released: Iterable[Claim],
-        prepared: Iterable[Claim],
-        failed: Iterable[Claim],
-    ) -> None:
-        ack = commands.Acknowledge(
-            namespace=NS,
-            executor=executor.name,
-            incarnation=executor.incarnation,
-            released=tuple(released),
-            prepared=tuple(prepared),
-            failed=tuple(failed),
-            at_ms=0,
-        )
-        self.acks.append(ack)
-        self.apply_command(ack)
+    def _state_version(self) -> _StateVersion:
+        """A value that changes whenever the state changes or is replaced."""
+        return self.state, self.state.next_revision
 
-    # The check at the end of each tick.
+    def _assignments_of(self, executor: SimExecutor) -> list[Assignment]:
+        """The executor's assignments, which are read again only after the state has changed."""
+        version, assignments = self._assignments.get(executor.incarnation, (None, []))
+        if version != self._state_version():
+            assignments = self.namespace.assignments(executor.name, executor.incarnation)
+            self._assignments[executor.incarnation] = self._state_version(), assignments
+        return assignments
 
-    def _log_and_check_owners(self) -> None:
-        """Log the changes of owner, and assert that at most one executor may run each shard."""
+    def _log_owner_changes(self) -> None:
+        if self._logged_version == self._state_version():
+            return
         owners = self.owners
         for key, owner in owners.items():
-            if owner != self._owners.get(key):
-                self.owner_changes.append((self.now, key, owner))
-            acting = self.executors_running(key)
-            assert len(acting) <= 1, f"at {self.now:.1f} s {key!r} is run by {acting}"
-        self._owners = owners
+            if owner != self._logged_owners.get(key):
+                self.owner_changes.append(OwnerChange(self.now, key, owner))
+        self._logged_owners, self._logged_version = owners, self._state_version()
+
+    def _assert_no_shard_runs_twice(self) -> None:
+        seen: set[str] = set()
+        for executor in self.executors.values():
+            keys = executor.active_keys(self.now)
+            assert seen.isdisjoint(keys), f"at {self.now:.1f} s, {seen & keys} run twice"
+            seen |= keys
 
 
-def fast_balancing_policy(policy: Policy | None = None, **balancer: Any) -> Policy:
-    """A policy whose loads and passes are quick enough for short tests."""
-    base = policy or Policy()
-    fields: dict[str, Any] = {
-        "smoothing_horizon_s": 20.0,
-        "interval_s": 1.0,
-        "budget_window_s": 5.0,
-    }
-    fields |= {"move_budget_ratio": 0.2, "cooldown_s": 5.0}
-    return replace(base, balancer=replace(base.balancer, **{**fields, **balancer}))
+def fast_balancing_policy(policy: Policy | None = None, **balancer_fields: Any) -> Policy:
+    """The policy with a balancer that reacts within seconds, and with the given fields."""
+    policy = policy or Policy()
+    fast = replace(
+        policy.balancer,
+        smoothing_horizon_s=20.0,
+        interval_s=1.0,
+        budget_window_s=5.0,
+        move_budget_ratio=0.2,
+        cooldown_s=5.0,
+    )
+    return replace(policy, balancer=replace(fast, **balancer_fields))
+
+
+NO_BALANCING = fast_balancing_policy(mode=BalancerMode.OFF)
 
 
 def world_with_overloaded_e1(mode: BalancerMode = BalancerMode.ON) -> World:

@@ -52,3 +52,8 @@ def force_recovery(state: ClusterState) -> ClusterState:
 def reported_loads(loads: dict[str, float | None]) -> dict[str, ReportedShard]:
     """The `shards` of a heartbeat that reports these loads by shard key, each with epoch 1."""
     return {key: ReportedShard(epoch=1, load=load) for key, load in loads.items()}
+
+
+def reported_epochs(epochs: dict[str, int]) -> dict[str, ReportedShard]:
+    """The `shards` of a heartbeat that reports these epochs by shard key, without loads."""
+    return {key: ReportedShard(epoch=epoch, load=None) for key, epoch in epochs.items()}

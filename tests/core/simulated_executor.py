@@ -1,0 +1,200 @@
+"""A simulated executor process for `controller_world.World`, with the faults that tests inject."""
+
+from dataclasses import dataclass, field, replace
+
+from coordinator.core import commands
+from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
+from coordinator.core.state.assignments import Assignment
+from tests.core import command_builders as cmd
+
+CLOCK_ERROR = 0.01
+"""The difference between clock rates that leases allow for."""
+UNDECLARED_CAPACITY = 1.0
+"""An executor with this capacity sends heartbeats that declare none."""
+
+
+@dataclass
+class SimExecutor:
+    """A simulated executor process. It follows the protocol unless a test injects a fault."""
+
+    name: str
+    host: str = ""
+    clock_rate: float = 1.0
+    incarnation_number: int = 1
+    is_alive: bool = True
+    is_partitioned: bool = False
+    """Running, but partitioned from the coordinator."""
+    hangs_stopping: set[str] = field(default_factory=set)
+    """Shards whose stop never ends."""
+    hangs_preparing: set[str] = field(default_factory=set)
+    """Shards whose warm-up before a handoff never ends."""
+    fails_to_start: set[str] = field(default_factory=set)
+    """Shards that it cannot start."""
+    starts_slowly: set[str] = field(default_factory=set)
+    """Shards that it reports as still starting."""
+    connected: set[str] = field(default_factory=set)
+    """Shards that have open connections while it runs them."""
+    crashes_on_start: set[str] = field(default_factory=set)
+    """Shards whose start kills the process."""
+    keeps_running: set[str] = field(default_factory=set)
+    """Shards that it keeps running after acknowledging their stop."""
+    restarts_after_s: float | None = None
+    """The supervisor's restart delay; None disables restarts."""
+    proves_predecessor_dead: bool = False
+    """After a restart, it proves with a lock file that its predecessor is dead."""
+    crashed_at: float = 0.0
+    crash_count: int = 0
+    status: ExecutorStatus = ExecutorStatus.ACTIVE
+    back_within_s: float = 0.0
+    version: str = ""
+    capacity: float = UNDECLARED_CAPACITY
+    zone: str = ""
+    max_shards: int | None = None
+    predecessor_dead: str = ""
+    """The incarnation that its heartbeats report as certainly dead, or ""."""
+    joining: bool = True
+    """True until the first heartbeat of this incarnation is acknowledged."""
+    sequence: int = 0
+    running: dict[str, int] = field(default_factory=dict)
+    """The epoch of each shard that it runs, by key."""
+    last_held: dict[str, int] = field(default_factory=dict)
+    """Shards stopped after a lost lease, kept until the next assignments arrive."""
+    stopped: set[tuple[str, int]] = field(default_factory=set)
+    """The keys and epochs that it released or failed to start. It never starts these again."""
+    lease_renewed_at: float = float("-inf")
+    """When its last acknowledged heartbeat was sent."""
+    lease_length_s: float = 0.0
+    """The length of the lease that the leader granted for that heartbeat."""
+    unrenewed_until: dict[str, float] = field(default_factory=dict)
+    """The end of the last lease of each shard that is no longer renewed."""
+    next_heartbeat_at: float = 0.0
+    close_cause: str = ""
+    """Why the leader last refused its heartbeat, or "" if it never did."""
+
+    @property
+    def incarnation(self) -> str:
+        return f"{self.name}-{self.incarnation_number}"
+
+    @property
+    def profile(self) -> ExecutorProfile:
+        return ExecutorProfile(
+            host=self.host or f"h-{self.name}",
+            capacity=self.capacity,
+            zone=self.zone,
+            max_shards=self.max_shards,
+            status=self.status,
+            back_within_s=self.back_within_s,
+            version=self.version,
+        )
+
+    @property
+    def lease_end(self) -> float:
+        """The world's time at which its own clock, less a safety margin, ends the lease."""
+        return self.lease_renewed_at + self.lease_length_s * (1 - CLOCK_ERROR) / self.clock_rate
+
+    def has_lease(self, now: float) -> bool:
+        return self.is_alive and now < self.lease_end
+
+    def active_keys(self, now: float) -> set[str]:
+        """The running shards on which it has a valid lease, and whose stop it has not reported."""
+        if not self.has_lease(now):
+            return set()
+        expired = [key for key, ends_at in self.unrenewed_until.items() if now >= ends_at]
+        return set(self.running).difference(expired, self.keeps_running)
+
+    def follow_assignments(
+        self, assignments: list[Assignment], now: float
+    ) -> commands.Acknowledge | None:
+        """Start and stop shards to match the assignments. Return the acknowledgement, if any."""
+        self.last_held.clear()
+        for key in self.running.keys() - {key for key, _epoch, _duty in assignments}:
+            if key not in self.hangs_stopping | self.keeps_running:
+                del self.running[key]
+        released: list[tuple[str, int]] = []
+        prepared: list[tuple[str, int]] = []
+        failed: list[tuple[str, int]] = []
+        for key, epoch, duty in assignments:
+            if duty == "run" and self.running.get(key) == epoch:
+                continue
+            is_hung = key in self.running and key in self.hangs_stopping
+            if duty == "prepare":
+                if key not in self.hangs_preparing:
+                    prepared.append((key, epoch))
+            elif is_hung:
+                continue
+            elif duty == "release":
+                if key not in self.keeps_running:
+                    self.running.pop(key, None)
+                self.stopped.add((key, epoch))
+                released.append((key, epoch))
+            elif (key, epoch) in self.stopped:
+                continue
+            elif key in self.crashes_on_start:
+                self.crash(now)
+                return None
+            elif key in self.fails_to_start:
+                self.running.pop(key, None)
+                self.stopped.add((key, epoch))
+                failed.append((key, epoch))
+            else:
+                self.running[key] = epoch
+                self.unrenewed_until.pop(key, None)
+        if not (released or prepared or failed):
+            return None
+        ack = cmd.acknowledge(
+            self.name,
+            incarnation=self.incarnation,
+            released=released,
+            prepared=prepared,
+            failed=failed,
+        )
+        return replace(ack, at_ms=0)
+
+    def announce_leaving(self, back_within_s: float = 0.0) -> None:
+        """Announce a shutdown in an immediate heartbeat."""
+        self.status, self.back_within_s = ExecutorStatus.LEAVING, back_within_s
+        self.next_heartbeat_at = 0.0
+
+    def start_again(self, version: str = "") -> None:
+        """Start a new process under the same name after a clean shutdown."""
+        self.status, self.back_within_s = ExecutorStatus.ACTIVE, 0.0
+        self.version = version
+        self.predecessor_dead = ""
+        self._begin_incarnation()
+
+    def restart(self, *, is_proven_dead: bool = False) -> None:
+        """Replace the process with a new one of the same name.
+
+        With `is_proven_dead`, the new one reports that the old one has exited, so that it need not
+        wait for the old one's lease.
+        """
+        self.predecessor_dead = self.incarnation if is_proven_dead else ""
+        self._begin_incarnation()
+
+    def _begin_incarnation(self) -> None:
+        """Begin the next incarnation, without shards or a lease."""
+        self.incarnation_number += 1
+        self.joining, self.is_alive = True, True
+        self.running, self.unrenewed_until, self.stopped = {}, {}, set()
+        self.lease_renewed_at, self.sequence, self.next_heartbeat_at = float("-inf"), 0, 0.0
+        self.hangs_stopping, self.hangs_preparing = set(), set()
+
+    def crash(self, now: float) -> None:
+        self.is_alive, self.crashed_at = False, now
+        self.crash_count += 1
+        self.running.clear()
+
+    def stop_on_lease_loss(self) -> None:
+        """Stop every shard, including hung ones, because the lease expired."""
+        self.last_held |= self.running
+        self.running.clear()
+
+    def handle_closed(self, cause: str) -> None:
+        """React to a refused heartbeat: join again if the lease expired, or else exit."""
+        self.close_cause = cause
+        self.stop_on_lease_loss()
+        if cause == CloseCause.EXPIRED:
+            self.predecessor_dead = ""
+            self._begin_incarnation()
+        else:
+            self.is_alive = False
