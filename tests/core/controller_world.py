@@ -153,6 +153,11 @@ class World:
         """The number of shards that each executor owns."""
         return {name: len(self.namespace.owned(name)) for name in sorted(self.namespace.executors)}
 
+    @property
+    def shard_count_gap(self) -> int:
+        """How many more shards the fullest executor owns than the emptiest."""
+        return max(self.shard_counts.values()) - min(self.shard_counts.values())
+
     def keys_owned_by(self, name: str) -> list[str]:
         return sorted(self.namespace.owned(name))
 

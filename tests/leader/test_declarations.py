@@ -1,4 +1,4 @@
-"""`Declarations` creates the shards that lookups ask for, with one command for concurrent keys.
+"""`Declarations` creates the shards that lookups request, with one command for concurrent keys.
 
 A command holds at most `KEYS_MAX` keys, but each key gets its own outcome: `declare` returns None
 on success, or the refusal. The tests use the store of one real node.
@@ -22,6 +22,7 @@ SHARDS_MAX = KEYS_MAX + 10
 
 @pytest.fixture
 async def store():
+    """The store of a single node, with an open namespace "jobs" of at most `SHARDS_MAX` shards."""
     async with running_nodes(*cluster_settings()) as (node,):
         store = node.app[APP_CONTEXT].store
         await until(lambda: store.state.cluster_id)
@@ -67,18 +68,19 @@ async def test_keys_are_accepted_up_to_max_shards_and_then_refused_without_a_pro
     outcomes = await declare_all(declarations, keys)
     shards = store.state.namespaces["jobs"].shards
     assert len(shards) == SHARDS_MAX
-    # Exactly the callers whose shard was created are told of success.
+    # Exactly the callers whose shard was created get no refusal.
     assert [outcome is None for outcome in outcomes] == [str(key) in shards for key in keys]
     proposed_sizes.clear()
-    outcomes = await declare_all(declarations, "abc")
+    outcomes = await declare_all(declarations, ["a", "b", "c"])
     assert [outcome.reason for outcome in outcomes] == [Reason.QUOTA_EXCEEDED] * 3
     assert proposed_sizes == []
 
 
 async def test_a_cancelled_caller_does_not_affect_the_others(store):
     declarations = Declarations(store)
-    first, second = (asyncio.create_task(declarations.declare("jobs", key)) for key in "ab")
-    await asyncio.sleep(0)
+    first = asyncio.create_task(declarations.declare("jobs", "a"))
+    second = asyncio.create_task(declarations.declare("jobs", "b"))
+    await asyncio.sleep(0)  # both tasks queue their keys
     first.cancel()
     assert await second is None
     assert sorted(store.state.namespaces["jobs"].shards) == ["a", "b"]

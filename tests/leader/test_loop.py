@@ -5,6 +5,8 @@ Each function gets the commands of one step. A step that only writes a load chec
 followed by one only after `BUSY_STEPS_MAX` in a row. An *idle* step has no commands.
 """
 
+import pytest
+
 from coordinator.core.commands import Command, RecordLoads, SettleLease
 from coordinator.leader.loop import (
     BUSY_STEPS_MAX,
@@ -29,27 +31,27 @@ def test_checkpoint_steps_pause_and_do_not_count_as_busy():
 
 def test_the_loop_pauses_after_the_maximum_number_of_busy_steps():
     assert not is_pause_due((OTHER_COMMAND,), busy=BUSY_STEPS_MAX - 1)
-    assert is_pause_due((OTHER_COMMAND,), BUSY_STEPS_MAX)
+    assert is_pause_due((OTHER_COMMAND,), busy=BUSY_STEPS_MAX)
 
 
-def test_checkpoint_steps_reset_the_busy_count():
-    busy_steps, busy_pauses = 0, 0
+def test_a_checkpoint_step_and_an_idle_step_reset_the_busy_count():
+    assert count_busy_steps((CHECKPOINT,), busy=BUSY_STEPS_MAX - 1) == 0
+    assert count_busy_steps((), busy=BUSY_STEPS_MAX) == 0
+
+
+@pytest.mark.parametrize("commands", [(OTHER_COMMAND,), (CHECKPOINT, OTHER_COMMAND)])
+def test_busy_steps_in_a_row_are_counted_until_a_pause_is_due(commands):
+    busy_steps = 0
     for _ in range(BUSY_STEPS_MAX):
-        for commands in ((OTHER_COMMAND,), (OTHER_COMMAND,), (CHECKPOINT,)):
-            busy_steps = count_busy_steps(commands, busy_steps)
-            busy_pauses += is_pause_due(commands, busy_steps) and not is_background(commands)
-    assert busy_pauses == 0
-    # A step with a checkpoint and another command is busy.
-    for _ in range(BUSY_STEPS_MAX):
-        busy_steps = count_busy_steps((CHECKPOINT, OTHER_COMMAND), busy_steps)
-    assert is_pause_due((CHECKPOINT, OTHER_COMMAND), busy_steps)
-    # An idle step resets the count too.
-    assert count_busy_steps((), busy_steps) == 0
+        assert not is_pause_due(commands, busy_steps)
+        busy_steps = count_busy_steps(commands, busy_steps)
+    assert is_pause_due(commands, busy_steps)
 
 
 def test_a_long_step_is_followed_by_a_pause_only_if_it_is_background_work():
     # A busy step is padded to PAUSE_MIN_S (10 ms). A background step pauses for as long as it took.
-    assert [pause_s((OTHER_COMMAND,), took_s) for took_s in (0.0, 0.03)] == [PAUSE_MIN_S, 0.0]
+    assert pause_s((OTHER_COMMAND,), took_s=0.0) == PAUSE_MIN_S
+    assert pause_s((OTHER_COMMAND,), took_s=0.03) == 0.0
     assert pause_s((CHECKPOINT,), took_s=0.03) == 0.03
 
 

@@ -14,7 +14,7 @@ from shard_coordinator.testing import LocalCluster
 
 @pytest.mark.parametrize(("has_election", "wait_s"), [(False, 20), (True, RESET_INTERVAL_S + 20)])
 async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
-    def executor(name, memory):
+    def executor_reporting(name, *, memory):
         """An executor with a ceiling of 100, on which the shard reports this much memory."""
 
         async def start(shard):
@@ -27,11 +27,11 @@ async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
 
     async with LocalCluster(shard_count=1) as cluster:
         # The only shard, "0", reports 150 against a ceiling of 100. Then its executor leaves.
-        async with executor("old", memory=150):
+        async with executor_reporting("old", memory=150):
             await cluster.advance(20)
         if has_election:
             await cluster.elect()
-        async with executor("new", memory=5) as new:
+        async with executor_reporting("new", memory=5) as new:
             await cluster.advance(wait_s)
             # The shard runs on "new", although its last reported memory did not fit there, and
             # nothing is left for an operator to do.

@@ -28,7 +28,8 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
     monkeypatch.setattr(admission, "SMALL_FLEET", 1)
     monkeypatch.setattr(loop, "busy_s", lambda: asyncio.get_running_loop().time())
 
-    async def join(cluster, name, timeout_s):
+    async def join_and_leave(cluster, name, timeout_s):
+        """Return the time at which the executor had joined."""
         async with cluster.executor(name, join_timeout_s=timeout_s, **CALLBACKS):
             return cluster.now()
 
@@ -37,7 +38,7 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             await asyncio.sleep(10)
             running = first.running()
             with pytest.raises(errors.TimedOut, match=r"cluster_full: .* another cluster"):
-                await join(cluster, "b", timeout_s=120)
+                await join_and_leave(cluster, "b", timeout_s=120)
             warnings = [record for record in caplog.records if record.name == "client.heartbeats"]
             # One warning per attempt: "b" kept retrying for 120 s, but with a backoff.
             assert 8 <= len(warnings) <= 30
@@ -48,7 +49,7 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             assert len(running) == 2
             assert first.running() == running
             # "b" tries again, and joins only after "a" leaves at the end of this block.
-            second = asyncio.create_task(join(cluster, "b", timeout_s=120))
+            second = asyncio.create_task(join_and_leave(cluster, "b", timeout_s=120))
             await asyncio.sleep(30)
             left_at = cluster.now()
         assert await second > left_at
@@ -58,16 +59,17 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
 @pytest.mark.parametrize(("wait_s", "is_paused"), [(0.1, False), (0.9, True)])
 async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paused):
     """If a heartbeat waited 0.4 s or more, the next controller step is delayed by as long."""
-    step_times, step, confirm = [], Controller.step, SingleNodeConsensus.confirm_leadership
+    step_times = []
+    real_step, real_confirm = Controller.step, SingleNodeConsensus.confirm_leadership
 
     def record_step(self, state, now, at_ms):
         step_times.append(now)
-        return step(self, state, now, at_ms)
+        return real_step(self, state, now, at_ms)
 
     async def confirm_slowly(self):
         """Delay heartbeats, which wait for the node to confirm that it still leads."""
         await asyncio.sleep(wait_s)
-        return await confirm(self)
+        return await real_confirm(self)
 
     async with LocalCluster() as cluster, cluster.executor("a", **CALLBACKS):
         monkeypatch.setattr(SingleNodeConsensus, "confirm_leadership", confirm_slowly)
@@ -80,7 +82,8 @@ async def test_late_heartbeats_pause_the_controller(monkeypatch, wait_s, is_paus
 
 
 def test_busy_time_includes_cpu_time():
-    before_s, until = busy_s(), time.thread_time() + 0.02
-    while time.thread_time() < until:
+    before_s = busy_s()
+    spin_until = time.thread_time() + 0.02
+    while time.thread_time() < spin_until:
         pass
     assert busy_s() - before_s >= 0.02

@@ -1,13 +1,13 @@
-"""`PlanWorker` answers expensive balance queries without blocking the event loop.
+"""`PlanWorker` serves expensive balance queries without blocking the event loop.
 
 For a large namespace, callers share one computation of the balance status, which is then cached.
 Each computation creates a new `status.bound` object, so its identity shows whether a result was
 reused.
 
-`LargeNamespace` builds three executors with many shards whose loads are reported. It has the
-replicated `state`, its `namespace` and the leader's `soft` state. `balance_status` computes the
-same status directly, for comparison. In a status, `bound` is the limit on how even the fleet can
-be, `in_flight` counts handoffs, and `skipped` is why balancing does not run.
+`LargeNamespace` has the replicated `state` of three executors with many shards, its `namespace`,
+and the leader's `soft` state, in which their loads are reported. `balance_status` computes the same
+status directly, for comparison. In a status, `in_flight` counts handoffs, and `skipped` is why
+balancing does not run.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from coordinator.leader.plan_worker import (
 )
 from tests.core.builders import apply_ok, start_handoff
 from tests.core.command_builders import AT_MS, NS
-from tests.core.controller.test_passes import NOW, LargeNamespace
+from tests.core.controller.large_namespace import PASS_AT, LargeNamespace
 from tests.core.controller_world import balance_status
 
 
@@ -33,7 +33,7 @@ from tests.core.controller_world import balance_status
 class Clock:
     """A clock set by the test."""
 
-    now: float = NOW + 20
+    now: float = PASS_AT  # just after the loads were reported
 
     def monotonic(self) -> float:
         return self.now
@@ -70,14 +70,12 @@ async def test_status_is_cached_briefly_unless_something_changed() -> None:
     clock.now += CACHE_TTL_S / 2
     assert (await worker.balance_status(large.namespace, large.soft, AT_MS)).bound is first.bound
     clock.now += CACHE_TTL_S
-    third = await worker.balance_status(large.namespace, large.soft, AT_MS)
-    assert third.bound is not first.bound
-    # Start a handoff of shard "1" to e2.
-    start_handoff(
-        large.state, "1", target="e2"
-    )  # a new handoff must show although the cache is fresh
-    fourth = await worker.balance_status(large.namespace, large.soft, AT_MS)
-    assert fourth.in_flight == 1
+    expired = await worker.balance_status(large.namespace, large.soft, AT_MS)
+    assert expired.bound is not first.bound
+    # A new handoff must show although the cache is fresh.
+    start_handoff(large.state, "1", target="e2")
+    changed = await worker.balance_status(large.namespace, large.soft, AT_MS)
+    assert changed.in_flight == 1
 
 
 async def test_pausing_the_balancer_during_the_computation_shows_in_the_returned_status() -> None:

@@ -1,13 +1,11 @@
 """A large reservation takes several commands, and anything can happen between them.
 
-A reservation keeps an executor's shards for its announced restart. With the limits patched below,
-one of more than 4 shards is made and returned 2 shards per command. `state_with(2, 24)` gives e1
-the even keys and e2 the odd ones. `apply_ok` and `expect_refusal` apply a command and assert that
-outcome.
+With the limits patched below, a reservation of more than 4 shards is made, and later returned, 2
+shards per command. `SettleReserved` is the command for one such batch, and an outcome's `count` is
+the number of shards that it changed.
 
-`SettleReserved` is the command for one batch, and an outcome's `count` is the number of shards that
-it changed. The *successor* e1-2 is the incarnation after the restart. `b.held` returns an
-incarnation's assignments by key, and `placeable` holds the shards that wait for an owner.
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. `placeable` holds the unassigned shards.
 """
 
 import pytest
@@ -40,12 +38,15 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(membership, "UNBATCHED_MAX", 4)
 
 
-def leave_for_restart(state):
-    """Make e1 leave for an announced restart, with the command that the leader would plan."""
+def state_after_e1_left(*, shards=24, pins=None):
+    """e1, which owned the even keys, has just left for an announced restart. e2 owns the rest."""
+    state = state_with(executors=2, shards=shards)
+    for key, executor in (pins or {}).items():
+        apply_ok(state, cmd.pin(key, executor))
     apply_ok(state, cmd.announce_leaving("e1", back_within_s=30))
     namespace = namespace_of(state)
-    soft = Controller(state, 0.0).soft_state(namespace, 0.0)
-    fleet, record = build_fleet(namespace, soft, 0.0), namespace.executors["e1"]
+    soft = Controller(state, now=0.0).soft_state(namespace, now=0.0)
+    fleet, record = build_fleet(namespace, soft, now=0.0), namespace.executors["e1"]
     command = membership.close_command(
         namespace, soft, fleet, record, cause=CloseCause.LEFT, now=0.0, at_ms=0
     )
@@ -53,8 +54,8 @@ def leave_for_restart(state):
     return state
 
 
-def run_steps(state, steps=20):
-    """Run steps, each under a new leader that starts from a snapshot."""
+def state_after_steps(state, steps=20):
+    """The state after controller steps, each under a new leader that starts from a snapshot."""
     for _ in range(steps):
         state = ClusterState.from_image(state.image())
         for command in Controller(state, 0.0).step(state, 0.0, AT_MS).commands:
@@ -64,14 +65,11 @@ def run_steps(state, steps=20):
 
 
 def test_only_a_large_reservation_is_batched():
-    assert (
-        not namespace_of(leave_for_restart(state_with(executors=2, shards=8)))
-        .reservations["e1"]
-        .is_batched
-    )
-    state = leave_for_restart(state_with(executors=2, shards=24))
+    small = state_after_e1_left(shards=8)
+    assert not namespace_of(small).reservations["e1"].is_batched
+    state = state_after_e1_left()
     assert namespace_of(state).reserved_count == 2  # only the first batch
-    state = run_steps(state)
+    state = state_after_steps(state)
     assert namespace_of(state).reserved("e1").keys() == E1_KEYS
     assert "e1" not in namespace_of(state).executors
     # A late batch is refused once the reservation is complete.
@@ -81,44 +79,43 @@ def test_only_a_large_reservation_is_batched():
 
 
 @pytest.mark.parametrize("steps", range(4))
-def test_the_successor_gets_every_shard_whenever_it_joins(steps):
-    state = run_steps(leave_for_restart(state_with(executors=2, shards=24)), steps)
+def test_the_next_incarnation_gets_every_shard_whenever_it_joins(steps):
+    state = state_after_steps(state_after_e1_left(), steps)
     first_new_epoch = state.next_epoch
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert state.next_epoch <= first_new_epoch + 2  # the join grants one batch at most
-    state = run_steps(state)
+    state = state_after_steps(state)
     assert duties_by_key(state, "e1", incarnation="e1-2").keys() == E1_KEYS
     assert min(namespace_of(state).owned("e1").values()) >= first_new_epoch
 
 
 @pytest.mark.parametrize("steps", range(4))
 @pytest.mark.parametrize("command", [cmd.evict("e1"), cmd.drain("e1"), cmd.end_reservation("e1")])
-def test_cancelling_reassigns_every_shard(steps, command):
-    state = run_steps(leave_for_restart(state_with(executors=2, shards=24)), steps)
+def test_cancelling_the_reservation_reassigns_every_shard(steps, command):
+    state = state_after_steps(state_after_e1_left(), steps)
     apply_ok(state, command)
-    assert not namespace_of(state).placeable  # no shard is released for placement yet
-    assert set(owners_by_key(run_steps(state)).values()) == {"e2"}
+    assert not namespace_of(state).placeable  # the command itself frees no shard
+    assert set(owners_by_key(state_after_steps(state)).values()) == {"e2"}
 
 
 def test_parked_shards_and_shards_pinned_elsewhere_are_not_returned():
-    state = state_with(executors=2, shards=24)
-    for command in (cmd.pin("8", "e2"), cmd.pin("6", "e1")):
-        apply_ok(state, command)
-    state = run_steps(leave_for_restart(state))
+    state = state_after_steps(state_after_e1_left(pins={"8": "e2", "6": "e1"}))
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     apply_ok(state, cmd.park("4"))
     # "4" is parked, "8" is pinned to e2, and "none" does not exist. "6" is pinned to e1 itself.
     late = commands.SettleReserved(namespace=NS, executor="e1", keys=("4", "8", "none"), at_ms=0)
     assert apply_ok(state, late).count == 0
-    assert duties_by_key(run_steps(state), "e1", incarnation="e1-2").keys() == E1_KEYS - {"4", "8"}
+    assert duties_by_key(state_after_steps(state), "e1", incarnation="e1-2").keys() == E1_KEYS - {
+        "4",
+        "8",
+    }
 
 
 def test_nothing_is_returned_during_a_claim_window():
-    """`ForceNewCluster` is a forced recovery, which opens the claim window."""
-    state = run_steps(leave_for_restart(state_with(executors=2, shards=24)))
+    state = state_after_steps(state_after_e1_left())
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
-    apply_ok(
-        state,
-        commands.ForceNewCluster(cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0),
+    open_claim_window = commands.ForceNewCluster(
+        cluster_id="new", former_id="cluster", epoch_base=1, at_ms=0
     )
-    assert set(namespace_of(run_steps(state)).placeable) == E1_KEYS  # all unassigned
+    apply_ok(state, open_claim_window)
+    assert set(namespace_of(state_after_steps(state)).placeable) == E1_KEYS  # all unassigned

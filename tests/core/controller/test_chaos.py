@@ -1,13 +1,12 @@
 """The fleet converges after random faults of executors and leaders, and random operator actions.
 
-`World` runs the real controller against simulated executors (`members`) in virtual time, and checks
-at every tick that no shard runs twice. A failure names its seed, and `run_chaos(seed)` reproduces
-it.
+`World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
+asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
+no handoff is open. Its `run_until` methods fail the test at their time limit. `world.controller` is
+None while there is no leader.
 
-The world is *settled* when every shard runs and no handoff is open, and `run_until` fails if that
-takes longer than its bound. `world.controller` is None while there is no leader. `is_partitioned`
-partitions an executor from the leader. After `restart(is_proven_dead=True)`, the new incarnation
-need not wait for the lease of the old one, its `predecessor`.
+The seed is in the test's id, and `world_after_faults(seed)` reproduces a failure. Operator actions
+are chosen blindly, so the state machine refuses many of them.
 """
 
 import random
@@ -15,90 +14,99 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.core import commands
 from coordinator.core.commands import Refused
 from coordinator.core.controller.mass_failure import proceed_command
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, TargetKind
 from tests.core import command_builders as cmd
-from tests.core.controller_world import SimExecutor, World, fast_balancing_policy
+from tests.core.controller_world import LEASE_EXPIRY_S, SimExecutor, World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
 
 SEEDS = 24
-FAULTS_S = 60
+FAULTS_PER_SEED = 40
 KEYS = tuple(map(str, range(8)))
 
 
-def inject_fault(world: World, rng: random.Random) -> None:
-    """Apply one random fault or operator action."""
-    member = rng.choice(list(world.executors.values()))
+def crash(_world: World, executor: SimExecutor, _rng: random.Random) -> None:
+    executor.is_alive = False
+
+
+def restart(_world: World, executor: SimExecutor, rng: random.Random) -> None:
+    """Restart it. If its death is proven, the new incarnation need not wait for the old lease."""
+    executor.restart(is_proven_dead=not executor.is_alive or rng.random() < 0.5)
+
+
+def toggle_partition(_world: World, executor: SimExecutor, _rng: random.Random) -> None:
+    executor.is_partitioned = not executor.is_partitioned
+
+
+def toggle_hanging_shard(_world: World, executor: SimExecutor, rng: random.Random) -> None:
     key = rng.choice(KEYS)
-    name = member.name
-    match rng.randrange(20):
-        case 0:
-            member.is_alive = False
-        case 1 | 2:
-            if member.is_alive:
-                member.restart(is_proven_dead=rng.random() < 0.5)
-            else:
-                revive(member)
-        case 3:
-            member.is_partitioned = not member.is_partitioned
-        case 4:
-            member.hangs_stopping ^= {key}  # toggle whether this shard's stop hangs
-        case 5:
-            member.fails_to_start ^= {key}  # toggle whether its start fails
-        case 6:
-            member.status = rng.choice(tuple(ExecutorStatus))
-            member.back_within_s = rng.choice((0.0, 8.0))
-        case 7:
-            world.elect_leader()
-        case 8:
-            world.lose_leader()
-        case 9:
-            change_policy(world, rng)
-        case 10 if world.controller is not None and name in world.namespace.executors:
-            # An eviction. The leader first blocks the incarnation's renewals.
-            record = world.namespace.executors[name]
-            leases = world.soft_state.leases
-            leases.close(name, record.incarnation)
-            world.apply_command(cmd.evict(name))
-        case 11:
-            host = member.profile.host
-            action = (cmd.drain(name), cmd.undrain(name), cmd.cordon(name), cmd.uncordon(name))
-            actions = (
-                *action,
-                cmd.drain(host, TargetKind.HOST),
-                cmd.undrain(host, TargetKind.HOST),
-            )
-            world.state.apply(rng.choice(actions))
-        case 12:
-            world.state.apply(
-                rng.choice(
-                    (cmd.park(key), cmd.unpark(key), cmd.retire(key), cmd.declare_shards(*KEYS))
-                )
-            )
-        case 13 if world.acks:
-            world.apply_command(rng.choice(world.acks))  # replay an old acknowledgement
-        case 14:
-            member.version = rng.choice(("", "v1", "v2"))
-        case 15 | 16:
-            leave_for_restart(world, member, rng.choice((0.0, 4.0, 12.0)))
-        case 17:
-            outage(world, rng)
-        case _:
-            world.state.apply(
-                rng.choice((cmd.pin(key, name), cmd.unpin(key), cmd.move_shard(key, target=name)))
-            )
+    executor.hangs_stopping ^= {key}
+    executor.hangs_preparing ^= {key}
 
 
-def outage(world: World, rng: random.Random) -> None:
+def toggle_failing_start(_world: World, executor: SimExecutor, rng: random.Random) -> None:
+    executor.fails_to_start ^= {rng.choice(KEYS)}
+
+
+def change_status(_world: World, executor: SimExecutor, rng: random.Random) -> None:
+    executor.status = rng.choice(tuple(ExecutorStatus))
+    executor.back_within_s = rng.choice((0.0, 8.0))
+
+
+def change_version(_world: World, executor: SimExecutor, rng: random.Random) -> None:
+    executor.version = rng.choice(("", "v1", "v2"))
+
+
+def elect_leader(world: World, _executor: SimExecutor, _rng: random.Random) -> None:
+    world.elect_leader()
+
+
+def lose_leader(world: World, _executor: SimExecutor, _rng: random.Random) -> None:
+    world.lose_leader()
+
+
+def evict(world: World, executor: SimExecutor, _rng: random.Random) -> None:
+    """Evict it as the leader does, which first blocks the incarnation's renewals."""
+    record = world.namespace.executors.get(executor.name)
+    if world.controller is not None and record is not None:
+        world.soft_state.leases.close(executor.name, record.incarnation)
+        world.apply_command(cmd.evict(executor.name))
+
+
+def drain_or_cordon(world: World, executor: SimExecutor, rng: random.Random) -> None:
+    name, host = executor.name, executor.profile.host
+    on_executor = [cmd.drain(name), cmd.undrain(name), cmd.cordon(name), cmd.uncordon(name)]
+    on_host = [cmd.drain(host, TargetKind.HOST), cmd.undrain(host, TargetKind.HOST)]
+    world.state.apply(rng.choice([*on_executor, *on_host]))
+
+
+def park_or_retire(world: World, _executor: SimExecutor, rng: random.Random) -> None:
+    key = rng.choice(KEYS)
+    actions = (cmd.park(key), cmd.unpark(key), cmd.retire(key), cmd.declare_shards(*KEYS))
+    world.state.apply(rng.choice(actions))
+
+
+def pin_or_move(world: World, executor: SimExecutor, rng: random.Random) -> None:
+    key, name = rng.choice(KEYS), executor.name
+    actions = (cmd.pin(key, name), cmd.unpin(key), cmd.move_shard(key, target=name))
+    world.state.apply(rng.choice(actions))
+
+
+def replay_acknowledgement(world: World, _executor: SimExecutor, rng: random.Random) -> None:
+    if world.acks:
+        world.apply_command(rng.choice(world.acks))
+
+
+def partition_whole_fleet(world: World, _executor: SimExecutor, rng: random.Random) -> None:
     """Partition all executors, then heal some. An operator may end the mass-failure hold."""
-    for member in world.executors.values():
-        member.is_partitioned = True
+    world.partition(*world.executors)
     world.run_for(seconds=rng.choice((4, 8, 12)))
-    for member in world.executors.values():
-        member.is_partitioned = rng.random() < 0.4
+    for executor in world.executors.values():
+        executor.is_partitioned = rng.random() < 0.4
     if rng.random() < 0.5:
         proceed_with_failover(world)
 
@@ -113,38 +121,55 @@ def proceed_with_failover(world: World) -> None:
         world.apply_command(command)
 
 
-def leave_for_restart(world: World, member: SimExecutor, back_within_s: float) -> None:
+def shut_down(world: World, executor: SimExecutor, rng: random.Random) -> None:
     """Shut an executor down cleanly, if possible."""
-    member.announce_leaving(back_within_s)
+    executor.announce_leaving(back_within_s=rng.choice((0.0, 4.0, 12.0)))
     world.tick()
-    if can_shut_down(world, member):
-        world.stop_and_leave(member.name)
+    if can_shut_down(world, executor):
+        world.stop_and_leave(executor.name)
 
 
-def can_shut_down(world: World, member: SimExecutor) -> bool:
+def can_shut_down(world: World, executor: SimExecutor) -> bool:
     """Whether it can stop all its shards and reach a leader."""
-    record = world.namespace.executors.get(member.name)
+    record = world.namespace.executors.get(executor.name)
     return (
         world.controller is not None
-        and member.is_alive
-        and not member.is_partitioned
-        and not member.hangs_stopping
+        and executor.is_alive
+        and not executor.is_partitioned
+        and not executor.hangs_stopping
         and record is not None
-        and record.incarnation == member.incarnation
-        and record.predecessor is None
+        and record.incarnation == executor.incarnation
+        and record.predecessor is None  # it waits for no earlier incarnation
         and not record.evicted
     )
 
 
-def revive(member: SimExecutor) -> None:
-    member.restart(is_proven_dead=True)
-
-
-def change_policy(world: World, rng: random.Random) -> None:
+def change_policy(world: World, _executor: SimExecutor, rng: random.Random) -> None:
     handoff = HandoffPolicy(warmup=rng.random() < 0.5, release_timeout_s=rng.choice((1.0, 5.0)))
     ttl_s = rng.choice((2.0, 5.0, 10.0))
     policy = replace(world.namespace.info.policy, handoff=handoff, lease_ttl_s=ttl_s)
     world.apply_command(cmd.set_policy(replace(policy, heartbeat_interval_s=ttl_s / 5)))
+
+
+FAULT_WEIGHTS = {
+    crash: 1,
+    restart: 2,
+    shut_down: 2,
+    toggle_partition: 1,
+    partition_whole_fleet: 1,
+    toggle_hanging_shard: 1,
+    toggle_failing_start: 1,
+    change_status: 1,
+    change_version: 1,
+    replay_acknowledgement: 1,
+    elect_leader: 1,
+    lose_leader: 1,
+    change_policy: 1,
+    evict: 1,
+    drain_or_cordon: 1,
+    park_or_retire: 1,
+    pin_or_move: 2,
+}
 
 
 def end_faults(world: World) -> None:
@@ -152,14 +177,19 @@ def end_faults(world: World) -> None:
     world.loss_rng = None
     if world.controller is None:
         world.elect_leader()
-    for name, member in world.executors.items():
-        member.hangs_stopping, member.fails_to_start, member.is_partitioned = set(), set(), False
-        member.status, member.back_within_s, member.version = ExecutorStatus.ACTIVE, 0.0, ""
+    for name, executor in world.executors.items():
+        executor.hangs_stopping, executor.hangs_preparing, executor.fails_to_start = (
+            set(),
+            set(),
+            set(),
+        )
+        executor.is_partitioned = False
+        executor.status, executor.back_within_s, executor.version = ExecutorStatus.ACTIVE, 0.0, ""
         # An evicted executor exits when it learns of the eviction.
-        close_cause = world.namespace.closed.get((name, member.incarnation))
-        if not member.is_alive or close_cause is CloseCause.EVICTED:
-            revive(member)
-        for target, kind in ((name, TargetKind.EXECUTOR), (member.profile.host, TargetKind.HOST)):
+        close_cause = world.namespace.closed.get((name, executor.incarnation))
+        if not executor.is_alive or close_cause is CloseCause.EVICTED:
+            executor.restart(is_proven_dead=True)
+        for target, kind in ((name, TargetKind.EXECUTOR), (executor.profile.host, TargetKind.HOST)):
             world.state.apply(cmd.undrain(target, kind))
             world.state.apply(cmd.uncordon(target, kind))
     world.state.apply(cmd.declare_shards(*KEYS))
@@ -168,16 +198,17 @@ def end_faults(world: World) -> None:
         world.state.apply(cmd.unpin(key))
 
 
-def run_chaos(seed: int) -> World:
+def world_after_faults(seed: int) -> World:
     rng = random.Random(seed)
     policy = fast_balancing_policy(
         Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3))
     )
     world = World(executors=3 + seed % 4, shards=len(KEYS), policy=policy, kind=NamespaceKind.OPEN)
-    world.run_for(seconds=7)
-    world.loss_rng = rng if seed % 3 == 0 else None  # loses commands and outcomes
-    for _ in range(round(FAULTS_S / 1.5)):  # a fault is followed by 1.5 s on average
-        inject_fault(world, rng)
+    world.run_for(seconds=7)  # until the first placement is done
+    world.loss_rng = rng if seed % 3 == 0 else None  # drops some commands and their outcomes
+    for _ in range(FAULTS_PER_SEED):
+        (fault,) = rng.choices(list(FAULT_WEIGHTS), weights=list(FAULT_WEIGHTS.values()))
+        fault(world, rng.choice(list(world.executors.values())), rng)
         if world.controller is None and rng.random() < 0.5:
             world.elect_leader()
         world.run_for(seconds=rng.choice((0.1, 0.3, 1.0, 2.0, 4.0)))
@@ -185,23 +216,19 @@ def run_chaos(seed: int) -> World:
     return world
 
 
-@pytest.mark.parametrize("first_seed", range(4))
-def test_the_fleet_converges_after_any_faults_and_then_stays_idle(first_seed: int) -> None:
-    for seed in range(first_seed, SEEDS, 4):
-        world = run_chaos(seed)
-        # Two of the longest leases with their 1 % clock margin, plus 15 s for handoff timeouts,
-        # retry delays and a heartbeat.
-        bound_s = 2 * 10 * 1.01 + 3 + 5 + 5 + 2
-        try:
-            world.run_until_settled(within_s=bound_s)
-            world.run_for(seconds=60)
-            assert world.is_settled()
-            since, steps, command_count = world.now, world.steps, len(world.command_log)
-            world.run_for(seconds=20)
-        except AssertionError as error:
-            raise AssertionError(f"run_chaos({seed})") from error
-        # In the last 20 s, no shard changed its owner and the leader wrote no command.
-        assert world.shards_moved_since(since) == [], f"run_chaos({seed})"
-        assert len(world.command_log) == command_count, f"run_chaos({seed})"
-        # About one step per 0.1 s tick at most: no busy loop.
-        assert world.steps - steps <= 20 * 12, f"run_chaos({seed})"
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_the_fleet_converges_after_any_faults_and_then_stays_idle(seed: int) -> None:
+    world = world_after_faults(seed)
+    # Two leases, plus 15 s for handoff timeouts, retry delays and a heartbeat.
+    world.run_until_settled(within_s=2 * LEASE_EXPIRY_S + 15)
+    world.run_for(seconds=60)
+    assert world.is_settled()
+
+    since, steps, command_count = world.now, world.steps, len(world.command_log)
+    world.run_for(seconds=20)
+    assert world.shards_moved_since(since) == []
+    # The load checkpoint, which is due once a minute, is the only command of an idle leader.
+    command_types = [type(entry.command) for entry in world.command_log[command_count:]]
+    assert command_types in ([], [commands.RecordLoads])
+    steps_per_s = (world.steps - steps) / 20
+    assert steps_per_s <= 12  # about one per tick at most, so the controller is in no busy loop

@@ -1,7 +1,7 @@
 """The first placement waits for the fleet, in whatever order its executors join.
 
-The initial hold delays it until no executor has joined for `initial_hold_s`. The hold must count
-from the joins, even if the namespace has been empty for long: 1,000 s here.
+It is delayed until no executor has joined for `initial_hold_s`. That delay must count from the
+joins, even if the namespace has been empty for long.
 """
 
 import pytest
@@ -17,20 +17,27 @@ def test_the_first_executors_to_join_an_old_namespace_wait_for_the_others(
     first_joiners: int,
 ) -> None:
     state = state_with(executors=0, shards=24)
-    hold_s = namespace_of(state).info.policy.initial_hold_s
-    controller = Controller(state, 0.0)
-    assert not controller.step(state, 1_000.0, 0).commands
+    namespace = namespace_of(state)
+    controller = Controller(state, now=0.0)
+
+    def commands_at(now: float):
+        return controller.step(state, now, at_ms=0).commands
+
+    first_join_at = 1_000.0
+    assert not commands_at(first_join_at)
     for number in range(first_joiners):
         apply_ok(state, cmd.join(f"e{number}"))
-    assert not controller.step(state, 1_000.0, 0).commands
-    apply_ok(state, cmd.join("late"))  # seen at 1,001 s, which restarts the hold
-    assert not controller.step(state, 1_001.0, 0).commands
-    assert not controller.step(state, 1_000.5 + hold_s, 0).commands
-    soft = controller.soft_state(namespace_of(state), 0.0)
-    for executor in namespace_of(state).executors.values():  # keep every executor live
-        soft.leases.renew(
-            executor.id, executor.incarnation, ttl_s=60.0, received_at=1_001.0 + hold_s
-        )
-    (command,) = controller.step(state, 1_001.0 + hold_s, 0).commands
+    assert not commands_at(first_join_at)
+
+    last_join_at = first_join_at + 1
+    apply_ok(state, cmd.join("late"))
+    assert not commands_at(last_join_at)
+    hold_ends_at = last_join_at + namespace.info.policy.initial_hold_s
+    assert not commands_at(hold_ends_at - 0.5)
+
+    soft = controller.soft_state(namespace, hold_ends_at)
+    for executor in namespace.executors.values():  # a silent executor would get no shards
+        soft.leases.renew(executor.id, executor.incarnation, ttl_s=60.0, received_at=hold_ends_at)
+    (command,) = commands_at(hold_ends_at)
     assert isinstance(command, AssignShards)
-    assert {pair.executor for pair in command.placements} == namespace_of(state).executors.keys()
+    assert {placement.executor for placement in command.placements} == namespace.executors.keys()

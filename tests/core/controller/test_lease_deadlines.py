@@ -1,14 +1,14 @@
 """How long the controller waits for incarnations and shards that it has not heard from.
 
-`state_with(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own
-shards "0" to "3" in turn. `apply_ok` applies a command and asserts that it succeeds.
-
 An incarnation is *unseen* if this leader has had no heartbeat from it. The default lease of 10 s
-expires at the leader after 10.1 s. That remains the longest possible lease just after the policy
-shortens it. A shard is *overdue* if its stop timed out, and moves one lease later.
+expires at the leader after 10.1 s (`LEASE_EXPIRY_S`). That remains the longest possible lease just
+after the policy shortens it. A shard is *overdue* if its stop timed out, and moves one lease later.
 
 A second join under one name *supersedes* the first incarnation, its *predecessor*. The *successor*
 gets the predecessor's shards (`InheritShards`) once the predecessor's lease has expired.
+
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. The leader's term begins at `NOW`.
 """
 
 from dataclasses import replace
@@ -29,6 +29,7 @@ from tests.core.builders import (
     state_with,
 )
 from tests.core.command_builders import NS
+from tests.core.controller_world import LEASE_EXPIRY_S
 from tests.core.heartbeats import AT_MS, NOW, new_soft_state
 
 
@@ -36,12 +37,13 @@ def test_a_new_leader_grants_leases_to_superseded_incarnations_too() -> None:
     state = state_with(executors=1, shards=1)
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     soft = new_soft_state(state)
-    assert soft.leases.deadline("e1", "e1-1") == soft.leases.deadline("e1", "e1-2")
+    for incarnation in ("e1-1", "e1-2"):
+        assert soft.leases.deadline("e1", incarnation) == pytest.approx(NOW + LEASE_EXPIRY_S)
 
 
 def test_an_unseen_superseded_incarnation_expires() -> None:
     state = state_with(executors=1, shards=0)
-    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=1, name="x"))
+    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=1, name="unrelated"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # After the leader's term began, e2 joins, gets a shard and restarts, all without a heartbeat.
@@ -65,23 +67,23 @@ def test_an_unseen_incarnation_gets_the_longest_possible_lease() -> None:
     controller = Controller(state, NOW)
     apply_ok(state, cmd.join("e2"))
     controller.step(state, NOW, AT_MS)
-    deadlines = controller.soft_state(namespace_of(state), NOW).leases
-    assert deadlines.deadline("e1", "e1-1") == pytest.approx(NOW + 10.1)
-    assert deadlines.deadline("e2", "e2-1") == pytest.approx(NOW + 10.1)
+    leases = controller.soft_state(namespace_of(state), NOW).leases
+    assert leases.deadline("e1", "e1-1") == pytest.approx(NOW + LEASE_EXPIRY_S)
+    assert leases.deadline("e2", "e2-1") == pytest.approx(NOW + LEASE_EXPIRY_S)
 
 
 def test_an_overdue_shard_waits_for_the_longest_possible_lease() -> None:
     state = state_with(executors=2, shards=2, policy=balancer_policy(mode=BalancerMode.OFF))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    start_handoff(state, "0", target="e2")  # a handoff
-    mark_release_overdue(state, "0")  # commits that the stop of shard "0" timed out
+    start_handoff(state, "0", target="e2")
+    mark_release_overdue(state, "0")
     controller.step(state, NOW, AT_MS)
     apply_ok(state, cmd.set_policy(replace(namespace_of(state).info.policy, lease_ttl_s=2)))
-    # The executors' own leases last 100 s.
+    # Give the executors long leases, so that only the shard's lease can expire.
     soft.leases.begin_term([("e1", "e1-1"), ("e2", "e2-1")], ttl_s=100, now=NOW)
     assert controller.step(state, NOW + 10, AT_MS).commands == ()
-    (command,) = controller.step(state, NOW + 10.1, AT_MS).commands
+    (command,) = controller.step(state, NOW + LEASE_EXPIRY_S, AT_MS).commands
     assert isinstance(command, commands.FinishOverdue)
 
 

@@ -1,20 +1,19 @@
 """Recovery from a state that lacks the latest log entries, as on a node that was far behind.
 
 Most tests copy the state, let the fleet move on, and then recover from the stale copy. A recovery
-raises the epochs to `NEW_EPOCH_BASE` and opens a claim window. It is forced by an operator, follows
-the loss of most nodes' state, or follows the detection of old journals. `World` runs the real
-controller against simulated executors (`members`) in virtual time, and checks at every tick that no
-shard runs twice.
+raises the epochs to `NEW_EPOCH_BASE` and opens a claim window.
 
 A *successor* is the new incarnation of a restarted executor. It *waits* for its predecessor's lease
 to expire, and then *inherits* that incarnation's shards. `validate_heartbeat` returns None if the
 lease can be renewed, and `rejected_claims` lists the shards that the renewal leaves out.
-`shard_reports(s0=7)` reports shard "0" at epoch 7. In `state_with`, e1 owns the even keys.
 
-`running_world` is a fleet whose shards all run, and `run_until_settled` runs until that is so
-again. `runs(key)` lists the executors that run a shard. `build_heartbeat` defaults to e1 and its
-first incarnation, e1-1. A *survivor* is an executor that kept running through the recovery.
-`plan_window` returns the commands that close the claim window, or none if it must stay open.
+`World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
+asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
+no handoff is open. Its `run_until` methods fail the test at their time limit.
+
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. A heartbeat is by default from e1-1, and is received at `NOW`, when
+the leader's term begins.
 """
 
 from dataclasses import replace
@@ -40,16 +39,21 @@ from tests.core.builders import (
     state_with,
 )
 from tests.core.command_builders import AT_MS
-from tests.core.controller.test_claim_window import (
-    LEASE_S,
-    NOW,
-    build_heartbeat,
+from tests.core.controller.recovery import (
+    heartbeat_with_report,
     is_recovered,
-    new_soft_state,
-    running_world,
-    shard_reports,
+    is_window_closed,
+    settled_world,
 )
-from tests.core.controller_world import EPOCHS_PER_CLUSTER
+from tests.core.controller_world import (
+    EPOCHS_PER_CLUSTER,
+    LEASE_EXPIRY_S,
+    LEASE_S,
+    NO_BALANCING,
+    TICK_S,
+    World,
+)
+from tests.core.heartbeats import NOW, new_soft_state, reported_epochs
 
 NEW_EPOCH_BASE = EPOCH_BASE + EPOCHS_PER_CLUSTER
 FORCED_RECOVERY = commands.ForceNewCluster(
@@ -64,33 +68,32 @@ every_recovery = pytest.mark.parametrize(
 )
 
 
-def copy_state(world):
+def copy_state(world: World):
     return ClusterState.from_image(world.state.image())
 
 
-def recover(world, stale_state, recovery=FORCED_RECOVERY):
+def recover_from(world: World, stale_state, recovery=FORCED_RECOVERY):
     world.state = stale_state
     world.apply_command(recovery)
     world.elect_leader()
 
 
-def restart(world, name):
-    """Restart an executor, and run until the new incarnation has joined."""
+def restart_and_join(world: World, name):
     world.executors[name].restart()
     world.run_for(seconds=0.2)
 
 
-def move_one_shard(world, source, target):
-    key = min(world.namespace.owned(source))
+def move_one_shard(world: World, *, source, target):
+    """Move a shard, wait until it runs on the target, and return its key."""
+    key = world.keys_owned_by(source)[0]
     world.apply_command(cmd.move_shard(key, target=target))
     world.run_until(lambda w: w.executors_running(key) == [target], within_s=5)
     return key
 
 
-def assert_nothing_stops(world):
-    """Run for 2.5 leases. Assert that no running shard stops, and that the recovery completes."""
+def assert_recovers_without_stopping_a_shard(world: World):
     before = {key: world.executors_running(key) for key in world.namespace.shards}
-    for _ in range(round(25 * LEASE_S)):  # 10 ticks per second
+    for _ in range(round(2.5 * LEASE_S / TICK_S)):
         world.tick()
         assert all(world.executors_running(key) == names for key, names in before.items() if names)
     assert is_recovered(world)
@@ -98,42 +101,44 @@ def assert_nothing_stops(world):
 
 @every_recovery
 def test_a_successor_that_inherited_in_lost_entries_keeps_its_shards(recovery):
-    world = running_world(executors=2, shards=6)
-    restart(world, "e1")
+    world = settled_world(executors=2, shards=6)
+    restart_and_join(world, "e1")
     stale_state = copy_state(world)
     world.run_until_settled()
-    key = move_one_shard(world, "e2", "e1")
-    recover(world, stale_state, recovery)
-    assert_nothing_stops(world)
+    key = move_one_shard(world, source="e2", target="e1")
+    recover_from(world, stale_state, recovery)
+    assert_recovers_without_stopping_a_shard(world)
     assert world.owners[key] == "e1"
 
 
-def test_a_survivor_that_is_still_receiving_batches_is_not_renewed():
+def test_a_successor_is_not_renewed_while_it_still_inherits_shards_in_batches():
     """The 250 shards of e1 pass to its new incarnation in batches of 200."""
     state = state_with(executors=2, shards=500)
+    namespace = namespace_of(state)
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     # The stale state knows only e1-1. An epoch above all of its own shows that e1-2 is newer.
-    survivor = build_heartbeat(incarnation="e1-2", shards=shard_reports(s1=9_999))
-    apply_ok(state, join_command(namespace_of(state), soft, survivor, AT_MS))
-    assert namespace_of(state).executors["e1"].ending  # more batches are pending
+    successor = heartbeat_with_report(incarnation="e1-2", shards=reported_epochs({"1": 9_999}))
+    apply_ok(state, join_command(namespace, soft, successor, AT_MS))
+    assert namespace.executors["e1"].ending  # the transfer from e1-1 is unfinished
     # INHERIT: the leader must commit the rest of the transfer before it renews the lease.
-    assert soft.validate_heartbeat(namespace_of(state), survivor) is RequiredAction.INHERIT
+    assert soft.validate_heartbeat(namespace, successor) is RequiredAction.INHERIT
 
 
 def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     state = state_with(executors=2, shards=2)
+    namespace = namespace_of(state)
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
-    waiting = build_heartbeat(
-        incarnation="e1-2", shards=shard_reports(s0=epoch_of(state, "0")), lease_s=60.0
+    waiting = heartbeat_with_report(
+        incarnation="e1-2", shards=reported_epochs({"0": epoch_of(state, "0")}), lease_s=60.0
     )
-    assert soft.validate_heartbeat(namespace_of(state), waiting) is None
-    assert rejected_claims(namespace_of(state), waiting) == ["0"]
-    soft.record_heartbeat(namespace_of(state), waiting)
+    assert soft.validate_heartbeat(namespace, waiting) is None
+    assert rejected_claims(namespace, waiting) == ["0"]
+    soft.record_heartbeat(namespace, waiting)
     # The reported lease, plus 1 %.
-    assert claim_window.window_ends_at(namespace_of(state), soft, NOW) == pytest.approx(NOW + 60.6)
+    assert claim_window.window_ends_at(namespace, soft, NOW) == pytest.approx(NOW + 60.6)
 
 
 @pytest.mark.parametrize(
@@ -141,63 +146,62 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
 )
 def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evicted_owner(ending):
     state = state_with(executors=2, shards=2)
+    namespace = namespace_of(state)
     apply_ok(state, cmd.move_shard("0", target="e2"))
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
-    ends_at = claim_window.window_ends_at(namespace_of(state), soft, NOW)
+    ends_at = claim_window.window_ends_at(namespace, soft, NOW)
     # The open handoff alone does not extend the window.
-    assert claim_window.window_ends_at(namespace_of(state), soft, ends_at) == ends_at
+    assert claim_window.window_ends_at(namespace, soft, ends_at) == ends_at
     apply_ok(state, ending)
-    assert claim_window.plan_window(namespace_of(state), soft, ends_at, AT_MS) == []
+    # No command closes the window.
+    assert claim_window.plan_window(namespace, soft, ends_at, AT_MS) == []
     # It is extended by two leases, to three in total.
-    extended_to = claim_window.window_ends_at(namespace_of(state), soft, ends_at)
-    assert ends_at < extended_to < NOW + 4 * 10.1
+    extended_to = claim_window.window_ends_at(namespace, soft, ends_at)
+    assert ends_at < extended_to < NOW + 4 * LEASE_EXPIRY_S
 
 
-# What the stale state knows about an executor. Each function returns its name.
-def owned_nothing(world):
+# The last thing that the stale state knows about an executor. Each function returns its name.
+def add_empty_executor(world: World):
     world.add_executor("e3")
     world.run_for(seconds=0.2)
     return "e3"
 
 
-def was_waiting_successor(world):
-    restart(world, "e1")
+def restart_e1(world: World):
+    restart_and_join(world, "e1")
     return "e1"
 
 
-def was_running(_world):
+def keep_e1_running(_world):
     return "e1"
 
 
-def was_evicted(world):
+def evict_e1(world: World):
     world.apply_command(cmd.evict("e1"))
     return "e1"
 
 
 @every_recovery
-@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("runs_shards", [True, False])
 @pytest.mark.parametrize(
-    "prepare_stored_state", [owned_nothing, was_waiting_successor, was_evicted, was_running]
+    "last_known_event", [add_empty_executor, restart_e1, evict_e1, keep_e1_running]
 )
-def test_an_executor_whose_restart_was_lost_keeps_running(
-    prepare_stored_state, has_started, recovery
-):
-    world = running_world(executors=2, shards=6)
-    name = prepare_stored_state(world)
+def test_an_executor_whose_restart_was_lost_keeps_running(last_known_event, runs_shards, recovery):
+    world = settled_world(executors=2, shards=6)
+    name = last_known_event(world)
     stale_state = copy_state(world)
-    restart(world, name)
+    restart_and_join(world, name)
     # The new incarnation also comes to run shards, of which the stale state knows nothing.
-    if has_started:
-        move_one_shard(world.run_until_settled(), "e2", name)
+    if runs_shards:
+        world.run_until_settled()
+        move_one_shard(world, source="e2", target=name)
     incarnation = world.executors[name].incarnation
-    recover(world, stale_state, recovery)
-    assert_nothing_stops(world)
+    recover_from(world, stale_state, recovery)
+    assert_recovers_without_stopping_a_shard(world)
     # The leader never closed the incarnation, so it did not have to join again.
-    assert (world.executors[name].incarnation, world.executors[name].close_cause) == (
-        incarnation,
-        "",
-    )
+    assert world.executors[name].incarnation == incarnation
+    assert world.executors[name].close_cause == ""
 
 
 @pytest.mark.parametrize("has_reported", [True, False])
@@ -206,58 +210,58 @@ def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_supersede
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     if has_reported:
-        soft.record_heartbeat(namespace_of(state), build_heartbeat())
+        soft.record_heartbeat(namespace_of(state), heartbeat_with_report())
     # Either e1-1 has reported to this leader, or e1-0 reveals its age by an outdated epoch.
-    older_incarnation = build_heartbeat(
+    older_incarnation = heartbeat_with_report(
         incarnation="e1-0",
-        shards={} if has_reported else shard_reports(s1=epoch_of(state, "0") - 1),
+        shards={} if has_reported else reported_epochs({"1": epoch_of(state, "0") - 1}),
     )
-    assert (
-        expect_refusal(
-            state, join_command(namespace_of(state), soft, older_incarnation, AT_MS)
-        ).cause
-        == "superseded"
+    refusal = expect_refusal(
+        state, join_command(namespace_of(state), soft, older_incarnation, AT_MS)
     )
+    assert refusal.cause == "superseded"
 
 
 # What happens to e1 before the recovery or during its claim window.
-def unchanged(world):
+def do_nothing(world: World):
     pass
 
 
-def restarts_in_the_window(world):
+def restart_e1_midway(world: World):
     world.run_for(LEASE_S / 2)
-    restart(world, "e1")
+    restart_and_join(world, "e1")
 
 
-def is_evicted_in_the_window(world):
+def evict_e1_midway(world: World):
     world.run_for(LEASE_S / 2)
     world.apply_command(cmd.evict("e1"))
 
 
-def has_a_hung_release(world):
-    key = min(world.namespace.owned("e1"))
+def hang_a_stop_on_e1(world: World):
+    key = world.keys_owned_by("e1")[0]
     world.executors["e1"].hangs_stopping = {key}
     world.apply_command(cmd.move_shard(key, target="e2"))
 
 
 @pytest.mark.parametrize(
-    ("before", "during"),
+    ("before_recovery", "during_window"),
     [
-        (unchanged, unchanged),
-        (has_a_hung_release, unchanged),
-        (unchanged, restarts_in_the_window),
-        (unchanged, is_evicted_in_the_window),
+        (do_nothing, do_nothing),
+        (hang_a_stop_on_e1, do_nothing),
+        (do_nothing, restart_e1_midway),
+        (do_nothing, evict_e1_midway),
     ],
 )
-def test_every_shard_has_a_new_epoch_when_the_claim_window_closes(before, during, monkeypatch):
+def test_every_shard_has_a_new_epoch_when_the_claim_window_closes(
+    before_recovery, during_window, monkeypatch
+):
     monkeypatch.setattr(claim_window, "REISSUED_PER_STEP", 1)  # new epochs take several steps
-    world = running_world(executors=2, shards=6)
-    before(world)
-    recover(world, copy_state(world))
+    world = settled_world(executors=2, shards=6)
+    before_recovery(world)
+    recover_from(world, copy_state(world))
     started_at = world.now
-    during(world)
-    world.run_until(lambda w: w.namespace.info.window is None, within_s=2 * LEASE_S)
+    during_window(world)
+    world.run_until(is_window_closed, within_s=2 * LEASE_S)
     assert world.now - started_at < 1.1 * LEASE_S
     assert min(shard.epoch for shard in world.namespace.shards.values()) >= NEW_EPOCH_BASE
 
@@ -267,36 +271,54 @@ def test_every_shard_has_a_new_epoch_when_the_claim_window_closes(before, during
 def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
     """A late heartbeat claims the shard, as still stopping or as stopped after a lost lease."""
     state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
+    namespace = namespace_of(state)
     retired_epoch = epoch_of(state, "0")
     late_heartbeat = (
-        build_heartbeat(shards=shard_reports(s0=retired_epoch))
+        heartbeat_with_report(shards=reported_epochs({"0": retired_epoch}))
         if is_stopping
-        else build_heartbeat(last_held={"0": retired_epoch})
+        else heartbeat_with_report(last_held={"0": retired_epoch})
     )
     apply_ok(state, cmd.retire("0"))
     if is_deleted_before:
-        acknowledge_release(
-            state, "0"
-        )  # the owner acknowledges the stop, which deletes a retired shard
+        acknowledge_release(state, "0")  # which deletes a retired shard
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat("e2"))
+    soft.record_heartbeat(namespace, heartbeat_with_report("e2"))
     if not is_deleted_before:
         acknowledge_release(state, "0")
-    assert soft.validate_heartbeat(namespace_of(state), late_heartbeat) is None
-    soft.record_heartbeat(namespace_of(state), late_heartbeat)
+    assert soft.validate_heartbeat(namespace, late_heartbeat) is None
+    soft.record_heartbeat(namespace, late_heartbeat)
     # Only a shard that is reported as running can be left out of the renewal.
-    assert rejected_claims(namespace_of(state), late_heartbeat) == (["0"] if is_stopping else [])
-    assert soft.claims.waiting(namespace_of(state)) == {}  # no claim is left to grant
+    assert rejected_claims(namespace, late_heartbeat) == (["0"] if is_stopping else [])
+    assert soft.claims.waiting(namespace) == {}  # no claim is left to grant
 
 
 def test_a_shard_that_was_created_again_in_lost_entries_is_claimed():
-    world = running_world(executors=2, shards=6, kind=NamespaceKind.OPEN)
+    world = settled_world(executors=2, shards=6, kind=NamespaceKind.OPEN)
     world.apply_command(cmd.retire("0"))
-    stale_state = copy_state(world.run_for(seconds=1.0))
+    world.run_for(seconds=1.0)
+    stale_state = copy_state(world)
     assert "0" not in owners_by_key(stale_state)
-    world.apply_command(commands.DeclareShards(namespace=world.namespace.info.name, keys=("0",)))
-    owner = world.run_until_settled().owners["0"]
-    recover(world, stale_state)
+    world.apply_command(cmd.declare_shards("0"))
+    world.run_until_settled()
+    owner = world.owners["0"]
+    recover_from(world, stale_state)
     world.run_for(seconds=2.5)
     assert world.owners["0"] == owner
+
+
+@pytest.mark.parametrize("is_cordoned", [False, True])
+def test_a_shard_released_in_lost_log_entries_runs_again(is_cordoned):
+    world = World(executors=2, shards=6, policy=NO_BALANCING).run_until_settled()
+    stale_state = copy_state(world)
+    key = move_one_shard(world, source="e1", target="e2")
+    world.crash("e2")
+    # In the stale state, e1 still owns the shard at an epoch that e1 has released and will never
+    # start again. The shard therefore needs a new epoch.
+    recover_from(world, stale_state)
+    if is_cordoned:
+        world.apply_command(cmd.cordon("e1"))
+    world.run_for(1.5 * LEASE_S)
+    assert world.executors_running(key) == ["e1"]
+    assert world.epochs[key] >= NEW_EPOCH_BASE
+    assert all(world.executors_running(other) == ["e1"] for other in world.keys_owned_by("e1"))

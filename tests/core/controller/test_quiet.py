@@ -1,23 +1,19 @@
 """The balancer makes only moves that are worth their cost.
 
-It takes no load off a *quiet* executor: one at or below `quiet_mark`, by default 25 % of its
-declared capacity. It prefers to move shards without open connections, and spreads idle shards by
-count. `World` runs the real controller against simulated executors (`members`) in virtual time, and
-checks at every tick that no shard runs twice.
+It takes no load off a *quiet* executor: one at or below the policy's `quiet_mark`, by default 25 %
+of its declared capacity. It prefers to move shards without open connections (`connected`), and
+spreads idle shards by count. The policy's `high_mark` is the highest acceptable utilisation, and
+`by` chooses whether loads or shard counts are evened out. `HOT_S` is how long an executor must stay
+hot before shards move off it.
 
-Most tests add an empty e2 to an e1 with 24 shards and a capacity of 100. A load of 1.0 per shard is
-thus just quiet, and 12 moved shards are an even split.
-
-`run` advances the given seconds and returns the world, and `counts` is the number of shards per
-executor. `HOT_S` is how long an executor must stay hot before shards move off it. `connected` names
-the shards that have open connections. The policy's `high_mark` is the highest acceptable
-utilisation, and `by` chooses whether loads or shard counts are evened out.
+`World` runs the real controller against simulated executors in virtual time. Most tests add an
+empty e2 to an e1 with 24 shards and a capacity of 100. A load of 1.0 per shard is thus just quiet,
+and 12 moved shards are an even split.
 """
 
 import pytest
 
 from coordinator.core.controller.balancing.quiet import is_quiet
-from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.holds import list_holds
@@ -31,42 +27,49 @@ KEYS = [str(number) for number in range(24)]
 
 
 def world_with_one_executor(loads, **policy):
-    """e1 owns 24 shards. Tests may change `loads` later."""
+    """e1 has run 24 shards for 30 s. They report what is in `loads`, which tests may change."""
     world = World(executors=1, shards=24, policy=balancer_policy(**policy), load_of=loads.get)
     world.executors["e1"].capacity = CAPACITY
-    return world.run_until_settled().run_for(seconds=30)
+    world.run_until_settled()
+    return world.run_for(seconds=30)
 
 
 def uniform_loads(load):
     return dict.fromkeys(KEYS, load)
 
 
-def add_executor(world, name="e2"):
+def add_empty_executor(world: World, name="e2"):
     world.add_executor(name).capacity = CAPACITY
-    return world
 
 
-def attention_by_hold(world):
+def is_fleet_quiet(world: World):
+    return is_quiet(world.namespace, world.soft_state, world.fleet_totals())
+
+
+def attention_by_hold(world: World):
     """Return, by reason, whether each hold on balancing needs an operator's attention."""
-    fleet = build_fleet(world.namespace, world.soft_state, world.now)
-    at_ms = WALL_MS + round(world.now * 1000)
+    fleet = world.fleet_totals()
+    at_ms = world.wall_ms
     holds = list_holds(world.namespace, world.soft_state, fleet, world.now, at_ms)
     return {hold.reason: hold.needs_attention for hold in holds}
 
 
-def rule_against_moving(world, key):
+def rule_against_moving(world: World, key):
     """Return the rule that `explain` gives for not moving the shard to another executor."""
     shard = world.namespace.shards[key]
     return explain(world.namespace, world.soft_state, shard, world.now, WALL_MS).elsewhere[0].rule
 
 
 def test_light_load_stays_uneven_and_needs_no_attention():
-    world = add_executor(world_with_one_executor(uniform_loads(1.0))).run_for(HOT_S + 40)
+    world = world_with_one_executor(uniform_loads(1.0))
+    add_empty_executor(world)
+    world.run_for(HOT_S + 40)
     assert world.shard_counts == {"e1": 24, "e2": 0}
     assert attention_by_hold(world) == {"quiet": False}
     assert rule_against_moving(world, "0") == "quiet"
     world.elect_leader()
-    assert world.run_for(seconds=80).shard_counts["e2"] == 0
+    world.run_for(seconds=80)
+    assert world.shard_counts["e2"] == 0
     # "listening" is the hold in which a new leader first collects load samples.
     assert attention_by_hold(world) == {"listening": False}
 
@@ -83,95 +86,111 @@ def test_light_load_stays_uneven_and_needs_no_attention():
     ],
 )
 def test_the_load_and_the_policy_decide_how_many_shards_move_to_a_new_executor(load, policy, moved):
-    world = add_executor(world_with_one_executor(uniform_loads(load), **policy)).run_for(seconds=20)
+    world = world_with_one_executor(uniform_loads(load), **policy)
+    add_empty_executor(world)
+    world.run_for(seconds=20)
     assert world.shard_counts["e2"] == moved
 
 
 @pytest.mark.parametrize(("mark", "moved"), [(None, 12), (0.25, 0)])
 def test_a_requested_rebalance_overrides_only_the_default_mark(mark, moved):
-    world = add_executor(world_with_one_executor(uniform_loads(1.0), quiet_mark=mark)).run_for(
-        seconds=10
-    )
+    world = world_with_one_executor(uniform_loads(1.0), quiet_mark=mark)
+    add_empty_executor(world)
+    world.run_for(seconds=10)
     world.soft_state.balancer.request_rebalance(world.now)
-    assert world.run_for(seconds=20).shard_counts["e2"] == moved
+    world.run_for(seconds=20)
+    assert world.shard_counts["e2"] == moved
 
 
 def test_a_scale_out_follows_a_rise_that_the_smoothed_loads_do_not_show_yet():
     loads = uniform_loads(0.1)
     world = world_with_one_executor(loads).run_for(seconds=60)
     loads.update(uniform_loads(3.0))
-    assert add_executor(world.run_for(seconds=10)).run_for(seconds=20).shard_counts["e2"] == 12
+    world.run_for(seconds=10)
+    add_empty_executor(world)
+    world.run_for(seconds=20)
+    assert world.shard_counts["e2"] == 12
 
 
 @pytest.mark.long
 def test_a_spike_moves_nothing_but_a_lasting_rise_does():
     """A rise must last HOT_S, except within CHANGE_WINDOW_S after the fleet has changed."""
     loads = uniform_loads(0.1)
-    world = add_executor(world_with_one_executor(loads)).run_for(CHANGE_WINDOW_S + 200)
+    world = world_with_one_executor(loads)
+    add_empty_executor(world)
+    world.run_for(CHANGE_WINDOW_S + 200)
     loads.update(uniform_loads(2.0))
-    assert world.run_for(seconds=20).shard_counts["e2"] == 0
-    assert world.run_for(HOT_S + 30).shard_counts["e2"] == 12
+    world.run_for(seconds=20)
+    assert world.shard_counts["e2"] == 0
+    world.run_for(HOT_S + 30)
+    assert world.shard_counts["e2"] == 12
 
 
 def test_without_a_declared_capacity_even_a_tiny_load_is_balanced():
-    world = (
-        World(executors=1, shards=24, load_of=lambda _: 0.001)
-        .run_until_settled()
-        .run_for(seconds=30)
-    )
+    world = World(executors=1, shards=24, load_of=lambda _: 0.001).run_until_settled()
+    world.run_for(seconds=30)
     world.add_executor("e2")
-    assert not is_quiet(
-        world.namespace, world.soft_state, build_fleet(world.namespace, world.soft_state, world.now)
-    )
-    assert world.run_for(seconds=20).shard_counts["e2"] == 12
+    assert not is_fleet_quiet(world)
+    world.run_for(seconds=20)
+    assert world.shard_counts["e2"] == 12
 
 
 def test_a_fleet_is_quiet_once_only_a_single_heavy_shard_exceeds_the_mark():
-    world = add_executor(
-        add_executor(world_with_one_executor(uniform_loads(0.5) | {"0": 40.0})), "e3"
-    )
-    assert not is_quiet(
-        world.namespace, world.soft_state, build_fleet(world.namespace, world.soft_state, world.now)
-    )
+    world = world_with_one_executor(uniform_loads(0.5) | {"0": 40.0})
+    add_empty_executor(world, "e2")
+    add_empty_executor(world, "e3")
+    assert not is_fleet_quiet(world)
     world.run_for(seconds=40)
-    assert is_quiet(
-        world.namespace, world.soft_state, build_fleet(world.namespace, world.soft_state, world.now)
-    )
+    assert is_fleet_quiet(world)
 
 
-@pytest.mark.parametrize("per_executor", [1, 4])
+@pytest.mark.parametrize("handoff_limit", [1, 4])
 @pytest.mark.parametrize("connected", [KEYS[:12], KEYS[12:]])
-def test_shards_without_connections_move_first(connected, per_executor):
+def test_shards_without_connections_move_first(connected, handoff_limit):
+    # The connected shards are slightly heavier, so each would take more load off e1.
     loads = uniform_loads(2.0) | dict.fromkeys(connected, 2.1)
-    world = world_with_one_executor(loads, max_in_flight_per_executor=per_executor)
+    world = world_with_one_executor(loads, max_in_flight_per_executor=handoff_limit)
     world.executors["e1"].connected = set(connected)
-    add_executor(world.run_for(seconds=3)).run_for(seconds=40)
+    world.run_for(seconds=3)
+    add_empty_executor(world)
+    world.run_for(seconds=40)
     assert set(world.namespace.owned("e2")) == set(KEYS) - set(connected)
 
 
 def test_connected_shards_still_move_off_a_hot_executor():
     world = world_with_one_executor(uniform_loads(4.0) | {"0": 0.1})
     world.executors["e1"].connected = set(KEYS[1:])
-    assert 11 <= add_executor(world.run_for(seconds=3)).run_for(seconds=20).shard_counts["e2"] <= 13
+    world.run_for(seconds=3)
+    add_empty_executor(world)
+    world.run_for(seconds=20)
+    assert 11 <= world.shard_counts["e2"] <= 13
 
 
 def test_an_explanation_names_open_connections():
     world = world_with_one_executor(uniform_loads(2.0), move_budget_ratio=0.0)
     world.executors["e1"].connected = {"0"}
-    add_executor(world).run_for(seconds=20)
+    add_empty_executor(world)
+    world.run_for(seconds=20)
     # "1" could move, but other moves score higher.
-    assert [rule_against_moving(world, key) for key in "01"] == ["connected", "outscored"]
+    assert [rule_against_moving(world, key) for key in ("0", "1")] == ["connected", "outscored"]
 
 
 @pytest.mark.parametrize("load", [0.5, 20.0])
 def test_a_scale_out_spreads_idle_shards_and_then_stops_moving(load):
-    world = world_with_one_executor(uniform_loads(0.0) | dict.fromkeys("01", load))
+    world = world_with_one_executor(uniform_loads(0.0) | {"0": load, "1": load})
     world.executors["e1"].connected = {"2", "3"}
     world.apply_command(cmd.pin("4", "e1"))
-    assert add_executor(world).run_for(seconds=20).shard_counts == {"e1": 12, "e2": 12}
-    assert world.namespace.owned("e1").keys() >= set("234")  # the connected and pinned shards stay
+    add_empty_executor(world)
+    world.run_for(seconds=20)
+    assert world.shard_counts == {"e1": 12, "e2": 12}
+    assert world.namespace.owned("e1").keys() >= {
+        "2",
+        "3",
+        "4",
+    }  # the connected and pinned shards stay
     started_at = world.now
-    assert world.run_for(CHANGE_WINDOW_S + 30).shards_moved_since(started_at) == []
+    world.run_for(CHANGE_WINDOW_S + 30)
+    assert world.shards_moved_since(started_at) == []
 
 
 @pytest.mark.parametrize(("by", "moved"), [(BalanceBy.AUTO, 12), (BalanceBy.LOAD, 0)])
@@ -179,6 +198,8 @@ def test_shards_that_were_used_earlier_count_as_idle_on_a_quiet_executor(by, mov
     loads = uniform_loads(0.5)
     world = world_with_one_executor(loads, by=by)
     loads.update(dict.fromkeys(KEYS[12:], 0.0))
-    add_executor(world.run_for(seconds=5)).run_for(seconds=20)
+    world.run_for(seconds=5)
+    add_empty_executor(world)
+    world.run_for(seconds=20)
     # The 12 shards that became idle move, unless the policy balances by load only.
     assert set(world.namespace.owned("e2")) == set(KEYS[12 : 12 + moved])

@@ -1,9 +1,8 @@
 """Where shards go when their executor is lost, leaves or is drained.
 
-`state_with(2, 4)` builds a state with executors e1 and e2 (incarnations e1-1 and e2-1), which own
-shards "0" to "3" in turn. `apply_ok` applies a command and asserts that it succeeds. Each test runs
-single controller steps. A lease expires at the leader after 10.1 s, and an executor is silent after
-half a lease.
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. The leader's term begins at `NOW`, and with it a lease of 10 s for
+every executor.
 """
 
 from coordinator.core import commands
@@ -22,41 +21,35 @@ from tests.core.builders import (
     start_handoff,
     state_with,
 )
-from tests.core.controller_world import ReportedShard
-from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state
+from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
 
 
 def test_lost_shards_go_to_their_pins_and_then_to_the_least_loaded() -> None:
     state = state_with(executors=3, shards=0, kind=NamespaceKind.OPEN)
-    apply_ok(state, cmd.declare_shards("heavy", "light", "mine", "gone", "leads"))
-    assign_shards(state, *((key, "e1") for key in ("heavy", "light", "mine", "gone", "leads")))
-    apply_ok(state, cmd.pin("mine", "e3"))
-    apply_ok(state, cmd.park("gone"))
-    start_handoff(state, "leads", target="e2")  # a handoff
-    controller = Controller(state, NOW)
-    soft = controller.soft_state(namespace_of(state), NOW)
-    loads = {
-        "heavy": ReportedShard(epoch=1, load=9.0),  # (epoch, load)
-        "light": ReportedShard(epoch=1, load=1.0),
-        "mine": ReportedShard(epoch=1, load=1.0),
-    }
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat("e1", shards={**loads, "leads": ReportedShard(epoch=1, load=1.0)}),
-    )
+    keys = ("heavy", "light", "pinned", "parked", "moving")
+    apply_ok(state, cmd.declare_shards(*keys))
+    assign_shards(state, *((key, "e1") for key in keys))
+    apply_ok(state, cmd.pin("pinned", "e3"))
+    apply_ok(state, cmd.park("parked"))
+    start_handoff(state, "moving", target="e2")
+    controller, namespace = Controller(state, NOW), namespace_of(state)
+    soft = controller.soft_state(namespace, NOW)
+    shards = reported_loads({"heavy": 9.0, "light": 1.0, "pinned": 1.0, "moving": 1.0})
+    soft.record_heartbeat(namespace, build_heartbeat("e1", shards=shards))
+    # Only e2 and e3 send further heartbeats, so the lease of e1 expires.
     for executor in ("e2", "e3"):
-        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, received_at=NOW + 10))
+        soft.record_heartbeat(namespace, build_heartbeat(executor, received_at=NOW + 10))
     (command,) = controller.step(state, NOW + 10.2, AT_MS).commands
     assert isinstance(command, commands.CloseIncarnation)
-    # "gone" is parked and needs no owner, and "leads" goes to the target of its handoff.
-    assert {pair.key for pair in command.placements} == {"heavy", "light", "mine"}
+    # "parked" needs no owner, and "moving" goes to the target of its handoff.
+    assert {placement.key for placement in command.placements} == {"heavy", "light", "pinned"}
     apply_ok(state, command)
     assert owners_by_key(state) == {
         "heavy": "e2",
         "light": "e3",
-        "mine": "e3",
-        "gone": None,
-        "leads": "e2",
+        "pinned": "e3",
+        "parked": None,
+        "moving": "e2",
     }
 
 
@@ -93,18 +86,19 @@ def test_a_silent_executor_is_neither_source_nor_target() -> None:
     state = state_with(executors=2, shards=4)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 6))
-    executors = {
-        executor.name: executor
-        for executor in build_fleet(namespace_of(state), soft, NOW + 6).executors
-    }
+    # e1 has then sent no heartbeat for more than half a lease.
+    fleet = build_fleet(namespace_of(state), soft, NOW + 6)
+    executors = {executor.name: executor for executor in fleet.executors}
     # An open executor may receive shards, and a source may give them up.
-    assert (executors["e1"].is_open, executors["e1"].is_source) == (False, False)
-    assert (executors["e2"].is_open, executors["e2"].is_source) == (True, True)
+    assert not executors["e1"].is_open
+    assert not executors["e1"].is_source
+    assert executors["e2"].is_open
+    assert executors["e2"].is_source
 
 
 def test_waiting_and_evicted_executors_start_no_handoffs() -> None:
     state = state_with(executors=3, shards=3)
-    apply_ok(state, cmd.join("e1", incarnation="e1-2"))  # e1-2 waits for its predecessor's lease
+    apply_ok(state, cmd.join("e1", incarnation="e1-2"))  # it waits for the lease of e1-1
     apply_ok(state, cmd.evict("e2"))
     for executor in ("e1", "e2"):
         apply_ok(state, cmd.drain(executor))

@@ -1,12 +1,12 @@
 """The balance history behind the dashboard's charts: sampling it, and keeping it across leaders.
 
-The leader takes a `BalancePoint` every 5 s and keeps the *recent* ones in memory. One point per
-minute is replicated with the load checkpoint, as the *past*. `merged_with(past, since_ms)` joins
-both series. A point's *bound* is the best possible utilisation of the hottest executor. `World`
-runs the real controller against simulated executors in virtual time.
-"""
+The leader takes a `BalancePoint` every 5 s (`SAMPLE_S`) and keeps the *recent* ones in memory. One
+point per minute (`PERIOD_S`) is replicated with the load checkpoint, as the *past*.
+`merged_with(past, since_ms)` joins both series. A point's `best_possible` is a lower *bound* on the
+utilisation of the hottest executor.
 
-from dataclasses import replace
+`World` runs the real controller against simulated executors in virtual time.
+"""
 
 import pytest
 
@@ -29,18 +29,18 @@ from tests.core.command_builders import NS
 from tests.core.controller_world import World, balance_status, fast_balancing_policy
 
 
-def point(at_ms: int) -> BalancePoint:
+def point_at(at_ms: int) -> BalancePoint:
     return BalancePoint(at_ms, hottest=2.0, mean=1.0, coldest=0.5, spread=0.3, executors=4)
 
 
-def uneven_load(key: str) -> float:
-    return 1.0 + int(key) % 5
+def times_ms(points) -> list[int]:
+    return [point.at_ms for point in points]
 
 
-def build_world(shards: int = 40, **fields: object) -> World:
-    policy = fast_balancing_policy()
-    changed = replace(policy, balancer=replace(policy.balancer, **fields))
-    return World(executors=4, shards=shards, policy=changed, load_of=uneven_load)
+def world_with_uneven_loads(mode: BalancerMode = BalancerMode.ON) -> World:
+    """Four executors, and 40 shards with loads from 1 to 5, which add up to 120."""
+    policy = fast_balancing_policy(mode=mode)
+    return World(executors=4, shards=40, policy=policy, load_of=lambda key: 1.0 + int(key) % 5)
 
 
 # The recent and past series.
@@ -49,57 +49,63 @@ def build_world(shards: int = 40, **fields: object) -> World:
 def test_history_keeps_its_newest_points_in_order() -> None:
     past: tuple[BalancePoint, ...] = ()
     for at_ms in range(PAST_MAX + 5):
-        past = append_point(past, point(at_ms))
-    assert [record.at_ms for record in past] == list(range(5, PAST_MAX + 5))
+        past = append_point(past, point_at(at_ms))
+    assert times_ms(past) == list(range(5, PAST_MAX + 5))
 
 
 def test_points_from_a_clock_that_ran_ahead_are_dropped() -> None:
-    past = append_point((point(1), point(2), point(900)), point(3))
-    assert [record.at_ms for record in past] == [1, 2, 3]
+    past = append_point((point_at(1), point_at(2), point_at(900)), point_at(3))
+    assert times_ms(past) == [1, 2, 3]
     recent = RecentPoints()
     for at_ms in (1, 2, 900, 3):
-        recent.add(point(at_ms))
-    assert [record.at_ms for record in recent.merged_with((), since_ms=0)] == [1, 2, 3]
+        recent.add(point_at(at_ms))
+    assert times_ms(recent.merged_with((), since_ms=0)) == [1, 2, 3]
 
 
 def test_recent_points_are_bounded_and_merge_with_history() -> None:
     recent = RecentPoints()
     assert recent.newest is None
-    assert [record.at_ms for record in recent.merged_with((point(1), point(2)), since_ms=1)] == [2]
-    for at_ms in range(10, 15 + RECENT_MAX):
-        recent.add(point(at_ms))
-    assert recent.newest == point(14 + RECENT_MAX)
-    result = [
-        record.at_ms for record in recent.merged_with((point(1), point(14), point(15)), since_ms=-1)
-    ]
-    # The recent series now starts at 15, and the past supplies only older points.
-    assert result == [1, 14, *range(15, 15 + RECENT_MAX)]
-    assert [
-        record.at_ms for record in recent.merged_with((point(1),), since_ms=13 + RECENT_MAX)
-    ] == [14 + RECENT_MAX]
+    assert times_ms(recent.merged_with((point_at(1), point_at(2)), since_ms=1)) == [2]
+    # Five more points than fit, so those from 10 to 14 are dropped.
+    kept = range(15, 15 + RECENT_MAX)
+    for at_ms in range(10, kept.stop):
+        recent.add(point_at(at_ms))
+    assert recent.newest == point_at(kept[-1])
+    # The past supplies only points that are older than the recent ones.
+    past = (point_at(1), point_at(14), point_at(15))
+    assert times_ms(recent.merged_with(past, since_ms=-1)) == [1, 14, *kept]
+    assert times_ms(recent.merged_with((point_at(1),), since_ms=kept[-2])) == [kept[-1]]
 
 
 # Replicated history.
 
 
+CHECKPOINT_MS = 7
+
+
 def checkpoint_chunk(
-    number: int, at: BalancePoint | None, *, is_last: bool = True
+    *, number: int, point: BalancePoint | None, is_last: bool
 ) -> commands.RecordLoads:
-    """Chunk `number` of a load checkpoint. `at` is the point that it adds to the past."""
+    """One chunk of the load checkpoint of `CHECKPOINT_MS`. It adds `point` to the past."""
     return commands.RecordLoads(
-        namespace=NS, sweep_ms=7, number=number, chunk=b"x", is_last=is_last, point=at
+        namespace=NS,
+        sweep_ms=CHECKPOINT_MS,
+        number=number,
+        chunk=b"x",
+        is_last=is_last,
+        point=point,
     )
 
 
 def test_history_survives_checkpoints_without_a_point() -> None:
     state = state_with(executors=3, shards=12)
-    apply_ok(state, checkpoint_chunk(0, point(1)))
-    apply_ok(state, checkpoint_chunk(0, None, is_last=False))
-    assert namespace_of(state).saved_loads.past == (point(1),)
-    apply_ok(state, checkpoint_chunk(1, point(2)))
-    # The second checkpoint, with the time 7 and two chunks, is complete. Both points remain.
+    apply_ok(state, checkpoint_chunk(number=0, point=point_at(1), is_last=True))
+    apply_ok(state, checkpoint_chunk(number=0, point=None, is_last=False))
+    assert namespace_of(state).saved_loads.past == (point_at(1),)
+    apply_ok(state, checkpoint_chunk(number=1, point=point_at(2), is_last=True))
+    # The second checkpoint, of two chunks, is complete. Both points remain.
     assert namespace_of(state).saved_loads == SavedLoads(
-        LoadCheckpoint(7, (b"x", b"x")), past=(point(1), point(2))
+        LoadCheckpoint(CHECKPOINT_MS, (b"x", b"x")), past=(point_at(1), point_at(2))
     )
 
 
@@ -107,13 +113,13 @@ def test_history_survives_checkpoints_without_a_point() -> None:
 
 
 def test_samples_are_periodic_and_match_the_status_query() -> None:
-    world = build_world(mode=BalancerMode.OFF).run_for(seconds=30.0)
+    world = world_with_uneven_loads(mode=BalancerMode.OFF).run_for(seconds=30.0)
     result = world.soft_state.samples.recent.merged_with((), since_ms=0)
     assert len(result) == pytest.approx(30.0 / SAMPLE_S, abs=2)
     world.run_for(SAMPLE_S)
     newest = world.soft_state.samples.recent.newest
     assert newest is not None
-    status = balance_status(world.namespace, world.soft_state, world.now, 0)
+    status = balance_status(world.namespace, world.soft_state, world.now, at_ms=0)
     assert newest.hottest == pytest.approx(status.figures.hottest_utilisation)
     assert newest.mean == pytest.approx(status.figures.mean)
     assert newest.coldest == pytest.approx(status.figures.coldest_utilisation)
@@ -124,7 +130,7 @@ def test_samples_are_periodic_and_match_the_status_query() -> None:
 
 
 def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
-    balanced = build_world().run_for(2 * PERIOD_S + 5)
+    balanced = world_with_uneven_loads().run_for(2 * PERIOD_S + 5)
     past = balanced.namespace.saved_loads.past
     assert len(past) == 2
     recent = balanced.soft_state.samples.recent.merged_with((), since_ms=0)
@@ -145,10 +151,11 @@ def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch)
     """With both limits at 10, the 40 shards are too many to recount or to compute a bound for."""
     monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    world = build_world(mode=BalancerMode.OFF).run_for(seconds=30.0)
-    # Without a pass, from the totals: a load of 120 on 4 executors.
-    assert world.soft_state.samples.recent.newest.mean == pytest.approx(30.0)
-    balanced = build_world().run_for(seconds=60.0)
+    world = world_with_uneven_loads(mode=BalancerMode.OFF).run_for(seconds=30.0)
+    # Without a pass, the sample comes from the executors' total loads.
+    assert world.soft_state.samples.recent.newest.mean == pytest.approx(120 / 4)
+    # After a pass, it repeats the figures of that pass.
+    balanced = world_with_uneven_loads().run_for(seconds=60.0)
     soft = balanced.soft_state
     assert soft.balancer.last_pass is not None
     assert soft.balancer.last_pass.plan is not None
@@ -167,14 +174,14 @@ def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
 ) -> None:
     """The 40 shards exceed `BOUND_MAX`, and with balancing off no pass supplies a bound."""
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
-    world = build_world(mode=BalancerMode.OFF).run_for(seconds=30.0)
+    world = world_with_uneven_loads(mode=BalancerMode.OFF).run_for(seconds=30.0)
     newest = world.soft_state.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None
 
 
 def test_there_is_no_bound_without_open_executors() -> None:
-    cordoned = build_world(mode=BalancerMode.OFF).run_for(seconds=20.0)
+    cordoned = world_with_uneven_loads(mode=BalancerMode.OFF).run_for(seconds=20.0)
     for name in cordoned.namespace.executors:
         cordoned.apply_command(cmd.cordon(name))
     cordoned.run_for(SAMPLE_S + 1)

@@ -2,14 +2,11 @@
 
 A voluntary move is one made only for balance, unlike the moves of a drain or failover. Fine tuning
 is the routine kind of balancing; it starts at `tuning_from`, once enough loads have been reported.
-The leader's term begins at `NOW`.
 
-`run_until_settled` runs a simulated `World` until every shard is running, and `run` takes virtual
-seconds.
-
-`soft` is the leader's soft state, and `report(s0=1.0)` reports a load of 1 for shard 0.
-`state_with(executors, shards)` deals shards "0", "1", ... to e1, e2, ... in turn. `balancer(...)`
-is the default policy with those balancer settings.
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. A heartbeat is by default from e1-1, and is received at `NOW`, when
+the leader's term begins. `World` runs the real controller against simulated executors in virtual
+time.
 """
 
 import pytest
@@ -43,13 +40,12 @@ def skip_reason(state: ClusterState, soft: SoftState, now: float = NOW, at_ms: i
     return balance_status(namespace_of(state), soft, now, at_ms).skipped
 
 
-def test_no_voluntary_move_is_made_while_off_paused_or_without_executors() -> None:
-    assert (
-        skip_reason(
-            state_without_executors(shards=1), new_soft_state(state_without_executors(shards=1))
-        )
-        == "no_executors"
-    )
+def test_no_voluntary_move_is_made_without_executors() -> None:
+    state = state_without_executors(shards=1)
+    assert skip_reason(state, new_soft_state(state)) == "no_executors"
+
+
+def test_no_voluntary_move_is_made_while_the_balancer_is_paused_or_off() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     # A pause with an end time lasts until exactly that time.
@@ -86,7 +82,8 @@ def test_the_last_pass_is_recorded_with_its_skip_reason_or_its_plan() -> None:
     world.apply_command(PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
     world.run_for(seconds=15)
     assert soft.balancer.last_pass is not None
-    assert (soft.balancer.last_pass.skipped, soft.balancer.last_pass.plan) == ("paused", None)
+    assert soft.balancer.last_pass.skipped == "paused"
+    assert soft.balancer.last_pass.plan is None
     world.apply_command(ResumeBalancer(namespace=NS))
     world.run_for(seconds=5)
     assert soft.balancer.last_pass.plan is not None
@@ -110,11 +107,8 @@ def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
     nothing_owned = new_soft_state(
         state_with(executors=2, shards=8, policy=policy, are_placed=False)
     )
-    assert (
-        nothing_owned.balancer.tuning_from
-        == with_owners.balancer.next_pass_at
-        == NOW + policy.lease_ttl_s
-    )
+    assert nothing_owned.balancer.tuning_from == NOW + policy.lease_ttl_s
+    assert with_owners.balancer.next_pass_at == NOW + policy.lease_ttl_s
 
 
 @pytest.mark.parametrize("hold", ["pinned", "cooling", "unmeasured", "parked", "moving"])
@@ -122,15 +116,14 @@ def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
     """Shard 0 is on the overloaded e1, but `hold` names a reason why it may not move."""
     # One shard of sixty may be unmeasured without the loads as a whole being stale.
     state = state_with(executors=2, shards=60, policy=balancer_policy(move_budget_ratio=1.0))
+    namespace = namespace_of(state)
     controller = Controller(state, NOW)
-    soft = controller.soft_state(namespace_of(state), NOW)
+    soft = controller.soft_state(namespace, NOW)
     for executor, load in (("e1", 3.0), ("e2", 1.0)):
-        reported = {
-            key: ReportedShard(epoch=1, load=load) for key in namespace_of(state).owned(executor)
-        }
+        reported = {key: ReportedShard(epoch=1, load=load) for key in namespace.owned(executor)}
         if hold == "unmeasured":
             reported.pop("0", None)
-        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
+        soft.record_heartbeat(namespace, build_heartbeat(executor, shards=reported))
     match hold:
         case "pinned":
             apply_ok(state, cmd.pin("0", "e1"))
@@ -142,9 +135,8 @@ def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
             start_handoff(state, "0", target="e2", cause=Cause.OPERATOR)
     # Make a pass due now, without the new leader's usual wait.
     soft.balancer.next_pass_at = soft.balancer.tuning_from = NOW
-    commands = controller.step(state, NOW, AT_MS).commands
-    moves = [
-        m.key for command in commands if isinstance(command, StartHandoffs) for m in command.moves
-    ]
-    assert moves
-    assert "0" not in moves
+    step = controller.step(state, NOW, AT_MS)
+    starts = [command for command in step.commands if isinstance(command, StartHandoffs)]
+    moved_keys = [move.key for start in starts for move in start.moves]
+    assert moved_keys
+    assert "0" not in moved_keys

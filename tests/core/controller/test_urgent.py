@@ -1,18 +1,13 @@
 """When the controller makes urgent moves, which by default are exempt from the move budget.
 
-Routine balancing (fine tuning) moves only a few shards per minute. An urgent rebalance starts after
-the fleet changes, at an operator's request, or when an executor has been saturated (at its
-capacity) for `SATURATED_S` or far above the others for `HOT_S`. `urgency.trigger` is set while one
-is in progress. `World` simulates the executors; `run` takes virtual seconds.
+Routine balancing (fine tuning) moves only a few shards per minute, and uses smoothed loads, which
+lag behind a sudden change. An urgent rebalance starts after the fleet changes, at an operator's
+request, or when an executor has been saturated (at its capacity) for `SATURATED_S` or far above the
+others for `HOT_S`. `urgency.trigger` is set while one is in progress.
 
-`run_until_settled` runs the world until every shard is running, `elect` starts a new leader,
-`counts` is the number of shards by executor, and `moved(since)` lists the shards that changed
-owner. The balancer normally uses smoothed loads, which are long-term averages and lag behind a
-sudden change.
-
-`balancer(...)` is the default policy with those balancer settings. Its `by` chooses what is evened
-out: load, shard count, or (AUTO) load if any is reported. `BudgetScope.ALL` applies the move budget
-to urgent moves too.
+The policy's `by` chooses what is evened out: load, shard count, or (AUTO) load if any is reported.
+`BudgetScope.ALL` applies the move budget to urgent moves too. `World` runs the real controller
+against simulated executors in virtual time.
 """
 
 import pytest
@@ -25,13 +20,11 @@ from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 
 
-def scaled_out_world(load=lambda _: 1.0, **policy):
+def scaled_out_world(load_of=lambda _key: 1.0, **policy):
     """e1 owns all 24 shards, and the empty executor "new" has just been started."""
-    world = (
-        World(executors=1, shards=24, policy=balancer_policy(**policy), load_of=load)
-        .run_until_settled()
-        .run_for(seconds=30)
-    )
+    world = World(executors=1, shards=24, policy=balancer_policy(**policy), load_of=load_of)
+    world.run_until_settled()
+    world.run_for(seconds=30)
     world.add_executor("new")
     return world
 
@@ -42,9 +35,9 @@ def load_with_one_heavy_shard(key):
 
 
 @pytest.mark.parametrize(
-    ("by", "load", "counts"),
+    ("by", "load_of", "sorted_shard_counts"),
     [
-        # A load of None is not reported. `counts` is the sorted number of shards per executor.
+        # A load of None is not reported.
         (BalanceBy.AUTO, lambda _: None, [12, 12]),
         (BalanceBy.AUTO, lambda _: 0.0, [12, 12]),
         (BalanceBy.AUTO, load_with_one_heavy_shard, [1, 23]),
@@ -53,12 +46,13 @@ def load_with_one_heavy_shard(key):
         (BalanceBy.LOAD, lambda _: None, [0, 24]),
     ],
 )
-def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load, counts):
-    world = scaled_out_world(load, by=by).run_for(seconds=20)
-    assert sorted(world.shard_counts.values()) == counts
+def test_a_scale_out_is_balanced_and_an_election_changes_nothing(by, load_of, sorted_shard_counts):
+    world = scaled_out_world(load_of, by=by).run_for(seconds=20)
+    assert sorted(world.shard_counts.values()) == sorted_shard_counts
     elected_at = world.now
     world.elect_leader()
-    assert world.run_for(seconds=30).shards_moved_since(elected_at) == []
+    world.run_for(seconds=30)
+    assert world.shards_moved_since(elected_at) == []
 
 
 def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
@@ -72,7 +66,9 @@ def test_shards_that_report_no_load_weigh_zero_if_others_report_some():
 @pytest.mark.parametrize("policy", [{"move_budget_ratio": 0.02}, {"budget_scope": BudgetScope.ALL}])
 def test_a_non_default_move_budget_also_limits_urgent_moves(policy):
     # With 24 shards, both budgets come to the minimum of two moves per minute.
-    assert scaled_out_world(**policy).run_for(seconds=25).shard_counts["new"] == 2
+    world = scaled_out_world(**policy)
+    world.run_for(seconds=25)
+    assert world.shard_counts["new"] == 2
 
 
 def test_a_new_leader_finishes_a_scale_out():
@@ -80,7 +76,8 @@ def test_a_new_leader_finishes_a_scale_out():
     # The leader changes when the new executor has 4 of its 12 shards.
     world.run_until(lambda w: w.shard_counts.get("new") == 4, within_s=10)
     world.elect_leader()
-    assert world.run_for(HOT_S + 30).shard_counts["new"] == 12
+    world.run_for(HOT_S + 30)
+    assert world.shard_counts["new"] == 12
 
 
 def world_after_load_shift(capacity, **policy):
@@ -95,11 +92,12 @@ def world_after_load_shift(capacity, **policy):
         policy=balancer_policy(**policy),
         load_of=lambda key: loads.get(key, 1.0),
     )
-    for member in world.executors.values():
-        member.capacity = capacity
-    world.run_until_settled().run_for(seconds=200)
+    for executor in world.executors.values():
+        executor.capacity = capacity
+    world.run_until_settled()
+    world.run_for(seconds=200)
     loads.update(dict.fromkeys(world.namespace.owned("e1"), 3.0))
-    world.soft_state.balancer.tuning_from = world.now + 3600  # leaves only urgent moves
+    world.soft_state.balancer.tuning_from = world.now + 3600  # put off fine tuning
     return world, loads
 
 
@@ -108,8 +106,10 @@ def world_after_load_shift(capacity, **policy):
 def test_a_lasting_overload_is_relieved_using_recent_rather_than_smoothed_loads(capacity, wait_s):
     world, _ = world_after_load_shift(capacity)
     # Nothing has moved 10 s before the wait ends. Two shards have moved 30 s after it.
-    assert world.run_for(wait_s - 10).shard_counts == {"e1": 6, "e2": 6}
-    assert world.run_for(seconds=40).shard_counts == {"e1": 4, "e2": 8}  # a load of 12 each
+    world.run_for(wait_s - 10)
+    assert world.shard_counts == {"e1": 6, "e2": 6}
+    world.run_for(seconds=40)
+    assert world.shard_counts == {"e1": 4, "e2": 8}  # a load of 12 each
 
 
 def test_short_repeated_overloads_move_nothing():
@@ -127,7 +127,8 @@ def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_r
     counts = []
     for load in (3.0, 1.0, 3.0):
         loads.update(dict.fromkeys(loads, load))
-        counts.append(world.run_for(seconds=300).shard_counts["e1"])
+        world.run_for(seconds=300)
+        counts.append(world.shard_counts["e1"])
     # The first rise moves two shards off e1. When the load falls, only one returns, because the
     # smoothed loads include the time at high load. The second rise moves nothing.
     assert counts == [4, 5, 5]
@@ -137,11 +138,13 @@ def test_nothing_moves_when_every_executor_is_cordoned():
     world, _ = world_after_load_shift(capacity=15.0)
     for name in world.executors:
         world.apply_command(cmd.cordon(name))
-    assert world.run_for(2 * SATURATED_S).shard_counts == {"e1": 6, "e2": 6}
+    world.run_for(2 * SATURATED_S)
+    assert world.shard_counts == {"e1": 6, "e2": 6}
 
 
 def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
-    world = World(executors=1, shards=4).run_until_settled().run_for(seconds=10)
+    world = World(executors=1, shards=4).run_until_settled()
+    world.run_for(seconds=10)
     assert not world.soft_state.is_saturated(world.namespace, "e1")
     # Lag counts as saturation only if several reports in a row show it.
     for _ in range(10):
@@ -151,9 +154,11 @@ def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
 
 def test_an_operator_can_start_a_rebalance():
     world, _ = world_after_load_shift(capacity=25.0)
-    world.run_for(seconds=60).soft_state.balancer.request_rebalance(world.now)
+    world.run_for(seconds=60)
+    world.soft_state.balancer.request_rebalance(world.now)
     # After 60 s the smoothed loads reflect only part of the rise, so one move evens them out.
-    assert world.run_for(seconds=10).shard_counts == {"e1": 5, "e2": 7}
+    world.run_for(seconds=10)
+    assert world.shard_counts == {"e1": 5, "e2": 7}
     # The rebalance has ended.
     assert world.soft_state.balancer.urgency.trigger is None
 
@@ -161,13 +166,12 @@ def test_an_operator_can_start_a_rebalance():
 def test_a_rebalance_ends_if_only_a_swap_would_help_and_the_handoff_limit_forbids_it():
     # e1 has 6 + 6 and e2 has 4 + 4. A swap needs two handoffs at once.
     loads = {"0": 6.0, "1": 4.0, "2": 6.0, "3": 4.0}
-    world = (
-        World(executors=2, shards=4, policy=balancer_policy(max_in_flight=1), load_of=loads.get)
-        .run_until_settled()
-        .run_for(seconds=30)
-    )
+    world = World(executors=2, shards=4, policy=balancer_policy(max_in_flight=1), load_of=loads.get)
+    world.run_until_settled()
+    world.run_for(seconds=30)
     world.soft_state.balancer.request_rebalance(world.now)
-    assert world.run_for(seconds=10).soft_state.balancer.urgency.trigger is None
+    world.run_for(seconds=10)
+    assert world.soft_state.balancer.urgency.trigger is None
 
 
 @pytest.mark.parametrize("age_s", [0.0, SHIFT_MEMORY_S])
@@ -184,8 +188,9 @@ def test_recent_load_shifts_delay_an_urgent_rebalance_unless_the_executor_is_sat
     for _ in range(4):
         urgency.record_shift(discarded=[], now=-age_s)
     for now in range(int(HOT_S) + 5):
-        # Executor "a" is overloaded throughout. At most 10 s count between two observations.
-        urgency.observe_overload({"a": is_saturated}, now, gap_max_s=10.0)
+        # e1 is overloaded throughout. At most 10 s count between two observations.
+        saturation_of_overloaded = {"e1": is_saturated}
+        urgency.observe_overload(saturation_of_overloaded, now, gap_max_s=10.0)
     has_started = urgency.trigger is not None
     are_shifts_forgotten = age_s > 0
     assert has_started == (is_saturated or are_shifts_forgotten)

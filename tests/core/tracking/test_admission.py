@@ -22,29 +22,27 @@ from tests.core.command_builders import NS
 from tests.core.heartbeats import build_heartbeat
 
 
-class Leader:
+class SimulatedLeader:
     """The admission check of a leader with ten executors, which send five heartbeats per second."""
 
     def __init__(self):
-        self.state, self.admission, self.now, self.busy_s = (
-            state_with(executors=10, shards=10),
-            Admission(),
-            0.0,
-            0.0,
-        )
+        self.state = state_with(executors=10, shards=10)
+        self.admission = Admission()
+        self.now = 0.0
+        self.busy_s = 0.0
 
-    def run(self, seconds, busy, heartbeats_per_s=5):
-        """Let time pass, with the leader busy for the fraction `busy` of it."""
+    def run_for(self, seconds, busy_share, heartbeats_per_s=5):
+        """Let time pass, with the leader busy for the fraction `busy_share` of it."""
         # Time advances in half seconds, and a sample is due once per second.
         for _ in range(int(2 * seconds)):
             if self.admission.is_sample_due(self.now):
                 self.admission.record_sample(self.state, self.busy_s, self.now)
                 self.admission.heartbeats += heartbeats_per_s
-                self.busy_s += busy
+                self.busy_s += busy_share
             self.now += 0.5
         return self
 
-    def refusal(self, name="new", **changes):
+    def refusal_of_join(self, name="new", **changes):
         """The refusal that this executor's join would get, or None if it is admitted."""
         heartbeat = build_heartbeat(name, **{"joining": True, **changes})
         return self.admission.refusal(self.state, namespace_of(self.state), heartbeat)
@@ -53,93 +51,106 @@ class Leader:
         """Count how many executors may join at once, by keeping each admitted join pending."""
         count = 0
         with ExitStack() as stack:
-            while self.refusal() is None:
+            while self.refusal_of_join() is None:
                 stack.enter_context(self.admission.committing(NS))
                 count += 1
         return count
 
 
 @pytest.fixture(autouse=True)
-def _small_fleet(monkeypatch):
+def small_fleet_of_four(monkeypatch):
     monkeypatch.setattr(admission, "SMALL_FLEET", 4)
 
 
-# The leader can serve 10 * 0.6 / busy executors. `room` is that number less the present ten.
-@pytest.mark.parametrize(("busy", "room"), [(0.099, 50), (0.29, 10), (0.6, 0), (1.0, 0)])
-def test_a_faster_leader_admits_more(busy, room):
-    leader = Leader().run(seconds=10, busy=busy)
-    # Counting twice shows that the pending joins of the first count were released.
-    assert leader.count_admitted() == leader.count_admitted() == room
+# The leader can serve 10 * 0.6 / busy_share executors. `room` is that number less the present ten.
+@pytest.mark.parametrize(("busy_share", "room"), [(0.099, 50), (0.29, 10), (0.6, 0), (1.0, 0)])
+def test_a_faster_leader_admits_more(busy_share, room):
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=busy_share)
+    assert leader.count_admitted() == room
+    assert leader.count_admitted() == room  # the pending joins of the first count were released
 
 
 def test_a_small_fleet_is_admitted_by_a_saturated_leader(monkeypatch):
     monkeypatch.setattr(admission, "SMALL_FLEET", 12)
+    leader = SimulatedLeader()
     # Two executors fill the fleet up to 12, both before any measurement and at 100 % busy.
-    assert Leader().count_admitted() == Leader().run(seconds=10, busy=1.0).count_admitted() == 2
+    assert leader.count_admitted() == 2
+    leader.run_for(seconds=10, busy_share=1.0)
+    assert leader.count_admitted() == 2
 
 
 def test_only_lasting_saturation_lowers_the_limit():
-    leader = Leader().run(seconds=10, busy=0.29)
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=0.29)
     # The earlier, better estimate still applies.
-    assert leader.run(MEMORY_S / 2, busy=1.0).count_admitted() == 10
+    leader.run_for(MEMORY_S / 2, busy_share=1.0)
+    assert leader.count_admitted() == 10
     # That estimate is now too old.
-    assert leader.run(MEMORY_S, busy=1.0).count_admitted() == 0
-    assert leader.refusal().reason is Reason.CLUSTER_FULL
-    assert "with 10, the leader is short of its CPU time" in leader.refusal().detail
+    leader.run_for(MEMORY_S, busy_share=1.0)
+    assert leader.count_admitted() == 0
+    assert leader.refusal_of_join().reason is Reason.CLUSTER_FULL
+    assert "with 10, the leader is short of its CPU time" in leader.refusal_of_join().detail
     # The limit rises again as soon as the leader is less busy.
-    assert leader.run(seconds=10, busy=0.29).count_admitted() == 10
+    leader.run_for(seconds=10, busy_share=0.29)
+    assert leader.count_admitted() == 10
 
 
 def test_silent_executors_do_not_make_the_leader_look_fast():
     # Only one heartbeat per second arrives. At its cost, all five would already take 60 %.
-    assert Leader().run(seconds=10, busy=0.12, heartbeats_per_s=1).count_admitted() == 0
+    assert (
+        SimulatedLeader().run_for(seconds=10, busy_share=0.12, heartbeats_per_s=1).count_admitted()
+        == 0
+    )
 
 
 def test_time_as_a_follower_does_not_count():
-    leader = Leader().run(seconds=10, busy=1.0)
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=1.0)
     # The node is busy for a long time as a follower, and is then elected again.
     leader.busy_s += 1000.0
     leader.admission.begin_term()
-    assert leader.run(seconds=2, busy=0.29).count_admitted() == 10
+    leader.run_for(seconds=2, busy_share=0.29)
+    assert leader.count_admitted() == 10
 
 
 def test_a_full_cluster_replaces_an_executor_that_ended():
-    leader = Leader().run(seconds=10, busy=1.0)
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=1.0)
     apply_ok(leader.state, cmd.close_incarnation("e1"))
-    assert leader.run(seconds=10, busy=1.0).count_admitted() == 1
+    leader.run_for(seconds=10, busy_share=1.0)
+    assert leader.count_admitted() == 1
 
 
 def test_a_full_cluster_admits_returning_executors():
-    leader = Leader().run(seconds=10, busy=1.0)
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=1.0)
     apply_ok(leader.state, cmd.close_incarnation("e1"))
     leave_for_restart(leader.state, "e2")
     # Two others take the places of e1, which was lost, and e2, which is restarting.
     for name in ("x", "y"):
         apply_ok(leader.state, cmd.join(name))
-    assert leader.refusal() is not None
-    assert [leader.refusal(name, incarnation="next") for name in ("e1", "e2", "e3")] == [None] * 3
+    assert leader.refusal_of_join() is not None
+    for name in ("e1", "e2", "e3"):  # e3 is still registered, and restarts now
+        assert leader.refusal_of_join(name, incarnation="next") is None
     # Processes that already had a lease, or that claim shards, are admitted too.
-    assert leader.refusal(joining=False) is None
-    assert leader.refusal(last_held={"0": 1}) is None
+    assert leader.refusal_of_join(joining=False) is None
+    assert leader.refusal_of_join(last_held={"0": 1}) is None
 
 
 def test_connections_limit_a_fast_leader():
-    leader = Leader().run(seconds=10, busy=0.01)
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=0.01)
     # An executor takes 1.5 of the leader's connections, so 18 suffice for 12 executors.
     leader.admission.connections_max = 18
     assert leader.count_admitted() == 2
     leader.admission.connections_max = 15
-    assert "short of its 15 connections" in leader.refusal().detail
+    assert "short of its 15 connections" in leader.refusal_of_join().detail
 
 
 def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuration():
     path = Path(__file__).parents[3] / "configs" / "large-fleet.toml"
     published = tomllib.loads(path.read_text())
     published |= published["namespaces"]["fleet"]["policy"]
-    leader = Leader().run(seconds=10, busy=1.0)
-    details = leader.refusal().detail
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=1.0)
+    details = leader.refusal_of_join().detail
     leader.admission.connections_max = 15
-    details += leader.refusal().detail
+    details += leader.refusal_of_join().detail
+    # The refusals recommend settings in the form `name = 123`.
     named = re.findall(r"`([a-z_.]+) = (\d+)`", details)
     assert len(named) == 6  # four for CPU time and two for connections
     # A dotted name is a path into the nested tables of the file.

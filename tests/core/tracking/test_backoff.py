@@ -32,8 +32,8 @@ def backoff_after_crashes(*names):
     """A backoff in which each named executor has crashed twice."""
     backoff = ExecutorBackoff()
     for name in names:
-        backoff.record_crash(name, "first", now=0.0)
-        backoff.record_crash(name, "second", now=0.0)
+        backoff.record_crash(name, incarnation="first", now=0.0)
+        backoff.record_crash(name, incarnation="second", now=0.0)
     return backoff
 
 
@@ -41,13 +41,13 @@ def test_repeated_reports_of_one_failing_shard_or_one_crash_start_no_backoff():
     backoff = ExecutorBackoff()
     for epoch in (1, 2):
         backoff.record_failed_start("a", "x", epoch, now=0.0)
-        backoff.record_crash("a", "first", now=0.0)
+        backoff.record_crash("a", incarnation="first", now=0.0)
     assert backoff.excluded(EXECUTORS, now=0.0) == {}
 
 
 def test_more_failures_during_the_delay_do_not_extend_it():
     backoff = backoff_after_failed_starts("a")
-    for number in range(2 * INCIDENTS_MAX):
+    for number in range(2 * INCIDENTS_MAX):  # more failures than the backoff remembers
         backoff.record_failed_start("a", str(number), epoch=3, now=1.0)
     assert backoff.probe_at("a") == FIRST_DELAY_S[FAILED]
 
@@ -58,10 +58,9 @@ def test_each_failed_probe_doubles_the_delay_up_to_a_limit():
         now = backoff.probe_at("a")
         backoff.record_probe("a")
         assert backoff.probe_at("a") is None
-        backoff.record_failed_start("a", "x", 2 + attempt, now)
-        assert backoff.probe_at("a") - now == min(
-            FIRST_DELAY_S[FAILED] * 2**attempt, DELAY_MAX_S[FAILED]
-        )
+        backoff.record_failed_start("a", "x", epoch=2 + attempt, now=now)
+        expected_delay_s = min(FIRST_DELAY_S[FAILED] * 2**attempt, DELAY_MAX_S[FAILED])
+        assert backoff.probe_at("a") - now == expected_delay_s
 
 
 def test_only_a_start_after_the_failures_ends_the_backoff():

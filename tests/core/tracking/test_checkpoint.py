@@ -1,17 +1,16 @@
 """Writing load checkpoints, and restoring them on a new leader.
 
-Every `PERIOD_S` the leader saves its smoothed loads in the log, one chunk per `RecordLoads`
-command. Fine tuning (balancing that is not urgent) waits until the loads rest on enough reports, so
-a restored checkpoint lets a new leader begin it sooner. `World` simulates one leader and its
-executors in virtual time, and `world.soft_state` is the leader's in-memory state.
+Every minute (`PERIOD_S`) the leader saves its smoothed loads in the log, one chunk per
+`RecordLoads` command. The last complete checkpoint is `saved_loads.complete` in the replicated
+state. Fine tuning (balancing that is not urgent) waits until the loads rest on enough reports, so a
+restored checkpoint lets a new leader begin it sooner.
 
-The world's executors (`members`) are e1 to e4. `world.leader_commands(kind)` lists the leader's
-commands of that kind, `world.elect_leader()` starts a new leader with an empty soft state, and
-`world.shard_counts` has the number of shards per executor. The last fully written checkpoint is
-`saved_loads.complete` in the replicated state.
+`World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
+asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
+no handoff is open. Its `run_until` methods fail the test at their time limit. `run_until` returns
+the elapsed seconds.
 """
 
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -27,64 +26,58 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.loads import checkpoint
 from coordinator.core.tracking.loads.checkpoint import PERIOD_S, LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
+from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy, namespace_of, state_without_executors
-from tests.core.command_builders import NS
-from tests.core.controller_world import World, fast_balancing_policy
+from tests.core.controller_world import World
 
 HORIZON_S = 240.0
-SAMPLE_S = HORIZON_S / 2
+MEASURING_S = HORIZON_S / 2
 """How long loads are measured before fine tuning begins."""
 
 
-def uneven_load(key: str) -> float:
-    return 1.0 + int(key) % 5
+LONG_KEYS = [f"{'k' * 240}{number}" for number in range(900)]
+"""Keys that need several chunks."""
 
 
-def build_world(shards: int = 40, **policy: float) -> World:
-    fields = {"smoothing_horizon_s": HORIZON_S, "cooldown_s": 1.0, **policy}
-    return World(
-        executors=4,
-        shards=shards,
-        policy=replace(fast_balancing_policy(), balancer=balancer_policy(**fields).balancer),
-        load_of=uneven_load,
-    )
+def world_with_uneven_loads(shards: int = 40) -> World:
+    policy = balancer_policy(smoothing_horizon_s=HORIZON_S, cooldown_s=1.0)
+    return World(executors=4, shards=shards, policy=policy, load_of=lambda key: 1.0 + int(key) % 5)
 
 
-def leader_loads(world: World) -> dict[str, float]:
+def smoothed_loads(world: World) -> dict[str, float]:
     return world.soft_state.loads.means()
 
 
 def test_a_checkpoint_is_written_each_minute_if_there_are_new_reports() -> None:
-    world = build_world().run_for(2 * PERIOD_S + 5)
+    world = world_with_uneven_loads().run_for(2 * PERIOD_S + 5)
     assert len(world.leader_commands(commands.RecordLoads)) == 2
-    for member in world.executors.values():
-        member.is_partitioned = True
-    cut_off_at = world.now
+    world.partition(*world.executors)
+    partitioned_at = world.now
     world.run_for(2 * PERIOD_S)
-    # One more checkpoint may save the reports that arrived before the executors were cut off.
-    assert len(world.leader_commands(commands.RecordLoads, since=cut_off_at)) <= 1
+    # One more checkpoint may save the reports that arrived before the executors were partitioned.
+    assert len(world.leader_commands(commands.RecordLoads, since=partitioned_at)) <= 1
 
 
 def test_a_large_checkpoint_completes_within_its_period() -> None:
     state = state_without_executors(kind=NamespaceKind.OPEN)
-    keys = [f"{'k' * 240}{number}" for number in range(900)]
-    apply_ok(state, commands.DeclareShards(namespace=NS, keys=tuple(keys)))
+    namespace = namespace_of(state)
+    apply_ok(state, cmd.declare_shards(*LONG_KEYS))
     loads = LoadTracker(horizon_s=HORIZON_S, interval_s=2.0)
-    loads.record_loads("e1", dict.fromkeys(keys, 1.0), owned=keys, now=0.0)
-    checkpointer = LoadCheckpointer.begin(namespace_of(state), 0.0)
+    loads.record_loads("e1", dict.fromkeys(LONG_KEYS, 1.0), owned=LONG_KEYS, now=0.0)
+    checkpointer = LoadCheckpointer.begin(namespace, now=0.0)
     now, sent_at = 0.0, []
-    while namespace_of(state).saved_loads.complete is None:
-        for command in checkpointer.write(namespace_of(state), loads, now, at_ms=7):
+    while namespace.saved_loads.complete is None:
+        for command in checkpointer.write(namespace, loads, now, at_ms=7):
             assert isinstance(command, commands.RecordLoads)
             sent_at.append(now)
             apply_ok(state, command)
             checkpointer.record_outcome(command, now, is_applied=True)
         now += 0.1
-    saved = namespace_of(state).saved_loads.complete
+    saved = namespace.saved_loads.complete
     assert len(saved.chunks) > 3
     assert all(len(chunk) <= CHUNK_BYTES for chunk in saved.chunks)
-    saved_keys = [key for chunk in saved.chunks for key, _, _ in unpack_chunk(chunk)]
-    assert sorted(saved_keys) == sorted(keys)
+    saved_keys = [key for chunk in saved.chunks for key, _mean, _weight in unpack_chunk(chunk)]
+    assert sorted(saved_keys) == sorted(LONG_KEYS)
     # The chunks are spread over the period instead of being sent in one burst.
     shortest_gap_s = min(later - earlier for earlier, later in pairwise(sent_at))
     assert shortest_gap_s > PERIOD_S / 2 / len(sent_at)
@@ -96,63 +89,60 @@ def test_a_checkpoint_is_truncated_at_the_chunk_limit(
 ) -> None:
     monkeypatch.setattr(checkpoint, "CHUNKS_MAX", 2)
     state = state_without_executors(kind=NamespaceKind.OPEN)
-    keys = [f"{'k' * 240}{number}" for number in range(900)]
-    apply_ok(state, commands.DeclareShards(namespace=NS, keys=tuple(keys)))
+    apply_ok(state, cmd.declare_shards(*LONG_KEYS))
     chunks = list(checkpoint._chunk_keys(namespace_of(state)))
     assert [is_last for _, is_last in chunks] == [False, True]
-    assert 0 < sum(len(chunk) for chunk, _ in chunks) < len(keys)
+    assert 0 < sum(len(chunk) for chunk, _ in chunks) < len(LONG_KEYS)
 
 
 def test_a_new_leader_restores_loads_and_tunes_early() -> None:
-    world = build_world().run_for(SAMPLE_S + 2 * PERIOD_S)
-    saved_loads = leader_loads(world)
+    world = world_with_uneven_loads().run_for(MEASURING_S + 2 * PERIOD_S)
+    saved_loads = smoothed_loads(world)
     world.elect_leader()
     world.run_for(seconds=1.0)
-    assert set(leader_loads(world)) == set(saved_loads)
-    for key, load in leader_loads(world).items():
-        assert abs(load - saved_loads[key]) < 0.01 * saved_loads[key]
+    assert smoothed_loads(world) == pytest.approx(saved_loads, rel=0.01)
     soft = world.soft_state
-    # Fine tuning may begin within one lease of the election, instead of after SAMPLE_S.
+    # Fine tuning may begin within one lease of the election, instead of after MEASURING_S.
     # `tuning_from` is when it may begin, and `began_at` is when this leader took over.
     assert soft.balancer.tuning_from <= soft.began_at + world.namespace.info.policy.lease_ttl_s
 
 
 def test_a_checkpoint_of_too_few_reports_does_not_start_fine_tuning_early() -> None:
-    world = build_world().run_for(PERIOD_S + 10)
+    world = world_with_uneven_loads().run_for(PERIOD_S + 10)
     assert world.namespace.saved_loads.complete is not None
     world.elect_leader()
     world.run_for(seconds=1.0)
     soft = world.soft_state
-    # The checkpoint covers only a minute, so the new leader measures for all of SAMPLE_S.
-    assert soft.balancer.tuning_from > soft.began_at + SAMPLE_S - 1
+    # The checkpoint covers only a minute, so the new leader measures for all of MEASURING_S.
+    assert soft.balancer.tuning_from > soft.began_at + MEASURING_S - 1
 
 
 def test_a_new_executor_gets_a_shard_soon_after_an_election() -> None:
-    world = build_world().run_for(SAMPLE_S + 2 * PERIOD_S)
+    world = world_with_uneven_loads().run_for(MEASURING_S + 2 * PERIOD_S)
     world.elect_leader()
     world.add_executor("e5")
-    took_s = world.run_until(lambda w: w.shard_counts.get("e5", 0) > 0, SAMPLE_S)
-    # Without the checkpoint, the leader would measure loads for SAMPLE_S (120 s) before tuning.
+    took_s = world.run_until(lambda w: w.shard_counts.get("e5", 0) > 0, within_s=MEASURING_S)
+    # Without the checkpoint, the leader would measure loads for MEASURING_S (120 s) before tuning.
     assert took_s < 60.0
 
 
 def test_a_checkpoint_starts_over_if_the_commit_of_a_chunk_is_in_doubt() -> None:
-    world = build_world().run_for(seconds=20.0)
-    soft = world.soft_state
-    at_ms = 1
-    # The first call only begins the checkpoint. The second returns its first chunk.
-    assert soft.checkpoint.write(world.namespace, soft.loads, world.now + PERIOD_S, at_ms) == []
-    assert soft.checkpoint.next_at <= world.now + PERIOD_S  # at once, in the next step
-    (command,) = soft.checkpoint.write(world.namespace, soft.loads, world.now + PERIOD_S, at_ms)
-    # None means that the leader does not know whether the command was committed.
-    world.controller.record_outcome(command, None, world.state, world.now + PERIOD_S)
-    assert soft.checkpoint.writing is None  # abandoned, and a later one completes
+    world = world_with_uneven_loads().run_for(seconds=20.0)
+    checkpointer, loads = world.soft_state.checkpoint, world.soft_state.loads
+    due_at = world.now + PERIOD_S
+    # The first call only begins the checkpoint. The second is due at once, and returns a chunk.
+    assert checkpointer.write(world.namespace, loads, due_at, at_ms=1) == []
+    assert checkpointer.next_at <= due_at
+    (command,) = checkpointer.write(world.namespace, loads, due_at, at_ms=1)
+    unknown_outcome = None
+    world.controller.record_outcome(command, unknown_outcome, world.state, due_at)
+    assert checkpointer.writing is None  # that checkpoint is abandoned
     world.run_for(3 * PERIOD_S)
     assert world.namespace.saved_loads.complete is not None
 
 
 def test_a_corrupt_chunk_is_skipped() -> None:
-    world = build_world(shards=3)
+    world = world_with_uneven_loads(shards=3)
     world.namespace.saved_loads = SavedLoads(LoadCheckpoint(at_ms=1, chunks=(b"noise",)))
     world.elect_leader()
     world.run_for(seconds=20.0)

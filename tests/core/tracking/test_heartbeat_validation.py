@@ -1,12 +1,12 @@
 """Which heartbeats the leader accepts, and what it must commit before it responds.
 
 `validate_heartbeat` returns None to accept, a `Refused`, or the `RequiredAction` that must come
-first. `record_heartbeat` returns whether it renewed the lease. `state_with(executors, shards)` has
-executors e1, e2, … with incarnations e1-1, e2-1, …, and `build_heartbeat()` is from e1 and has no
-shard list.
+first. `record_heartbeat` returns whether it renewed the lease. `force_recovery` opens a claim
+window. A *profile* is an executor's description of itself, such as its zone.
 
-A *claim window* is the period of a recovery in which the leader collects claims; `force_recovery`
-opens one. A *profile* is what an executor says about itself, such as its zone.
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. A heartbeat is by default from e1-1, and is received at `NOW`, when
+the leader's term begins. It has no list of shards unless one is given.
 """
 
 import pytest
@@ -18,62 +18,58 @@ from coordinator.core.tracking.heartbeat import RequiredAction
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, epoch_of, namespace_of, state_with
 from tests.core.command_builders import executor_profile
-from tests.core.controller_world import ReportedShard
-from tests.core.heartbeats import NOW, build_heartbeat, force_recovery, new_soft_state
+from tests.core.heartbeats import (
+    NOW,
+    build_heartbeat,
+    force_recovery,
+    new_soft_state,
+    reported_epochs,
+)
 
 
 def test_a_claim_window_requires_one_shard_list_from_each_executor() -> None:
     state = force_recovery(state_with(executors=1, shards=1))
+    namespace = namespace_of(state)
     soft = new_soft_state(state)
-    refused = soft.validate_heartbeat(namespace_of(state), build_heartbeat())
+    refused = soft.validate_heartbeat(namespace, build_heartbeat())
     assert isinstance(refused, commands.Refused)
     assert refused.reason is Reason.RECOVERING
     # Once e1 has listed its shards, it may omit the list again.
-    with_list = build_heartbeat(shards={"0": ReportedShard(epoch=epoch_of(state, "0"), load=None)})
-    assert soft.validate_heartbeat(namespace_of(state), with_list) is None
-    assert soft.record_heartbeat(namespace_of(state), with_list)
-    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
-    # Outside a claim window, no list is required.
-    assert (
-        new_soft_state(state_with(executors=1, shards=1)).validate_heartbeat(
-            namespace_of(state_with(executors=1, shards=1)), build_heartbeat()
-        )
-        is None
-    )
+    with_list = build_heartbeat(shards=reported_epochs({"0": epoch_of(state, "0")}))
+    assert soft.validate_heartbeat(namespace, with_list) is None
+    assert soft.record_heartbeat(namespace, with_list)
+    assert soft.validate_heartbeat(namespace, build_heartbeat(sequence=2)) is None
 
 
 def test_a_joining_process_needs_no_shard_list() -> None:
     state = force_recovery(state_with(executors=1, shards=0))
+    namespace = namespace_of(state)
     soft = new_soft_state(state)
     first = build_heartbeat(joining=True)
-    assert soft.validate_heartbeat(namespace_of(state), first) is None
-    assert soft.record_heartbeat(namespace_of(state), first)
-    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=2)) is None
+    assert soft.validate_heartbeat(namespace, first) is None
+    assert soft.record_heartbeat(namespace, first)
+    assert soft.validate_heartbeat(namespace, build_heartbeat(sequence=2)) is None
 
 
-def test_a_registered_incarnation_is_accepted() -> None:
-    state = state_with(executors=1, shards=0)
+@pytest.mark.parametrize("shards", [0, 1])
+def test_a_registered_incarnation_needs_no_shard_list_outside_a_claim_window(shards: int) -> None:
+    state = state_with(executors=1, shards=shards)
     assert new_soft_state(state).validate_heartbeat(namespace_of(state), build_heartbeat()) is None
 
 
 def test_an_unknown_incarnation_is_refused_unless_its_heartbeat_asks_to_join() -> None:
     state = state_with(executors=1, shards=0)
-    soft = new_soft_state(state)
-    assert (
-        soft.validate_heartbeat(
-            namespace_of(state), build_heartbeat(incarnation="e1-2", joining=True)
-        )
-        is RequiredAction.JOIN
-    )
-    assert (
-        soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9", joining=True))
-        is RequiredAction.JOIN
-    )
+    namespace, soft = namespace_of(state), new_soft_state(state)
+    restarted = build_heartbeat("e1", incarnation="e1-2", joining=True)
+    assert soft.validate_heartbeat(namespace, restarted) is RequiredAction.JOIN
+    newcomer = build_heartbeat("new", joining=True)
+    assert soft.validate_heartbeat(namespace, newcomer) is RequiredAction.JOIN
     # Without `joining`, the leader treats the sender as an incarnation whose lease has expired.
-    unknown = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e9"))
-    assert 'send "joining": true in the first heartbeat' in unknown.detail
-    assert isinstance(unknown, commands.Refused)
-    assert (unknown.reason, unknown.cause) == (Reason.INCARNATION_CLOSED, "expired")
+    refusal = soft.validate_heartbeat(namespace, build_heartbeat("new"))
+    assert isinstance(refusal, commands.Refused)
+    assert refusal.reason == Reason.INCARNATION_CLOSED
+    assert refusal.cause == "expired"
+    assert 'send "joining": true in the first heartbeat' in refusal.detail
 
 
 def test_a_profile_change_is_committed_before_the_response() -> None:
@@ -99,7 +95,7 @@ def test_a_closed_incarnation_is_refused_with_its_cause() -> None:
 def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_nothing() -> None:
     state = state_with(executors=1, shards=0)
     soft = new_soft_state(state)
-    soft.leases.close("e1", "e1-1")
+    soft.leases.close("e1", "e1-1")  # as when the leader proposes to end the incarnation
     assert soft.validate_heartbeat(namespace_of(state), build_heartbeat()) is RequiredAction.WAIT
     assert not soft.record_heartbeat(namespace_of(state), build_heartbeat(received_at=NOW + 5))
     # Still the first lease: 10 s from the start of the term, plus 1 % for clock error.
@@ -108,9 +104,10 @@ def test_while_an_incarnation_is_being_closed_its_heartbeats_wait_and_renew_noth
 
 def test_an_older_sequence_is_stale_and_a_repeat_is_not() -> None:
     state = state_with(executors=1, shards=0)
+    namespace = namespace_of(state)
     soft = new_soft_state(state)
-    assert soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=5))
-    stale = soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=4))
+    assert soft.record_heartbeat(namespace, build_heartbeat(sequence=5))
+    stale = soft.validate_heartbeat(namespace, build_heartbeat(sequence=4))
     assert isinstance(stale, commands.Refused)
     assert stale.reason is Reason.STALE_SEQUENCE
-    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat(sequence=5)) is None
+    assert soft.validate_heartbeat(namespace, build_heartbeat(sequence=5)) is None

@@ -5,7 +5,8 @@ so a 10 s lease ends after 10.1 s. While a proposal to end an incarnation is in 
 incarnation is *closing* and is not renewed: `close` records such a proposal, and `reopen` its
 failure.
 
-An executor is *silent* once it has sent no heartbeat for more than half of its lease.
+An executor is *silent* once it has sent no heartbeat for more than half of its lease. The `ttl_s`
+that `silent` takes is the lease length in the current policy.
 """
 
 import random
@@ -20,7 +21,7 @@ def tracker_with(*executors: str, ttl_s: float = 10.0, at: float = 0.0) -> Lease
     """A tracker in which incarnation "i1" of each executor was renewed at time `at`."""
     tracker = LeaseTracker(clock_error=0.01)
     for executor in executors:
-        tracker.renew(executor, "i1", ttl_s, at)
+        tracker.renew(executor, "i1", ttl_s, received_at=at)
     return tracker
 
 
@@ -97,7 +98,7 @@ def test_a_closing_incarnation_is_not_renewed_until_it_is_reopened() -> None:
 
 def test_renewal_resumes_only_after_all_close_proposals_end() -> None:
     tracker = tracker_with("a")
-    # There are two proposals: this command and, by default, the expiry. Repeats count once.
+    # Each call names its proposal, which is by default the expiry. Repeated calls count once.
     close_command = object()
     tracker.close("a", "i1", close_command)
     tracker.close("a", "i1")
@@ -261,27 +262,33 @@ def test_the_deadline_queue_stays_as_small_as_the_fleet() -> None:
     assert len(tracker._queue) == 1000
 
 
+NAMES = ("a", "b", "c", "d", "e")
+TTLS_S = (2.0, 10.0, 60.0)
+
+
+def change_at_random(tracker: LeaseTracker, rng: random.Random, now: float) -> None:
+    executor, incarnation = rng.choice(NAMES), rng.choice(["i1", "i2"])
+    match rng.choice(["forget", "stall", "close", "reopen", *["renew"] * 4]):
+        case "forget":
+            tracker.forget(executor, rng.choice([incarnation, None]))  # None forgets both
+        case "stall":
+            tracker.add_pause(rng.choice([0.0, 1.0]))
+        case "close":
+            tracker.close(executor, incarnation)
+        case "reopen":
+            tracker.reopen(executor, incarnation)
+        case "renew":
+            ttl_s = rng.choice(TTLS_S)
+            tracker.renew(executor, incarnation, ttl_s, received_at=now - rng.choice([0.0, 2.0]))
+
+
 def test_the_silent_set_matches_individual_checks() -> None:
     for seed in range(200):
         rng = random.Random(seed)
         tracker, now = LeaseTracker(), 0.0
         for _ in range(60):
             now += rng.choice([0.0, 0.5, 3.0])
-            executor, incarnation = rng.choice("abcde"), rng.choice(["i1", "i2"])
-            match rng.randrange(8):
-                case 0:
-                    tracker.forget(executor, rng.choice([incarnation, None]))
-                case 1:
-                    tracker.add_pause(rng.choice([0.0, 1.0]))
-                case 2:
-                    tracker.close(executor, incarnation)
-                case 3:
-                    tracker.reopen(executor, incarnation)
-                case _:
-                    ttl_s = rng.choice([2.0, 10.0, 60.0])
-                    tracker.renew(
-                        executor, incarnation, ttl_s=ttl_s, received_at=now - rng.choice([0.0, 2.0])
-                    )
-            for ttl_s in (2.0, 10.0, 60.0):
-                silent = {name for name in "abcde" if tracker.is_silent(name, ttl_s, now)}
-                assert tracker.silent(ttl_s, now) == silent
+            change_at_random(tracker, rng, now)
+            for ttl_s in TTLS_S:
+                silent = {name for name in NAMES if tracker.is_silent(name, ttl_s, now)}
+                assert tracker.silent(ttl_s, now) == silent, f"seed {seed}"

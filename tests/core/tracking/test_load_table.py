@@ -1,29 +1,33 @@
 """`LoadTable`, which stores smoothed shard loads in blocks of arrays.
 
-A shard's entry is (weighted sum, weight, time of the last report), and its mean is the sum divided
-by the weight. `put_block` stores one executor's shards together, and `put` adds a single shard to a
-shared block. A removed shard leaves an unused slot until its block is compacted. Sealing a block
-turns its keys into a tuple, which the garbage collector does not track.
-
-The last tests cover `LoadTracker.record_same_shards`, a fast path that updates a whole block and
-returns False if the report needs the general path, `record_loads`.
-
-Both take an executor ("e" or "f") and its report. In `put_block`, `totals` are the weighted sums
-and `ended` is the time of the report.
+A shard's mean load is its weighted sum divided by its weight. `put_block` stores one executor's
+shards together: `totals` are their weighted sums, and `ended` is the time of the report. `put` adds
+a single shard to a shared block. A removed shard leaves an unused slot until its block is
+compacted. Sealing a block turns its keys into a tuple, which the garbage collector does not track.
 """
 
 import gc
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.core.tracking.loads.table import LOOSE_MAX, SPARSE, LoadBlock, LoadTable
-from coordinator.core.tracking.loads.tracker import LoadTracker
+
+
+class Entry(NamedTuple):
+    """What the table stores for one shard."""
+
+    total: float
+    weight: float = 1.0
+    reported_at: float = 0.0
+
 
 KEYS = [f"s{number}" for number in range(40)]
 key_lists = st.lists(st.sampled_from(KEYS), unique=True, min_size=1)
 values = st.floats(0.01, 100.0)
+# A change is an action, its key or keys, and a number that serves as both load and time.
 table_changes = st.one_of(
     st.tuples(st.just("put"), st.sampled_from(KEYS), values),
     st.tuples(st.just("remove"), st.sampled_from(KEYS), values),
@@ -37,28 +41,30 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
     for action, subject, value in changes:
         match action:
             case "put":
-                table.put(subject, (value, 1.0, value))
-                model[subject] = (value, 1.0, value)
+                table.put(subject, Entry(total=value, reported_at=value))
+                model[subject] = Entry(total=value, reported_at=value)
             case "remove":
                 table.remove(subject)
                 model.pop(subject, None)
-            case _:
+            case "put_block":
                 table.put_block(
                     tuple(subject),
                     totals=[value] * len(subject),
                     weights=[2.0] * len(subject),
                     ended=value,
                 )
-                model.update(dict.fromkeys(subject, (value, 2.0, value)))
+                model.update(
+                    dict.fromkeys(subject, Entry(total=value, weight=2.0, reported_at=value))
+                )
     assert {key: table.get(key) for key in table} == model
     assert len(table) == len(model)
     # A block is at least half full, unless it is smaller than SPARSE slots.
     assert table.slots <= 2 * len(model) + SPARSE * len(model)
     known = sorted(model)
-    assert table.means_of(known) == [model[key][0] / model[key][1] for key in known]
+    assert table.means_of(known) == [model[key].total / model[key].weight for key in known]
     # A shard is fresh if its last report is not older than `oldest`.
     for oldest in (0.0, 50.0, 101.0):
-        fresh = sum(reported_at >= oldest for _, _, reported_at in model.values())
+        fresh = sum(entry.reported_at >= oldest for entry in model.values())
         assert table.count_fresh(KEYS, oldest) == fresh
         # `look_up` returns the means and the number of fresh shards in one call.
         assert table.look_up(known, oldest) == (table.means_of(known), fresh)
@@ -77,20 +83,20 @@ def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
     for action, subject, value in changes:
         match action:
             case "put":
-                table.put(subject, (value, 0.5, value))
+                table.put(subject, Entry(total=value, weight=0.5, reported_at=value))
             case "remove":
                 table.remove(subject)
             case "put_block":
                 # Give the shards of one block different weights.
                 weights = [0.5 if key < "s2" else value / 100.0 for key in subject]
-                table.put_block(tuple(subject), [value] * len(subject), weights, value)
+                table.put_block(tuple(subject), [value] * len(subject), weights, ended=value)
             case "update":
                 for load_block in table.blocks():
                     # Add a report: the old sums keep 0.9 of their weight, and it gets 0.1.
                     load_block.update(
                         [value] * len(load_block.keys), kept=0.9, fresh=0.1, now=value
                     )
-            case _:
+            case "rescale":  # after a change of the smoothing horizon
                 table.rescale(horizon_s=20.0, former_s=10.0)
         for load_block in table.blocks():
             assert load_block.total == pytest.approx(sum(load_block.means))
@@ -106,7 +112,7 @@ def test_a_sparse_block_is_compacted() -> None:
     # More than half of the slots became unused, so the rest was copied to a new block.
     assert table.slots == 499
     assert not load_block.has_keys(keys)
-    assert table.get(keys[999]) == (1.0, 1.0, 5.0)
+    assert table.get(keys[999]) == Entry(total=1.0, reported_at=5.0)
     for removed in keys[501:]:
         table.remove(removed)
     assert table.slots == 0
@@ -116,13 +122,13 @@ def test_single_shards_share_bounded_blocks() -> None:
     table = LoadTable()
     # A shared block holds LOOSE_MAX shards, so the last shard opens a second one.
     for number in range(LOOSE_MAX + 1):
-        table.put(f"k{number}", (float(number), 1.0, 0.0))
+        table.put(f"k{number}", Entry(total=float(number)))
     assert table.slots == LOOSE_MAX + 1
-    assert table.get(f"k{LOOSE_MAX}") == (float(LOOSE_MAX), 1.0, 0.0)
+    assert table.get(f"k{LOOSE_MAX}") == Entry(total=float(LOOSE_MAX))
     for number in range(LOOSE_MAX + 1):
         table.remove(f"k{number}")
     # The emptied blocks leave no slots behind.
-    table.put("k", (1.0, 1.0, 0.0))
+    table.put("k", Entry(total=1.0))
     assert table.slots == 1
 
 
@@ -135,7 +141,7 @@ def test_the_garbage_collector_does_not_track_keys_of_full_or_compacted_blocks()
         ended=5.0,
     )
     for number in range(LOOSE_MAX + 1):
-        table.put(f"k{number}", (1.0, 1.0, 0.0))
+        table.put(f"k{number}", Entry(total=1.0))
     gc.collect()
     (full,) = [load_block for load_block in table.blocks() if len(load_block.keys) == LOOSE_MAX]
     assert not gc.is_tracked(block.keys)
@@ -147,15 +153,15 @@ def test_the_garbage_collector_does_not_track_keys_of_full_or_compacted_blocks()
     (compacted,) = [load_block for load_block in table.blocks() if len(load_block.keys) == 49]
     assert not gc.is_tracked(compacted.keys)
     # A shard of the compacted block can still be updated.
-    table.put("a70", (2.0, 1.0, 0.0))
-    assert table.get("a70") == (2.0, 1.0, 0.0)
+    table.put("a70", Entry(total=2.0))
+    assert table.get("a70") == Entry(total=2.0)
 
 
 def test_a_sealed_block_can_be_extended() -> None:
     load_block = LoadBlock(number=1)
-    load_block.append("a", (1.0, 1.0, 0.0))
+    load_block.append("a", Entry(total=1.0))
     load_block.seal()
-    load_block.append("b", (2.0, 1.0, 0.0))
+    load_block.append("b", Entry(total=2.0))
     # `has_keys` matches only a sealed block.
     assert not load_block.has_keys(("a", "b"))
     assert load_block.live == 2  # the number of slots in use
@@ -168,72 +174,6 @@ def test_an_unmeasured_shard_is_not_found() -> None:
     assert table.get("x") is None
     assert "x" not in table
     assert table.means_of(["x"]) is None
-    assert table.look_up(["x"], 0.0) is None
+    assert table.look_up(["x"], oldest=0.0) is None
     assert table.means_of([]) == []
-    table.remove("x")
-
-
-# Each report is the loads of three shards and the seconds since the previous report.
-reports = st.lists(
-    st.tuples(
-        st.lists(st.one_of(st.none(), st.floats(0.0, 10.0)), min_size=3, max_size=3),
-        st.floats(0.5, 5.0),
-    ),
-    min_size=1,
-    max_size=12,
-)
-
-
-@given(reports)
-def test_the_fast_path_matches_the_general_path(reported) -> None:
-    keys = ("a", "b", "c")
-    general, fast = (
-        LoadTracker(horizon_s=60.0, interval_s=2.0),
-        LoadTracker(horizon_s=60.0, interval_s=2.0),
-    )
-    now = 0.0
-    for loads, gap_s in reported:
-        now += gap_s
-        listed = dict(zip(keys, loads, strict=True))
-        general.record_loads("e", listed, keys, now)
-        if not fast.record_same_shards("e", keys, loads, now):
-            fast.record_loads("e", listed, keys, now)
-        assert fast.entries(keys) == general.entries(keys)
-        # Both paths also report the same executors as having changed means.
-        assert fast.take_changed() == general.take_changed()
-
-
-def test_the_fast_path_rejects_irregular_reports() -> None:
-    tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
-    # Nothing was reported before.
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=0.0)
-    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, owned=["a", "b"], now=2.0)
-    # A load is missing or invalid.
-    for loads in ([1.0, None], [1.0, -1.0], [1.0, float("inf")], [1.0, float("nan")]):
-        assert not tracker.record_same_shards("e", ("a", "b"), loads, now=4.0)
-    # The keys differ from the last report in order or number.
-    assert not tracker.record_same_shards("e", ("b", "a"), [1.0, 2.0], now=4.0)
-    assert not tracker.record_same_shards("e", ("a",), [1.0], now=4.0)
-    assert tracker.smoothed("a") == 1.0
-    tracker.take_changed()  # clears the record of changes
-    # A report at the time of the previous one is accepted and changes nothing, but it cannot add
-    # a shard ("c").
-    assert tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=2.0)
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0, 3.0], now=2.0, gained=["c"])
-    assert tracker.take_changed() == set()
-    # A shard of the block was forgotten.
-    tracker.forget("b")
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=6.0)
-
-
-def test_a_moved_shard_joins_the_block_of_its_new_owner() -> None:
-    tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
-    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, owned=["a", "b"], now=2.0)
-    tracker.record_loads("f", {"b": 4.0, "c": 3.0}, owned=["b", "c"], now=3.0)
-    # "b" has left the block of "e", so only "f" can use the fast path.
-    assert not tracker.record_same_shards("e", ("a", "b"), [9.0, 9.0], now=4.0)
-    assert tracker.record_same_shards("f", ("b", "c"), [4.0, 3.0], now=5.0)
-    assert tracker.smoothed("a") == 1.0
-    assert tracker.smoothed("c") == pytest.approx(3.0)
-    # The mean of "b" combines the reports of both owners, 2 and 4.
-    assert 2.0 < (tracker.smoothed("b") or 0.0) < 4.0
+    table.remove("x")  # must not raise

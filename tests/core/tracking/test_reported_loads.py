@@ -1,15 +1,12 @@
-"""How the loads and signals in heartbeats reach the leader's soft state.
+"""How the loads and saturation signals in heartbeats reach the leader's soft state.
 
-In `state_with(executors, shards)`, shard "0" belongs to e1, "1" to the next executor, and so on.
-`report(s0=2.0)` lists shard "0" with a load of 2. `start` begins a handoff and `release` completes
-it. An executor in `reports.steady` owned every shard that it last reported, so its next report may
-take a fast path. A *stray* is a shard that an executor reports but does not own. *Signals*, such as
-a backlog, show that an executor is saturated.
+`soft.loads.smoothed(key)` is a shard's mean load, or None if it is unmeasured. `soft.reports.keys`
+has the keys that each executor last listed. An executor in `soft.reports.steady` owned every shard
+that it last reported, so its next report may take a fast path.
 
-`new_soft_state` is the soft state of a leader elected at `NOW`, and `build_heartbeat` is from e1,
-incarnation "e1-1", unless stated. `soft.loads.smoothed(key)` is a shard's mean load, or None if it
-is unmeasured. `soft.reports.keys` has the keys that each executor last listed. `World` simulates a
-leader and its executors in virtual time.
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. `World` runs the real controller against simulated executors in
+virtual time.
 """
 
 import gc
@@ -28,7 +25,7 @@ from tests.core.builders import (
     start_handoff,
     state_with,
 )
-from tests.core.controller_world import ReportedShard, World, fast_balancing_policy
+from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.heartbeats import (
     NOW,
     build_heartbeat,
@@ -37,17 +34,18 @@ from tests.core.heartbeats import (
 )
 
 
+def report_loads(state, soft, loads, *, executor="e1", sequence=1, after_s=0.0) -> None:
+    """Record a heartbeat with these loads by shard key, `after_s` into the leader's term."""
+    shards = reported_loads(loads)
+    heartbeat = build_heartbeat(executor, sequence, shards=shards, received_at=NOW + after_s)
+    soft.record_heartbeat(namespace_of(state), heartbeat)
+
+
 def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> None:
     state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0, "1": None})),
-    )
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat(sequence=1, shards=reported_loads({"0": 9.0}), received_at=NOW + 1),
-    )
+    report_loads(state, soft, {"0": 2.0, "1": None}, sequence=1)
+    report_loads(state, soft, {"0": 9.0}, sequence=1, after_s=1)
     assert soft.loads.smoothed("0") == pytest.approx(2.0)
     assert soft.loads.smoothed("1") is None
 
@@ -55,63 +53,44 @@ def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> N
 def test_a_shard_dropped_from_the_report_counts_as_zero() -> None:
     state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0, "1": 2.0})),
-    )
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat(sequence=2, shards=reported_loads({"0": 2.0}), received_at=NOW + 2),
-    )
+    report_loads(state, soft, {"0": 2.0, "1": 2.0}, sequence=1)
+    report_loads(state, soft, {"0": 2.0}, sequence=2, after_s=2)
     assert soft.loads.smoothed("0") == pytest.approx(2.0)
     # The mean of shard "1" now combines the reported 2 with an implied 0.
-    assert (soft.loads.smoothed("1") or 0) < 2.0
+    assert 0.0 < soft.loads.smoothed("1") < 2.0
 
 
 def test_a_shard_that_is_stopped_for_a_handoff_keeps_its_load() -> None:
     state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0}))
-    )
+    report_loads(state, soft, {"0": 2.0}, sequence=1)
     start_handoff(state, "0", target="e2")
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=2, shards={}, received_at=NOW + 2)
-    )
+    report_loads(state, soft, {}, sequence=2, after_s=2)
     assert soft.loads.smoothed("0") == pytest.approx(2.0)
 
 
 def test_a_newly_assigned_shard_missing_from_the_report_is_unmeasured() -> None:
     state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(sequence=1, shards=reported_loads({"0": 2.0}))
-    )
+    report_loads(state, soft, {"0": 2.0}, sequence=1)
     assert soft.loads.smoothed("1") is None
 
 
 def test_a_load_reported_for_someone_elses_shard_is_ignored() -> None:
     state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat("e1", shards=reported_loads({"0": 1.0, "1": 99.0}))
-    )
+    report_loads(state, soft, {"0": 1.0, "1": 99.0})
     assert soft.loads.smoothed("1") is None
 
 
 def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored() -> None:
     state = state_with(executors=2, shards=2)
     soft = new_soft_state(state)
-    moved = min(namespace_of(state).owned("e1"))
-    unchanged_report = {
-        key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned("e1")
-    }
+    moved = "0"
+    unchanged_report = {moved: 1.0}
     # Identical reports put e1 on the fast path.
     for number in range(3):
-        soft.record_heartbeat(
-            namespace_of(state),
-            build_heartbeat("e1", number, shards=unchanged_report, received_at=NOW + number),
-        )
+        report_loads(state, soft, unchanged_report, sequence=number, after_s=number)
     # `steady` records the revision of the assignments that the report matched.
     assert soft.reports.steady == {"e1": namespace_of(state).assignments_revision("e1")}
     # The shard moves to e2, but e1 goes on reporting it.
@@ -120,17 +99,11 @@ def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored
     assert moved not in namespace_of(state).owned("e1")
     # An entry is (key, mean, weight), so any accepted report would change it.
     before = soft.loads.entries([moved])
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat("e1", sequence=4, shards=unchanged_report, received_at=NOW + 4),
-    )
+    report_loads(state, soft, unchanged_report, sequence=4, after_s=4)
     assert soft.loads.entries([moved]) == before
     assert len(soft.strays) == 1
     # The next identical report does not update its load through the fast path either.
-    soft.record_heartbeat(
-        namespace_of(state),
-        build_heartbeat("e1", sequence=5, shards=unchanged_report, received_at=NOW + 5),
-    )
+    report_loads(state, soft, unchanged_report, sequence=5, after_s=5)
     assert soft.loads.entries([moved]) == before
 
 
@@ -157,7 +130,7 @@ def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> N
 def test_resetting_an_executor_forgets_its_reported_keys() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 1.0})))
+    report_loads(state, soft, {"0": 1.0})
     soft.reports.reset("e1")
     assert "e1" not in soft.reports.keys
 
@@ -166,10 +139,8 @@ def test_the_garbage_collector_does_not_track_reported_keys() -> None:
     state = state_with(executors=1, shards=3)
     soft = new_soft_state(state)
     for sequence in (1, 2):
-        shards = reported_loads({"0": 1.0, "1": 1.0, "2": 1.0})
-        soft.record_heartbeat(
-            namespace_of(state),
-            build_heartbeat("e1", sequence, shards=shards, received_at=NOW + sequence),
+        report_loads(
+            state, soft, {"0": 1.0, "1": 1.0, "2": 1.0}, sequence=sequence, after_s=sequence
         )
     gc.collect()
     last_report = soft.loads.last_report("e1")
@@ -180,9 +151,8 @@ def test_the_garbage_collector_does_not_track_reported_keys() -> None:
 
 
 def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
-    world = World(
-        executors=1, shards=4, policy=fast_balancing_policy(), kind=NamespaceKind.OPEN
-    ).run_until_settled()
+    world = World(executors=1, shards=4, policy=fast_balancing_policy(), kind=NamespaceKind.OPEN)
+    world.run_until_settled()
     world.run_for(seconds=15)
     soft = world.soft_state
     assert len(soft.loads) == 4
@@ -198,9 +168,7 @@ def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
     (own_key,) = namespace_of(state).owned("e1")
     equal_copy = "".join([*own_key])  # as decoded from a request
     assert equal_copy is not own_key
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(shards=reported_loads({equal_copy: 1.0}))
-    )
+    report_loads(state, soft, {equal_copy: 1.0})
     last_report = soft.loads.last_report("e1")
     assert last_report is not None
     assert last_report.keys[0] is own_key
@@ -220,20 +188,16 @@ def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int)
             acknowledge_release(state, key)
         if rng.random() < 0.7:  # otherwise it has not received its new assignments yet
             known_assignments[name] = [*namespace_of(state).owned(name)]
-        held = {
-            other_key: ReportedShard(epoch=1, load=rng.random())
-            for other_key in known_assignments[name]
-        }
+        report = {known_key: rng.random() for known_key in known_assignments[name]}
         general.reports.steady.clear()  # disables the fast path
         for soft in (fast, general):
-            soft.record_heartbeat(
-                namespace_of(state),
-                build_heartbeat(name, turn, shards=held, received_at=NOW + turn),
-            )
+            report_loads(state, soft, report, executor=name, sequence=turn, after_s=turn)
         assert fast.loads.entries(keys) == general.loads.entries(keys)
-        assert (fast.reports.keys, len(fast.strays)) == (general.reports.keys, len(general.strays))
+        assert fast.reports.keys == general.reports.keys
+        assert len(fast.strays) == len(general.strays)
         # The executor's cached totals match the loads of its shards.
         loads = general.loads.loads_of([*namespace_of(state).owned(name)])
         totals = fast.totals.of(namespace_of(state), name)
-        assert (totals.shards, totals.unmeasured) == (len(loads), loads.count(None))
-        assert totals.load == pytest.approx(sum(filter(None, loads)))
+        assert totals.shards == len(loads)
+        assert totals.unmeasured == loads.count(None)
+        assert totals.load == pytest.approx(sum(load for load in loads if load is not None))

@@ -4,95 +4,114 @@
 `is_open` means that an executor may receive shards, `is_source` that it may give some up, and
 `in_flight` counts its handoffs.
 
-`state_with(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0",
-"1", …, which they own in turn. The other builders create the commands that they are named after,
-and `apply_ok` applies one. `start` and `abort_handoff` begin and cancel a handoff.
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on.
 """
 
-from dataclasses import replace
-from typing import NamedTuple
+import pytest
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.fleet import build_fleet
-from coordinator.core.planner import run_to_completion
+from coordinator.core.model.policy import Policy
+from coordinator.core.planner import PlanExecutor, run_to_completion
+from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.roster import Roster
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     abort_handoff,
     apply_ok,
-    balancer_policy,
     namespace_of,
     start_handoff,
     state_with,
 )
 
 
-class PlannerView(NamedTuple):
-    is_open: bool
-    is_source: bool
-    capacity: float
-    in_flight: int
+@pytest.fixture
+def state() -> ClusterState:
+    return state_with(executors=4, shards=8)
 
 
-def test_the_cached_roster_matches_a_fresh_one_after_each_kind_of_change() -> None:
-    state = state_with(executors=4, shards=8)
-    soft = SoftState(namespace_of(state), 0.0)
+@pytest.fixture
+def soft(state: ClusterState) -> SoftState:
+    """A soft state that has cached the roster of `state`, before the test changes it."""
+    soft = SoftState(namespace_of(state), now=0.0)
+    checked_executors(state, soft)
+    return soft
 
-    def check_roster(now: float = 1.0) -> dict[str, PlannerView]:
-        """Assert that the cached roster equals a fresh one, and return its executors by name."""
-        executors = build_fleet(namespace_of(state), soft, now).executors
-        assert vars(soft.roster) == vars(Roster().refreshed(namespace_of(state)))
-        planner_input = run_to_completion(build_planner_input(namespace_of(state), soft, now))
-        assert executors == planner_input.executors
-        return {
-            record.name: PlannerView(
-                record.is_open, record.is_source, record.capacity, record.in_flight
-            )
-            for record in executors
-        }
 
-    initial = check_roster()
-    assert initial["e1"] == PlannerView(is_open=True, is_source=True, capacity=1.0, in_flight=0)
-    assert check_roster() == initial
-    # A handoff counts at both ends until it is aborted.
-    key = next(iter(namespace_of(state).owned("e1")))
-    start_handoff(state, key, target="e2")
-    assert [check_roster()[name].in_flight for name in ("e1", "e2", "e3")] == [1, 1, 0]
-    abort_handoff(state, key)
-    assert check_roster() == initial
-    # A cordon or a drain closes the executor until it is undone.
-    for begin, end in ((cmd.cordon, cmd.uncordon), (cmd.drain, cmd.undrain)):
-        apply_ok(state, begin("e1"))
-        assert not check_roster()["e1"].is_open
-        apply_ok(state, end("e1"))
-        assert check_roster() == initial
-    # A new capacity is picked up.
+def checked_executors(
+    state: ClusterState, soft: SoftState, now: float = 1.0
+) -> dict[str, PlanExecutor]:
+    """The planner's executors by name. Asserts that the cached roster equals a fresh one."""
+    namespace = namespace_of(state)
+    executors = build_fleet(namespace, soft, now).executors
+    assert vars(soft.roster) == vars(Roster().refreshed(namespace))
+    assert executors == run_to_completion(build_planner_input(namespace, soft, now)).executors
+    return {executor.name: executor for executor in executors}
+
+
+def test_an_ordinary_executor_may_receive_and_give_up_shards(state, soft) -> None:
+    e1 = checked_executors(state, soft)["e1"]
+    assert e1.is_open
+    assert e1.is_source
+    assert (e1.capacity, e1.in_flight) == (1.0, 0)
+
+
+def test_a_handoff_counts_at_both_ends_until_it_is_aborted(state, soft) -> None:
+    before = checked_executors(state, soft)
+    start_handoff(state, "0", target="e2")
+    during = checked_executors(state, soft)
+    assert [during[name].in_flight for name in ("e1", "e2", "e3")] == [1, 1, 0]
+    abort_handoff(state, "0")
+    assert checked_executors(state, soft) == before
+
+
+@pytest.mark.parametrize(("begin", "end"), [(cmd.cordon, cmd.uncordon), (cmd.drain, cmd.undrain)])
+def test_a_cordon_or_drain_closes_the_executor_until_it_ends(state, soft, begin, end) -> None:
+    before = checked_executors(state, soft)
+    apply_ok(state, begin("e1"))
+    assert not checked_executors(state, soft)["e1"].is_open
+    apply_ok(state, end("e1"))
+    assert checked_executors(state, soft) == before
+
+
+def test_a_new_capacity_is_picked_up(state, soft) -> None:
     apply_ok(state, cmd.update_profile("e2", capacity=2.0))
-    assert check_roster()["e2"].capacity == 2.0
-    # A leaving executor that will be back soon keeps its shards as a reservation.
+    assert checked_executors(state, soft)["e2"].capacity == 2.0
+
+
+def test_a_restarting_executor_keeps_its_shards_until_the_policy_forbids_reservations(
+    state, soft
+) -> None:
     apply_ok(state, cmd.announce_leaving("e3", back_within_s=30.0))
-    view = check_roster()["e3"]
-    assert (view.is_open, view.is_source) == (False, False)
-    # Once the policy allows no reservations, it must give them up.
-    apply_ok(state, cmd.set_policy(replace(balancer_policy(), return_window_s=0.0)))
-    view = check_roster()["e3"]
-    assert (view.is_open, view.is_source) == (False, True)
-    # An evicted executor takes no part in moves.
+    e3 = checked_executors(state, soft)["e3"]
+    assert not e3.is_open
+    assert not e3.is_source
+    apply_ok(state, cmd.set_policy(Policy(return_window_s=0.0)))
+    e3 = checked_executors(state, soft)["e3"]
+    assert not e3.is_open
+    assert e3.is_source
+
+
+def test_an_evicted_executor_takes_no_part_in_moves(state, soft) -> None:
     apply_ok(state, cmd.evict("e4"))
-    view = check_roster()["e4"]
-    assert (view.is_open, view.is_source) == (False, False)
-    # A name is closed while its new incarnation waits to replace the old one.
+    e4 = checked_executors(state, soft)["e4"]
+    assert not e4.is_open
+    assert not e4.is_source
+
+
+def test_an_executor_is_closed_while_its_new_incarnation_waits_for_the_old(state, soft) -> None:
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
-    assert not check_roster()["e1"].is_open
-    # Much later, every executor has missed its heartbeats, which closes it.
-    assert not any(view.is_open for view in check_roster(now=1e4).values())
+    assert not checked_executors(state, soft)["e1"].is_open
 
 
-def test_a_removed_executor_leaves_the_roster() -> None:
-    state = state_with(executors=2, shards=2)
-    soft = SoftState(namespace_of(state), 0.0)
-    build_fleet(namespace_of(state), soft, now=1.0)
+def test_silent_executors_are_closed(state, soft) -> None:
+    much_later = checked_executors(state, soft, now=10_000.0)
+    assert not any(executor.is_open for executor in much_later.values())
+
+
+def test_a_removed_executor_leaves_the_roster(state, soft) -> None:
     del namespace_of(state).executors["e2"]
     build_fleet(namespace_of(state), soft, now=1.0)
-    assert soft.roster.executors.keys() == {"e1"}
+    assert soft.roster.executors.keys() == {"e1", "e3", "e4"}

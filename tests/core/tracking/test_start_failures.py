@@ -47,8 +47,8 @@ def test_bans_that_would_leave_a_shard_nowhere_to_go_are_lifted() -> None:
 def test_a_shard_is_at_fault_only_if_another_started_between_its_failures() -> None:
     tracker = StartFailureTracker(ExecutorBackoff())
     tracker.record_failure(failed_shard(failed_epoch=2), open_names=["e1"], now=NOW)
-    # A start under epoch 1 precedes the failures, so the shard stays `unexplained`: no other shard
-    # has started since it first failed.
+    # Another shard runs under epoch 1, so it started before the failures. `unexplained` counts the
+    # failing shards since whose first failure no shard has started.
     tracker.record_running("e1", {"earlier": 1})
     tracker.record_failure(failed_shard(failed_epoch=3), open_names=["e1"], now=NOW)
     assert tracker.unexplained() == 1

@@ -2,18 +2,14 @@
 
 A moved shard takes a *slot* of the limit on handoffs in flight until its new owner has started it.
 A *probe* is the move of one healthy shard, to find out whether starts work at all. An executor
-whose starts keep failing is *backed off*: it gets no shards except probes.
+whose starts keep failing is *backed off*: it gets no shards except probes. In the leader's soft
+state, `starts` has the moved shards that are still starting, and `parks` the retry times of the
+shards that the leader parked.
 
-`World` simulates one leader and its executors (`members`) in virtual time. `run(seconds)` returns
-the world, `run_until` returns the seconds that it took, and `counts` has the number of shards per
-executor. A member's `starts_slowly`, `fails_to_start` and `crashes_on_start` are the shards whose
-start stays pending, fails or crashes it.
-
-`run_until_settled` runs a world until every shard runs. `world.owners` maps every shard to its
-owner, so `set(world.owners)` is all shards. `world.executors_running(key)` lists the executors that
-run a shard, and `world.leader_commands(kind)` the leader's commands of that kind. In the leader's
-soft state (`world.soft_state`), `starts` has the moved shards that are still starting, and `parks`
-the retry times of the shards that the leader parked.
+`World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
+asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
+no handoff is open. Its `run_until` methods fail the test at their time limit. `run_until` returns
+the elapsed seconds.
 """
 
 import pytest
@@ -29,154 +25,163 @@ from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 
 
-def probes(world):
-    """The (shard, target) of each start probe so far."""
-    moves = (
-        move for command in world.leader_commands(commands.StartHandoffs) for move in command.moves
-    )
-    return [(move.key, move.target) for move in moves if move.note.startswith("probe")]
+def probe_moves(world: World):
+    return [move for move in world.started_handoffs() if move.note.startswith("probe")]
 
 
-def start_stalled_drain():
+def world_with_stalled_drain():
     """Drain e1 of its 4 shards for 10 s: two are stuck starting, and two wait for a free slot."""
-    world = (
-        World(executors=3, shards=12, policy=Policy(drain_in_flight=2))
-        .run_until_settled()
-        .run_for(seconds=3)
-    )
+    world = World(executors=3, shards=12, policy=Policy(drain_in_flight=2))
+    world.run_until_settled()
+    world.run_for(seconds=3)
     for name in ("e2", "e3"):
         world.executors[name].starts_slowly = set(world.namespace.owned("e1"))
     world.apply_command(cmd.drain("e1"))
-    assert world.run_for(seconds=10).shard_counts["e1"] == 2
+    world.run_for(seconds=10)
+    assert world.shard_counts["e1"] == 2
     return world
 
 
 def test_a_stalled_drain_continues_once_the_starts_complete():
-    world = start_stalled_drain()
-    for member in world.executors.values():
-        member.starts_slowly.clear()
-    assert world.run_for(seconds=3).shard_counts["e1"] == 0
+    world = world_with_stalled_drain()
+    for executor in world.executors.values():
+        executor.starts_slowly.clear()
+    world.run_for(seconds=3)
+    assert world.shard_counts["e1"] == 0
 
 
 def test_a_hung_start_frees_its_slot_after_the_start_timeout():
-    world = start_stalled_drain()
+    world = world_with_stalled_drain()
     # The starts are about 10 s old, so these checks are 5 s before and 5 s after the timeout.
-    assert world.run_for(START_TIMEOUT_S - 15).shard_counts["e1"] == 2
-    assert world.run_for(seconds=10).shard_counts["e1"] == 0
+    world.run_for(START_TIMEOUT_S - 15)
+    assert world.shard_counts["e1"] == 2
+    world.run_for(seconds=10)
+    assert world.shard_counts["e1"] == 0
 
 
 def test_parking_a_starting_shard_frees_its_slot():
-    world = start_stalled_drain()
+    world = world_with_stalled_drain()
     world.apply_command(cmd.park(min(world.soft_state.starts.keys())))
     # One of the two waiting shards takes the freed slot and leaves e1.
-    assert world.run_for(seconds=3).shard_counts["e1"] == 1
+    world.run_for(seconds=3)
+    assert world.shard_counts["e1"] == 1
 
 
 def test_a_leaving_executor_does_not_wait_for_slow_starts():
-    world = start_stalled_drain()
+    world = world_with_stalled_drain()
     world.executors["e2"].announce_leaving()
-    assert world.run_for(seconds=3).shard_counts["e2"] == 0
+    world.run_for(seconds=3)
+    assert world.shard_counts["e2"] == 0
 
 
 def test_a_new_leader_counts_moved_shards_that_are_still_starting():
-    world = start_stalled_drain()
+    world = world_with_stalled_drain()
     starting = set(world.soft_state.starts.keys())
     world.elect_leader()
-    for member in world.executors.values():
-        member.next_heartbeat_at = 0.0  # report to the new leader at once
-    world.executors["e2"].starts_slowly = set(world.owners)
-    assert set(world.run_for(seconds=5).soft_state.starts.keys()) == starting
+    for executor in world.executors.values():
+        executor.next_heartbeat_at = 0.0  # report to the new leader at once
+    world.executors["e2"].starts_slowly = set(world.namespace.shards)
+    world.run_for(seconds=5)
+    assert set(world.soft_state.starts.keys()) == starting
 
 
 def test_a_failing_executor_is_probed_with_a_light_shard_until_it_recovers():
-    world = (
-        World(executors=1, shards=12, load_of=lambda key: 0.1 if key == "7" else 1.0)
-        .run_until_settled()
-        .run_for(seconds=30)
-    )
-    world.add_executor("bad").fails_to_start = set(world.owners)
+    world = World(executors=1, shards=12, load_of=lambda key: 0.1 if key == "7" else 1.0)
+    world.run_until_settled()
+    world.run_for(seconds=30)
+    world.add_executor("bad").fails_to_start = set(world.namespace.shards)
     world.run_for(seconds=120)
     assert list(backed_off(world.namespace, world.soft_state, world.now)) == ["bad"]
-    assert probes(world)[0] == ("7", "bad")  # "7" is the lightest shard
-    # Only a few shards were sent to "bad" to fail.
+    first_probe = probe_moves(world)[0]
+    assert (first_probe.key, first_probe.target) == ("7", "bad")  # "7" is the lightest shard
+    # The executors' acknowledgements report only a few failed starts.
     assert sum(len(ack.failed) for ack in world.acks) <= 6
     world.executors["bad"].fails_to_start.clear()
-    assert world.run_for(seconds=150).shard_counts["bad"] >= 5  # about half of the 12 shards
+    world.run_for(seconds=150)
+    assert world.shard_counts["bad"] >= 5  # about half of the 12 shards
 
 
 def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
-    world = World(executors=2, shards=24).run_until_settled().run_for(seconds=30)
+    world = World(executors=2, shards=24).run_until_settled()
+    world.run_for(seconds=30)
     world.add_executor("new")
-    for member in world.executors.values():
-        member.fails_to_start = set(world.owners)
+    for executor in world.executors.values():
+        executor.fails_to_start = set(world.namespace.shards)
     world.run_for(seconds=120)
     assert world.soft_state.balancer.last_pass.skipped == "starts_failing"
     # Only the first moves to "new" took shards down. The other 20 shards keep running.
     assert sum(not world.executors_running(key) for key in world.owners) == 4
-    for member in world.executors.values():
-        member.fails_to_start.clear()
-    # The longest retry delay is 30 s. Afterwards, the 24 shards spread evenly over 3 executors.
-    # No shard was parked as poison.
-    assert world.run_until_settled(within_s=31).leader_commands(commands.ParkPoison) == []
-    assert set(world.run_for(seconds=60).shard_counts.values()) == {8}
+    for executor in world.executors.values():
+        executor.fails_to_start.clear()
+    world.run_until_settled(within_s=31)  # the longest retry delay is 30 s
+    assert world.leader_commands(commands.ParkPoison) == []
+    world.run_for(seconds=60)
+    assert world.shard_counts == {"e1": 8, "e2": 8, "new": 8}
 
 
-def world_with_broken_shard(symptom="fails_to_start", policy=None):
-    """Return a fleet in which shard "0" is being moved and has this symptom on every executor."""
-    world = World(executors=3, shards=12, policy=policy).run_until_settled().run_for(seconds=30)
-    for member in world.executors.values():
-        getattr(member, symptom).add("0")
-        # A crashed executor is back after 1 s, and proves that its predecessor is dead.
-        member.restarts_after_s, member.proves_predecessor_dead = 1.0, True
+def world_with_broken_shard(*, crashes=False, policy=None):
+    """Shard "0" is being moved. On every executor its start fails, or crashes the process."""
+    world = World(executors=3, shards=12, policy=policy).run_until_settled()
+    world.run_for(seconds=30)
+    for executor in world.executors.values():
+        if crashes:
+            executor.crashes_on_start = {"0"}
+            executor.restarts_after_s, executor.proves_predecessor_dead = 1.0, True
+        else:
+            executor.fails_to_start = {"0"}
     world.apply_command(cmd.move_shard("0", target="e2"))
     return world
 
 
-def is_parked(world):
+def is_broken_shard_parked(world: World):
     return world.namespace.shards["0"].state is ShardState.PARKED
 
 
 def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
-    world, delay_s = world_with_broken_shard(), parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
-    world.run_until(is_parked, within_s=90)
+    world = world_with_broken_shard()
+    delay_s = parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
+    world.run_until(is_broken_shard_parked, within_s=90)
     # One healthy shard was moved first, to show that other starts work.
-    assert len(probes(world)) == 1
-    parked_for_s = world.run_until(lambda w: not is_parked(w), within_s=99)
+    assert len(probe_moves(world)) == 1
+    parked_for_s = world.run_until(lambda w: not is_broken_shard_parked(w), within_s=99)
     assert parked_for_s == pytest.approx(delay_s, abs=1.5)  # an idle leader steps once a second
     # The retry fails too, so the shard is parked again for twice as long.
-    world.run_until(is_parked, within_s=1)
+    world.run_until(is_broken_shard_parked, within_s=1)
     assert world.soft_state.parks.retry_at("0") == pytest.approx(world.now + 2 * delay_s)
     # Once the shard is repaired, the next retry succeeds.
-    for member in world.executors.values():
-        member.fails_to_start.clear()
-    assert world.run_for(2 * delay_s + 2).executors_running("0")
-    # After MEMORY_S the park is forgotten, so there is no retry left to postpone.
+    for executor in world.executors.values():
+        executor.fails_to_start.clear()
+    world.run_for(2 * delay_s + 2)
+    assert world.executors_running("0")
+    # After MEMORY_S, the search for due retries forgets the park. There is then none to postpone.
     world.soft_state.parks.take_due(world.namespace, world.now + parks.MEMORY_S)
     world.soft_state.parks.postpone("0", world.now)
     assert world.soft_state.parks.retry_at("0") is None
 
 
 def test_retrying_a_poison_shard_costs_one_crash():
-    world = world_with_broken_shard("crashes_on_start")
-    world.run_until(is_parked, within_s=120)
-    crashes_before = sum(member.deaths for member in world.executors.values())
+    world = world_with_broken_shard(crashes=True)
+    world.run_until(is_broken_shard_parked, within_s=120)
+    crashes_before = sum(executor.crash_count for executor in world.executors.values())
     # The leader unparks the shard after the delay, and parks it again after the first crash.
-    assert is_parked(world.run_for(parks.FIRST_DELAY_S[StrikeKind.CRASH] + 30))
-    assert sum(member.deaths for member in world.executors.values()) == crashes_before + 1
+    world.run_for(parks.FIRST_DELAY_S[StrikeKind.CRASH] + 30)
+    assert is_broken_shard_parked(world)
+    assert sum(executor.crash_count for executor in world.executors.values()) == crashes_before + 1
 
 
 def test_an_operators_park_is_never_retried():
     world = world_with_broken_shard().run_for(seconds=3)
     world.apply_command(cmd.park("0"))
-    assert is_parked(world.run_for(seconds=150))
+    world.run_for(seconds=150)
+    assert is_broken_shard_parked(world)
     assert world.leader_commands(commands.UnparkShard) == []
 
 
 @pytest.mark.parametrize("mode", [BalancerMode.OFF, BalancerMode.DRY_RUN])
 def test_no_probe_is_sent_while_the_balancer_is_off_or_in_a_dry_run(mode):
-    assert (
-        probes(world_with_broken_shard(policy=balancer_policy(mode=mode)).run_for(seconds=60)) == []
-    )
+    world = world_with_broken_shard(policy=balancer_policy(mode=mode))
+    world.run_for(seconds=60)
+    assert probe_moves(world) == []
 
 
 def test_a_pinned_shard_is_not_used_as_a_probe():
@@ -184,11 +189,13 @@ def test_a_pinned_shard_is_not_used_as_a_probe():
     for key, owner in world.owners.items():
         if key != "0":
             world.apply_command(cmd.pin(key, owner))
-    assert probes(world.run_for(seconds=60)) == []
+    world.run_for(seconds=60)
+    assert probe_moves(world) == []
 
 
 def test_a_probe_waits_for_a_move_budget_that_the_user_configured():
     world = world_with_broken_shard(policy=balancer_policy(budget_window_s=3600.0))
     # Use up the budget.
     world.soft_state.balancer.budget.take(moves=2, shards=12, now=world.now)
-    assert probes(world.run_for(seconds=40)) == []
+    world.run_for(seconds=40)
+    assert probe_moves(world) == []

@@ -3,13 +3,14 @@
 They cover handoffs, balancing passes and the time that shards are *vacant*, or without an owner.
 `update_handoffs` takes the (key, epoch) of the handoffs in progress, and ends the timing of all
 others. A handoff ends as `ARRIVED` if its target got the shard, and as `OTHERWISE` if not.
-`World` simulates one leader and its executors in virtual time.
 
-`state_with(executors, shards)` builds a replicated state with executors e1, e2, … and shards "0",
-"1", …, which they own in turn. `stats.handoffs` and `stats.passes` are histograms of durations:
-`total_s` is their sum, and `cumulative()` returns (upper bound, count up to it) per bucket. A
-pass's *outcome* is a label, such as "level". A plan is *blocked* if the fleet is uneven but the
-planner may not improve it. `stats.plan` is the latest plan.
+`stats.handoffs` and `stats.passes` are histograms of durations: `total_s` is their sum, and
+`cumulative()` returns (upper bound, count up to it) per bucket. A pass's *outcome* is a label, such
+as "level". A plan is *blocked* if the fleet is uneven but the planner may not improve it.
+
+`state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
+of e1 are e1-1, e1-2 and so on. `World` runs the real controller against simulated executors in
+virtual time.
 """
 
 from math import inf
@@ -25,7 +26,7 @@ from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import PlanExecutor, PlanShard, ShardHold
 from coordinator.core.tracking.stats import LASTING_SKIPS, HandoffEnd, LeaderStats, vacant_count
 from tests.core import command_builders as cmd
-from tests.core.builders import apply_ok, epoch_of, namespace_of, state_with
+from tests.core.builders import apply_ok, epoch_of, namespace_of, start_handoff, state_with
 from tests.core.command_builders import AT_MS, NS
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.planner.fleets import plan_fine_tuning
@@ -55,39 +56,37 @@ def test_every_duration_is_counted_once_and_buckets_never_fall(
 
 def test_a_handoff_is_timed_from_its_commit_to_the_new_ownership() -> None:
     state = state_with(executors=2, shards=1)
-    source, target = (
-        ("e1", "e2") if namespace_of(state).shards["0"].executor == "e1" else ("e2", "e1")
-    )
-    move = HandoffStart("0", epoch_of(state, "0"), target, Cause.BALANCE)
+    namespace = namespace_of(state)
+    move = HandoffStart("0", epoch_of(state, "0"), target="e2", cause=Cause.BALANCE)
     stats = LeaderStats()
-    assert stats.oldest_handoff_s(5.0) == 0.0
+    assert stats.oldest_handoff_s(now=5.0) == 0.0
     apply_ok(state, commands.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
-    stats.record_handoff(namespace_of(state), move, now=10.0)
-    stats.update_handoffs(namespace_of(state), open_now=[("0", move.epoch)], now=10.5)
-    assert stats.oldest_handoff_s(11.0) == 1.0
-    apply_ok(state, cmd.acknowledge(source, released=[("0", move.epoch)]))
-    stats.update_handoffs(namespace_of(state), open_now=[], now=12.0)
+    stats.record_handoff(namespace, move, now=10.0)
+    stats.update_handoffs(namespace, open_now=[("0", move.epoch)], now=10.5)
+    assert stats.oldest_handoff_s(now=11.0) == 1.0
+    apply_ok(state, cmd.acknowledge("e1", released=[("0", move.epoch)]))
+    stats.update_handoffs(namespace, open_now=[], now=12.0)
     assert stats.handoffs.total_s == 2.0
     assert stats.handoff_ends == {HandoffEnd.ARRIVED: 1}
-    assert stats.oldest_handoff_s(13.0) == 0.0
+    assert stats.oldest_handoff_s(now=13.0) == 0.0
 
 
-def test_a_refused_handoff_is_not_counted_and_one_with_a_lost_target_is_not_timed() -> None:
+@pytest.mark.parametrize(("key", "target"), [("unknown-shard", "e1"), ("0", "unknown-executor")])
+def test_a_handoff_that_the_state_machine_did_not_start_is_not_counted(key, target) -> None:
+    namespace = namespace_of(state_with(executors=2, shards=2))
+    stats = LeaderStats()
+    move = HandoffStart(key, epoch=1, target=target, cause=Cause.BALANCE)
+    stats.record_handoff(namespace, move, now=1.0)
+    stats.update_handoffs(namespace, open_now=[], now=2.0)
+    assert stats.handoff_ends == {}
+
+
+def test_a_handoff_whose_target_is_lost_is_counted_but_not_timed() -> None:
     state = state_with(executors=2, shards=2)
     stats = LeaderStats()
-    # Neither of these handoffs is in the state, as if their commands had been refused.
-    stats.record_handoff(namespace_of(state), HandoffStart("gone", 1, "e1", Cause.BALANCE), now=1.0)
-    stats.record_handoff(
-        namespace_of(state), HandoffStart("0", 1, "nobody", Cause.BALANCE), now=1.0
-    )
-    stats.update_handoffs(namespace_of(state), open_now=[], now=2.0)
-    assert stats.handoff_ends == {}
-    owner = namespace_of(state).shards["0"].executor or ""
-    target = "e1" if owner == "e2" else "e2"
-    move = HandoffStart("0", epoch_of(state, "0"), target, Cause.BALANCE)
-    apply_ok(state, commands.StartHandoffs(namespace=NS, moves=(move,), at_ms=AT_MS))
-    stats.update_handoffs(namespace_of(state), open_now=[("0", move.epoch)], now=3.0)
-    apply_ok(state, cmd.close_incarnation(target))  # the target is lost during the handoff
+    start_handoff(state, "0", target="e2")
+    stats.update_handoffs(namespace_of(state), open_now=[("0", epoch_of(state, "0"))], now=3.0)
+    apply_ok(state, cmd.close_incarnation("e2"))
     stats.update_handoffs(namespace_of(state), open_now=[], now=4.0)
     assert stats.handoff_ends == {HandoffEnd.OTHERWISE: 1}
     assert stats.handoffs.total_s == 0.0
@@ -128,18 +127,18 @@ def test_passes_are_counted_by_outcome_and_blocked_plans_by_reason() -> None:
     for outcome, plan, seconds in (
         ("level", BALANCED_PLAN, 0.0),
         ("off", None, 0.0),
-        ("no", BLOCKED_PLAN, 0.2),
+        ("blocked", BLOCKED_PLAN, 0.2),
     ):
         stats.record_pass_start(now=50.0)
         stats.record_pass_end(outcome, plan=plan, now=50.0 + seconds)
-    assert stats.outcomes == {"level": 1, "no": 1, "off": 1}
+    assert stats.outcomes == {"level": 1, "blocked": 1, "off": 1}
     assert stats.blocked == {"pinned": 1}
     # All three passes were timed, including the one without a plan.
     assert stats.passes.cumulative()[-1] == (inf, 3)
     assert stats.passes.total_s == pytest.approx(0.2)
 
 
-def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off() -> None:
+def test_the_latest_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off() -> None:
     stats = LeaderStats()
     stats.record_pass_end("nothing_worth_it", plan=BLOCKED_PLAN, now=1.0)
     # A skipped pass has a reason but no plan. These reasons are transient.
@@ -152,28 +151,28 @@ def test_a_plan_is_kept_over_brief_skips_and_forgotten_when_the_balancer_is_off(
         assert stats.plan is None
 
 
-def test_a_leader_times_the_handoffs_of_a_drain_and_the_vacancies_of_a_failover() -> None:
+def test_a_leader_counts_its_passes_and_times_the_handoffs_of_a_drain() -> None:
     world = World(executors=3, shards=12, policy=fast_balancing_policy()).run_until_settled()
-    world.run_for(seconds=30.0)  # long enough for the balancer to trust the loads
-    controller = world.controller
-    assert controller is not None
-    stats = controller.soft_state(world.namespace, world.now).stats
-    # Drain e1. Each handoff is counted, and they take less than 5 s on average.
-    drained_shards = len(world.namespace.owned("e1"))
+    world.run_for(seconds=30.0)
+    stats = world.soft_state.stats
+    assert stats.outcomes
+    drained_shards = world.shard_counts["e1"]
     world.apply_command(cmd.drain("e1"))
     world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=60.0)
     world.run_for(seconds=2.0)
     assert stats.handoff_ends[HandoffEnd.ARRIVED] >= drained_shards > 0
-    assert 0.0 < stats.handoffs.total_s < drained_shards * 5.0
-    assert stats.outcomes  # balancing passes were counted too
-    # Kill e2, and wait until its shards run elsewhere.
-    unowned_s = stats.vacant_shard_s
-    lost_shards = len(world.namespace.owned("e2"))
-    world.executors["e2"].crash(world.now)
+    assert 0.0 < stats.handoffs.total_s / drained_shards < 5.0
+
+
+def test_a_failover_adds_at_most_a_second_of_vacancy_per_shard() -> None:
+    """An expiry reassigns the shards in the same commit."""
+    world = World(executors=3, shards=12, policy=fast_balancing_policy()).run_until_settled()
+    world.run_for(seconds=30.0)
+    stats = world.soft_state.stats
+    vacant_before_s, lost_shards = stats.vacant_shard_s, world.shard_counts["e2"]
+    world.crash("e2")
     world.run_until(lambda w: "e2" not in w.namespace.executors, within_s=60.0)
     world.run_until_settled()
     world.run_for(seconds=1.5)
-    assert lost_shards > 0
-    # An expiry reassigns the shards in the same commit, so at most a second each is counted.
-    assert stats.vacant_shard_s - unowned_s <= lost_shards * 1.0
+    assert (stats.vacant_shard_s - vacant_before_s) / lost_shards <= 1.0
     assert vacant_count(world.namespace) == 0
