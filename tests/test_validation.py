@@ -36,7 +36,7 @@ from tests.api.nodes import running_nodes
 from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, scripted_server
 from tests.ports import free_ports
-from tests.system.secured import run_program
+from tests.system.secured import run_coordinator_command
 from tests.waiting import until
 
 NODE = Path("n1")
@@ -211,7 +211,7 @@ async def test_a_node_does_not_start_with_an_unusable_file(corrupt, message):
 @pytest.mark.parametrize("name", ["n1.key", "api.key", "tokens.toml"])
 def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
     (NODE / name).unlink()
-    result = run_program("--config", str(CONFIG))
+    result = run_coordinator_command("--config", str(CONFIG))
     assert result.returncode == 2
     assert name in result.stderr
 

@@ -22,7 +22,6 @@ import pytest
 
 from shard_coordinator import Conflict, Operator, Router
 from tests.fencing_store import FencingStore
-from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.releases import (
     RELEASE_COMMITS,
@@ -30,7 +29,7 @@ from tests.rig.releases import (
     python_args_for_release,
     unpack_release,
 )
-from tests.system.cluster import replicas_are_equal
+from tests.system.cluster import NodeProcesses
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -74,7 +73,7 @@ async def processes(tmp_path):
 
 @pytest.fixture(params=["journal", "memory"])
 async def nodes(request, tmp_path, processes, release):
-    cluster = Nodes(
+    cluster = NodeProcesses(
         tmp_path,
         processes,
         has_journal=request.param == "journal",
@@ -209,7 +208,7 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             assert (await operator.cluster()).cluster_id == cluster_id
 
         # All nodes reach the same state.
-        await until(lambda: replicas_are_equal(nodes))
+        await until(nodes.replicas_are_equal)
         # Outlast the 10 s lease: only renewals by upgraded nodes can keep the shards running.
         await asyncio.sleep(11)
         # Every shard is still being written to, and each was started exactly once.

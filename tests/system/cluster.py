@@ -1,64 +1,108 @@
-"""Helpers for fault tests: read terms, send heartbeats and compare replicas."""
+"""A cluster of node processes, with the faults and observations that the system tests share."""
 
 import asyncio
+import contextlib
+import json
+import signal
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Self
 
-import msgspec
+from coordinator.demo.nodes import ClusterView
+from tests.rig.nodes import Nodes
+from tests.rig.processes import Processes
+from tests.waiting import until
 
-HEARTBEAT_TIMEOUT_S = 5.0
-
-
-async def term_of(nodes, name):
-    view = await nodes.cluster_view(name)
-    assert view is not None, f"{name} does not answer"
-    return view.term
-
-
-async def replicas_are_equal(nodes):
-    """Return whether all nodes have applied the same log index and hash to the same state."""
-    views = await asyncio.gather(
-        *[nodes.cluster_view(name, "?digest=true") for name in nodes.names]
-    )
-    if any(entry is None or entry.digest is None for entry in views):
-        return False
-    return len({(entry.applied_index, entry.digest) for entry in views}) == 1
+REQUEST_TIMEOUT_S = 10.0
+EXIT_TIMEOUT_S = 20.0
 
 
-class HeartbeatSender:
-    """A manually driven executor that sends numbered heartbeats to any node."""
+class NodeProcesses(Nodes):
+    """The nodes n1, n2 and so on. As a context manager, it starts them all."""
 
-    def __init__(self, nodes, namespace="beats", executor="e1"):
-        self._nodes = nodes
-        self._namespace = namespace
-        self._path = f"/v1/namespaces/{namespace}/executors/{executor}/heartbeat"
-        self._sequence = 0
+    async def __aenter__(self) -> Self:
+        try:
+            await self.start_all()
+        except BaseException:
+            await self.close_connections()
+            raise
+        return self
 
-    async def join(self, lease_s=60.0):
-        """Create the namespace, join it as a new executor and return the leader's term."""
-        leader = await self._nodes.wait_for_leader()
-        status, body = await self._nodes.request(
-            "PUT",
-            f"{self._nodes.api_urls[leader]}/v1/namespaces/{self._namespace}",
-            body={"kind": "open", "policy": {"lease_ttl_s": lease_s}},
-            timeout_s=HEARTBEAT_TIMEOUT_S,
-        )
-        assert status == 201, body
-        status, term = await self.send(leader, joining=True)
-        assert status == 200
-        return term
+    async def __aexit__(self, *_: object) -> None:
+        await self.close_connections()  # `Processes` ends the processes
 
-    async def send(self, node, *, joining=False, timeout_s=HEARTBEAT_TIMEOUT_S):
-        """Return a heartbeat's HTTP status and the term of the leader that acknowledged it."""
-        self._sequence += 1
-        status, body = await self._nodes.request(
-            "POST",
-            self._nodes.api_urls[node] + self._path,
-            body={
-                "incarnation": "i1",
-                "sequence": self._sequence,
-                "joining": joining,
-                "status": "active",
-                "shards": {},
-            },
-            timeout_s=timeout_s,
-        )
-        return status, msgspec.json.decode(body).get("term")
+    def send_signal(self, name: str, number: signal.Signals) -> None:
+        self._processes.send_signal(name, number)
+
+    async def kill_all(self) -> None:
+        for name in self.names:
+            await self.kill(name)
+
+    async def start_and_expect_failure(self, name: str, *options: str) -> str:
+        """Start a node, assert that it exits with status 1, and return the log of that run."""
+        self.delete_log(name)
+        await self.start(name, *options)
+        async with asyncio.timeout(EXIT_TIMEOUT_S):
+            assert await self._processes.running[name].wait() == 1
+        await self.kill(name)  # removes it from the running processes
+        return self.read_log(name)
+
+    def read_log(self, name: str) -> str:
+        return (self._folder / f"{name}.log").read_text()
+
+    def delete_log(self, name: str) -> None:
+        (self._folder / f"{name}.log").unlink(missing_ok=True)
+
+    async def wait_for_log(self, name: str, text: str) -> None:
+        await until(lambda: text in self.read_log(name))
+
+    async def request_node(
+        self, name: str, method: str, path: str, body: object = None
+    ) -> tuple[int, bytes]:
+        """Send one request to this node, and return the response's status and body."""
+        url = self.api_urls[name] + path
+        return await self.request(method, url, body=body, timeout_s=REQUEST_TIMEOUT_S)
+
+    async def namespaces_on(self, name: str) -> set[str]:
+        """Return the names of the namespaces in this node's replica."""
+        status, body = await self.request_node(name, "GET", "/v1/namespaces")
+        assert status == 200, body
+        return {view["namespace"] for view in json.loads(body)["namespaces"]}
+
+    async def term_of(self, name: str) -> int:
+        return (await self._required_view(name)).term
+
+    async def cluster_id_of(self, name: str) -> str:
+        cluster_id = (await self._required_view(name)).cluster_id
+        assert cluster_id is not None, f"{name} knows no cluster ID"
+        return cluster_id
+
+    async def _required_view(self, name: str) -> ClusterView:
+        view = await self.cluster_view(name)
+        assert view is not None, f"{name} does not respond"
+        return view
+
+    async def leader_and_followers(self) -> tuple[str, list[str]]:
+        leader = await self.wait_for_leader()
+        return leader, [name for name in self.names if name != leader]
+
+    async def replicas_are_equal(self) -> bool:
+        """Return whether all nodes have applied the same log index and hash to the same state."""
+        requests = [self.cluster_view(name, "?digest=true") for name in self.names]
+        states = set()
+        for view in await asyncio.gather(*requests):
+            if view is None or view.digest is None:
+                return False
+            states.add((view.applied_index, view.digest))
+        return len(states) == 1
+
+
+@contextlib.asynccontextmanager
+async def three_running_nodes(
+    folder: Path, *, has_journal: bool = False
+) -> AsyncIterator[NodeProcesses]:
+    async with (
+        Processes(folder) as processes,
+        NodeProcesses(folder, processes, has_journal=has_journal) as nodes,
+    ):
+        yield nodes

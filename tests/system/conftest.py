@@ -1,8 +1,12 @@
-"""Marks every test of this folder `long`, so that it runs in `make test-long`, one at a time."""
+"""Shared fixtures. Every test here is marked `long`, and so runs in `make test-long`."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
 from tests.ports import free_ports
+from tests.rig.processes import Processes
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -13,3 +17,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def _own_ports(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make node processes take their ports from the tests' allocator, instead of the demo's."""
     monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
+
+
+@pytest.fixture
+async def processes(tmp_path: Path) -> AsyncIterator[Processes]:
+    """Starts subprocesses by name, logs each to `tmp_path/NAME.log`, and kills all at the end."""
+    async with Processes(tmp_path) as started:
+        yield started

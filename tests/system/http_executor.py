@@ -1,10 +1,10 @@
 """An executor process that serves calls for its shards over HTTP.
 
-`python -m tests.system.http_executor JSON`, with the fields of `Task`. Each call carries a minimum
-epoch. It is served if the shard runs here under that epoch or a later one. It is rejected
-immediately if the shard was released under that epoch, so that the caller tries the next owner. It
-waits if the epoch has not arrived yet. On SIGTERM the process hands off its shards, then rejects
-late calls for `Task.linger_s`.
+`python -m tests.system.http_executor JSON`, with the fields of `ExecutorSettings`. Each call
+carries a minimum epoch. It is served if the shard runs here under that epoch or a later one. It is
+rejected immediately if the shard was released under that epoch, so that the caller tries the next
+owner. It waits if the epoch has not arrived yet. On SIGTERM the process hands off its shards, then
+rejects late calls for `ExecutorSettings.linger_s`.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ START_WAIT_S: Final = 2.0
 MISDIRECTED: Final = 421  # Misdirected Request, RFC 9110 section 15.5.20
 
 
-class Task(msgspec.Struct, frozen=True):
+class ExecutorSettings(msgspec.Struct, frozen=True):
     """The settings of this process."""
 
     name: str
@@ -33,7 +33,6 @@ class Task(msgspec.Struct, frozen=True):
     linger_s: float = 0.0
     version: str = ""
     back_within_s: float | None = None
-    lock_dir: str | None = None
 
 
 class Service:
@@ -41,21 +40,21 @@ class Service:
 
     def __init__(self) -> None:
         self._running: dict[str, Shard] = {}
-        self._released: dict[str, int] = {}
+        self._released_epochs: dict[str, int] = {}
         """The epoch at which each shard last stopped here."""
-        self._starts: dict[str, asyncio.Event] = {}
+        self._start_events: dict[str, asyncio.Event] = {}
         self.is_closing = False
 
     async def start(self, shard: Shard) -> None:
         """Start serving calls for the shard."""
         self._running[shard.key] = shard
-        if (waiting := self._starts.pop(shard.key, None)) is not None:
-            waiting.set()
+        if shard.key in self._start_events:
+            self._start_events.pop(shard.key).set()
 
     async def stop(self, shard: Shard) -> None:
         """Start rejecting calls for the shard."""
         del self._running[shard.key]
-        self._released[shard.key] = shard.epoch
+        self._released_epochs[shard.key] = shard.epoch
 
     async def call(self, request: web.Request) -> web.Response:
         """Respond with the epoch under which the call was served, or with 421."""
@@ -63,7 +62,7 @@ class Service:
         if self._is_pending(key, min_epoch):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(START_WAIT_S):
-                    await self._starts.setdefault(key, asyncio.Event()).wait()
+                    await self._start_events.setdefault(key, asyncio.Event()).wait()
         shard = self._running.get(key)
         if shard is None or shard.epoch < min_epoch or not shard.may_act():
             return web.Response(status=MISDIRECTED)
@@ -73,12 +72,12 @@ class Service:
         """Return whether the caller's epoch has yet to reach this executor."""
         return (
             key not in self._running
-            and min_epoch > self._released.get(key, 0)
+            and min_epoch > self._released_epochs.get(key, 0)
             and not self.is_closing
         )
 
 
-async def run(task: Task) -> None:
+async def run(settings: ExecutorSettings) -> None:
     service = Service()
     app = web.Application()
     app.router.add_get("/{key}/{epoch}", service.call)
@@ -89,23 +88,23 @@ async def run(task: Task) -> None:
     host, port = runner.addresses[0][:2]
     try:
         async with Executor(
-            task.urls,
-            namespace=task.namespace,
-            name=task.name,
-            version=task.version,
-            back_within_s=task.back_within_s,
-            host=task.host,
+            settings.urls,
+            namespace=settings.namespace,
+            name=settings.name,
+            version=settings.version,
+            back_within_s=settings.back_within_s,
+            host=settings.host,
             address=f"{host}:{port}",
             on_start=service.start,
             on_stop=service.stop,
         ) as executor:
             await executor.run_until_signalled()
         service.is_closing = True
-        await asyncio.sleep(task.linger_s)
+        await asyncio.sleep(settings.linger_s)
     finally:
         await runner.cleanup()
 
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
-    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=Task)))
+    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=ExecutorSettings)))

@@ -18,21 +18,23 @@ def make_certificate(folder):
     return str(shutil.copy(folder / "proxy.pem", folder / "api-ca.pem"))
 
 
-def configure_proxy(name, folder, address, settings):
+def configure_proxy(proxy, folder, listen_address, settings):
     """Write the example's configuration for these nodes, and return the proxy's arguments."""
-    (example,) = EXAMPLES.glob(f"{name}.*")
+    (example,) = EXAMPLES.glob(f"{proxy}.*")
     text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
     addresses = {
         f"{node_settings.node.name}.example:7070": node_settings.api.bind
         for node_settings in settings
     }
-    for old, new in (addresses | {"*:443": address}).items():
+    for old, new in (addresses | {"*:443": listen_address}).items():
         assert old in text
         text = text.replace(old, new)
     path = folder / example.name
     path.write_text(text)
-    if name == "haproxy":
+    if proxy == "haproxy":
+        # Stay in the foreground, and accept at most 200 connections.
         return ["-db", "-n", "200", "-f", path]
+    # The nginx example is only a fragment. Include it in a main file that writes only to `folder`.
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     temporary = "".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
     (folder / "main.conf").write_text(

@@ -28,8 +28,8 @@ from tests.rig.processes import Processes
 from tests.rig.results import percentile, print_progress
 
 WRITERS = 8
-WRITE_PAUSE_S = (0.0, 0.02)
-WRITING_S = (0.15, 1.2)
+WRITE_PAUSE_RANGE_S = (0.0, 0.02)
+WRITING_RANGE_S = (0.15, 1.2)
 """How long writes run before the kill. The maximum spans several compactions."""
 RETRY_S = 0.05
 READY_TIMEOUT_S = 30.0
@@ -43,7 +43,7 @@ REQUEST_TIMEOUT_S = 2.0
 ELECTED = re.compile(r"leader_elected node=(\w+) term=(\d+)")
 
 
-class CheckFailed(Exception):  # noqa: N818 - what a round raises
+class CheckFailedError(Exception):
     """A guarantee was violated. The message says which."""
 
 
@@ -54,21 +54,21 @@ class Results:
     mode: str
     rounds: int = 0
     kills: int = 0
-    acknowledged: int = 0
-    lost: int = 0
-    unknown: int = 0
+    acknowledged_writes: int = 0
+    lost_writes: int = 0
+    unknown_writes: int = 0
     """Writes that got no response, and so may or may not have been applied."""
     compactions_seen: int = 0
     """Distinct snapshot indexes among the nodes, summed over the rounds."""
     terms: int = 0
     """Raft terms in which a leader was elected."""
-    back_s: list[float] = field(default_factory=list)
+    recovery_times_s: list[float] = field(default_factory=list)
     """Time from the first restart until every node is ready again."""
-    broken: str | None = None
+    failure: str | None = None
     """The first failed check, or None if all passed."""
 
 
-class Rounds:
+class KillRounds:
     """A cluster and the writes that it acknowledged."""
 
     def __init__(self, mode: str, seed: int, folder: Path, processes: Processes) -> None:
@@ -81,30 +81,29 @@ class Rounds:
             has_journal=mode == "journal",
             program=("-m", "tests.system.compacting"),
         )
-        self.acknowledged: dict[str, list[str]] = defaultdict(list)
+        self.acknowledged_keys: dict[str, list[str]] = defaultdict(list)
         """The keys whose declaration was acknowledged, by namespace."""
         self.cluster_id: str | None = None
         self.digests: dict[int, str] = {}
         """The first state hash that any node reported at each applied log index."""
 
-    async def begin(self) -> None:
-        """Bootstrap the cluster."""
+    async def start_cluster(self) -> None:
         await self.nodes.start_all()
-        self.cluster_id = (await self._view("n1")).cluster_id
+        self.cluster_id = (await self._wait_for_view("n1")).cluster_id
         if self.cluster_id is None:
-            raise CheckFailed("a ready node knows no cluster id")
+            raise CheckFailedError("a ready node knows no cluster id")
 
-    async def round(self) -> None:
+    async def run_round(self) -> None:
         """Kill nodes during writes, restart them, and check the replicas and the writes."""
-        number = self.results.rounds = self.results.rounds + 1
-        namespace = f"r{number}"
+        self.results.rounds += 1
+        namespace = f"r{self.results.rounds}"
         await self._send_namespace_request("PUT", namespace, {"kind": "open"})
         stop = asyncio.Event()
         writers = [
-            asyncio.create_task(self._write_until_stopped(namespace, w, stop))
-            for w in range(WRITERS)
+            asyncio.create_task(self._write_until_stopped(namespace, writer, stop))
+            for writer in range(WRITERS)
         ]
-        await asyncio.sleep(self.rng.uniform(*WRITING_S))
+        await asyncio.sleep(self.rng.uniform(*WRITING_RANGE_S))
         victims = self.nodes.names
         if self.results.mode == "memory":
             victims = [self.rng.choice(self.nodes.names)]
@@ -116,18 +115,19 @@ class Rounds:
             stop.set()  # no node is left to write to
         started_at = time.monotonic()
         await self._restart(victims)
-        self.results.back_s.append(time.monotonic() - started_at)
+        self.results.recovery_times_s.append(time.monotonic() - started_at)
         stop.set()
         await asyncio.gather(*writers)
         await self._wait_for_equal_replicas()
         await self._check_writes_kept(namespace)
-        if len(self.acknowledged) > ROUNDS_KEPT:
-            await self._check_and_delete(next(iter(self.acknowledged)))
+        if len(self.acknowledged_keys) > ROUNDS_KEPT:
+            oldest_namespace = next(iter(self.acknowledged_keys))
+            await self._check_and_delete(oldest_namespace)
 
     async def _check_and_delete(self, namespace: str) -> None:
         await self._check_writes_kept(namespace)
         await self._send_namespace_request("DELETE", f"{namespace}?confirm={namespace}", None)
-        self.results.acknowledged += len(self.acknowledged.pop(namespace))
+        self.results.acknowledged_writes += len(self.acknowledged_keys.pop(namespace))
 
     async def _restart(self, names: list[str]) -> None:
         """Start these nodes and wait until all are ready. On timeout, report their last logs."""
@@ -136,7 +136,7 @@ class Rounds:
         for _ in range(3):
             try:
                 await self.nodes.wait_until_ready(self.nodes.names, READY_TIMEOUT_S)
-            except TimeoutError as late:
+            except TimeoutError as timeout:
                 # Another program may have taken the port for an outgoing connection. That is not a
                 # failure of the node, so retry.
                 nodes_without_port = [
@@ -144,28 +144,28 @@ class Rounds:
                 ]
                 if not nodes_without_port:
                     logs = "; ".join(self._log_tail(name) for name in names)
-                    raise CheckFailed(f"{late}: {logs}") from late
+                    raise CheckFailedError(f"{timeout}: {logs}") from timeout
                 for name in nodes_without_port:
                     await self.nodes.kill(name)
                     await self.nodes.start(name)
             else:
                 return
-        raise CheckFailed("the nodes' ports were still in use after three attempts")
+        raise CheckFailedError("the nodes' ports were still in use after three attempts")
 
     def _log_tail(self, name: str) -> str:
         lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
         return f"{name}: {lines[-1][:200] if lines else 'nothing'}"
 
-    async def finish(self) -> None:
+    async def run_final_checks(self) -> None:
         """Recheck the acknowledged writes, then check the logs for one leader per term."""
-        for namespace in list(self.acknowledged):
+        for namespace in list(self.acknowledged_keys):
             await self._check_writes_kept(namespace)
-        self.results.acknowledged += sum(map(len, self.acknowledged.values()))
+        self.results.acknowledged_writes += sum(map(len, self.acknowledged_keys.values()))
         leaders = leaders_by_term(self.folder, self.nodes.names)
         self.results.terms = len(leaders)
         contested = {term: names for term, names in leaders.items() if len(names) > 1}
         if contested:
-            raise CheckFailed(f"terms with two leaders: {contested}")
+            raise CheckFailedError(f"terms with two leaders: {contested}")
 
     async def _send_namespace_request(self, method: str, path: str, body: object) -> None:
         for _ in range(200):
@@ -179,7 +179,7 @@ class Rounds:
                 if status in {200, 201, 204} or (method == "DELETE" and status == 404):
                     return
             await asyncio.sleep(RETRY_S)
-        raise CheckFailed(f"{method} {path} did not succeed")
+        raise CheckFailedError(f"{method} {path} did not succeed")
 
     async def _write_until_stopped(self, namespace: str, writer: int, stop: asyncio.Event) -> None:
         rng = random.Random(f"{namespace} {writer}")
@@ -193,14 +193,14 @@ class Rounds:
             try:
                 status, _ = await self._declare(rng.choice(running), namespace, [key])
             except (aiohttp.ClientError, TimeoutError, OSError):
-                self.results.unknown += 1
+                self.results.unknown_writes += 1
                 await asyncio.sleep(RETRY_S)
                 continue
             if status == 201:
-                self.acknowledged[namespace].append(key)
+                self.acknowledged_keys[namespace].append(key)
             else:
                 await asyncio.sleep(RETRY_S)
-            await asyncio.sleep(rng.uniform(*WRITE_PAUSE_S))
+            await asyncio.sleep(rng.uniform(*WRITE_PAUSE_RANGE_S))
 
     async def _declare(
         self, name: str, namespace: str, keys: list[str], query: str = ""
@@ -212,13 +212,13 @@ class Rounds:
 
     async def _check_writes_kept(self, namespace: str) -> None:
         """Check that a round's acknowledged shards exist: declaring them would create none."""
-        keys = self.acknowledged[namespace]
-        for at in range(0, len(keys), CHECK_KEYS_MAX):
-            chunk = keys[at : at + CHECK_KEYS_MAX]
+        keys = self.acknowledged_keys[namespace]
+        for start in range(0, len(keys), CHECK_KEYS_MAX):
+            chunk = keys[start : start + CHECK_KEYS_MAX]
             missing = await self._count_missing(namespace, chunk)
-            self.results.lost += missing
+            self.results.lost_writes += missing
             if missing:
-                raise CheckFailed(
+                raise CheckFailedError(
                     f"{missing} of {len(chunk)} acknowledged writes of {namespace} are lost"
                 )
 
@@ -233,38 +233,38 @@ class Rounds:
                 if status == 200:
                     return int(json.loads(body)["shards"])
                 if status == 404:
-                    raise CheckFailed(f"namespace {namespace} is lost: {last}")
+                    raise CheckFailedError(f"namespace {namespace} is lost: {last}")
             await asyncio.sleep(RETRY_S)
-        raise CheckFailed(f"{namespace} cannot be checked: {last}")
+        raise CheckFailedError(f"{namespace} cannot be checked: {last}")
 
-    async def _view(self, name: str):
+    async def _wait_for_view(self, name: str):
         for _ in range(100):
             view = await self.nodes.cluster_view(name, "?digest=true")
             if view is not None:
                 return view
             await asyncio.sleep(RETRY_S)
-        raise CheckFailed(f"{name} does not answer")
+        raise CheckFailedError(f"{name} does not respond")
 
     async def _wait_for_equal_replicas(self) -> None:
         """Wait until all nodes reach one index, checking that equal indexes have equal digests."""
         end = time.monotonic() + AGREEMENT_TIMEOUT_S
         while True:
-            views = [await self._view(name) for name in self.nodes.names]
-            for entry in views:
-                if entry.cluster_id != self.cluster_id:
-                    raise CheckFailed(
-                        f"{entry.node} belongs to cluster {entry.cluster_id}, not {self.cluster_id}"
+            views = [await self._wait_for_view(name) for name in self.nodes.names]
+            for view in views:
+                if view.cluster_id != self.cluster_id:
+                    raise CheckFailedError(
+                        f"{view.node} belongs to cluster {view.cluster_id}, not {self.cluster_id}"
                     )
-                known = self.digests.setdefault(entry.applied_index, entry.digest)
-                if known != entry.digest:
-                    raise CheckFailed(
-                        f"{entry.node} has a different state at index {entry.applied_index}"
+                known = self.digests.setdefault(view.applied_index, view.digest)
+                if known != view.digest:
+                    raise CheckFailedError(
+                        f"{view.node} has a different state at index {view.applied_index}"
                     )
             if len({view.applied_index for view in views}) == 1:
                 self.results.compactions_seen += len({view.snapshot_index for view in views} - {0})
                 return
             if time.monotonic() > end:
-                raise CheckFailed(
+                raise CheckFailedError(
                     f"the applied indexes still differ: {[view.applied_index for view in views]}"
                 )
             await asyncio.sleep(RETRY_S)
@@ -293,29 +293,31 @@ def error_lines(folder: Path, names: list[str]) -> list[str]:
 
 def _check_logs(folder: Path, names: list[str]) -> None:
     if errors := error_lines(folder, names):
-        raise CheckFailed(f"{len(errors)} faults in the logs, first {errors[0]}")
+        raise CheckFailedError(f"{len(errors)} errors in the logs, first {errors[0]}")
 
 
-async def run(mode: str, rounds: int, seed: int, folder: Path) -> Results:
+async def run_kill_rounds(mode: str, rounds: int, seed: int, folder: Path) -> Results:
     """Run the rounds, stopping at the first violation."""
     async with Processes(folder) as processes:
-        runner = Rounds(mode, seed, folder, processes)
+        runner = KillRounds(mode, seed, folder, processes)
         results = runner.results
         try:
-            await runner.begin()
+            await runner.start_cluster()
             reported_at = time.monotonic()
             while results.rounds < rounds:
-                await runner.round()
+                await runner.run_round()
                 if time.monotonic() - reported_at > 10.0 or results.rounds == rounds:
                     reported_at = time.monotonic()
-                    count = results.acknowledged + sum(map(len, runner.acknowledged.values()))
+                    count = results.acknowledged_writes + sum(
+                        map(len, runner.acknowledged_keys.values())
+                    )
                     print_progress(
                         f"round {results.rounds}/{rounds}  {count} acknowledged, none lost"
                     )
-            await runner.finish()
+            await runner.run_final_checks()
             _check_logs(folder, runner.nodes.names)
-        except (CheckFailed, TimeoutError, RuntimeError) as broken:
-            results.broken = f"round {results.rounds}: {broken}"
+        except (CheckFailedError, TimeoutError, RuntimeError) as failure:
+            results.failure = f"round {results.rounds}: {failure}"
         finally:
             await runner.nodes.close_connections()
     return results
@@ -339,18 +341,17 @@ def main() -> int:
             )
             folder = Path(temporary)
         folder.mkdir(parents=True, exist_ok=True)
-        results = asyncio.run(run(args.mode, args.rounds, args.seed, folder))
-    recovery_times = sorted(results.back_s)
+        results = asyncio.run(run_kill_rounds(args.mode, args.rounds, args.seed, folder))
+    recovery_times = sorted(results.recovery_times_s)
     summary = {
         **asdict(results),
-        "back_s": None,
         "ready_again_p50_s": round(percentile(recovery_times, 0.5), 2),
         "ready_again_max_s": round(max(recovery_times, default=0.0), 2),
         "seconds": round(time.monotonic() - started_at, 1),
     }
-    del summary["back_s"]
+    del summary["recovery_times_s"]
     print(json.dumps(summary) if args.json else summary)
-    return 0 if results.broken is None else 1
+    return 0 if results.failure is None else 1
 
 
 if __name__ == "__main__":

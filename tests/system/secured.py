@@ -1,19 +1,17 @@
 """Real nodes with production security: TLS on both ports and tokens from `token new`."""
 
-import contextlib
 import ssl
 import subprocess
 import sys
 
-import aiohttp
-
-from tests.rig.nodes import Nodes, make_certificates
+from tests.rig.nodes import make_certificates
+from tests.system.cluster import NodeProcesses
 
 API_NAME = "localhost"
 PROGRAM_TIMEOUT_S = 50
 
 
-def run_program(*args, **options):
+def run_coordinator_command(*args, **options):
     """Run `shard-coordinator` with these arguments."""
     return subprocess.run(
         [sys.executable, "-m", "coordinator", *args],
@@ -25,42 +23,44 @@ def run_program(*args, **options):
     )
 
 
-class SecuredNodes(Nodes):
+class SecuredNodes(NodeProcesses):
     """Nodes with certificates and tokens. Requests use the token `admin`."""
 
     def __init__(self, folder, processes, size=3, *, log_format="text"):
         super().__init__(folder, processes, size, has_journal=True)
         self.folder = folder
         self.log_format = log_format
-        self.tokens = folder / "tokens.toml"
-        self.secrets = {}  # the token by label
-        self.lines = {}  # the entry of the tokens file by label
+        self.tokens_file = folder / "tokens.toml"
+        self.tokens = {}  # the token by label
+        self._file_entries = {}  # the entry of the tokens file by label
         self.certs = make_certificates(folder / "certs", *self.names, API_NAME)
         self.api_urls = {
             name: url.replace("http://127.0.0.1", f"https://{API_NAME}")
             for name, url in self.api_urls.items()
         }
-        self.add("admin", "--role", "operator")
+        self.add_token("admin", "--role", "operator")
 
-    def add(self, label, *args):
+    def add_token(self, label, *args):
         """Create a token with `token new` and add it to the nodes' tokens file."""
         path = self.folder / f"{label}.token"
-        result = run_program("token", "new", "--label", label, "--out", str(path), *args)
+        result = run_coordinator_command(
+            "token", "new", "--label", label, "--out", str(path), *args
+        )
         assert result.returncode == 0, result.stderr
-        self.secrets[label] = path.read_text().strip()
-        assert self.secrets[label] not in result.stdout + result.stderr
-        self.lines[label] = result.stdout
-        self.write()
+        self.tokens[label] = path.read_text().strip()
+        assert self.tokens[label] not in result.stdout + result.stderr
+        self._file_entries[label] = result.stdout
+        self.write_tokens_file()
         return path
 
-    def revoke(self, label):
-        del self.lines[label]
-        self.write()
+    def revoke_token(self, label):
+        del self._file_entries[label]
+        self.write_tokens_file()
 
-    def write(self, appended=""):
+    def write_tokens_file(self, appended=""):
         """Write the tokens file from the current entries, followed by `appended`."""
-        self.tokens.write_text("[tokens]\n" + "".join(self.lines.values()) + appended)
-        self.tokens.chmod(0o640)
+        self.tokens_file.write_text("[tokens]\n" + "".join(self._file_entries.values()) + appended)
+        self.tokens_file.chmod(0o640)
 
     def write_config(self, name):
         path = super().write_config(name)
@@ -73,7 +73,7 @@ class SecuredNodes(Nodes):
         path.write_text(
             f"{text}[security]\n"
             f'peer_ca = "{certs}/ca.pem"\npeer_certificate = "{certs}/{name}.pem"\n'
-            f'peer_key = "{certs}/{name}.key"\ntokens_file = "{self.tokens}"\n'
+            f'peer_key = "{certs}/{name}.key"\ntokens_file = "{self.tokens_file}"\n'
             f'api_certificate = "{certs}/{API_NAME}.pem"\napi_key = "{certs}/{API_NAME}.key"\n'
             f'api_ca = "{certs}/ca.pem"\n'
             f'[log]\nlevel = "debug"\nformat = "{self.log_format}"\n'
@@ -84,15 +84,6 @@ class SecuredNodes(Nodes):
     def tls(self):
         return ssl.create_default_context(cafile=self.certs / "ca.pem")
 
-    @contextlib.asynccontextmanager
-    async def started(self):
-        """Start the nodes. On exit, close the connections; `Processes` stops the processes."""
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=self.tls),
-            headers={"Authorization": f"Bearer {self.secrets['admin']}"},
-        )
-        try:
-            await self.start_all()
-            yield self
-        finally:
-            await self.close_connections()
+    @property
+    def headers(self):
+        return {"Authorization": f"Bearer {self.tokens['admin']}"}

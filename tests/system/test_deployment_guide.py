@@ -1,10 +1,5 @@
-"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md.
+"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md on real nodes."""
 
-`block` extracts a bash block from a page, so each test executes the text that users read, and then
-checks the result against real nodes.
-"""
-
-import asyncio
 import grp
 import os
 import pwd
@@ -24,100 +19,58 @@ import pytest
 from coordinator.provision import authority
 from shard_coordinator import Operator
 from tests.ports import free_ports
-from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
+from tests.system.cluster import three_running_nodes
+from tests.system.doc_scripts import documented_script, run_script
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "deployment.md").read_text()
-BACKUP = (ROOT / "docs" / "backup.md").read_text()
-UPGRADE = (ROOT / "docs" / "upgrade.md").read_text()
-
-
-def block(section: str, containing: str, page: str = GUIDE) -> str:
-    """Return the section's first bash block that contains the text `containing`."""
-    text = page.split(f"\n## {section}\n")[1].split("\n## ", maxsplit=1)[0]
-    return next(
-        item for item in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) if containing in item
-    )
-
-
-async def run_script(text: str, folder: Path, **environ: str) -> str:
-    """Run a script in bash and return its output. Fail if the script fails."""
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    process = await asyncio.create_subprocess_exec(
-        *("/bin/bash", "-euo", "pipefail", "-c", text),
-        cwd=folder,
-        env={**os.environ, "PATH": path, **environ},
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        async with asyncio.timeout(120):  # each command starts a new process
-            output, errors = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    assert process.returncode == 0, errors.decode()
-    return output.decode()
 
 
 async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
     tmp_path: Path,
 ) -> None:
-    async with Processes(tmp_path) as processes:
-        nodes = Nodes(tmp_path, processes)
-        await nodes.start_all()
-        api = nodes.urls[0]
-        try:
-            for name in ("orders", "mail"):
-                body = {"kind": "fixed", "shard_count": 3}
-                await nodes.request("PUT", f"{api}/v1/namespaces/{name}", body=body, timeout_s=10)
-            # Drain a host and park a shard. The backup must keep both.
-            for path, body in (
-                ("hosts/h2/drain", {"reason": "kernel"}),
-                ("shards/1/drain", {"reason": "it crashes"}),
-            ):
-                url = f"{api}/v1/namespaces/orders/{path}"
-                status, response = await nodes.request("POST", url, body=body, timeout_s=10)
-                assert status in {200, 202}, response
-            await run_script(block("Save", "backup save", BACKUP), tmp_path, SHARDCTL_ENDPOINTS=api)
-            # Delete both namespaces, and restore them from the backup.
-            delete_namespaces = (
-                "for name in orders mail; do shardctl namespace delete $name --yes; done\n"
-            )
-            await run_script(
-                delete_namespaces + block("Restore", "backup restore", BACKUP),
-                tmp_path,
-                SHARDCTL_ENDPOINTS=api,
-            )
-            async with Operator([api]) as operator:
-                assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
-                for name, reason in (("orders", "it crashes"), ("mail", None)):
-                    shards = await operator.export_shards(name)
-                    # `parked` holds the reason. Only shard 1 of "orders" was parked.
-                    assert [shard.parked for shard in shards] == [None, reason, None]
-        finally:
-            await nodes.close_connections()
+    async with three_running_nodes(tmp_path) as nodes, Operator(nodes.urls[:1]) as operator:
+        for name in ("orders", "mail"):
+            await operator.create_namespace(name, kind="fixed", shard_count=3)
+        # Drain a host and park a shard. The backup must keep both.
+        await operator.drain_host("orders", "h2", reason="kernel")
+        await operator.drain_shard("orders", "1", reason="it crashes")
+
+        save = documented_script("backup.md", "Save", containing="backup save")
+        delete = "for name in orders mail; do shardctl namespace delete $name --yes; done"
+        restore = documented_script("backup.md", "Restore", containing="backup restore")
+        for script in (save, delete, restore):
+            await run_script(script, tmp_path, SHARDCTL_ENDPOINTS=nodes.urls[0])
+
+        assert [drain.target for drain in await operator.drains("orders")] == ["host/h2"]
+        # `parked` holds the reason. Only shard 1 of "orders" was parked.
+        orders, mail = await operator.export_shards("orders"), await operator.export_shards("mail")
+        assert [shard.parked for shard in orders] == [None, "it crashes", None]
+        assert [shard.parked for shard in mail] == [None, None, None]
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) -> None:
-    raft, api = free_ports(2)
-    await run_script(block("TLS and tokens", " init "), tmp_path)
-    await run_script(block("TLS and tokens", "token new"), tmp_path)
+    raft_port, api_port = free_ports(2)
+    # The guide's commands write the folder `cluster`, and a second token to fleet.token.
+    await run_script(
+        documented_script("deployment.md", "TLS and tokens", containing=" init "), tmp_path
+    )
+    await run_script(
+        documented_script("deployment.md", "TLS and tokens", containing="token new"), tmp_path
+    )
     await run_script("shard-coordinator cert renew --name localhost", tmp_path)
     node = tmp_path / "cluster/n1"
     (tmp_path / "node.toml").write_text(
         f"""
         [node]
         name = "n1"
-        peers = {{ n1 = "127.0.0.1:{raft}" }}
+        peers = {{ n1 = "127.0.0.1:{raft_port}" }}
         [api]
-        bind = "127.0.0.1:{api}"
-        advertised_url = "https://localhost:{api}"
+        bind = "127.0.0.1:{api_port}"
+        advertised_url = "https://localhost:{api_port}"
         [security]
         api_certificate = "{node}/api.pem"
         api_key = "{node}/api.key"
@@ -135,8 +88,8 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
         connector = aiohttp.TCPConnector(ssl=context)
         async with aiohttp.ClientSession(connector=connector) as session:
 
-            async def status(**headers: str) -> int:
-                url = f"https://localhost:{api}/v1/namespaces"
+            async def namespace_list_status(**headers: str) -> int:
+                url = f"https://localhost:{api_port}/v1/namespaces"
                 try:
                     async with session.get(url, headers=headers) as response:
                         return response.status
@@ -146,12 +99,12 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
                     return 0  # the node is not listening yet
 
             async def is_up() -> bool:
-                return await status(Authorization=f"Bearer {operator_token}") == 200
+                return await namespace_list_status(Authorization=f"Bearer {operator_token}") == 200
 
             await until(is_up)
-            assert await status() == 401
+            assert await namespace_list_status() == 401
             # The guide's second token is valid, but its role may not list namespaces.
-            assert await status(Authorization=f"Bearer {fleet_token}") == 403
+            assert await namespace_list_status(Authorization=f"Bearer {fleet_token}") == 403
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
@@ -164,7 +117,9 @@ async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_vali
     authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, days=1)
     verify = "openssl verify -x509_strict -CAfile api-ca.pem api.pem"
     assert "key usage" in await run_script(f"! {verify} 2>&1", tmp_path)
-    await run_script(block("From 0.1.0", "-new -key api-ca.key", UPGRADE), tmp_path)
+    await run_script(
+        documented_script("upgrade.md", "From 0.1.0", containing="-new -key api-ca.key"), tmp_path
+    )
     assert await run_script(verify, tmp_path) == "api.pem: OK\n"
 
 
@@ -181,28 +136,31 @@ def write_launcher(path):
     pytest.skip("the user nobody cannot run this checkout")
 
 
+def relocate(script, root):
+    """Rewrite the guide's commands for a temporary root folder and the user `nobody`."""
+    group = grp.getgrgid(pwd.getpwnam("nobody").pw_gid).gr_name
+    return (
+        re.sub(r" (/etc|/usr/lib)/", rf" {root}\1/", script)
+        .replace(" && systemd-sysusers", "")
+        .replace("/opt/shard-coordinator/bin", root)
+        .replace("-g shard-coordinator", f"-g {group}")
+        .replace("runuser -u shard-coordinator", "runuser -u nobody")
+    )
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs a command as another user")
 async def test_documented_install_on_a_machine_starts_a_node_from_the_files_that_init_wrote():
     """The steps run in a temporary root as `nobody`. tests/installed covers pip and systemd."""
     unit = (ROOT / "configs/systemd/shard-coordinator.service").read_text()
-    steps = block("On machines", "systemctl enable").splitlines()
+    steps = documented_script(
+        "deployment.md", "On machines", containing="systemctl enable"
+    ).splitlines()
     # Leave out the systemctl and pip steps, and start the node with the unit's own command.
     assert steps[-1].startswith("systemctl daemon-reload")
     install = "\n".join(line for line in steps[:-1] if "venv" not in line and "pip" not in line)
     start = "runuser -u shard-coordinator -- " + re.search(r"ExecStart=(.*)", unit)[1]
-    user = pwd.getpwnam("nobody")
     with tempfile.TemporaryDirectory() as root:
         write_launcher(Path(root, "shard-coordinator"))
-
-        def relocated(text):
-            """Rewrite a command for the temporary root and the user `nobody`."""
-            text = re.sub(r" (/etc|/usr/lib)/", rf" {root}\1/", text)
-            return (
-                text.replace(" && systemd-sysusers", "")
-                .replace("/opt/shard-coordinator/bin", root)
-                .replace("-g shard-coordinator", f"-g {grp.getgrgid(user.pw_gid).gr_name}")
-                .replace("runuser -u shard-coordinator", "runuser -u nobody")
-            )
 
         free = free_ports(4)
         # `init` uses the port after the API's for Raft.
@@ -211,11 +169,13 @@ async def test_documented_install_on_a_machine_starts_a_node_from_the_files_that
             shard-coordinator init localhost:{port} --config-dir {root}/etc/shard-coordinator \
                 --data-dir {root}/state/journal"""
         await run_script(prepare, Path(root))
-        await run_script(relocated(install), ROOT, HOME=f"{root}/cluster")
+        await run_script(relocate(install, root), ROOT, HOME=f"{root}/cluster")
         tls = ssl.create_default_context(cafile=f"{root}/cluster/clients/api-ca.pem")
         access = {"tls": tls, "token_file": f"{root}/cluster/clients/operator.token"}
         async with Processes() as processes:
-            await processes.start("n1", [shutil.which("runuser"), *relocated(start).split()[1:]])
+            await processes.start(
+                "n1", [shutil.which("runuser"), *relocate(start, root).split()[1:]]
+            )
             try:
                 async with Operator(
                     [f"https://localhost:{port}"], timeout_s=60, **access

@@ -9,17 +9,15 @@ and "fenced KEY", which means that a write was refused.
 import asyncio
 import contextlib
 import signal
-import sys
 import time
 
-import msgspec
 import pytest
 
 from shard_coordinator import Operator
 from tests.fencing_store import FencingStore
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.system.namespaces import NamespacedNodes, Network, unavailable_reason
+from tests.system.network import Network, NodesInNetwork, needs_network_namespaces
 from tests.system.worker import WorkerSettings
 from tests.waiting import until
 
@@ -45,45 +43,50 @@ class Workers:
         self.store = FencingStore(folder / "store.db")
         self.operator = Operator(nodes.urls)
 
-    async def start(self, name, within=()):
-        task = WorkerSettings(
+    async def start(self, name, command_prefix):
+        settings = WorkerSettings(
             name=name,
             urls=self.nodes.urls,
             namespace=NAMESPACE,
             store=str(self.folder / "store.db"),
             events_file=str(self.folder / f"{name}.events"),
         )
-        argv = [sys.executable, "-m", "tests.system.worker", msgspec.json.encode(task).decode()]
-        await self.processes.start(name, [*within, *argv])
+        await self.processes.start(name, [*command_prefix, *settings.command()])
 
-    def events(self, name):
-        """Return a worker's recorded events as (time, event)."""
-        lines = (self.folder / f"{name}.events").read_text().splitlines()
-        return [(float(at), event) for at, _, event in (line.partition(" ") for line in lines)]
+    def event_times(self, name, since=0.0):
+        """Return the (event, time) pairs that a worker has logged after `since`, oldest first."""
+        events = []
+        for line in (self.folder / f"{name}.events").read_text().splitlines():
+            logged_at, _, event = line.partition(" ")
+            if float(logged_at) > since:
+                events.append((event, float(logged_at)))
+        return events
 
-    def shards_of(self, name):
-        """Return the shards whose latest write came from this worker."""
+    def events(self, name, since):
+        return [event for event, _ in self.event_times(name, since)]
+
+    def shards_last_written_by(self, name):
         last = {write.shard: write.writer for write in self.store.accepted_writes()}
         return sorted(key for key, writer in last.items() if writer == name)
 
 
 @contextlib.asynccontextmanager
-async def running_workers(folder, processes, nodes, **within):
-    """Run two workers that share the shards. `within` has each one's command prefix, if any."""
+async def running_workers(folder, processes, nodes, command_prefix=lambda _name: []):
+    """Run two workers that share the shards. `command_prefix` wraps a worker's command."""
     workers = Workers(folder, processes, nodes)
     try:
         await nodes.start_all()
         await workers.operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
         await workers.operator.declare_shards(NAMESPACE, KEYS)
         for name in ("one", "two"):
-            await workers.start(name, within.get(name, ()))
-        await until(
-            lambda: (
-                workers.shards_of("one")
-                and sorted(workers.shards_of("one") + workers.shards_of("two")) == KEYS
-            ),
-            TIMEOUT_S,
-        )
+            await workers.start(name, command_prefix(name))
+
+        def all_shards_are_written():
+            keys_of_one = workers.shards_last_written_by("one")
+            keys_of_two = workers.shards_last_written_by("two")
+            return keys_of_one and sorted(keys_of_one + keys_of_two) == KEYS
+
+        await until(all_shards_are_written, TIMEOUT_S)
         yield workers
     finally:
         await workers.operator.close()
@@ -97,21 +100,19 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
         Processes(tmp_path) as processes,
         running_workers(tmp_path, processes, Nodes(tmp_path, processes)) as workers,
     ):
-        lost = workers.shards_of("one")
+        lost_keys = workers.shards_last_written_by("one")
         processes.send_signal("one", signal.SIGSTOP)
-        stopped_at = time.monotonic()
-        events_before = len(workers.events("one"))
-        await until(lambda: workers.shards_of("two") == KEYS, TIMEOUT_S)
-        await asyncio.sleep(max(0.0, stopped_at + 3 * LEASE_S - time.monotonic()))
+        paused_at = time.monotonic()
+        await until(lambda: workers.shards_last_written_by("two") == KEYS, TIMEOUT_S)
+        await asyncio.sleep(max(0.0, paused_at + 3 * LEASE_S - time.monotonic()))
         writes_before = len(workers.store.writes())
+        resumed_at = time.monotonic()
         processes.send_signal("one", signal.SIGCONT)
-        await until(
-            lambda: {f"stop {key}" for key in lost} <= set(events_since(workers, events_before)),
-            within_s=5.0,
-        )
+        stops = {f"stop {key}" for key in lost_keys}
+        await until(lambda: stops.issubset(workers.events("one", since=resumed_at)), within_s=5.0)
         callbacks = [
             event
-            for event in events_since(workers, events_before)
+            for event in workers.events("one", since=resumed_at)
             if not event.startswith("fenced")
         ]
         # On resuming, the worker learns that its lease is gone before any shard callback runs.
@@ -119,37 +120,33 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
         await asyncio.sleep(0.5)
         # Writes in progress at the pause arrive late and are rejected.
         late = [write for write in workers.store.writes()[writes_before:] if write.writer == "one"]
-        assert sorted(write.shard for write in late) == lost
+        assert sorted(write.shard for write in late) == lost_keys
         assert all(write.is_refused for write in late)
         assert workers.store.violations() == []
-        assert workers.shards_of("two") == KEYS
-
-
-def events_since(workers, events_before):
-    """Return the events of worker "one" after its first `events_before`."""
-    return [event for _, event in workers.events("one")[events_before:]]
+        assert workers.shards_last_written_by("two") == KEYS
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-@pytest.mark.skipif(unavailable_reason() is not None, reason=unavailable_reason() or "")
+@needs_network_namespaces
 async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
     async with Processes(tmp_path) as processes:
-        # Each process gets a Linux network namespace, so that `cut` can drop its packets.
+        # Each process gets a Linux network namespace, so that `partition` can drop its packets.
         network = Network(processes, ("n1", "n2", "n3", "one", "two"))
         await network.open()
         try:
-            nodes = NamespacedNodes(tmp_path, processes, network, names=("n1", "n2", "n3"))
-            within = {name: network.within(name) for name in ("one", "two")}
-            async with running_workers(tmp_path, processes, nodes, **within) as workers:
-                lost = workers.shards_of("one")
-                network.cut("one", "n1", "n2", "n3")
-                events_before = len(workers.events("one"))
-                await until(lambda: workers.shards_of("two") == KEYS, TIMEOUT_S)
-                started_at = {event: at for at, event in workers.events("two")}
-                ended_at = {event: at for at, event in workers.events("one")[events_before:]}
-                for key in lost:
-                    assert ended_at[f"stop {key}"] < started_at[f"start {key}"]
+            nodes = NodesInNetwork(tmp_path, processes, network, names=("n1", "n2", "n3"))
+            async with running_workers(
+                tmp_path, processes, nodes, network.command_prefix
+            ) as workers:
+                lost_keys = workers.shards_last_written_by("one")
+                network.partition("one", "n1", "n2", "n3")
+                partitioned_at = time.monotonic()
+                await until(lambda: workers.shards_last_written_by("two") == KEYS, TIMEOUT_S)
+                times_on_two = dict(workers.event_times("two"))
+                times_on_one = dict(workers.event_times("one", since=partitioned_at))
+                for key in lost_keys:
+                    assert times_on_one[f"stop {key}"] < times_on_two[f"start {key}"]
                 # The worker could still write, so no rejections means that it stopped itself.
                 assert workers.store.refused_writes() == []
                 network.heal()

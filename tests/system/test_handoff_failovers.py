@@ -15,8 +15,7 @@ from dataclasses import dataclass
 import pytest
 
 from shard_coordinator import Executor, Operator, ShardCoordinatorError
-from tests.rig.nodes import Nodes
-from tests.rig.processes import Processes
+from tests.system.cluster import three_running_nodes
 from tests.waiting import until
 
 NAMESPACE = "moved"
@@ -30,14 +29,14 @@ POLICY = {
     # `warmup` enables the prepare phase. The owner has `release_timeout_s` to stop the shard.
     "handoff": {"warmup": True, "release_timeout_s": 1.0},
 }
-SETTLED_S = 15.0
+SETTLE_TIMEOUT_S = 15.0
 """Long enough for an election, two handoff deadlines and the end of a lease."""
 KILL_DELAY_S = (0.0, 0.02)
 """The delay between the move request and the kill, within an unblocked handoff."""
 
 
 @dataclass
-class Span:
+class ShardRun:
     """One executor's run of the shard."""
 
     executor: str
@@ -55,8 +54,8 @@ class RecordingExecutor:
         self.gates = {callback: asyncio.Event() for callback in ("prepare", "start", "stop")}
         for gate in self.gates.values():
             gate.set()
-        self.reached = {callback: asyncio.Event() for callback in self.gates}
-        self.spans = []
+        self.has_reached = {callback: asyncio.Event() for callback in self.gates}
+        self.runs = []
         self.shard = None
         self.executor = Executor(
             endpoints,
@@ -70,7 +69,7 @@ class RecordingExecutor:
         )
 
     async def _pass_gate(self, callback):
-        self.reached[callback].set()
+        self.has_reached[callback].set()
         await self.gates[callback].wait()
 
     async def _prepare(self, _):
@@ -79,14 +78,18 @@ class RecordingExecutor:
     async def _start(self, shard):
         self.shard = shard
         await self._pass_gate("start")
-        self.spans.append(Span(self.name, shard.epoch, started_at=time.monotonic()))
+        self.runs.append(ShardRun(self.name, shard.epoch, started_at=time.monotonic()))
 
     async def _stop(self, _):
         try:
             await self._pass_gate("stop")
         finally:
-            if self.spans and self.spans[-1].ended_at is None:
-                self.spans[-1].ended_at = time.monotonic()
+            if self.runs and self.runs[-1].ended_at is None:
+                self.runs[-1].ended_at = time.monotonic()
+
+    @property
+    def running_epoch(self):
+        return self.executor.running()[KEY]
 
     @property
     def is_running(self):
@@ -96,30 +99,22 @@ class RecordingExecutor:
 @contextlib.asynccontextmanager
 async def cluster_with_two_executors(folder):
     """Three nodes and two executors, of which the first owns the shard."""
-    async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes)
-        operator = Operator(nodes.urls)
-        try:
-            await nodes.start_all()
-            await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
-            one, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
-            async with one.executor:
-                await operator.declare_shards(NAMESPACE, [KEY])
-                await until(lambda: one.is_running, SETTLED_S)
-                async with two.executor:
-                    yield nodes, operator, one, two
-                    # Unblock all callbacks, so that the executors can leave.
-                    for member in (one, two):
-                        for gate in member.gates.values():
-                            gate.set()
-        finally:
-            await operator.close()
-            await nodes.close_connections()
+    async with three_running_nodes(folder) as nodes, Operator(nodes.urls) as operator:
+        await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
+        one, two = RecordingExecutor(nodes.urls, "one"), RecordingExecutor(nodes.urls, "two")
+        async with one.executor:
+            await operator.declare_shards(NAMESPACE, [KEY])
+            await until(lambda: one.is_running, SETTLE_TIMEOUT_S)
+            async with two.executor:
+                yield nodes, operator, one, two
+                # Unblock all callbacks, so that the executors can leave.
+                for gate in (*one.gates.values(), *two.gates.values()):
+                    gate.set()
 
 
 async def wait_until_owned(operator):
     """Return the shard once it is owned and no handoff is open."""
-    end = time.monotonic() + SETTLED_S
+    end = time.monotonic() + SETTLE_TIMEOUT_S
     while time.monotonic() < end:
         with contextlib.suppress(ShardCoordinatorError):
             shard = await operator.shard(NAMESPACE, KEY)
@@ -129,74 +124,71 @@ async def wait_until_owned(operator):
     raise AssertionError("the handoff is still open")
 
 
-def assert_one_at_a_time(one, two):
+def assert_runs_do_not_overlap(one, two):
     """Check that, in the order of epochs, each run of the shard ended before the next began."""
-    spans = sorted(one.spans + two.spans, key=lambda span: span.epoch)
-    for earlier, later in itertools.pairwise(spans):
+    runs = sorted(one.runs + two.runs, key=lambda run: run.epoch)
+    for earlier, later in itertools.pairwise(runs):
         assert later.epoch > earlier.epoch
         assert earlier.ended_at is not None, f"{earlier} had not ended when {later} began"
         assert later.started_at >= earlier.ended_at, f"{later} began before {earlier} ended"
 
 
-async def check_handoff(operator, one, two):
+async def assert_one_owner_after_handoff(operator, one, two):
     """Check that only the recorded owner runs the shard, at the recorded epoch."""
     shard = await wait_until_owned(operator)
     owner, other = (one, two) if shard.executor == "one" else (two, one)
-    await until(
-        lambda: owner.is_running and owner.executor.running()[KEY] == shard.epoch, SETTLED_S
-    )
+    await until(lambda: owner.is_running and owner.running_epoch == shard.epoch, SETTLE_TIMEOUT_S)
     assert not other.is_running
-    assert_one_at_a_time(one, two)
+    assert_runs_do_not_overlap(one, two)
     return shard
 
 
 @pytest.mark.parametrize(
-    ("phase", "blocked"),
+    ("executor_name", "callback"),
     [
-        pytest.param("preparing", ("two", "prepare"), marks=pytest.mark.slow),
-        ("releasing", ("one", "stop")),
-        pytest.param("granted", ("two", "start"), marks=pytest.mark.slow),
+        pytest.param("two", "prepare", id="preparing", marks=pytest.mark.slow),
+        pytest.param("one", "stop", id="releasing"),
+        pytest.param("two", "start", id="granted", marks=pytest.mark.slow),
     ],
 )
-async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, phase, blocked):
+async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, executor_name, callback):
     async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
-        name, callback = blocked
-        member = {"one": one, "two": two}[name]
-        member.gates[callback].clear()
+        recording = {"one": one, "two": two}[executor_name]
+        recording.gates[callback].clear()
         old_epoch = (await operator.shard(NAMESPACE, KEY)).epoch
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
-        await until(member.reached[callback].is_set, SETTLED_S)
-        if phase == "preparing":
+        await until(recording.has_reached[callback].is_set, SETTLE_TIMEOUT_S)
+        if callback == "prepare":
             assert one.is_running  # the owner serves until the target has prepared
         await nodes.kill(await nodes.wait_for_leader())
         await asyncio.sleep(0.2)
-        member.gates[callback].set()
-        shard = await check_handoff(operator, one, two)
+        recording.gates[callback].set()
+        shard = await assert_one_owner_after_handoff(operator, one, two)
         # The handoff completed under a new epoch, or it aborted and left the shard in place.
         assert shard.epoch > old_epoch or shard.executor == "one"
 
 
 @pytest.mark.slow
-async def test_hung_stop_is_reassigned_at_lease_expiry_after_a_leader_kill(
+async def test_a_shard_whose_stop_hangs_is_reassigned_at_lease_expiry_after_a_leader_kill(
     tmp_path,
 ):
     async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
         one.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
-        await until(one.reached["stop"].is_set, SETTLED_S)
-        one.spans[-1].ended_at = time.monotonic()
+        await until(one.has_reached["stop"].is_set, SETTLE_TIMEOUT_S)
+        one.runs[-1].ended_at = time.monotonic()
         await asyncio.sleep(1.3)  # longer than the policy's `release_timeout_s`
         await nodes.kill(await nodes.wait_for_leader())
-        # The stop still hangs and records no end, so its span lasts as long as its lease.
-        async with asyncio.timeout(SETTLED_S):
+        # The stop still hangs and records no end, so its run lasts as long as its lease.
+        async with asyncio.timeout(SETTLE_TIMEOUT_S):
             while not two.is_running:
                 now = time.monotonic()
                 if one.shard.lease_left_s > 0.0:
-                    one.spans[-1].ended_at = now
+                    one.runs[-1].ended_at = now
                 await asyncio.sleep(0.01)
         assert not one.is_running
         assert one.shard.lease_left_s == 0.0
-        await check_handoff(operator, one, two)
+        await assert_one_owner_after_handoff(operator, one, two)
 
 
 @pytest.mark.slow
@@ -215,6 +207,6 @@ async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each
             await nodes.kill(leader)
             with contextlib.suppress(ShardCoordinatorError):
                 await move_request
-            await check_handoff(operator, one, two)
+            await assert_one_owner_after_handoff(operator, one, two)
             await nodes.start(leader)
             await nodes.wait_until_ready([leader])

@@ -2,13 +2,11 @@
 
 After a forced recovery from a node that lags, executors run shards of which the cluster has no
 record, and their claims must be accepted. After a restart from complete journals, an outdated claim
-must not be. A tenure is one executor's run of one shard, from start to stop, as that executor
-recorded it.
+must not be. `--force-new-cluster` makes a node continue from its own journal under a new cluster
+ID.
 
-`running` starts three nodes with journals, and the executor processes. `--force-new-cluster` makes
-a node continue from its own journal under a new cluster ID. `replicas_are_equal` tells whether the
-replicas are equal, and `can_be_looked_up` whether the recovery is over. `overlaps` and
-`epoch_faults` list double owners and epochs that did not grow.
+A tenure is one executor's run of one shard, from start to stop, as that executor recorded it. Its
+`valid_until` is the executor's latest lease deadline.
 """
 
 import shutil
@@ -16,11 +14,12 @@ import signal
 
 import pytest
 
-from coordinator.demo.ownership import epoch_faults, overlaps
 from shard_coordinator._support.clock import lease_now_s
-from tests.system.cluster import replicas_are_equal
-from tests.system.running import running
-from tests.system.test_survivor import can_be_looked_up, running_shards
+from tests.system.recorded_fleet import (
+    RecordedFleet,
+    assert_exclusive_ownership,
+    running_fleet,
+)
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(240)
@@ -31,7 +30,14 @@ LONG_LEASE_S = 15.0
 WITHIN_S = 60.0
 
 
-async def incarnation_of(fleet, name):
+def running_small_fleet(folder):
+    """Run three nodes with journals, and six shards on "executor-1" and "executor-2"."""
+    return running_fleet(
+        folder, executors=2, shards=6, has_routers=False, lease_s=LEASE_S, has_journal=True
+    )
+
+
+async def incarnation_of(fleet: RecordedFleet, name: str) -> str | None:
     views = await fleet.operator.executors(fleet.namespace)
     return next((view.incarnation for view in views if view.executor == name), None)
 
@@ -42,10 +48,9 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
     It must wait until the crashed incarnation's lease expires. n3 is down by then, so it misses
     those assignments, and the cluster is later recovered from n3 alone.
     """
-    options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
-    async with running(tmp_path, executors=2, shards=6, **options) as fleet:
+    async with running_small_fleet(tmp_path) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
-        old_cluster_id = (await nodes.cluster_view("n3")).cluster_id
+        old_cluster_id = await nodes.cluster_id_of("n3")
         crashed_incarnation = await incarnation_of(fleet, "executor-1")
         policy = {"lease_ttl_s": LONG_LEASE_S, "heartbeat_interval_s": LONG_LEASE_S / 5}
         await operator.change_policy(fleet.namespace, policy)
@@ -70,15 +75,15 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
 
         # n3 records that the successor has joined, and is killed before any shard is assigned.
         await until(has_restarted, WITHIN_S)
-        await until(lambda: replicas_are_equal(nodes), WITHIN_S)
+        await until(nodes.replicas_are_equal, WITHIN_S)
         await nodes.kill("n3")
         assert not shards_of_successor(), "n3 must know the successor only as waiting"
         await until(shards_of_successor, WITHIN_S)
         # n3 also misses a move from executor-2 to the successor.
-        key = next(key for key in fleet.keys if fleet.owner_of(key) == "executor-2")
+        key = fleet.keys_routed_to("executor-2")[0]
         await operator.move_shard(fleet.namespace, key, "executor-1", reason="test")
         await until(lambda: key in shards_of_successor(), WITHIN_S)
-        before = running_shards(fleet)
+        before = fleet.running_shards()
 
         # Lose the only two journals that have those assignments.
         for name in ("n1", "n2"):
@@ -88,45 +93,40 @@ async def test_a_restarted_executor_keeps_shards_whose_assignment_was_in_lost_en
         for name in ("n1", "n2"):
             await nodes.start(name)
         await nodes.wait_until_ready(nodes.names, WITHIN_S)
-        await until(lambda: can_be_looked_up(fleet), WITHIN_S)
+        await until(fleet.serves_lookups, WITHIN_S)
 
         # The cluster accepted the successor's claims, and no shard was stopped or restarted.
         assert (await operator.shard(fleet.namespace, key)).executor == "executor-1"
-        assert running_shards(fleet) == before
+        assert fleet.running_shards() == before
         live = [tenure for tenure in fleet.tenures() if tenure.incarnation != crashed_incarnation]
-        assert (overlaps(live), epoch_faults(live)) == ([], [])
+        assert_exclusive_ownership(live)
 
 
 async def test_a_retired_shard_stays_retired_after_a_restart_of_all_nodes(tmp_path):
     """The shard's owner is paused throughout, so it returns without knowing of the retirement."""
-    options = {"routers": False, "lease_s": LEASE_S, "has_journal": True}
-    async with running(tmp_path, executors=2, shards=6, **options) as fleet:
+    async with running_small_fleet(tmp_path) as fleet:
         nodes, processes, operator = fleet.nodes, fleet.processes, fleet.operator
-        # Not the first key, which `can_be_looked_up` looks up and would create again.
+        # Not the first key, which `serves_lookups` looks up and would create again.
         key = next(key for key in fleet.keys[1:] if fleet.owner_of(key) == "executor-1")
-        cluster_id = (await nodes.cluster_view("n1")).cluster_id
+        cluster_id = await nodes.cluster_id_of("n1")
         paused_incarnation = await incarnation_of(fleet, "executor-1")
         processes.send_signal("executor-1", signal.SIGSTOP)
         await operator.retire_shard(fleet.namespace, key)
 
-        async def keys():
-            return {shard.key async for shard in operator.shards(fleet.namespace)}
-
         async def is_deleted():
-            return key not in await keys()
+            return key not in {shard.key async for shard in operator.shards(fleet.namespace)}
 
         async def has_rejoined():
             return await incarnation_of(fleet, "executor-1") not in (paused_incarnation, None)
 
         # Once the shard is deleted, restart all nodes from their journals and resume the owner.
         await until(is_deleted, WITHIN_S)
-        for name in nodes.names:
-            await nodes.kill(name)
+        await nodes.kill_all()
         await nodes.start_all()
         processes.send_signal("executor-1", signal.SIGCONT)
         await until(has_rejoined, WITHIN_S)
-        await until(lambda: can_be_looked_up(fleet), WITHIN_S)
+        await until(fleet.serves_lookups, WITHIN_S)
 
-        assert (await nodes.cluster_view(await nodes.wait_for_leader())).cluster_id == cluster_id
+        assert await nodes.cluster_id_of(await nodes.wait_for_leader()) == cluster_id
         assert await is_deleted()
-        assert sum(tenure.key == key for tenure in fleet.tenures()) == 1  # never started again
+        assert len(fleet.tenures_by_key()[key]) == 1  # never started again

@@ -1,8 +1,7 @@
 """Real nodes join, leave and lose their state while executors keep their shards.
 
-`serving` runs two executors, and fails the test if either stops a shard. `nodes.raft_addresses`
-maps the members to their Raft addresses. Each node's settings are written from it when the node
-starts, so the first test edits it as the membership changes.
+`nodes.raft_addresses` maps the members to their Raft addresses. Each node's settings are written
+from it when the node starts, so the first test edits it as the membership changes.
 """
 
 import asyncio
@@ -14,8 +13,8 @@ import pytest
 from shard_coordinator import Operator
 from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import run_shardctl
-from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
+from tests.system.cluster import NodeProcesses
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
@@ -29,8 +28,11 @@ POLICY = {
 
 
 @contextlib.asynccontextmanager
-async def serving(nodes):
-    """Yield an operator, and a function that returns the epoch of each running shard by key."""
+async def executors_that_never_stop_a_shard(nodes):
+    """Run two executors with 20 shards, and assert on exit that no shard was ever stopped.
+
+    Yields an operator, and a function that returns the epoch of each running shard by key.
+    """
     log = CallbackLog()
     async with Operator(nodes.urls) as operator:
         await operator.create_namespace("jobs", policy=POLICY)
@@ -49,7 +51,7 @@ async def serving(nodes):
             assert len(log.calls) == len(running_epochs())  # each shard started once
 
 
-async def shardctl(nodes, *arguments):
+async def run_cluster_command(nodes, *arguments):
     result = await asyncio.to_thread(
         run_shardctl, "cluster", *arguments, "--endpoints", ",".join(nodes.urls)
     )
@@ -68,7 +70,7 @@ async def wait_for_voters(nodes, names):
                 await asyncio.sleep(0.05)
 
 
-async def declare_until(operator, stop):
+async def keep_declaring_shards(operator, stop):
     """Keep declaring new shards until `stop` is set, and return their keys."""
     keys = []
     while not stop.is_set():
@@ -80,21 +82,24 @@ async def declare_until(operator, stop):
 
 async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
-        nodes = Nodes(tmp_path, processes, size=5, has_journal=True)
+        nodes = NodeProcesses(tmp_path, processes, size=5, has_journal=True)
         stack.push_async_callback(nodes.close_connections)
         spare_addresses = {name: nodes.raft_addresses.pop(name) for name in nodes.names[1:]}
         await nodes.start("n1")
         await nodes.wait_until_ready(["n1"])
-        operator, running_epochs = await stack.enter_async_context(serving(nodes))
-        before, stop = running_epochs(), asyncio.Event()
-        writing = asyncio.create_task(declare_until(operator, stop))
+        operator, running_epochs = await stack.enter_async_context(
+            executors_that_never_stop_a_shard(nodes)
+        )
+        before = running_epochs()
+        stop = asyncio.Event()
+        writing = asyncio.create_task(keep_declaring_shards(operator, stop))
         try:
             # A member that was added with the wrong address can be removed again.
             await operator.add_member("n2", api=nodes.api_urls["n2"], raft=spare_addresses["n3"])
             await operator.remove_member("n2")
             # Grow to five members.
             for name, raft in spare_addresses.items():
-                await shardctl(
+                await run_cluster_command(
                     nodes, "add-member", name, "--raft", raft, "--api", nodes.api_urls[name]
                 )
                 nodes.raft_addresses[name] = raft
@@ -104,10 +109,9 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
             for removes_leader in (True, False, True, False):
                 leader = await nodes.wait_for_leader()
                 name = leader if removes_leader else max(nodes.raft_addresses.keys() - {leader})
-                await shardctl(nodes, "remove-member", name)
+                await run_cluster_command(nodes, "remove-member", name)
                 del nodes.raft_addresses[name]
-                log = tmp_path / f"{name}.log"
-                await until(lambda log=log: "was removed from the cluster" in log.read_text())
+                await nodes.wait_for_log(name, "was removed from the cluster")
                 await wait_for_voters(nodes, nodes.raft_addresses)
         finally:
             stop.set()
@@ -118,13 +122,15 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
 
 async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses_no_epoch(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
-        nodes = Nodes(tmp_path, processes)
+        nodes = NodeProcesses(tmp_path, processes)
         stack.push_async_callback(nodes.close_connections)
         await nodes.start_all()
-        operator, running_epochs = await stack.enter_async_context(serving(nodes))
-        former_id, leader = (await operator.cluster()).cluster_id, await nodes.wait_for_leader()
-        survivor = max(set(nodes.names) - {leader})
-        lost = sorted(set(nodes.names) - {survivor})
+        operator, running_epochs = await stack.enter_async_context(
+            executors_that_never_stop_a_shard(nodes)
+        )
+        former_id = (await operator.cluster()).cluster_id
+        leader, (follower, survivor) = await nodes.leader_and_followers()
+        lost = sorted([leader, follower])
         # The survivor misses the shard "unseen". The other two then lose their state.
         processes.send_signal(survivor, signal.SIGSTOP)
         await asyncio.sleep(2)  # until its links are closed
@@ -142,7 +148,7 @@ async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses
         # The shard is recovered from its executor's claim, with an epoch above all earlier ones.
         await until(lambda: running_epochs().get("unseen", 0) > max(before.values()), within_s=30)
         assert running_epochs().keys() == before.keys()
-        # The new cluster's ID extends the old one, and it opened a period for executors' claims.
+        # The new cluster's ID extends the old one, and it opened a claim window.
         assert (await operator.cluster()).cluster_id.startswith(f"{former_id}.")
-        url = f"{nodes.api_urls[survivor]}/v1/namespaces/jobs/events"
-        assert b"claims_opened" in (await nodes.request("GET", url, timeout_s=10))[1]
+        _, events = await nodes.request_node(survivor, "GET", "/v1/namespaces/jobs/events")
+        assert b"claims_opened" in events

@@ -1,8 +1,4 @@
-"""Real nodes with TLS on the Raft port: serving, certificate renewal and rejection of strangers.
-
-`nodes.create_namespace_with_retries(name)` creates a namespace of that name, retries until it
-commits, and returns the seconds that this took.
-"""
+"""Real nodes with TLS on the Raft port: serving, certificate renewal and plaintext peers."""
 
 import asyncio
 import shutil
@@ -10,15 +6,15 @@ import signal
 
 import pytest
 
-from tests.rig.nodes import Nodes, make_certificates
+from tests.rig.nodes import make_certificates
 from tests.rig.processes import Processes
-from tests.waiting import until
+from tests.system.cluster import NodeProcesses
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 
 
-class SecuredNodes(Nodes):
-    """Nodes whose Raft ports have certificates from a folder."""
+class NodesWithRaftTls(NodeProcesses):
+    """Nodes whose Raft ports have the certificates in the folder `certs`, beside their settings."""
 
     def write_config(self, name):
         path = super().write_config(name)
@@ -46,39 +42,33 @@ async def response_to(address, data):
 
 
 async def test_tls_cluster_serves_ignores_plaintext_peers_and_renews_certificates(
-    tmp_path,
+    tmp_path, processes: Processes
 ):
     make_certificates(tmp_path / "certs", "n1", "n2", "n3")
-    async with Processes(tmp_path) as processes:
-        nodes = SecuredNodes(tmp_path, processes)
-        try:
-            await nodes.start_all()
-            await nodes.create_namespace_with_retries("before")
-            # A peer without TLS, here sending the start of a pickle, is disconnected unanswered.
-            for address in nodes.raft_addresses.values():
-                assert await response_to(address, b"\x80\x04\x95" + b"x" * 200) == b""
-            make_certificates(tmp_path / "certs", "n1", "n2", "n3")  # renews them
-            for name in nodes.names:
-                processes.send_signal(name, signal.SIGHUP)
-                log = tmp_path / f"{name}.log"
-                await until(lambda log=log: "certificates_read" in log.read_text())
-            # The restarted node connects using only the renewed certificates.
-            await nodes.kill("n3")
-            await nodes.create_namespace_with_retries("meanwhile")
-            await nodes.start("n3")
-            await nodes.wait_until_ready(["n3"])
-            await nodes.create_namespace_with_retries("after")
-        finally:
-            await nodes.close_connections()
+    async with NodesWithRaftTls(tmp_path, processes) as nodes:
+        await nodes.create_namespace_with_retries("before-renewal")
+        # A peer without TLS is disconnected without a response.
+        start_of_a_pickle = b"\x80\x04\x95" + b"x" * 200
+        for address in nodes.raft_addresses.values():
+            assert await response_to(address, start_of_a_pickle) == b""
+
+        make_certificates(tmp_path / "certs", "n1", "n2", "n3")  # renews them
+        for name in nodes.names:
+            nodes.send_signal(name, signal.SIGHUP)
+            await nodes.wait_for_log(name, "certificates_read")
+        # The restarted node connects using only the renewed certificates.
+        await nodes.kill("n3")
+        await nodes.create_namespace_with_retries("while-n3-is-down")
+        await nodes.start("n3")
+        await nodes.wait_until_ready(["n3"])
+        await nodes.create_namespace_with_retries("after-renewal")
 
 
-async def test_node_refuses_to_start_if_others_can_read_its_key(tmp_path):
+async def test_node_refuses_to_start_if_others_can_read_its_key(tmp_path, processes: Processes):
     make_certificates(tmp_path / "certs", "n1")
     (tmp_path / "certs" / "n1.key").chmod(0o644)
-    async with Processes(tmp_path) as processes:
-        nodes = SecuredNodes(tmp_path, processes, size=1)
-        await nodes.start("n1")
-        assert (
-            await processes.close_stdin_and_wait("n1", timeout_s=20.0) == 2
-        )  # the exit status for bad settings
-        assert "can be read by others (mode 0644): chmod 600" in (tmp_path / "n1.log").read_text()
+    nodes = NodesWithRaftTls(tmp_path, processes, size=1)
+    await nodes.start("n1")
+    exit_status = await processes.close_stdin_and_wait("n1", timeout_s=20.0)
+    assert exit_status == 2  # invalid settings
+    assert "can be read by others (mode 0644): chmod 600" in nodes.read_log("n1")

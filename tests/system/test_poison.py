@@ -7,9 +7,7 @@ needs several crashes to single one out.
 
 import asyncio
 import contextlib
-import sys
 
-import msgspec
 import pytest
 
 from shard_coordinator import Operator
@@ -43,22 +41,21 @@ class Supervisor:
         self._urls = urls
         self.crashes = 0
 
-    def set_poison_shards(self, *keys):
+    def set_poison_shards(self, keys):
         """Make exactly these shards crash the executor that starts them."""
         (self._folder / "poison").write_text(" ".join(keys))
 
     async def start(self, name):
-        task = WorkerSettings(
+        settings = WorkerSettings(
             name=name,
             urls=self._urls,
             namespace=NAMESPACE,
             store=str(self._folder / "store.db"),
             events_file=str(self._folder / f"{name}.events"),
             lock_dir=str(self._folder),
-            poison=str(self._folder / "poison"),
+            poison_file=str(self._folder / "poison"),
         )
-        body = msgspec.json.encode(task).decode()
-        await self._processes.start(name, [sys.executable, "-m", "tests.system.worker", body])
+        await self._processes.start(name, settings.command())
 
     async def keep_running(self, name):
         while True:
@@ -68,14 +65,16 @@ class Supervisor:
             self.crashes += 1
 
 
-async def wait_until_owned(operator, within_s, *, but=()):
-    """Return the shards once all except those in `but` are owned."""
+async def wait_until_shards_are_owned(operator, within_s, *, except_keys=()):
+    """Return the shards once all except those in `except_keys` are owned."""
     async with asyncio.timeout(within_s):
         while True:
             await asyncio.sleep(0.1)
             with contextlib.suppress(ShardCoordinatorError):
                 shards = {shard.key: shard async for shard in operator.shards(NAMESPACE)}
-                states = {key: record.state for key, record in shards.items() if key not in but}
+                states = {
+                    key: record.state for key, record in shards.items() if key not in except_keys
+                }
                 if len(shards) == SHARDS and set(states.values()) == {"owned"}:
                     return shards
 
@@ -85,7 +84,7 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
         nodes = Nodes(tmp_path, processes)
         operator = Operator(nodes.urls)
         supervisor = Supervisor(tmp_path, processes, nodes.urls)
-        supervisor.set_poison_shards()
+        supervisor.set_poison_shards([])
         supervising = []
         try:
             await nodes.start_all()
@@ -93,11 +92,11 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
                 NAMESPACE, kind="fixed", shard_count=SHARDS, policy=POLICY
             )
             supervising = [asyncio.create_task(supervisor.keep_running(name)) for name in NAMES]
-            await wait_until_owned(operator, within_s=30)
+            await wait_until_shards_are_owned(operator, within_s=30)
             assert supervisor.crashes == 0
 
             # Shard 7 is already running, so move it to make an executor start it.
-            supervisor.set_poison_shards("7")
+            supervisor.set_poison_shards(["7"])
             owner = (await operator.shard(NAMESPACE, "7")).executor
             others = [name for name in NAMES if name != owner]
             await operator.move_shard(NAMESPACE, "7", others[0], reason="test")
@@ -114,13 +113,13 @@ async def test_shard_that_crashes_executors_is_parked_and_the_fleet_recovers(tmp
             # A strike is a failure that the leader counted against the shard.
             assert {strike.kind for strike in view.strikes} == {"crash"}
             crashes = supervisor.crashes
-            shards = await wait_until_owned(operator, within_s=30, but=["7"])
+            shards = await wait_until_shards_are_owned(operator, within_s=30, except_keys=["7"])
             assert [key for key, record in shards.items() if record.state == "parked"] == ["7"]
 
             # Once repaired and unparked, it runs without another crash.
-            supervisor.set_poison_shards()
-            await operator.undrain_shard(NAMESPACE, "7", reason="repaired")
-            await wait_until_owned(operator, within_s=15)
+            supervisor.set_poison_shards([])
+            await operator.undrain_shard(NAMESPACE, "7", reason="repaired")  # unparks it
+            await wait_until_shards_are_owned(operator, within_s=15)
             assert supervisor.crashes == crashes
         finally:
             for task in supervising:

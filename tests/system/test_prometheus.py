@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from tests.ports import free_ports
-from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
+from tests.system.cluster import NodeProcesses
 from tests.waiting import until
 
 pytestmark = [
@@ -32,7 +32,7 @@ WITHIN_S = 60.0
 """Two scrapes and an evaluation take two seconds; the machine may be busy."""
 
 
-class Server:
+class Prometheus:
     """A Prometheus server with the shipped alert rules, their `for` delays set to zero."""
 
     def __init__(self, folder: Path, targets: list[str]) -> None:
@@ -62,17 +62,19 @@ class Server:
             response.raise_for_status()
             return msgspec.json.decode(await response.read())["data"]
 
-    async def value(self, query: str) -> float | None:
+    async def query_value(self, query: str) -> float | None:
         """The one value of a query, if there is one."""
         try:
             result = await self._get(f"/api/v1/query?query={query}")
         except aiohttp.ClientError:
             return None  # it is starting
         assert isinstance(result, dict)
-        return float(result["result"][0]["value"][1]) if result["result"] else None
+        if not result["result"]:
+            return None
+        _timestamp, value = result["result"][0]["value"]
+        return float(value)
 
-    async def firing(self) -> set[str]:
-        """Alerts that fire now."""
+    async def firing_alerts(self) -> set[str]:
         result = await self._get("/api/v1/alerts")
         assert isinstance(result, dict)
         return {
@@ -85,66 +87,65 @@ class Server:
         """Wait until these alerts fire, then return all firing alerts."""
 
         async def firing_if_all_present() -> set[str]:
-            now = await self.firing()
+            now = await self.firing_alerts()
             return now if now >= set(alerts) else set()
 
         return await until(firing_if_all_present, WITHIN_S)
 
 
-async def test_prometheus_scrapes_the_cluster_and_fires_the_expected_alerts(tmp_path: Path) -> None:
-    async with Processes(tmp_path) as processes:
-        nodes = Nodes(tmp_path, processes)
-        try:
-            await nodes.start_all()
-            targets = [url.removeprefix("http://") for url in nodes.urls]
-            server = Server(tmp_path, targets)
-            await processes.start("prometheus", server.argv)
-            await _check_all_nodes_are_scraped(server)
-            assert await server.firing() == set()
-            await _check_unassigned_alert(nodes, server)
-            await _check_node_loss_alerts(nodes, server)
-        finally:
-            await nodes.close_connections()
+async def test_prometheus_scrapes_the_cluster_and_fires_the_expected_alerts(
+    tmp_path: Path, processes: Processes
+) -> None:
+    async with NodeProcesses(tmp_path, processes) as nodes:
+        targets = [url.removeprefix("http://") for url in nodes.urls]
+        prometheus = Prometheus(tmp_path, targets)
+        await processes.start("prometheus", prometheus.argv)
+        await _check_all_nodes_are_scraped(prometheus)
+        assert await prometheus.firing_alerts() == set()
+        await _check_unassigned_alert(nodes, prometheus)
+        await _check_node_loss_alerts(nodes, prometheus)
 
 
-async def _check_all_nodes_are_scraped(server: Server) -> None:
+async def _check_all_nodes_are_scraped(prometheus: Prometheus) -> None:
     async def has_one_leader() -> bool:
-        return await server.value(f"sum({PREFIX}raft_is_leader)") == 1
+        return await prometheus.query_value(f"sum({PREFIX}raft_is_leader)") == 1
 
     await until(has_one_leader, WITHIN_S)
 
     async def are_all_up() -> bool:
-        return await server.value("sum(up)") == 3
+        return await prometheus.query_value("sum(up)") == 3
 
     await until(are_all_up, WITHIN_S)
-    assert await server.value(f"max({PREFIX}raft_members)") == 3
-    assert await server.value(f"min({PREFIX}raft_peers_connected)") == 2
+    assert await prometheus.query_value(f"max({PREFIX}raft_members)") == 3
+    assert await prometheus.query_value(f"min({PREFIX}raft_peers_connected)") == 2
     await asyncio.sleep(3.0)  # three evaluations, to give a false alert time to fire
 
 
-async def _check_unassigned_alert(nodes: Nodes, server: Server) -> None:
+async def _check_unassigned_alert(nodes: NodeProcesses, prometheus: Prometheus) -> None:
     """Check that unassigned shards fire an alert, which clears when they are deleted."""
-    url = f"{nodes.urls[0]}/v1/namespaces/lonely"
+    url = f"{nodes.urls[0]}/v1/namespaces/no-executors"
     body = {"kind": "fixed", "shard_count": 7}
     status, _ = await nodes.request("PUT", url, body=body, timeout_s=10)
     assert status == 201
-    assert await server.wait_for_alerts("Unassigned") == {"Unassigned"}
-    assert await server.value(f'max({PREFIX}shards_unassigned{{namespace="lonely"}})') == 7
-    status, response = await nodes.request("DELETE", f"{url}?confirm=lonely", timeout_s=10)
+    assert await prometheus.wait_for_alerts("Unassigned") == {"Unassigned"}
+    assert (
+        await prometheus.query_value(f'max({PREFIX}shards_unassigned{{namespace="no-executors"}})')
+        == 7
+    )
+    status, response = await nodes.request("DELETE", f"{url}?confirm=no-executors", timeout_s=10)
     assert status in {200, 204}, json.loads(response)
 
     async def has_no_alerts() -> bool:
-        return await server.firing() == set()
+        return await prometheus.firing_alerts() == set()
 
     await until(has_no_alerts, WITHIN_S)
 
 
-async def _check_node_loss_alerts(nodes: Nodes, server: Server) -> None:
+async def _check_node_loss_alerts(nodes: NodeProcesses, prometheus: Prometheus) -> None:
     """Kill one follower, which leaves a quorum, and then the other, which does not."""
-    leader = await nodes.wait_for_leader()
-    followers = [name for name in nodes.names if name != leader]
+    _, followers = await nodes.leader_and_followers()
     await nodes.kill(followers[0])
-    one_lost = await server.wait_for_alerts("NodeDown", "PeerUnlinked", "QuorumAtRisk")
+    one_lost = await prometheus.wait_for_alerts("NodeDown", "PeerUnlinked", "QuorumAtRisk")
     assert "NoLeader" not in one_lost
     await nodes.kill(followers[1])
-    await server.wait_for_alerts("NoLeader", "NodeDown")
+    await prometheus.wait_for_alerts("NoLeader", "NodeDown")

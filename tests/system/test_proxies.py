@@ -5,8 +5,7 @@ proxy, under the path prefix /shards. Its namespace "jobs" has `on_lease_loss = 
 executor that reaches no quorum keeps its shards after its lease ends.
 
 Clients are created without endpoints or a token, because the fixture sets those in the environment.
-`run_shardctl` runs shardctl. A node throttles an address after `STRIKES_MAX` rejections in a
-minute.
+A node throttles an address after `STRIKES_MAX` rejections in a minute.
 """
 
 import asyncio
@@ -28,6 +27,7 @@ from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
 from tests.claim_window import close_claim_window
+from tests.client.callback_log import noop
 from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 from tests.system.proxies import configure_proxy, make_certificate
@@ -36,8 +36,12 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 POLICY = {"lease_ttl_s": 4, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
-# The builtin `id` serves as a callback that does nothing.
-EXECUTOR = {"namespace": "jobs", "name": "e", "on_start": id, "on_stop": id, "leave_timeout_s": 0.2}
+
+
+def new_executor(**options):
+    return Executor(
+        namespace="jobs", name="e", on_start=noop, on_stop=noop, leave_timeout_s=0.2, **options
+    )
 
 
 @pytest.fixture(params=["nginx", "haproxy"])
@@ -46,27 +50,30 @@ async def site(request, tmp_path, monkeypatch):
     program = shutil.which(request.param, path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
         pytest.skip(f"{request.param} is not installed")
-    ca, tokens = make_certificate(tmp_path), write_tokens_file(tmp_path, admin={"role": "operator"})
+    ca_file, tokens = (
+        make_certificate(tmp_path),
+        write_tokens_file(tmp_path, admin={"role": "operator"}),
+    )
     settings = cluster_settings(
         count=3,
-        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{tokens.settings_toml}api_ca = "{ca}"\n'
-        f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"',
+        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{tokens.settings_toml}api_ca = "{ca_file}"\n'
+        f'api_certificate = "{ca_file}"\napi_key = "{tmp_path}/proxy.pem.key"',
     )
-    address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca)
+    address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca_file)
     url = f"https://{address}/shards"
     monkeypatch.setenv("SHARDCTL_ENDPOINTS", url)
-    monkeypatch.setenv("SHARDCTL_CA_FILE", ca)
+    monkeypatch.setenv("SHARDCTL_CA_FILE", ca_file)
     monkeypatch.setenv("SHARDCTL_TOKEN", tokens["admin"])
     monkeypatch.delenv("SHARDCTL_TOKEN_FILE", raising=False)
 
-    def browser(source="127.0.0.1"):
+    def anonymous_session(source="127.0.0.1"):
         """Return an HTTP session without a token that connects from this loopback address."""
         connector = aiohttp.TCPConnector(ssl=tls, local_addr=(source, 0))
         return aiohttp.ClientSession(connector=connector)
 
     async def is_ready():
         with suppress(aiohttp.ClientError):
-            async with browser() as session, session.get(f"{url}/readyz") as response:
+            async with anonymous_session() as session, session.get(f"{url}/readyz") as response:
                 return response.ok
 
     async with running_nodes(*settings) as nodes:
@@ -80,21 +87,20 @@ async def site(request, tmp_path, monkeypatch):
                         "jobs", policy=POLICY | {"on_lease_loss": "continue"}
                     )
                 await close_claim_window(nodes, "jobs")
-                yield SimpleNamespace(url=url, nodes=nodes, browser=browser)
+                yield SimpleNamespace(url=url, nodes=nodes, anonymous_session=anonymous_session)
             finally:
                 process.kill()
 
 
 async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
-    async with Executor(**EXECUTOR) as executor, Router(namespace="jobs") as router:
+    async with new_executor() as executor, Router(namespace="jobs") as router:
         # Keys with slashes and other reserved characters pass through the proxy unchanged.
         for key in ("plain", "a/b//c", "50% ü?#"):
             assert (await router.lookup(key)).key == key
         await until(lambda: len(router) == len(executor.running()) == 3)
-        assert (await asyncio.to_thread(run_shardctl, "cluster", "check")).out.startswith(
-            "OK: 3 nodes"
-        )
-    async with site.browser() as session, session.get(site.url) as page:
+        check = await asyncio.to_thread(run_shardctl, "cluster", "check")
+        assert check.out.startswith("OK: 3 nodes")
+    async with site.anonymous_session() as session, session.get(site.url) as page:
         # The dashboard's links to its assets resolve under the prefix.
         assets = re.findall(r'(?:src|href)="([^"]*assets/[^"]+)"', await page.text())
         assert assets
@@ -105,13 +111,16 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
 
 async def test_one_client_without_a_token_does_not_throttle_the_others(site, caplog):
     """Nodes must count rejections against the forwarded client address, not the proxy's."""
-    async with site.browser("127.0.0.2") as session:
+    async with site.anonymous_session(source="127.0.0.2") as session:
         # Enough rejected requests to pass the limit on each of the three nodes.
         for _ in range(3 * (STRIKES_MAX + 10)):
             async with session.get(f"{site.url}/v1/cluster") as response:
                 await response.read()
         assert response.status == 429
-    async with site.browser("127.0.0.3") as other, other.get(f"{site.url}/v1/cluster") as response:
+    async with (
+        site.anonymous_session(source="127.0.0.3") as other,
+        other.get(f"{site.url}/v1/cluster") as response,
+    ):
         assert response.status == 401  # rejected, but not throttled
     # The log names the real client. `address_suspect` would mean that the proxy was throttled.
     assert "who=127.0.0.2" in caplog.text
@@ -135,18 +144,18 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monke
     await until(lambda: "applied" in site.nodes[0].store.state.namespaces)
 
 
-@pytest.mark.parametrize("survivor", ["leader", "follower", None])
-async def test_shards_continue_without_a_quorum(site, survivor):
-    """All nodes stop, except one with the role `survivor`."""
+@pytest.mark.parametrize("surviving_role", ["leader", "follower", None])
+async def test_shards_continue_without_a_quorum(site, surviving_role):
+    """All nodes stop, except one with the role `surviving_role`."""
     states = set()
     async with (
-        Executor(**EXECUTOR, on_lease=states.add) as executor,
+        new_executor(on_lease=states.add) as executor,
         Router(namespace="jobs") as router,
     ):
         await router.lookup("a")
         await until(executor.running)
         surviving = next(
-            (node for node in site.nodes if node.consensus.status().role == survivor), None
+            (node for node in site.nodes if node.consensus.status().role == surviving_role), None
         )
         await asyncio.gather(*(node.stop() for node in site.nodes if node is not surviving))
         await until(lambda: states & {LeaseState.CONTINUED, LeaseState.LOST})

@@ -6,20 +6,32 @@ tests.system.rounds` runs any number of rounds.
 
 import pytest
 
-from tests.system.rounds import WRITING_S, leaders_by_term, run
+from tests.system.rounds import WRITING_RANGE_S, leaders_by_term, run_kill_rounds
+
+ROUNDS = 5
+WRITES_PER_S_MIN = 20
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("mode", ["journal", "memory"])
-async def test_nothing_acknowledged_is_lost_and_no_term_has_two_leaders(tmp_path, mode):
-    results = await run(mode, rounds=5, seed=7, folder=tmp_path)
-    assert results.broken is None  # or it names the failed check
-    assert (results.rounds, results.kills) == (5, 15 if mode == "journal" else 5)
-    # The rounds did write: at least 20 writes a second, even if each was as short as possible.
-    shortest_round_s, _ = WRITING_S
-    assert results.acknowledged > 5 * shortest_round_s * 20
-    # The first election, and one more each time that all nodes were killed.
-    assert results.terms >= (6 if mode == "journal" else 1)
+@pytest.mark.parametrize(
+    ("mode", "kills_per_round", "elections_min"),
+    [
+        # The first election, and one more each time that all nodes were killed.
+        pytest.param("journal", 3, 1 + ROUNDS, id="journal"),
+        pytest.param("memory", 1, 1, id="memory"),
+    ],
+)
+async def test_nothing_acknowledged_is_lost_and_no_term_has_two_leaders(
+    tmp_path, mode, kills_per_round, elections_min
+):
+    results = await run_kill_rounds(mode, rounds=ROUNDS, seed=7, folder=tmp_path)
+    # The rounds check for lost writes, unequal replicas and terms with two leaders.
+    assert results.failure is None
+    assert (results.rounds, results.kills) == (ROUNDS, ROUNDS * kills_per_round)
+    assert results.terms >= elections_min
+    # The rounds did write, even if each was as short as possible.
+    shortest_round_s = min(WRITING_RANGE_S)
+    assert results.acknowledged_writes > ROUNDS * shortest_round_s * WRITES_PER_S_MIN
 
 
 def test_a_term_with_two_leaders_is_noticed_in_the_logs(tmp_path):

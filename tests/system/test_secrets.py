@@ -3,8 +3,8 @@
 The test uses the cluster, sends it bad requests and reloads its tokens. It then searches the logs,
 journals, responses, command lines and shardctl's output for every secret.
 
-`SecuredNodes` keeps each token in `nodes.secrets` by label, and in the file `LABEL.token`. It
-starts with the operator token "admin", and `nodes.add` creates more.
+`SecuredNodes` keeps each token in `nodes.tokens` by label, and in the file `LABEL.token`. It starts
+with the operator token "admin".
 """
 
 import asyncio
@@ -16,12 +16,14 @@ import shutil
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import aiohttp
 import pytest
 
 from shard_coordinator import Executor, Operator, Router, errors
+from tests.client.callback_log import noop
 from tests.rig.processes import Processes
 from tests.system.secured import SecuredNodes
 from tests.waiting import until
@@ -29,8 +31,6 @@ from tests.waiting import until
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 
 NAMESPACE = "orders"
-# The label and options of a token that only executors named "w-…" may use.
-WORKER_TOKEN = ("worker", "--role", "executor", "--namespace", NAMESPACE, "--executor", "w-*")
 
 
 class RecordingClient:
@@ -54,9 +54,8 @@ class RecordingClient:
 
 def secrets_of(nodes):
     """Return the tokens, with and without their prefix, and the lines of the private keys."""
-    secrets = {
-        token for secret in nodes.secrets.values() for token in (secret, secret[len("shc_") :])
-    }
+    secrets = set(nodes.tokens.values())
+    secrets |= {token.removeprefix("shc_") for token in nodes.tokens.values()}
     for key in nodes.certs.glob("*.key"):
         # Long lines are key material. The BEGIN and END lines are shorter.
         secrets |= {line for line in key.read_text().splitlines() if len(line) > 40}
@@ -66,7 +65,7 @@ def secrets_of(nodes):
 
 async def send_bad_requests(nodes, client):
     """Trigger each kind of error that a response or log line can report."""
-    admin, worker = nodes.secrets["admin"], nodes.secrets["worker"]
+    admin, worker = nodes.tokens["admin"], nodes.tokens["worker"]
     for api in nodes.api_urls.values():
         ns = f"{api}/v1/namespaces/{NAMESPACE}"
         assert await client.request(f"{ns}/routing", token=worker) == 403
@@ -77,12 +76,8 @@ async def send_bad_requests(nodes, client):
         assert await client.request(ns, headers={"X-Token": admin}) == 401
         assert await client.request(f"{ns}/drains/none", token=admin) == 404
         assert await client.request(ns, "PATCH", token=admin, data=b"{broken") in {415, 422}
-        assert (
-            await client.request(
-                f"{ns}/shards", "POST", token=admin, data=io.BytesIO(b"x" * (2 << 20))
-            )
-            == 413
-        )
+        oversized_body = io.BytesIO(b"x" * 2 * 1024 * 1024)
+        assert await client.request(f"{ns}/shards", "POST", token=admin, data=oversized_body) == 413
         assert await client.request(f"{ns}/executors", "POST", token=admin) == 405
         for path in ("/metrics", "/v1/cluster?digest=true", f"/v1/namespaces/{NAMESPACE}/events"):
             assert await client.request(api + path, token=admin) == 200
@@ -101,20 +96,23 @@ async def send_malformed_http(api, nodes, token):
     writer.close()
 
 
-async def use_normally(nodes):
+async def use_normally(nodes: SecuredNodes):
     """Run an executor, a router and an operator, each with its own token file."""
-    common = {"namespace": NAMESPACE, "tls": nodes.tls}
-    files = {name: nodes.folder / f"{name}.token" for name in nodes.secrets}
-    async with Operator(nodes.urls, token_file=files["admin"], tls=nodes.tls) as operator:
+
+    def credentials(label):
+        return {"tls": nodes.tls, "token_file": nodes.folder / f"{label}.token"}
+
+    def new_executor(name):
+        options = {"on_start": noop, "on_stop": noop, **credentials("worker")}
+        return Executor(nodes.urls, namespace=NAMESPACE, name=name, **options)
+
+    async with Operator(nodes.urls, **credentials("admin")) as operator:
         policy = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.2, "initial_hold_s": 0.0}
         await operator.create_namespace(NAMESPACE, policy=policy)
         async with (
-            Executor(
-                nodes.urls, name="w-1", token_file=files["worker"], on_start=_noop,
-                on_stop=_noop, **common,
-            ) as executor,
-            Router(nodes.urls, token_file=files["router"], **common) as router,
-        ):  # fmt: skip
+            new_executor("w-1") as executor,
+            Router(nodes.urls, namespace=NAMESPACE, **credentials("router")) as router,
+        ):
             await router.lookup("a/b", timeout_s=20.0)
             await until(executor.running)
             # An operator action is recorded with the token's label, in place of the token.
@@ -123,15 +121,26 @@ async def use_normally(nodes):
             assert "admin" in {event.by for event in events.events}
         # The worker's token does not cover this executor name.
         with pytest.raises(errors.Forbidden):
-            async with Executor(
-                nodes.urls, name="x-1", token_file=files["worker"], on_start=_noop,
-                on_stop=_noop, **common,
-            ):  # fmt: skip
+            async with new_executor("x-1"):
                 pass
 
 
-def _noop(_):
-    """A no-op callback."""
+async def reload_a_tokens_file_with_a_plaintext_secret(nodes: SecuredNodes):
+    """Each node refuses the reload, and logs that it keeps its tokens."""
+    nodes.write_tokens_file(appended=f'"spare" = "{nodes.tokens["admin"]}"\n')
+    for name in nodes.names:
+        nodes.send_signal(name, signal.SIGHUP)
+        await nodes.wait_for_log(name, "tokens_kept")
+
+
+async def use_a_revoked_token_until_every_node_rejects_it(nodes: SecuredNodes, client):
+    async def is_rejected(api):
+        url = f"{api}/v1/namespaces/{NAMESPACE}/executors/w-1/assignments?incarnation=i"
+        return await client.request(url, token=nodes.tokens["worker"]) == 401
+
+    nodes.revoke_token("worker")
+    for api in nodes.urls:
+        await until(partial(is_rejected, api))
 
 
 async def shardctl(nodes, *args):
@@ -139,7 +148,7 @@ async def shardctl(nodes, *args):
     environment = os.environ | {
         "SHARDCTL_ENDPOINTS": ",".join(nodes.urls),
         "SHARDCTL_CA_FILE": str(nodes.certs / "ca.pem"),
-        "SHARDCTL_TOKEN": nodes.secrets["admin"],
+        "SHARDCTL_TOKEN": nodes.tokens["admin"],
     }
     return await asyncio.to_thread(
         subprocess.run,
@@ -160,10 +169,12 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
     caplog.set_level(logging.DEBUG)
     async with Processes(tmp_path) as processes:
         nodes = SecuredNodes(tmp_path, processes, log_format="json")
-        nodes.add(*WORKER_TOKEN)
-        nodes.add("router", "--role", "router")
+        nodes.add_token(
+            "worker", "--role", "executor", "--namespace", NAMESPACE, "--executor", "w-*"
+        )
+        nodes.add_token("router", "--role", "router")
         client = RecordingClient(nodes)
-        async with nodes.started():
+        async with nodes:
             await use_normally(nodes)
             await send_bad_requests(nodes, client)
             printed = [
@@ -172,22 +183,8 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
             ]
             assert printed[0].returncode == 0, printed[0].stderr
             arguments = command_lines_of(processes, nodes.names)
-            # Put a plaintext secret in the tokens file by mistake. Each node refuses the reload,
-            # and logs that it keeps its tokens.
-            nodes.write(appended=f'"spare" = "{nodes.secrets["admin"]}"\n')
-            for name in nodes.names:
-                processes.send_signal(name, signal.SIGHUP)
-                log = tmp_path / f"{name}.log"
-                await until(lambda log=log: "tokens_kept" in log.read_text())
-            # Revoke a token, and use it until every node rejects it.
-            nodes.revoke("worker")
-            for api in nodes.urls:
-                path = f"{api}/v1/namespaces/{NAMESPACE}/executors/w-1/assignments?incarnation=i"
-                await until(
-                    lambda path=path: _has_status(
-                        401, client.request(path, token=nodes.secrets["worker"])
-                    )
-                )
+            await reload_a_tokens_file_with_a_plaintext_secret(nodes)
+            await use_a_revoked_token_until_every_node_rejects_it(nodes, client)
             # Include the log lines of a clean shutdown.
             leader = await nodes.wait_for_leader()
             assert await nodes.terminate(leader) == 0
@@ -196,7 +193,7 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
     secret_files = set(tmp_path.glob("*.token")) | set(nodes.certs.glob("*.key"))
     outputs = {str(path): path.read_bytes() for path in files - secret_files}
     outputs |= {
-        "answers": "".join(client.responses).encode(),
+        "responses": "".join(client.responses).encode(),
         "shardctl": "".join(result.stdout + result.stderr for result in printed).encode(),
         "arguments": arguments.encode(),
         "the kit's log": caplog.text.encode(),
@@ -212,7 +209,3 @@ async def test_no_output_or_stored_file_contains_a_secret(tmp_path, caplog):
         if secret.encode() in data
     ]
     assert leaks == []
-
-
-async def _has_status(status, response):
-    return await response == status

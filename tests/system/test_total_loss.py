@@ -1,8 +1,7 @@
 """After all coordinator state is lost, surviving executors keep or regain every shard.
 
 One in-process node without a journal is stopped and started empty. It learns the owners from the
-executors' claims, and gives their shards higher epochs. `executor.running()` maps keys to epochs,
-and `recorder.calls` lists the callbacks as (executor, callback, key).
+executors' claims, and gives their shards higher epochs. `executor.running()` maps keys to epochs.
 
 With the policy `on_lease_loss = "continue"`, an executor that reaches no node keeps running its
 shards after its lease ends. Its lease state is then `CONTINUED`.
@@ -28,11 +27,6 @@ from tests.waiting import until
 KEYS = [f"k{number}" for number in range(6)]
 
 
-@pytest.fixture
-def recorder():
-    return CallbackLog()
-
-
 class RestartableCluster:
     """An in-memory node that can restart empty at the same address."""
 
@@ -46,7 +40,7 @@ class RestartableCluster:
         self.endpoints = [f"http://{self._settings.api.bind}"]
         self.operator = Operator(self.endpoints)
 
-    async def start(self):
+    async def start_empty(self):
         """Start an empty node, and create the namespace "jobs" unless the settings declare it."""
         self.node = Node(self._settings)
         await self.node.start()
@@ -62,9 +56,7 @@ class RestartableCluster:
                 await asyncio.sleep(0.02)
 
     async def owners(self):
-        return {
-            shard.key: (shard.executor, shard.epoch) async for shard in self.operator.shards("jobs")
-        }
+        return {shard.key: shard.executor async for shard in self.operator.shards("jobs")}
 
     async def close(self):
         await self.operator.close()
@@ -79,59 +71,56 @@ async def cluster():
 
 
 @pytest.mark.parametrize(
-    ("lease_s", "outage_s"),
+    ("lease_s", "outage_s", "expected_stops"),
     [
-        pytest.param(0.8, 1.6, id="after two leases"),
-        pytest.param(2.5, 0.0, id="within a lease", marks=pytest.mark.slow),
+        # Shards stop only if the outage outlasts the lease.
+        pytest.param(0.8, 1.6, len(KEYS), id="after two leases"),
+        pytest.param(2.5, 0.0, 0, id="within a lease", marks=pytest.mark.slow),
     ],
 )
-async def test_total_loss_moves_no_shard(cluster, recorder, lease_s, outage_s):
+async def test_total_loss_moves_no_shard(
+    cluster: RestartableCluster, lease_s, outage_s, expected_stops
+):
+    callbacks = CallbackLog()
     cluster.lease_s = lease_s
-    await cluster.start()
+    await cluster.start_empty()
     await close_claim_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
 
     def executor(name):
-        return recorder.new_executor(cluster.endpoints, "jobs", name)
+        return callbacks.new_executor(cluster.endpoints, "jobs", name)
 
     async with executor("e1") as e1, executor("e2") as e2:
         await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(e1.running()) + len(e2.running()) == len(KEYS), within_s=10)
-        before = {"e1": e1.running(), "e2": e2.running()}
-        assert all(before.values())
-        callbacks_before = len(recorder.calls)
+        epochs_before = {e1: e1.running(), e2: e2.running()}
+        assert all(epochs_before.values())  # both run shards
+        stops_before = len(callbacks.stopped_keys())
         await cluster.node.stop()
         await asyncio.sleep(outage_s)
-        await cluster.start()
+        await cluster.start_empty()
 
-        def has_recovered():
-            """Whether each executor runs the same shards as before, at higher epochs."""
-            after = {"e1": e1.running(), "e2": e2.running()}
-            return all(
-                after[name].keys() == epochs.keys()
-                and all(after[name][key] > epoch for key, epoch in epochs.items())
-                for name, epochs in before.items()
-            )
+        def has_recovered(executor):
+            """Whether the executor runs the same shards as before, at higher epochs."""
+            old, new = epochs_before[executor], executor.running()
+            return new.keys() == old.keys() and all(new[key] > old[key] for key in old)
 
-        await until(has_recovered, within_s=10)
-        owners = await cluster.owners()
-        assert {key: name for key, (name, _) in owners.items()} == {
-            key: name for name, epochs in before.items() for key in epochs
-        }
-        stops = [key for _, call, key in recorder.calls[callbacks_before:] if call == "stop"]
-        # Shards stop only if the outage outlasts the lease.
-        assert len(stops) == (len(KEYS) if outage_s else 0)
+        await until(lambda: has_recovered(e1) and has_recovered(e2), within_s=10)
+        expected = dict.fromkeys(epochs_before[e1], "e1") | dict.fromkeys(epochs_before[e2], "e2")
+        assert await cluster.owners() == expected
+        assert len(callbacks.stopped_keys()) - stops_before == expected_stops
 
 
 @pytest.mark.slow
-async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_nodes(recorder):
+async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_nodes():
+    callbacks = CallbackLog()
     lease_s = 0.8
     policy = SHORT_LEASE_POLICY | {"lease_ttl_s": lease_s, "on_lease_loss": "continue"}
     # Put the namespace in the settings, so that a new cluster has it from the start.
-    seeded = NamespaceSettings(kind="open", policy=msgspec.convert(policy, PolicyFields))
-    cluster = RestartableCluster(namespaces={"jobs": seeded})
-    await cluster.start()
+    jobs = NamespaceSettings(kind="open", policy=msgspec.convert(policy, PolicyFields))
+    cluster = RestartableCluster(namespaces={"jobs": jobs})
+    await cluster.start_empty()
     await close_claim_window([cluster.node], "jobs")
-    async with recorder.new_executor(cluster.endpoints, "jobs", "e1") as e1:
+    async with callbacks.new_executor(cluster.endpoints, "jobs", "e1") as e1:
         await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(e1.running()) == len(KEYS), within_s=10)
         before = e1.running()
@@ -139,11 +128,11 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
         await until(lambda: e1.lease_state is LeaseState.CONTINUED)
         await asyncio.sleep(2 * lease_s)
         # These are the `Shard` objects that e1's start callback received.
-        shards = [shard for (name, _), shard in recorder.handles.items() if name == "e1"]
+        shards = [callbacks.handles["e1", key] for key in KEYS]
         assert all(shard.may_act() for shard in shards)
-        await cluster.start()
+        await cluster.start_empty()
         await until(lambda: all(e1.running()[key] > before[key] for key in KEYS), within_s=10)
         assert all(shard.may_act() for shard in shards)
         assert e1.lease_state is LeaseState.CONNECTED
-        assert recorder.stopped_keys() == []
+        assert callbacks.stopped_keys() == []
     await cluster.close()

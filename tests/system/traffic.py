@@ -9,7 +9,7 @@ import contextlib
 import random
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 
@@ -21,7 +21,6 @@ TRIES_MAX: Final = 20
 RETRY_S: Final = 0.05
 """The retry delay for a shard that has no owner."""
 CALL_TIMEOUT_S: Final = 5.0
-OK: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +32,30 @@ class Call:
     ended_at: float
     executor: str
     epoch: int
-    sent: int
-    """The number of attempts: one, plus one per rejection."""
+    attempts: int
+    """One, plus one per rejection."""
     error: str = ""
+
+
+class Destination(NamedTuple):
+    executor: str
+    address: str
+    min_epoch: int
+
+
+def next_destination(owner: Owner | None, rejected_epoch: int) -> Destination | None:
+    """Return where to send the next attempt, or None if the caller must wait for a new owner.
+
+    `rejected_epoch` is the epoch of the last rejected attempt, or 0 to try any owner.
+    """
+    if owner is None:
+        return None
+    if owner.epoch > rejected_epoch:
+        return Destination(owner.executor, owner.address, owner.epoch)
+    # The owner has released the shard. The handoff's target will get a higher epoch.
+    if owner.moving_to is not None:
+        return Destination(owner.moving_to, owner.moving_to_address, owner.epoch + 1)
+    return None
 
 
 class Caller:
@@ -48,33 +68,30 @@ class Caller:
     async def call(self, key: str) -> Call:
         """Call a shard. A failure is returned in `error`.
 
-        `Router.misdirected` tells the router of a rejection, and returns the owner to try next.
+        `Router.misdirected` reports a rejection to the router, and returns the owner to try next.
         """
         began_at = lease_now_s()
-        sent = 0
-        error = "no owner"
-        destination, min_epoch = self._destination(self._router.owner(key), rejected_epoch=0)
+        attempts, min_epoch, error = 0, 0, "no owner"
+        destination = next_destination(self._router.owner(key), rejected_epoch=0)
         for _ in range(TRIES_MAX):
             if destination is None:
                 await asyncio.sleep(RETRY_S)
-                destination, min_epoch = self._destination(
-                    await self._router.misdirected(key, min_epoch), rejected_epoch=0
-                )
+                owner = await self._router.misdirected(key, min_epoch)
+                destination = next_destination(owner, rejected_epoch=0)
                 continue
-            executor, address = destination
-            sent += 1
+            executor, address, min_epoch = destination
+            attempts += 1
             try:
                 epoch = await self.request(address, key, min_epoch)
             except (aiohttp.ClientError, TimeoutError) as failure:
-                epoch, error = None, f"{executor}: {type(failure).__name__}: {failure}"
+                error = f"{executor}: {type(failure).__name__}: {failure}"
             else:
-                error = "" if epoch is not None else f"{executor} refused"
-            if epoch is not None:
-                return Call(key, began_at, lease_now_s(), executor, epoch, sent)
-            destination, min_epoch = self._destination(
-                await self._router.misdirected(key, min_epoch), rejected_epoch=min_epoch
-            )
-        return Call(key, began_at, lease_now_s(), "", min_epoch, sent, error)
+                if epoch is not None:
+                    return Call(key, began_at, lease_now_s(), executor, epoch, attempts)
+                error = f"{executor} refused"
+            owner = await self._router.misdirected(key, min_epoch)
+            destination = next_destination(owner, rejected_epoch=min_epoch)
+        return Call(key, began_at, lease_now_s(), "", min_epoch, attempts, error)
 
     async def request(self, address: str, key: str, min_epoch: int) -> int | None:
         """Return the epoch under which the executor served the call, or None if rejected."""
@@ -88,22 +105,6 @@ class Caller:
             response.raise_for_status()
             return int(await response.text())
 
-    def _destination(
-        self, owner: Owner | None, rejected_epoch: int
-    ) -> tuple[tuple[str, str] | None, int]:
-        """Return the next executor's name and address, if known, and the epoch to ask it for.
-
-        `rejected_epoch` is the epoch of the last rejected attempt, or 0 to try any owner.
-        """
-        if owner is None:
-            return None, rejected_epoch
-        if owner.epoch > rejected_epoch:
-            return (owner.executor, owner.address), owner.epoch
-        # The owner has released the shard. The handoff's target will get a higher epoch.
-        if owner.moving_to is not None:
-            return (owner.moving_to, owner.moving_to_address), owner.epoch + 1
-        return None, rejected_epoch
-
 
 @dataclass(slots=True)
 class Traffic:
@@ -111,7 +112,7 @@ class Traffic:
 
     caller: Caller
     keys: Sequence[str]
-    per_s: float
+    calls_per_s: float
     rng: random.Random = field(default_factory=lambda: random.Random(1))
     calls: list[Call] = field(default_factory=list)
 
@@ -119,18 +120,18 @@ class Traffic:
     async def sending(self) -> AsyncIterator["Traffic"]:
         """Send calls until the context exits, then wait for those in flight."""
         in_flight: set[asyncio.Task[None]] = set()
-        source = asyncio.create_task(self._send(in_flight))
+        sender = asyncio.create_task(self._send(in_flight))
         try:
             yield self
         finally:
-            source.cancel()
-            await asyncio.gather(source, return_exceptions=True)
+            sender.cancel()
+            await asyncio.gather(sender, return_exceptions=True)
             await asyncio.gather(*in_flight)
 
     async def _send(self, in_flight: set[asyncio.Task[None]]) -> None:
         due = lease_now_s()
         while True:
-            due += 1.0 / self.per_s
+            due += 1.0 / self.calls_per_s
             await asyncio.sleep(max(0.0, due - lease_now_s()))
             task = asyncio.create_task(self._call(self.rng.choice(self.keys)))
             in_flight.add(task)
@@ -140,11 +141,9 @@ class Traffic:
         self.calls.append(await self.caller.call(key))
 
     @property
-    def failed(self) -> list[Call]:
-        """The failed calls."""
+    def failed_calls(self) -> list[Call]:
         return [call for call in self.calls if call.error]
 
     @property
-    def sent_max(self) -> int:
-        """The highest number of attempts for any call."""
-        return max((call.sent for call in self.calls), default=0)
+    def most_attempts(self) -> int:
+        return max((call.attempts for call in self.calls), default=0)

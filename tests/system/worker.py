@@ -25,60 +25,66 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     urls: list[str]
     namespace: str
     store: str
+    """The path of the fencing store's database."""
     events_file: str
     pause_s: float = 0.02
     lock_dir: str | None = None
-    poison: str = ""
+    poison_file: str = ""
     """A file listing the shards whose start crashes this process."""
+
+    def command(self) -> list[str]:
+        """Return the command line that runs a worker with these settings."""
+        return [sys.executable, "-m", "tests.system.worker", msgspec.json.encode(self).decode()]
 
 
 class Writers:
     """This process's shards, each with a writer task."""
 
-    def __init__(self, task: WorkerSettings, store: FencingStore) -> None:
-        self._task = task
+    def __init__(self, settings: WorkerSettings, store: FencingStore) -> None:
+        self._settings = settings
         self._store = store
-        self._working: dict[str, asyncio.Task[None]] = {}
+        self._writer_tasks: dict[str, asyncio.Task[None]] = {}
 
     def log(self, event: str) -> None:
-        with Path(self._task.events_file).open("a", encoding="utf-8") as file:
+        with Path(self._settings.events_file).open("a", encoding="utf-8") as file:
             file.write(f"{time.monotonic():.6f} {event}\n")
 
     async def start(self, shard: Shard) -> None:
         self.log(f"start {shard.key}")
-        if shard.key in self._poison():
+        if shard.key in self._poison_keys():
             os._exit(1)
-        self._working[shard.key] = asyncio.create_task(self._work(shard))
+        self._writer_tasks[shard.key] = asyncio.create_task(self._write_forever(shard))
 
-    def _poison(self) -> list[str]:
-        return Path(self._task.poison).read_text().split() if self._task.poison else []
+    def _poison_keys(self) -> list[str]:
+        path = self._settings.poison_file
+        return Path(path).read_text().split() if path else []
 
     async def stop(self, shard: Shard) -> None:
         self.log(f"stop {shard.key}")
-        working = self._working.pop(shard.key)
-        working.cancel()
-        await asyncio.gather(working, return_exceptions=True)
+        task = self._writer_tasks.pop(shard.key)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
-    async def _work(self, shard: Shard) -> None:
+    async def _write_forever(self, shard: Shard) -> None:
         while True:
             is_allowed = shard.may_act()
-            await asyncio.sleep(self._task.pause_s)
+            await asyncio.sleep(self._settings.pause_s)
             if is_allowed:
                 try:
-                    self._store.write(shard, self._task.name)
+                    self._store.write(shard, self._settings.name)
                 except FencedOut:
                     self.log(f"fenced {shard.key}")
 
 
-async def run(task: WorkerSettings) -> None:
-    with FencingStore(Path(task.store)) as store:
-        writers = Writers(task, store)
+async def run(settings: WorkerSettings) -> None:
+    with FencingStore(Path(settings.store)) as store:
+        writers = Writers(settings, store)
         async with Executor(
-            task.urls,
-            namespace=task.namespace,
-            name=task.name,
-            host=task.name,
-            lock_dir=task.lock_dir,
+            settings.urls,
+            namespace=settings.namespace,
+            name=settings.name,
+            host=settings.name,
+            lock_dir=settings.lock_dir,
             on_start=writers.start,
             on_stop=writers.stop,
             on_lease=lambda state: writers.log(f"lease {state.value}"),

@@ -1,8 +1,8 @@
 """A user-space switch that delays and drops frames, for kernels without netem.
 
-Run `python wire.py OUTSIDE PORT ...` with network interface names. Each line of stdin is a JSON
-object with `delay_s`, `jitter_s` and `loss`. Frames to or from OUTSIDE are forwarded immediately.
-Exits when stdin closes. Uses only the standard library.
+Run `python delaying_switch.py OUTSIDE PORT ...` with network interface names. Each line of stdin is
+a JSON object with `delay_s`, `jitter_s` and `loss`. Frames to or from OUTSIDE are forwarded
+immediately. Exits when stdin closes. Uses only the standard library.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ import socket
 import sys
 import time
 
+# Linux's constants for packet sockets; see packet(7).
 ETH_P_ALL = 3
 SOL_PACKET = 263
 PACKET_VNET_HDR = 15
@@ -22,8 +23,8 @@ PACKET_IGNORE_OUTGOING = 23
 HEADER_BYTES = 10
 """struct virtio_net_hdr, before each frame."""
 FRAME_BYTES_MAX = 1 << 17
-WAITING_MAX = 20_000
-"""The maximum number of queued frames. Further frames are dropped."""
+DELAYED_FRAMES_MAX = 20_000
+"""Further frames are dropped."""
 
 
 def open_port(name: str) -> socket.socket:
@@ -37,7 +38,7 @@ def open_port(name: str) -> socket.socket:
     return opened
 
 
-class Wire:
+class Switch:
     """The switch's ports, address table and frame queue."""
 
     def __init__(self, names: list[str]) -> None:
@@ -46,7 +47,7 @@ class Wire:
         self._port_by_mac: dict[bytes, socket.socket] = {}
         self._delayed: list[tuple[float, int, socket.socket, bytes]] = []
         """A heap of the due time, a sequence number, the outgoing port and the frame."""
-        self._count = 0
+        self._sequence = 0
         self.delay_s = self.jitter_s = self.loss = 0.0
 
     def forward(self, ready: list[socket.socket]) -> float | None:
@@ -66,19 +67,21 @@ class Wire:
 
     def _route(self, source: socket.socket, data: bytes) -> None:
         # An Ethernet frame starts with the destination and source MAC addresses, 6 bytes each.
-        target = data[HEADER_BYTES : HEADER_BYTES + 6]
-        self._port_by_mac[data[HEADER_BYTES + 6 : HEADER_BYTES + 12]] = source
-        known = self._port_by_mac.get(target)
-        for port in self.ports if known is None else [known]:
+        target_mac = data[HEADER_BYTES : HEADER_BYTES + 6]
+        source_mac = data[HEADER_BYTES + 6 : HEADER_BYTES + 12]
+        self._port_by_mac[source_mac] = source
+        target_port = self._port_by_mac.get(target_mac)
+        for port in self.ports if target_port is None else [target_port]:
             if port is source:
                 continue
-            if self._outside in (port, source) or not self.delay_s + self.loss:
+            is_impaired = self.delay_s > 0 or self.loss > 0
+            if self._outside in (port, source) or not is_impaired:
                 _send(port, data)
-            elif random.random() >= self.loss and len(self._delayed) < WAITING_MAX:
-                takes_s = self.delay_s + random.uniform(-self.jitter_s, self.jitter_s)
-                self._count += 1
-                due = time.monotonic() + max(0.0, takes_s)
-                heapq.heappush(self._delayed, (due, self._count, port, data))
+            elif random.random() >= self.loss and len(self._delayed) < DELAYED_FRAMES_MAX:
+                delay_s = self.delay_s + random.uniform(-self.jitter_s, self.jitter_s)
+                self._sequence += 1
+                due = time.monotonic() + max(0.0, delay_s)
+                heapq.heappush(self._delayed, (due, self._sequence, port, data))
 
 
 def _send(target: socket.socket, data: bytes) -> None:
@@ -88,11 +91,11 @@ def _send(target: socket.socket, data: bytes) -> None:
 
 def main(names: list[str]) -> None:
     """Forward frames until stdin closes."""
-    wire = Wire(names)
+    switch = Switch(names)
     wait_s: float | None = None
     buffer = b""
     while True:
-        ready, _, _ = select.select([*wire.ports, sys.stdin.buffer], [], [], wait_s)
+        ready, _, _ = select.select([*switch.ports, sys.stdin.buffer], [], [], wait_s)
         if sys.stdin.buffer in ready:
             ready.remove(sys.stdin.buffer)
             more = sys.stdin.buffer.raw.read(4096)  # type: ignore[attr-defined] # a FileIO
@@ -100,8 +103,11 @@ def main(names: list[str]) -> None:
                 return
             *lines, buffer = (buffer + more).split(b"\n")
             for line in lines:
-                vars(wire).update(json.loads(line))
-        wait_s = wire.forward(ready)
+                settings = json.loads(line)
+                switch.delay_s = settings["delay_s"]
+                switch.jitter_s = settings["jitter_s"]
+                switch.loss = settings["loss"]
+        wait_s = switch.forward(ready)
 
 
 if __name__ == "__main__":

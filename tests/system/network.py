@@ -1,7 +1,7 @@
 """Runs nodes in separate Linux network namespaces and injects partitions, delay and loss.
 
 ```
-   root ── sc<pid> ──┐ hub: a Linux bridge, or wire.py if delays are needed and netem is missing
+   root ── sc<pid> ──┐ hub: a Linux bridge, or delaying_switch.py for delays without netem
                      ├── eth0 of n1    10.213.x.1
                      ├── eth0 of n2    10.213.x.2
                      └── eth0 of n3    10.213.x.3
@@ -22,12 +22,14 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.rig.nodes import Nodes
+import pytest
+
 from tests.rig.processes import Processes
+from tests.system.cluster import NodeProcesses
 
 TOOLS = {"ip": "iproute2", "iptables": "iptables", "unshare": "util-linux", "nsenter": "util-linux"}
 """Required command -> its Debian package."""
-WIRE = Path(__file__).with_name("wire.py")
+DELAYING_SWITCH = Path(__file__).with_name("delaying_switch.py")
 CREATE_POLL_S = 0.01
 CREATE_POLLS = 2_000
 SUBNETS = 200
@@ -37,14 +39,14 @@ SUBNETS = 200
 def unavailable_reason() -> str | None:
     """Try to use a network namespace. Return why that fails, or None if it works."""
     for tool, package in TOOLS.items():
-        if _find(tool) is None:
+        if _find_tool(tool) is None:
             return f"{tool} is not installed (Debian: {package})"
     attempt = (
-        f"{_find('ip')} link add name sca type veth peer name scb"
-        f" && {_find('iptables')} -I INPUT -s 10.213.0.1 -j DROP"
+        f"{_find_tool('ip')} link add name sca type veth peer name scb"
+        f" && {_find_tool('iptables')} -I INPUT -s 10.213.0.1 -j DROP"
     )
     result = subprocess.run(
-        [_tool("unshare"), "--net", "sh", "-c", attempt],
+        [_tool_path("unshare"), "--net", "sh", "-c", attempt],
         capture_output=True,
         text=True,
         timeout=10,
@@ -57,40 +59,45 @@ def unavailable_reason() -> str | None:
 
 @functools.cache
 def has_netem() -> bool:
-    """Whether this kernel can delay packets with netem. If not, wire.py does that."""
-    tc = _find("tc")
+    """Whether this kernel can delay packets with netem. If not, delaying_switch.py does that."""
+    tc = _find_tool("tc")
     attempt = (
-        f"{_find('ip')} link add name sca type veth peer name scb"
+        f"{_find_tool('ip')} link add name sca type veth peer name scb"
         f" && {tc} qdisc add dev sca root netem delay 1ms"
     )
-    command = [_tool("unshare"), "--net", "sh", "-c", attempt]
+    command = [_tool_path("unshare"), "--net", "sh", "-c", attempt]
     return (
         tc is not None and not subprocess.run(command, capture_output=True, check=False).returncode
     )
 
 
-def _find(tool: str) -> str | None:
+def _find_tool(tool: str) -> str | None:
     return shutil.which(tool, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
 
 
-def _tool(tool: str) -> str:
-    executable = _find(tool)
+def _tool_path(tool: str) -> str:
+    executable = _find_tool(tool)
     if executable is None:
         raise FileNotFoundError(tool)
     return executable
 
 
+needs_network_namespaces = pytest.mark.skipif(
+    unavailable_reason() is not None, reason=unavailable_reason() or ""
+)
+
+
 class Network:
     """Named namespaces on one switch. Call `open` before injecting faults and `close` after."""
 
-    def __init__(self, processes: Processes, names: Sequence[str], *, is_slow: bool = False):
-        """`is_slow` enables delays. Without netem, that needs the slower user-space switch."""
+    def __init__(self, processes: Processes, names: Sequence[str], *, can_delay: bool = False):
+        """`can_delay` enables delays. Without netem, that needs the slower user-space switch."""
         self._processes = processes
         self.names = list(names)
-        self._uses_wire = is_slow and not has_netem()
-        self._wire: asyncio.subprocess.Process | None = None
+        self._uses_delaying_switch = can_delay and not has_netem()
+        self._switch_process: asyncio.subprocess.Process | None = None
         self._pids: dict[str, int] = {}
-        self._outside = f"sc{os.getpid()}"
+        self._root_interface = f"sc{os.getpid()}"
         self._subnet = 0
 
     def address(self, name: str) -> str:
@@ -103,31 +110,35 @@ class Network:
         for name in ("hub", *self.names):
             self._pids[name] = await self._create_namespace(name)
         hub = self._pids["hub"]
-        ports = ["outside", *(f"to-{name}" for name in self.names)]
-        _run("ip", "link", "add", "name", self._outside, "type", "veth",
+        # Connect the root namespace, and then each named one, to the hub with a veth pair.
+        _run("ip", "link", "add", "name", self._root_interface, "type", "veth",
              "peer", "name", "outside", "netns", str(hub))  # fmt: skip
-        _run("ip", "addr", "add", f"10.213.{self._subnet}.254/24", "dev", self._outside)
-        _run("ip", "link", "set", self._outside, "up")
+        _run("ip", "addr", "add", f"10.213.{self._subnet}.254/24", "dev", self._root_interface)
+        _run("ip", "link", "set", self._root_interface, "up")
         for name in self.names:
             self._run_in("hub", "ip", "link", "add", "name", f"to-{name}", "type", "veth",
                      "peer", "name", "eth0", "netns", str(self._pids[name]))  # fmt: skip
             self._run_in(name, "ip", "link", "set", "lo", "up")
             self._run_in(name, "ip", "addr", "add", f"{self.address(name)}/24", "dev", "eth0")
             self._run_in(name, "ip", "link", "set", "eth0", "up")
-        if not self._uses_wire:
+        await self._start_switch()
+
+    async def _start_switch(self) -> None:
+        ports = ["outside", *(f"to-{name}" for name in self.names)]
+        if not self._uses_delaying_switch:
             self._run_in("hub", "ip", "link", "add", "name", "switch", "type", "bridge")
             self._run_in("hub", "ip", "link", "set", "switch", "up")
         for port in ports:
-            if not self._uses_wire:
+            if not self._uses_delaying_switch:
                 self._run_in("hub", "ip", "link", "set", port, "master", "switch")
             self._run_in("hub", "ip", "link", "set", port, "up")
-        if self._uses_wire:
-            argv = [*self.within("hub"), sys.executable, str(WIRE), *ports]
-            self._wire = await self._processes.start("wire", argv)
+        if self._uses_delaying_switch:
+            argv = [*self.command_prefix("hub"), sys.executable, str(DELAYING_SWITCH), *ports]
+            self._switch_process = await self._processes.start("switch", argv)
 
     async def _create_namespace(self, name: str) -> int:
         """Start a sleeping process that keeps a new namespace alive, and return its PID."""
-        argv = [_tool("unshare"), "--net", _tool("sleep"), "infinity"]
+        argv = [_tool_path("unshare"), "--net", _tool_path("sleep"), "infinity"]
         process = await self._processes.start(f"namespace-{name}", argv)
         for _ in range(CREATE_POLLS):
             if _namespace_of(str(process.pid)) != _namespace_of("self"):
@@ -138,59 +149,59 @@ class Network:
     async def close(self) -> None:
         """Remove the network now, instead of when its last process exits."""
         with contextlib.suppress(RuntimeError):  # it may not have been created
-            _run("ip", "link", "del", self._outside)
+            _run("ip", "link", "del", self._root_interface)
         for name in [name for name in self._processes.running if name.startswith("namespace-")]:
             await self._processes.kill(name)
 
-    def within(self, name: str) -> list[str]:
+    def command_prefix(self, name: str) -> list[str]:
         """Return the prefix that runs a command in a namespace without changing its PID."""
-        return [_tool("nsenter"), f"--net=/proc/{self._pids[name]}/ns/net"]
+        return [_tool_path("nsenter"), f"--net=/proc/{self._pids[name]}/ns/net"]
 
     def _run_in(self, name: str, tool: str, *args: str) -> None:
-        _run_argv([*self.within(name), _tool(tool), *args])
+        _run_argv([*self.command_prefix(name), _tool_path(tool), *args])
 
     # Faults.
 
-    def cut_one_way(self, source: str, target: str) -> None:
+    def partition_one_way(self, source: str, target: str) -> None:
         """Drop packets from `source` to `target`."""
         self._run_in(target, "iptables", "-A", "INPUT", "-s", self.address(source), "-j", "DROP")
 
-    def cut(self, first: str, *others: str) -> None:
+    def partition(self, first: str, *others: str) -> None:
         """Drop packets in both directions between `first` and each of the others."""
         for other in others:
-            self.cut_one_way(first, other)
-            self.cut_one_way(other, first)
+            self.partition_one_way(first, other)
+            self.partition_one_way(other, first)
 
     def heal(self) -> None:
         """Remove all partitions."""
         for name in self.names:
             self._run_in(name, "iptables", "-F", "INPUT")
 
-    def slow(self, delay_s: float, jitter_s: float, loss: float) -> None:
+    def add_delay_and_loss(self, delay_s: float, jitter_s: float, loss: float) -> None:
         """Drop packets between nodes or delay them by `delay_s` ± `jitter_s`, which can reorder."""
-        if self._uses_wire:
-            self._configure(delay_s=delay_s, jitter_s=jitter_s, loss=loss)
+        if self._uses_delaying_switch:
+            self._configure_switch(delay_s=delay_s, jitter_s=jitter_s, loss=loss)
             return
         netem = ["netem", "delay", f"{delay_s * 1e3:g}ms", f"{jitter_s * 1e3:g}ms"]
         netem += ["loss", f"{loss * 100:g}%"]
         for name in self.names:
             self._run_in(name, "tc", "qdisc", "replace", "dev", "eth0", "root", *netem)
 
-    def clear_delay(self) -> None:
+    def remove_delay_and_loss(self) -> None:
         """Remove delay and loss."""
-        if self._uses_wire:
-            self._configure(delay_s=0.0, jitter_s=0.0, loss=0.0)
+        if self._uses_delaying_switch:
+            self._configure_switch(delay_s=0.0, jitter_s=0.0, loss=0.0)
             return
         for name in self.names:
             self._run_in(name, "tc", "qdisc", "del", "dev", "eth0", "root")
 
-    def _configure(self, **settings: float) -> None:
-        if self._wire is None or self._wire.stdin is None:
-            raise RuntimeError("the network was not opened as a slow one")
-        self._wire.stdin.write(json.dumps(settings).encode() + b"\n")
+    def _configure_switch(self, **settings: float) -> None:
+        if self._switch_process is None or self._switch_process.stdin is None:
+            raise RuntimeError("the network was not opened with can_delay")
+        self._switch_process.stdin.write(json.dumps(settings).encode() + b"\n")
 
 
-class NamespacedNodes(Nodes):
+class NodesInNetwork(NodeProcesses):
     """Three nodes in separate namespaces, without TLS because the network is private."""
 
     def __init__(
@@ -212,11 +223,12 @@ class NamespacedNodes(Nodes):
         path.write_text(path.read_text() + "[security]\ninsecure = true\n")
         return path
 
-    async def start(self, name: str) -> None:
-        argv = [*self._network.within(name), sys.executable, *self.program]
-        argv += ["--config", str(self.write_config(name))]
-        foreign = [key for key in os.environ if key.startswith("SHARD_COORDINATOR__")]
-        await self._processes.start(name, argv, without=foreign)
+    async def start(self, name: str, *options: str) -> None:
+        argv = [*self._network.command_prefix(name), sys.executable, *self.program]
+        argv += ["--config", str(self.write_config(name)), *options]
+        # Settings in the user's environment must not override those of the test.
+        overrides = [key for key in os.environ if key.startswith("SHARD_COORDINATOR__")]
+        await self._processes.start(name, argv, without=overrides)
 
 
 def _namespace_of(process: str) -> Path:
@@ -234,7 +246,7 @@ def _free_subnet() -> int:
 
 
 def _run(tool: str, *args: str) -> str:
-    return _run_argv([_tool(tool), *args])
+    return _run_argv([_tool_path(tool), *args])
 
 
 def _run_argv(argv: Sequence[str]) -> str:

@@ -14,12 +14,12 @@ import time
 import pytest
 
 from tests.rig.processes import Processes
-from tests.system.namespaces import Network, unavailable_reason
+from tests.system.network import Network, needs_network_namespaces
 
-pytestmark = pytest.mark.skipif(unavailable_reason() is not None, reason=unavailable_reason() or "")
+pytestmark = needs_network_namespaces
 
 
-def interfaces():
+def interface_names():
     result = subprocess.run(["ip", "-br", "link"], capture_output=True, text=True, check=True)  # noqa: S607
     return {line.split("@")[0].split()[0] for line in result.stdout.splitlines()}
 
@@ -28,8 +28,8 @@ async def open_and_fail(network, interface):
     """Open and partition a network, then raise as a failing test would."""
     try:
         await network.open()
-        assert interface in interfaces()
-        network.cut("a", "b")
+        assert interface in interface_names()
+        network.partition("a", "b")
         raise ZeroDivisionError
     finally:
         await network.close()
@@ -41,7 +41,7 @@ async def test_a_test_that_fails_leaves_no_interface(tmp_path):
         network = Network(processes, ("a", "b"))
         with pytest.raises(ZeroDivisionError):
             await open_and_fail(network, interface)
-    assert interface not in interfaces()
+    assert interface not in interface_names()
 
 
 def test_killed_test_leaves_no_interface(tmp_path):
@@ -49,7 +49,7 @@ def test_killed_test_leaves_no_interface(tmp_path):
         import asyncio
         from pathlib import Path
         from tests.rig.processes import Processes
-        from tests.system.namespaces import Network
+        from tests.system.network import Network
 
         async def run():
             async with Processes(Path({str(tmp_path)!r})) as processes:
@@ -63,9 +63,9 @@ def test_killed_test_leaves_no_interface(tmp_path):
         [sys.executable, "-c", textwrap.dedent(script)], stdout=subprocess.PIPE, text=True
     ) as test_process:
         assert test_process.stdout.readline() == "open\n"
-        assert f"sc{test_process.pid}" in interfaces()
+        assert f"sc{test_process.pid}" in interface_names()
         test_process.send_signal(signal.SIGKILL)
     end = time.monotonic() + 20.0
-    while f"sc{test_process.pid}" in interfaces():
-        assert time.monotonic() < end, "the kernel did not take it away"
+    while f"sc{test_process.pid}" in interface_names():
+        assert time.monotonic() < end, "the kernel did not remove the interface"
         time.sleep(0.1)
