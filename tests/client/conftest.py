@@ -36,19 +36,19 @@ async def virtual_time() -> AsyncIterator[VirtualTime]:
 @session_loop_fixture(scope="session")
 async def cluster() -> AsyncIterator[InProcessCluster]:
     """One node for all tests that need a real one; each takes a namespace of its own."""
-    started = InProcessCluster(node_count=1)
-    await started.start()
-    yield started
-    await started.stop()
+    nodes = InProcessCluster(node_count=1)
+    await nodes.start()
+    yield nodes
+    await nodes.stop()
 
 
 @pytest.fixture
 async def three_nodes() -> AsyncIterator[InProcessCluster]:
     """Three nodes for one test."""
-    three = InProcessCluster(node_count=3)
-    await three.start()
-    yield three
-    await three.stop()
+    nodes = InProcessCluster(node_count=3)
+    await nodes.start()
+    yield nodes
+    await nodes.stop()
 
 
 @session_loop_fixture()

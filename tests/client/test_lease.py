@@ -1,27 +1,25 @@
-"""`Lease`, an executor's local view of its lease.
+"""`Lease`, an executor's local view of its lease. Its methods take the current time.
 
-By default a test renews at time 100 for 10 s, with a heartbeat interval of 2 s. The lease is then
-CONNECTED until 103 (the interval plus half of it), then SUSPENDED, and LOST from 1 s before
-`EXPIRES_AT`, so that shards have time to stop. `may_act` holds until `EXPIRES_AT`, which is 1 %
-early to allow for clock error. `go_on` allows acting past `EXPIRES_AT` (CONTINUED) until `end`
-undoes it, and `close` ends the lease for good.
-
-The other methods take the current time. `changes_at` returns when the state will next change
-without a renewal.
+A lease is CONNECTED after a renewal, SUSPENDED once the next is late, and LOST when shards must
+stop. `may_act` holds a little longer, until the expiry. `go_on` allows acting past the expiry
+(CONTINUED) until `end` undoes it, and `close` ends the lease for good. `changes_at` returns when
+the state will next change without a renewal.
 """
 
 import pytest
 
 from shard_coordinator.lease import CLOCK_ERROR, Lease, LeaseState
 
+RENEWED_AT = 100.0
 TTL_S = 10.0
 INTERVAL_S = 2.0
-EXPIRES_AT = 100.0 + TTL_S * (1 - CLOCK_ERROR)
+SUSPENDED_AT = RENEWED_AT + 1.5 * INTERVAL_S  # the heartbeat interval, and half of it as grace
+EXPIRES_AT = RENEWED_AT + TTL_S * (1 - CLOCK_ERROR)  # 1 % early
 
 
-def renewed_lease(sent_at=100.0, ttl_s=TTL_S, interval_s=INTERVAL_S):
+def renewed_lease(ttl_s=TTL_S, interval_s=INTERVAL_S):
     lease = Lease()
-    lease.renew(sent_at, ttl_s, interval_s)
+    lease.renew(RENEWED_AT, ttl_s, interval_s)
     return lease
 
 
@@ -40,9 +38,9 @@ def test_the_lease_counts_from_the_send_and_ends_a_clock_error_early():
 
 def test_a_late_renewal_suspends_after_an_interval_and_its_grace():
     lease = renewed_lease()
-    assert lease.state(102.9) is LeaseState.CONNECTED
-    assert lease.state(103.0) is LeaseState.SUSPENDED
-    assert lease.changes_at(100.0) == 103.0
+    assert lease.state(SUSPENDED_AT - 0.1) is LeaseState.CONNECTED
+    assert lease.state(SUSPENDED_AT) is LeaseState.SUSPENDED
+    assert lease.changes_at(RENEWED_AT) == SUSPENDED_AT
 
 
 def test_the_lease_is_lost_one_second_before_it_expires_so_that_stops_can_finish():
@@ -50,7 +48,7 @@ def test_the_lease_is_lost_one_second_before_it_expires_so_that_stops_can_finish
     assert lease.state(EXPIRES_AT - 1.001) is LeaseState.SUSPENDED
     assert lease.state(EXPIRES_AT - 1.0) is LeaseState.LOST
     assert lease.may_act(EXPIRES_AT - 1.0)
-    assert lease.changes_at(103.0) == pytest.approx(EXPIRES_AT - 1.0)
+    assert lease.changes_at(SUSPENDED_AT) == pytest.approx(EXPIRES_AT - 1.0)
     assert lease.changes_at(EXPIRES_AT) is None
 
 
@@ -111,8 +109,8 @@ def test_an_expired_lease_cannot_continue(now):
 def test_a_closed_lease_cannot_continue():
     lease = renewed_lease()
     lease.close()
-    lease.go_on(100.0)
-    assert not lease.may_act(100.0)
+    lease.go_on(RENEWED_AT)
+    assert not lease.may_act(RENEWED_AT)
 
 
 def test_a_closed_lease_ignores_renewals():

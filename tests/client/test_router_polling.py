@@ -16,6 +16,7 @@ from aiohttp import web
 from shard_coordinator import Router
 from shard_coordinator.router import REFRESH_EVERY_S
 from tests.client.scripted import never_respond, ok, problem, scripted_server
+from tests.client.transports import FirstEndpointRng
 from tests.waiting import until
 
 
@@ -86,7 +87,7 @@ async def test_the_router_leaves_a_node_without_a_leader():
     async with (
         scripted_server(leaderless, never_respond) as behind,
         scripted_server(snapshot(revision=6, epoch=6), never_respond) as node,
-        Router([behind.url, node.url], namespace="jobs") as router,
+        Router([behind.url, node.url], namespace="jobs", rng=FirstEndpointRng()) as router,
     ):
         await wait_for_epoch(router, 6)
 
@@ -98,7 +99,7 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
     async with (
         scripted_server(snapshot(revision=5, epoch=5), not_modified) as behind,
         scripted_server(snapshot(revision=6, epoch=6), never_respond) as node,
-        Router([behind.url, node.url], namespace="jobs") as router,
+        Router([behind.url, node.url], namespace="jobs", rng=FirstEndpointRng()) as router,
     ):
         await wait_for_epoch(router, 6)
 
@@ -205,13 +206,15 @@ async def test_an_error_in_on_change_does_not_stop_routing(error_class):
 
 
 async def test_rapid_responses_are_rate_limited():
-    def newer(request):
+    def newer_table(request):
         return snapshot(revision=1_000 + len(node.requests), epoch=5)(request)
 
-    async with scripted_server(newer) as node, Router([node.url], namespace="jobs"):
-        await asyncio.sleep(0.6)
-        # The limit is a burst of 8 polls and then 50 per second: about 38 in 0.6 s.
-        assert len(node.requests) < 60
+    loop = asyncio.get_running_loop()
+    began_at = loop.time()
+    async with scripted_server(newer_table) as node, Router([node.url], namespace="jobs"):
+        await until(lambda: len(node.requests) >= 40)
+        # After the first read, the limit is a burst of 8 polls and then 50 per second.
+        assert len(node.requests) - 1 <= 8 + 50 * (loop.time() - began_at)
 
 
 async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():

@@ -14,7 +14,7 @@ from shard_coordinator.shard import LOAD_MAX, LoadMeter
 from tests.client.handles import running_shard
 
 
-def test_a_granted_shard_may_be_acted_on_until_its_lease_ends():
+def test_a_running_shard_may_be_acted_on_until_its_lease_ends():
     shard, _, clock = running_shard(lease_ttl_s=10.0)
     assert shard.may_act()
     shard.require_owned()

@@ -16,14 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
-from shard_coordinator import (
-    Misdirected,
-    Owner,
-    Shard,
-    Switchboard,
-    TimedOut,
-    Unreachable,
-)
+from shard_coordinator import Misdirected, Owner, Shard, Switchboard, TimedOut, Unreachable
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 

@@ -7,6 +7,9 @@ an executor in a `LocalCluster`. The others call the adapter `GeneratorCallbacks
 
 import asyncio
 import contextlib
+import contextvars
+import itertools
+import sqlite3
 import threading
 
 import pytest
@@ -22,8 +25,8 @@ def callbacks_for(function):
     return callbacks
 
 
-def new_executor(cluster, name="e1", **options):
-    return Executor(cluster.endpoints, namespace="test", name=name, **options)
+def new_executor(cluster, **options):
+    return Executor(cluster.endpoints, namespace="test", name="a", **options)
 
 
 async def test_a_generator_starts_before_its_yield_and_stops_after_it():
@@ -174,3 +177,62 @@ async def test_either_callbacks_or_a_generator_are_required():
         with pytest.raises(RuntimeError, match="no callbacks"):
             async with new_executor(cluster):
                 pass
+
+
+def generator_executor(cluster, run, **options):
+    executor = new_executor(cluster, **options)
+    executor.shard(run)
+    return executor
+
+
+async def test_both_halves_of_a_synchronous_generator_share_a_thread_and_a_context():
+    saved, threads = [], set()
+    variable = contextvars.ContextVar("key")
+    barrier, stop_numbers = threading.Barrier(4), itertools.count()
+
+    def run(shard):
+        token, database = variable.set(shard.key), sqlite3.connect(":memory:")
+        threads.add(threading.current_thread())
+        yield
+        # The first four stops wait for each other, which proves that they run concurrently.
+        if next(stop_numbers) < 4:
+            barrier.wait(30)
+        # SQLite raises in another thread, and `variable.reset` raises in another context.
+        database.close()
+        saved.append(variable.get())
+        variable.reset(token)
+
+    keys = [str(number) for number in range(60)]
+    async with (
+        LocalCluster(shard_count=len(keys)) as cluster,
+        generator_executor(cluster, run, max_concurrent_callbacks=4) as a,
+    ):
+        await cluster.until(lambda: len(a.running()) == len(keys))
+    assert sorted(saved) == sorted(keys)
+    assert len(threads) == 8  # enough for four starts and four stops
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()
+
+
+async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(caplog):
+    saved, hung_save_may_end = [], threading.Event()
+
+    def run(shard):
+        yield
+        if shard.key == "0":
+            hung_save_may_end.wait(60)
+        saved.append(shard.key)
+
+    async with (
+        LocalCluster(shard_count=6) as cluster,
+        generator_executor(cluster, run, max_concurrent_callbacks=1) as a,
+    ):
+        await cluster.until(lambda: len(a.running()) == 6)
+        await cluster.advance(1)
+        a.owned("0").touch()  # the most recently used shard stops first
+    assert sorted(saved) == list("12345")
+    hung_save_may_end.set()
+    # The other stops moved to another thread, with a warning. Only the hung shard is unsaved.
+    assert "stop_changes_thread" in caplog.text
+    assert "shards_not_saved executor=a keys=['0']" in caplog.text

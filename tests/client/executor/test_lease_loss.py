@@ -191,8 +191,7 @@ async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake):
 
 
 @pytest.mark.parametrize(
-    "response",
-    [error_response(404, "namespace_not_found"), error_response(403, "forbidden")],
+    "response", [error_response(404, "namespace_not_found"), error_response(403, "forbidden")]
 )
 async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, response):
     async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:

@@ -28,10 +28,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import (
-    ERROR_TEXT_MAX,
-    START_TRIES_MAX,
-)
+from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX, START_TRIES_MAX
 from tests.client.assignments import to_release, to_run
 from tests.client.executor.reconciler_driver import (
     Driver,

@@ -25,9 +25,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import (
-    HUNG_STOP,
-)
+from shard_coordinator.executor.local_shard import HUNG_STOP
 from shard_coordinator.protocol import Cursor
 from tests.client.assignments import to_prepare, to_release, to_run
 from tests.client.executor.reconciler_driver import (
@@ -254,9 +252,7 @@ def test_an_assignment_blocked_by_a_hung_stop_fails(is_closed):
 
 
 @pytest.mark.parametrize("epoch", [5, 9], ids=["same epoch", "higher epoch"])
-def test_an_assignment_fails_if_the_stop_from_a_lost_lease_hangs_for_another_lease(
-    epoch,
-):
+def test_an_assignment_fails_if_the_stop_from_a_lost_lease_hangs_for_another_lease(epoch):
     driver = driver_running("a", epoch=5)
     assert driver.feed(Lost()) == [Stop("a", epoch=5)]
     driver.feed(renewed(revision=3, ttl_s=10.0))

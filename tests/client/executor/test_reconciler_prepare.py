@@ -19,9 +19,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import (
-    PREPARED_LINGER_S,
-)
+from shard_coordinator.executor.local_shard import PREPARED_LINGER_S
 from tests.client.assignments import to_prepare, to_run
 from tests.client.executor.reconciler_driver import (
     ack_failed,

@@ -1,32 +1,25 @@
 """A shard's stop, which saves its state, ends before the key starts again, or is reported.
 
-The report is a `stop_failed` event. Its cause is `error` (the stop raised), `crashed` (the
-generator failed while running), `late` (the lease ended first) or `unfinished` (the time to exit,
-`leave_timeout_s`, ran out).
+The report is a `stop_failed` event. Its cause is `late` if the lease ended first, and `unfinished`
+if the time to exit, `leave_timeout_s`, ran out.
 
 The node is a `LocalCluster` on virtual time, with the namespace "test", a lease of 10 s and a
 release timeout of 30 s. By default, 16 stops run at a time, the most recently used shards first.
 `executor.owned(key)` is the shard's handle while it may act, and otherwise None.
 `Switchboard.call(key, local, forward)` waits for the shard's owner, and runs `local` if that is
-this process. `drain_shard` parks a shard, and `shard.finish()` retires it.
+this process. `drain_shard` parks a shard, and `shard.finish()` retires it. `cluster.down()` begins
+an outage.
 """
 
 import asyncio
 import contextlib
-import contextvars
-import itertools
 import json
-import sqlite3
-import threading
 
 import pytest
 
-from shard_coordinator import Executor, IncarnationClosed, Switchboard
+from shard_coordinator import IncarnationClosed, Switchboard
 from shard_coordinator.testing import LocalCluster
-from tests.client.assignments import to_release, to_run
 from tests.client.callback_log import noop
-from tests.client.fake_coordinator import FakeCoordinator, error_response
-from tests.waiting import until
 
 
 class Counters:
@@ -185,65 +178,6 @@ async def test_a_shard_that_calls_finish_in_on_start_serves_the_request_before_i
         await cluster.until(lambda: not cluster.owners(), within_s=2)
 
 
-def generator_executor(cluster, run, **options):
-    executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
-    executor.shard(run)
-    return executor
-
-
-async def test_both_halves_of_a_plain_generator_share_a_thread_and_a_context():
-    saved, threads = [], set()
-    variable = contextvars.ContextVar("key")
-    barrier, stop_numbers = threading.Barrier(4), itertools.count()
-
-    def run(shard):
-        token, database = variable.set(shard.key), sqlite3.connect(":memory:")
-        threads.add(threading.current_thread())
-        yield
-        # The first four stops wait for each other, which proves that they run concurrently.
-        if next(stop_numbers) < 4:
-            barrier.wait(30)
-        # SQLite raises in another thread, and `variable.reset` raises in another context.
-        database.close()
-        saved.append(variable.get())
-        variable.reset(token)
-
-    keys = [str(number) for number in range(60)]
-    async with (
-        LocalCluster(shard_count=len(keys)) as cluster,
-        generator_executor(cluster, run, max_concurrent_callbacks=4) as a,
-    ):
-        await cluster.until(lambda: len(a.running()) == len(keys))
-    assert sorted(saved) == sorted(keys)
-    assert len(threads) == 8  # enough for four starts and four stops
-    for thread in threads:
-        thread.join(30)
-        assert not thread.is_alive()
-
-
-async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(caplog):
-    saved, hung_save_may_end = [], threading.Event()
-
-    def run(shard):
-        yield
-        if shard.key == "0":
-            hung_save_may_end.wait(60)
-        saved.append(shard.key)
-
-    async with (
-        LocalCluster(shard_count=6) as cluster,
-        generator_executor(cluster, run, max_concurrent_callbacks=1) as a,
-    ):
-        await cluster.until(lambda: len(a.running()) == 6)
-        await cluster.advance(1)
-        a.owned("0").touch()  # the most recently used shard stops first
-    assert sorted(saved) == list("12345")
-    hung_save_may_end.set()
-    # The other stops moved to another thread, with a warning. Only the hung shard is unsaved.
-    assert "stop_changes_thread" in caplog.text
-    assert "shards_not_saved executor=a keys=['0']" in caplog.text
-
-
 def owned_shards(executor, keys):
     return [executor.owned(key) for key in keys if executor.owned(key)]
 
@@ -374,114 +308,3 @@ async def test_shards_are_saved_when_their_namespace_is_deleted():
         await counters.add_used_shards(a, count=100)
         await cluster.operator().delete_namespace("test", force=True)
         await cluster.until(lambda: counters.saved_counts == counters.true_counts)
-
-
-async def failing_save(_shard):
-    """Raise an error whose text is invalid Unicode and too long for an event."""
-    yield
-    raise OSError("disk full \udcff" + "!" * 2000)
-
-
-@pytest.mark.parametrize("action", ["park", "finish", "exit"])
-async def test_a_save_that_raises_is_an_event(action, caplog):
-    caplog.set_level("CRITICAL", "client")  # pytest-xdist cannot transmit the invalid Unicode
-    async with LocalCluster() as cluster, generator_executor(cluster, failing_save) as a:
-        await cluster.declare("k")
-        await cluster.until(a.running)
-        epoch = a.running()["k"]
-        if action == "park":
-            await cluster.operator().drain_shard("test", "k", reason="test")
-        elif action == "finish":
-            a.owned("k").finish()
-        else:
-            await a.leave()
-        await cluster.until(lambda: not cluster.owners())
-        (event,) = await failed_stop_events(cluster)
-        assert (event.shard, event.epoch, event.executor, event.cause) == ("k", epoch, "a", "error")
-        assert event.detail == "OSError: disk full ?".ljust(256, "!")  # sanitized and truncated
-
-
-async def test_a_generator_that_fails_while_running_is_an_event():
-    async def fail():
-        await asyncio.sleep(1)
-        raise OSError("connection lost")
-
-    async def run(_shard):
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(fail())
-            yield
-
-    async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run):
-        await cluster.advance(5)
-        (event,) = await failed_stop_events(cluster)
-        assert (event.cause, event.detail) == ("crashed", "OSError: connection lost")
-
-
-async def test_before_format_3_failed_stops_are_counted_once_and_become_events_later(caplog):
-    """The event needs log format 3, which the cluster uses only once every node supports it.
-
-    The stop of shard "0" raises at once, and that of shard "1" outlasts its lease.
-    """
-
-    async def run(shard):
-        yield
-        await asyncio.sleep({"0": 0, "1": 1000}[shard.key])
-        raise OSError("disk full")
-
-    async with LocalCluster(shard_count=2) as cluster, generator_executor(cluster, run) as a:
-        # Both stops fail while some node supports only format 2.
-        cluster._node.consensus.format_for_all = 2
-        await cluster.until(a.running)
-        for key in "01":
-            await cluster.operator().drain_shard("test", key, reason="test")
-        await cluster.until(lambda: not cluster.owners())
-        await cluster.advance(20)
-        assert cluster._node.state.format < 3
-        cluster._node.consensus.format_for_all = 3  # the last node is back, or upgraded
-        await cluster.advance(20)
-        events = await failed_stop_events(cluster)
-        assert [event.shard for event in events if event.cause == "error"] == ["0"]
-        assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
-        # The metric has counted each failure once.
-        response = await cluster.transport().request(
-            "GET", f"{cluster.url}/metrics", headers={}, body=None, timeout_s=5
-        )
-        for cause, count in {"error": 1, "late": 1, "unfinished": 0}.items():
-            line = f'stops_failed_total{{namespace="test",reason="{cause}"}} {count}'
-            assert line in response.body.decode()
-
-
-@pytest.mark.parametrize("is_advertised", [False, True])
-async def test_an_older_node_gets_releases_without_the_fields_stopping_and_failed_stops(
-    virtual_time, is_advertised
-):
-    """A node advertises that it accepts those fields by sending `release_timeout_s`."""
-
-    class OlderNode(FakeCoordinator):
-        async def request(self, method, url, *, body, **options):
-            if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
-                assert is_advertised
-                return error_response(422, "invalid")
-            return await super().request(method, url, body=body, **options)
-
-        def _ok(self, body):  # as if a newer node had led a moment ago
-            return super()._ok(body | {"release_timeout_s": 30} if is_advertised else body)
-
-    async def stop(_shard):
-        await asyncio.sleep(1.5)
-        raise OSError("disk full")
-
-    fake = OlderNode(virtual_time)
-    fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
-    async with fake.new_executor(on_stop=stop, max_concurrent_callbacks=1) as executor:
-        await until(executor.running)
-        fake.assign(a=to_release(epoch=5), b=to_release(epoch=6))
-        await asyncio.sleep(0.1)
-        # An older node's release timeout also runs while a stop is queued. Once it stops renewing
-        # the shards, both stops must run at once, despite the limit of one callback.
-        fake.not_renewed = ["a", "b"]
-        await asyncio.sleep(1.6)
-        assert {ref["key"] for ack in fake.acks for ref in ack["released"]} == {"a", "b"}
-        # Heartbeats continue.
-        sequence = fake.heartbeats[-1]["sequence"]
-        await until(lambda: fake.heartbeats[-1]["sequence"] > sequence)

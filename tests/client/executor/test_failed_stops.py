@@ -1,0 +1,140 @@
+"""An executor reports a stop that fails, and the coordinator records a `stop_failed` event.
+
+The event's cause is `error` (the stop raised), `crashed` (the generator failed while running),
+`late` (the lease ended first) or `unfinished` (the time to exit ran out).
+
+The executors use a generator: the code before its `yield` starts a shard, and the code after it
+stops the shard. `LocalCluster` is a real node on virtual time, with the namespace "test".
+`drain_shard` parks a shard, and `shard.finish()` retires it.
+"""
+
+import asyncio
+import json
+
+import pytest
+
+from shard_coordinator import Executor
+from shard_coordinator.testing import LocalCluster
+from tests.client.assignments import to_release, to_run
+from tests.client.fake_coordinator import FakeCoordinator, error_response
+from tests.waiting import until
+
+
+def generator_executor(cluster, run, **options):
+    executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
+    executor.shard(run)
+    return executor
+
+
+async def failed_stop_events(cluster):
+    return (await cluster.operator().events("test", kinds=["stop_failed"])).events
+
+
+async def failing_save(_shard):
+    """Raise an error whose text is invalid Unicode and too long for an event."""
+    yield
+    raise OSError("disk full \udcff" + "!" * 2000)
+
+
+@pytest.mark.parametrize("action", ["park", "finish", "exit"])
+async def test_a_save_that_raises_is_an_event(action, caplog):
+    caplog.set_level("CRITICAL", "client")  # pytest-xdist cannot transmit the invalid Unicode
+    async with LocalCluster() as cluster, generator_executor(cluster, failing_save) as a:
+        await cluster.declare("k")
+        await cluster.until(a.running)
+        epoch = a.running()["k"]
+        if action == "park":
+            await cluster.operator().drain_shard("test", "k", reason="test")
+        elif action == "finish":
+            a.owned("k").finish()
+        else:
+            await a.leave()
+        await cluster.until(lambda: not cluster.owners())
+        (event,) = await failed_stop_events(cluster)
+        assert (event.shard, event.epoch, event.executor, event.cause) == ("k", epoch, "a", "error")
+        assert event.detail == "OSError: disk full ?".ljust(256, "!")  # sanitized and truncated
+
+
+async def test_a_generator_that_fails_while_running_is_an_event():
+    async def fail():
+        await asyncio.sleep(1)
+        raise OSError("connection lost")
+
+    async def run(_shard):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail())
+            yield
+
+    async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run):
+        await cluster.advance(5)
+        (event,) = await failed_stop_events(cluster)
+        assert (event.cause, event.detail) == ("crashed", "OSError: connection lost")
+
+
+async def test_before_format_3_failed_stops_are_counted_once_and_become_events_later(caplog):
+    """The event needs log format 3, which the cluster uses only once every node supports it.
+
+    The stop of shard "0" raises at once, and that of shard "1" outlasts its lease.
+    """
+
+    async def run(shard):
+        yield
+        await asyncio.sleep({"0": 0, "1": 1000}[shard.key])
+        raise OSError("disk full")
+
+    async with LocalCluster(shard_count=2) as cluster, generator_executor(cluster, run) as a:
+        # Both stops fail while some node supports only format 2.
+        cluster._node.consensus.format_for_all = 2
+        await cluster.until(a.running)
+        for key in "01":
+            await cluster.operator().drain_shard("test", key, reason="test")
+        await cluster.until(lambda: not cluster.owners())
+        await cluster.advance(20)
+        assert cluster._node.state.format < 3
+        cluster._node.consensus.format_for_all = 3  # the last node is back, or upgraded
+        await cluster.advance(20)
+        events = await failed_stop_events(cluster)
+        assert [event.shard for event in events if event.cause == "error"] == ["0"]
+        assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
+        # The metric has counted each failure once.
+        response = await cluster.transport().request(
+            "GET", f"{cluster.url}/metrics", headers={}, body=None, timeout_s=5
+        )
+        for cause, count in {"error": 1, "late": 1, "unfinished": 0}.items():
+            line = f'stops_failed_total{{namespace="test",reason="{cause}"}} {count}'
+            assert line in response.body.decode()
+
+
+@pytest.mark.parametrize("is_advertised", [False, True])
+async def test_an_older_node_gets_releases_without_the_fields_stopping_and_failed_stops(
+    virtual_time, is_advertised
+):
+    """A node advertises that it accepts those fields by sending `release_timeout_s`."""
+
+    class OlderNode(FakeCoordinator):  # a scripted coordinator, which records `acks`
+        async def request(self, method, url, *, body, **options):
+            if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
+                assert is_advertised
+                return error_response(422, "invalid")
+            return await super().request(method, url, body=body, **options)
+
+        def _ok(self, body):  # as if a newer node had led a moment ago
+            return super()._ok(body | {"release_timeout_s": 30} if is_advertised else body)
+
+    async def stop(_shard):
+        await asyncio.sleep(1.5)
+        raise OSError("disk full")
+
+    fake = OlderNode(virtual_time)
+    fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
+    async with fake.new_executor(on_stop=stop, max_concurrent_callbacks=1) as executor:
+        await until(executor.running)
+        fake.assign(a=to_release(epoch=5), b=to_release(epoch=6))
+        await asyncio.sleep(0.1)
+        # An older node's release timeout also runs while a stop is queued. Once it stops renewing
+        # the shards, both stops must run at once, despite the limit of one callback.
+        fake.not_renewed = ["a", "b"]
+        await asyncio.sleep(1.6)
+        assert {shard["key"] for ack in fake.acks for shard in ack["released"]} == {"a", "b"}
+        # Heartbeats continue.
+        await fake.wait_for_heartbeats(1)
