@@ -1,9 +1,8 @@
 """Generates random state machine commands for the property tests, mostly with valid names.
 
-Each field is drawn from `_POOLS` by its name, and a value that is repeated there is more likely. A
-random epoch or incarnation would almost never be current, so commands contain placeholders, which
-`resolve_placeholders` replaces from the state: epochs 0 and 1 mean a shard's current and previous
-epoch, and the incarnations `now` and `old` mean the registered one and its predecessor.
+Each field is drawn from `_VALUES_BY_FIELD` by its name, and a value that is repeated there is more
+likely. A random epoch or incarnation would almost never be current, so commands contain
+placeholders, which `resolve_placeholders` replaces from the state just before a command is applied.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,39 +11,7 @@ from typing import Any, get_args
 
 from hypothesis import strategies as st
 
-from coordinator.core.commands import (
-    AbortHandoffs,
-    Acknowledge,
-    AssignShards,
-    BeginRestore,
-    CloseIncarnation,
-    ClusterCommand,
-    Command,
-    CreateNamespace,
-    DeclareShards,
-    EndCordon,
-    EndDrain,
-    EndReservation,
-    EndShards,
-    Entry,
-    FailedStop,
-    FinishOverdue,
-    ImportedShard,
-    ImportShards,
-    InheritShards,
-    JoinExecutor,
-    MarkOverdue,
-    MarkSilent,
-    MoveShard,
-    NamespaceCommand,
-    Once,
-    ProceedMassFailure,
-    RestoreRecords,
-    StartHandoffs,
-    Stray,
-    UndoAction,
-    UnparkShard,
-)
+from coordinator.core import commands
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.events import StopFailure
@@ -66,12 +33,13 @@ from coordinator.core.state_machine import ClusterState
 from tests.core.command_builders import NS
 
 EXECUTORS = ("a", "b", "c")
-NOW, OLD = "now", "old"
+CURRENT_INCARNATION, PREVIOUS_INCARNATION = "now", "old"
+"""Placeholders for an executor's registered incarnation and its predecessor."""
 NEW_INCARNATIONS = tuple(str(number) for number in range(1, 40))
-INCARNATIONS = (NOW,) * 20 + (OLD,) * 10 + NEW_INCARNATIONS[:10]
+INCARNATIONS = (CURRENT_INCARNATION,) * 20 + (PREVIOUS_INCARNATION,) * 10 + NEW_INCARNATIONS[:10]
 KEYS = ("0", "1", "2", "x")
 HOSTS = ("h1", "h2")
-PRESENT, BEFORE = 0, 1
+CURRENT_EPOCH, PREVIOUS_EPOCH = 0, 1
 """Placeholders for a shard's current and previous epoch."""
 NEWEST_ACTION = 0
 """A placeholder for the latest operator action."""
@@ -79,12 +47,34 @@ NEWEST_ACTION = 0
 Pick = Callable[[Sequence[Any]], Any]
 """Chooses an item: through Hypothesis for shrinking, or from a seed for long histories."""
 
-_POOLS: dict[str, Sequence[Any]] = {
+_POLICIES = tuple(
+    Policy(lease_ttl_s=ttl_s, handoff=HandoffPolicy(warmup=warmup), max_shards=max_shards)
+    for ttl_s in (10.0, 1.0)
+    for warmup in (True, False)
+    for max_shards in (1_000_000, 3, 0)
+) + 3 * (Policy(idle_shard_ttl_s=5.0),)
+_ACTIVE = ExecutorProfile(host="h1", status=ExecutorStatus.ACTIVE)
+_LEAVING = replace(_ACTIVE, status=ExecutorStatus.LEAVING)
+_RESTARTING = replace(_LEAVING, back_within_s=9.0)
+_PROFILES = tuple(
+    replace(profile, host=host, version=version)
+    for profile in 6 * (_ACTIVE,) + (_LEAVING, _RESTARTING)
+    for host, version in (("h1", "v1"), ("h2", "v2"))
+)
+_STRAYS = tuple(
+    commands.Stray(key=key, executor="a", epoch=7, other=other)
+    for key in KEYS
+    for other in (None, "b")
+)
+_BALANCE_POINT = BalancePoint(at_ms=1, hottest=2.0, mean=1.0, coldest=0.5, spread=0.3, executors=4)
+
+# The values are arbitrary. Some are invalid on purpose, such as empty names and negative numbers.
+_VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "namespace": (NS,) * 30 + ("other",),
     "executor": EXECUTORS,
     "incarnation": INCARNATIONS,
-    "predecessor": (OLD,) * 9 + NEW_INCARNATIONS[:1],
-    "predecessor_dead": ("",) * 4 + (NOW, OLD),
+    "predecessor": (PREVIOUS_INCARNATION,) * 9 + NEW_INCARNATIONS[:1],
+    "predecessor_dead": ("",) * 4 + (CURRENT_INCARNATION, PREVIOUS_INCARNATION),
     "at_ms": (0, 1, 2, -1),
     "expected_version": (None, None, 1, 2),
     "policy_version": (1, 2, 3),
@@ -96,8 +86,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "records_failures": (False, True),
     "stops": (
         (),
-        (FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
-        tuple(FailedStop(key, 7, StopFailure.UNFINISHED) for key in NEW_INCARNATIONS),
+        (commands.FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
+        tuple(commands.FailedStop(key, 7, StopFailure.UNFINISHED) for key in NEW_INCARNATIONS),
     ),
     "is_idle": (False, True),
     "is_crash": (False, True, True),
@@ -105,10 +95,7 @@ _POOLS: dict[str, Sequence[Any]] = {
     "count": (-1, 0, 2, 50),
     "withhold_at": (0, 0, 1, 2, 3),
     "strikes": (0, 1, 2),
-    "strays": (
-        (),
-        *((Stray(key=k, executor="a", epoch=7, other=o),) for k in KEYS for o in (None, "b")),
-    ),
+    "strays": ((), *((stray,) for stray in _STRAYS)),
     "id": ("", "d1"),
     "reason": ("", "why"),
     "by": ("", "ops"),
@@ -138,19 +125,8 @@ _POOLS: dict[str, Sequence[Any]] = {
     "node": ("n1", "n2", ""),
     "raft": ("10.0.0.1:1", "10.0.0.2:1", ""),
     "api": ("http://a", "http://b"),
-    "policy": tuple(
-        Policy(lease_ttl_s=ttl_s, handoff=HandoffPolicy(warmup=warmup), max_shards=most)
-        for ttl_s in (10.0, 1.0)
-        for warmup in (True, False)
-        for most in (1_000_000, 3, 0)
-    )
-    + (Policy(idle_shard_ttl_s=5.0),) * 3,
-    "profile": tuple(
-        ExecutorProfile(host=host, status=status, back_within_s=back_within_s, version=version)
-        for status, back_within_s in 6 * ((ExecutorStatus.ACTIVE, 0.0),)
-        + ((ExecutorStatus.LEAVING, 0.0), (ExecutorStatus.LEAVING, 9.0))
-        for host, version in zip(HOSTS, ("v1", "v2"), strict=True)
-    ),
+    "policy": _POLICIES,
+    "profile": _PROFILES,
     "reserve_s": (5.0, 0.0, -1.0),
     "wait_until_ms": (0, 5),
     "pause": (None, Pause(reason="why", by="ops", since_ms=0, until_ms=1)),
@@ -164,27 +140,30 @@ _POOLS: dict[str, Sequence[Any]] = {
     "chunk": (b"", b"x"),
     "is_last": (False, True),
     "lease_s": (0.0, 0.0, 10.0, 60.0),
-    "point": (None, BalancePoint(1, 2.0, 1.0, 0.5, 0.3, 4), BalancePoint(2, 2.0, 1.0, 0.5, 0.3, 4)),
+    "point": (None, _BALANCE_POINT, replace(_BALANCE_POINT, at_ms=2)),
 }
-_EPOCHS = (PRESENT,) * 6 + (BEFORE, 7, 2**53)
+_EPOCHS = (CURRENT_EPOCH,) * 6 + (PREVIOUS_EPOCH, 7, 2**53)
 
 
-def _field(kind: type[Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
-    """Draw a value for the field `name` of the command class `kind`."""
+def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
+    """Draw a value for the field `name` of the command class `kind`.
+
+    The numbers in `range(pick(...))` are the possible lengths of a tuple.
+    """
     match name:
-        case "incarnation" if kind is JoinExecutor:
+        case "incarnation" if kind is commands.JoinExecutor:
+            # A join mostly brings a new incarnation.
             return pick((pick(NEW_INCARNATIONS), pick(NEW_INCARNATIONS), pick(INCARNATIONS)))
         case "cause":
-            return pick(tuple(CloseCause if kind is CloseIncarnation else Cause))
+            return pick(tuple(CloseCause if kind is commands.CloseIncarnation else Cause))
         case "kind":
-            return pick(
-                tuple(NamespaceKind if kind in (CreateNamespace, BeginRestore) else TargetKind)
-            )
-        case "target" if kind is MoveShard:
+            creates_namespace = kind in (commands.CreateNamespace, commands.BeginRestore)
+            return pick(tuple(NamespaceKind if creates_namespace else TargetKind))
+        case "target" if kind is commands.MoveShard:
             return pick(EXECUTORS)
-        case "shards" if kind in (ImportShards, RestoreRecords):
+        case "shards" if kind in (commands.ImportShards, commands.RestoreRecords):
             return tuple(
-                ImportedShard(
+                commands.ImportedShard(
                     key=pick(KEYS),
                     executor=pick((None, *EXECUTORS)),
                     pin=pick((None, None, "", "a")),
@@ -209,96 +188,97 @@ def _field(kind: type[Command], name: str, pick: Pick) -> Any:  # noqa: PLR0911
                 for _ in range(pick((0, 2, 4)))
             )
         case "sizes":
-            return ((pick(_POOLS["key"]), pick((0, 3, 40))),)
+            return ((pick(_VALUES_BY_FIELD["key"]), pick((0, 3, 40))),)
         case _:
-            return pick(_POOLS[name])
+            return pick(_VALUES_BY_FIELD[name])
 
 
 # Favor the commands that assign and move shards.
 _FREQUENT_KINDS = (
-    JoinExecutor,
-    AssignShards,
-    StartHandoffs,
-    Acknowledge,
-    Acknowledge,
-    InheritShards,
-    InheritShards,
-    AssignShards,
-    StartHandoffs,
-    MarkOverdue,
-    FinishOverdue,
-    EndDrain,
-    EndCordon,
-    DeclareShards,
-    UnparkShard,
-    UndoAction,
+    commands.JoinExecutor,
+    commands.AssignShards,
+    commands.StartHandoffs,
+    commands.Acknowledge,
+    commands.Acknowledge,
+    commands.InheritShards,
+    commands.InheritShards,
+    commands.AssignShards,
+    commands.StartHandoffs,
+    commands.MarkOverdue,
+    commands.FinishOverdue,
+    commands.EndDrain,
+    commands.EndCordon,
+    commands.DeclareShards,
+    commands.UnparkShard,
+    commands.UndoAction,
 )
-NAMESPACE_KINDS: tuple[type[Command], ...] = get_args(NamespaceCommand)
-CLUSTER_KINDS: tuple[type[Command], ...] = get_args(ClusterCommand)
+NAMESPACE_KINDS: tuple[type[commands.Command], ...] = get_args(commands.NamespaceCommand)
+CLUSTER_KINDS: tuple[type[commands.Command], ...] = get_args(commands.ClusterCommand)
 _WEIGHTED_KINDS = NAMESPACE_KINDS + 6 * _FREQUENT_KINDS
 
 
-def any_command(pick: Pick, kinds: Sequence[type[Command]] = _WEIGHTED_KINDS) -> Command:
-    """Any command to a namespace."""
-    kind: type[Command] = pick(kinds)
-    return kind(**{name: _field(kind, name, pick) for name in kind.__dataclass_fields__})
+def any_command(
+    pick: Pick, kinds: Sequence[type[commands.Command]] = _WEIGHTED_KINDS
+) -> commands.Command:
+    """A command of one of these classes, by default one for a namespace."""
+    kind: type[commands.Command] = pick(kinds)
+    return kind(**{name: _draw_field(kind, name, pick) for name in kind.__dataclass_fields__})
 
 
-def any_entry(pick: Pick) -> Entry:
-    """Anything that the log may carry."""
-    command = any_command(
-        pick, pick((_WEIGHTED_KINDS, _WEIGHTED_KINDS, _WEIGHTED_KINDS, CLUSTER_KINDS))
-    )
-    if pick((False, False, False, True)):
-        # `Once` wraps a command with an idempotency key and a digest of its request.
-        return Once(key=pick(("k1", "k2")), digest=pick(("d1", "d1", "d2")), command=command)
+def any_entry(pick: Pick) -> commands.Entry:
+    """Any log entry. A quarter concern the cluster, and a quarter have an idempotency key."""
+    command = any_command(pick, kinds=pick(3 * (_WEIGHTED_KINDS,) + (CLUSTER_KINDS,)))
+    has_idempotency_key = pick((False, False, False, True))
+    if has_idempotency_key:
+        return commands.Once(
+            key=pick(("k1", "k2")), digest=pick(("d1", "d1", "d2")), command=command
+        )
     return command
 
 
 @st.composite
-def commands(draw: st.DrawFn) -> Command:
-    """Any command to a namespace, as Hypothesis draws it."""
-    return any_command(lambda pool: draw(st.sampled_from(pool)))
+def entry_strategy(draw: st.DrawFn) -> commands.Entry:
+    """`any_entry` as a Hypothesis strategy."""
+    return any_entry(lambda values: draw(st.sampled_from(values)))
 
 
-@st.composite
-def entries(draw: st.DrawFn) -> Entry:
-    """Anything that the log may carry, as Hypothesis draws it."""
-    return any_entry(lambda pool: draw(st.sampled_from(pool)))
-
-
-def resolve_placeholders(entry: Entry, state: ClusterState) -> Entry:
+def resolve_placeholders(entry: commands.Entry, state: ClusterState) -> commands.Entry:
     """Replace the entry's placeholders with the state's epochs, incarnations and action ids."""
-    if isinstance(entry, Once):
+    if isinstance(entry, commands.Once):
         command = resolve_placeholders(entry.command, state)
-        assert not isinstance(command, Once)
+        assert not isinstance(command, commands.Once)
         return replace(entry, command=command)
-    entry = _resolve_incarnations(entry, state)
+    entry = _resolve_incarnation_fields(entry, state)
     match entry:
-        case StartHandoffs():
+        case commands.StartHandoffs():
             return replace(
                 entry,
                 moves=tuple(
                     replace(m, epoch=_resolve_epoch(state, m.key, m.epoch)) for m in entry.moves
                 ),
             )
-        case AbortHandoffs() | MarkOverdue() | FinishOverdue() | EndShards():
+        case (
+            commands.AbortHandoffs()
+            | commands.MarkOverdue()
+            | commands.FinishOverdue()
+            | commands.EndShards()
+        ):
             return replace(entry, claims=_resolve_claims(state, entry.claims))
-        case ProceedMassFailure():
+        case commands.ProceedMassFailure():
             return replace(
                 entry,
                 given_up=tuple(
                     _resolve_incarnation(state, incarnation) for incarnation in entry.given_up
                 ),
             )
-        case MarkSilent():
+        case commands.MarkSilent():
             incarnations = tuple(
                 _resolve_incarnation(state, incarnation) for incarnation in entry.incarnations
             )
             return replace(entry, incarnations=incarnations)
-        case UndoAction(event=event) if event == NEWEST_ACTION:
+        case commands.UndoAction(event=event) if event == NEWEST_ACTION:
             return replace(entry, event=_newest_action(state))
-        case Acknowledge():
+        case commands.Acknowledge():
             return replace(
                 entry,
                 released=_resolve_claims(state, entry.released),
@@ -309,30 +289,31 @@ def resolve_placeholders(entry: Entry, state: ClusterState) -> Entry:
             return entry
 
 
-def _resolve_incarnations(command: Command, state: ClusterState) -> Command:
+def _resolve_incarnation_fields(command: commands.Command, state: ClusterState) -> commands.Command:
     namespace = state.namespaces.get(NS)
-    record = None
-    if namespace is not None:
-        record = namespace.executors.get(getattr(command, "executor", ""))
+    executor = getattr(command, "executor", "")
     # Arbitrary incarnations stand in if the executor is not registered.
-    names = {NOW: "1", OLD: "2"}
-    if namespace is not None and isinstance(command, EndReservation):
-        reservation = namespace.reservations.get(command.executor)
-        names[NOW] = "1" if reservation is None else reservation.incarnation
-    elif record is not None:
-        names = {NOW: record.incarnation, OLD: record.predecessor or "none"}
-    fields = ("incarnation", "predecessor", "predecessor_dead")
-    present = {name: getattr(command, name) for name in fields if hasattr(command, name)}
-    return replace(command, **{name: names.get(item, item) for name, item in present.items()})
+    current, previous = "1", "2"
+    if namespace is not None and isinstance(command, commands.EndReservation):
+        if executor in namespace.reservations:
+            current = namespace.reservations[executor].incarnation
+    elif namespace is not None and executor in namespace.executors:
+        record = namespace.executors[executor]
+        current, previous = record.incarnation, record.predecessor or "none"
+    resolved = {CURRENT_INCARNATION: current, PREVIOUS_INCARNATION: previous}
+    for name in ("incarnation", "predecessor", "predecessor_dead"):
+        value = getattr(command, name, None)
+        if value in resolved:
+            command = replace(command, **{name: resolved[value]})
+    return command
 
 
 def _resolve_incarnation(state: ClusterState, incarnation: Incarnation) -> Incarnation:
     namespace = state.namespaces.get(NS)
     record = None if namespace is None else namespace.executors.get(incarnation.executor)
-    is_now = record is not None and incarnation.incarnation == NOW
-    return (
-        Incarnation(incarnation.executor, record.incarnation) if record and is_now else incarnation
-    )
+    if record is None or incarnation.incarnation != CURRENT_INCARNATION:
+        return incarnation
+    return Incarnation(record.id, record.incarnation)
 
 
 def _newest_action(state: ClusterState) -> int:
@@ -351,6 +332,6 @@ def _resolve_claims(state: ClusterState, claims: Sequence[Claim]) -> tuple[Claim
 def _resolve_epoch(state: ClusterState, key: str, epoch: int) -> int:
     namespace = state.namespaces.get(NS)
     shard = None if namespace is None else namespace.shards.get(key)
-    if shard is None or epoch not in (PRESENT, BEFORE):
+    if shard is None or epoch not in (CURRENT_EPOCH, PREVIOUS_EPOCH):
         return epoch
-    return shard.epoch if epoch == PRESENT else max(0, shard.epoch - 1)
+    return shard.epoch if epoch == CURRENT_EPOCH else max(0, shard.epoch - 1)

@@ -15,18 +15,19 @@ _INDEXES = (
     *("placeable", "in_flight", "pinned", "expiring", "strikes", "ending"),
     *("memory", "temporary", "_with_ceiling"),
 )
+"""The attributes of `NamespaceState` that are derived from its tables."""
 
 
 def invariant_violations(state: ClusterState) -> list[str]:
-    """Return the invariants that the state violates."""
     errors: list[str] = []
     for name, namespace in state.namespaces.items():
-        errors.extend(f"{name}: {message}" for message in check_namespace(namespace))
+        errors.extend(f"{name}: {message}" for message in namespace_violations(namespace))
         newest = max((s.epoch for s in namespace.shards.values()), default=0)
         if newest >= state.next_epoch:
             errors.append(f"{name}: epoch {newest} was never handed out")
         if namespace.revision >= state.next_revision:
             errors.append(f"{name}: revision {namespace.revision} was never handed out")
+    # `moved` holds the Raft members whose address has changed.
     errors.extend(
         f"{member.node}: revision {member.revision} was never handed out"
         for member in state.moved.values()
@@ -35,8 +36,7 @@ def invariant_violations(state: ClusterState) -> list[str]:
     return errors
 
 
-def check_namespace(namespace: NamespaceState) -> list[str]:
-    """Return the invariants that a namespace violates."""
+def namespace_violations(namespace: NamespaceState) -> list[str]:
     # An image holds only the tables, so loading it builds every index from scratch.
     rebuilt = NamespaceState.from_image(namespace.image())
     errors = [
@@ -54,23 +54,24 @@ def check_namespace(namespace: NamespaceState) -> list[str]:
     errors.extend(
         f"executor {record.id!r}: {message}"
         for record in namespace.executors.values()
-        for message in check_executor(namespace, record)
+        for message in _executor_violations(namespace, record)
     )
     ids = [event.id for event in namespace.events]
     if ids != sorted(set(ids)):
         errors.append("events share ids or are out of order")
     if ids and revision_of(ids[-1]) > namespace.revision:
         errors.append(f"event {ids[-1]} has a future revision")
-    epochs: dict[int, str] = {}
+    key_by_epoch: dict[int, str] = {}
     for key, shard in namespace.shards.items():
-        errors.extend(f"shard {key!r}: {message}" for message in check_shard(namespace, shard))
-        if shard.executor is not None and epochs.setdefault(shard.epoch, key) != key:
-            errors.append(f"shards {epochs[shard.epoch]!r} and {key!r} share an epoch")
+        errors.extend(
+            f"shard {key!r}: {message}" for message in _shard_violations(namespace, shard)
+        )
+        if shard.executor is not None and key_by_epoch.setdefault(shard.epoch, key) != key:
+            errors.append(f"shards {key_by_epoch[shard.epoch]!r} and {key!r} share an epoch")
     return errors
 
 
-def check_executor(namespace: NamespaceState, record: Executor) -> list[str]:
-    """Return the invariants that an executor's record violates."""
+def _executor_violations(namespace: NamespaceState, record: Executor) -> list[str]:
     reservation = namespace.reservations.get(record.id)
     close_cause = namespace.closed.get((record.id, record.incarnation))
     rules = (
@@ -86,12 +87,15 @@ def check_executor(namespace: NamespaceState, record: Executor) -> list[str]:
     return [message for holds, message in rules if not holds]
 
 
-def check_shard(namespace: NamespaceState, shard: Shard) -> list[str]:
-    """Return the invariants that a shard's record violates."""
-    is_held = shard.state is ShardState.OWNED or shard.state in HANDOFF_STATES
+def _shard_violations(namespace: NamespaceState, shard: Shard) -> list[str]:
+    """In a handoff, the target may first warm the shard up (PREPARING), which sets `is_warm`.
+
+    The owner then stops it (RELEASING), and the shard is `overdue` if that takes too long.
+    """
+    needs_owner = shard.state is ShardState.OWNED or shard.state in HANDOFF_STATES
     is_moving = shard.target is not None
     rules = (
-        (is_held == (shard.executor is not None), f"{shard.state} with owner {shard.executor}"),
+        (needs_owner == (shard.executor is not None), f"{shard.state} with owner {shard.executor}"),
         (
             shard.executor is None or shard.executor in namespace.executors,
             f"owned by the unknown {shard.executor}",
@@ -110,10 +114,7 @@ def check_shard(namespace: NamespaceState, shard: Shard) -> list[str]:
             not shard.is_warm or (shard.state is ShardState.RELEASING and is_moving),
             f"warm while {shard.state} with target {shard.target}",
         ),
-        (
-            not shard.overdue or shard.state is ShardState.RELEASING,
-            f"overdue while {shard.state}",
-        ),
+        (not shard.overdue or shard.state is ShardState.RELEASING, f"overdue while {shard.state}"),
         (
             (shard.state is ShardState.PARKED)
             == (shard.fate is Fate.PARKED and shard.executor is None),

@@ -1,12 +1,9 @@
-"""Properties of the replicated state machine over random command histories.
+"""Properties of the replicated state machine over random histories of commands.
 
-A walk is a seeded history of commands for one namespace; other test modules use `random_commands`
-too. Commands are drawn with placeholders, such as "the shard's current epoch", which are resolved
-against the state so that many of them apply. `state.check` is a dry run of `state.apply`, and
-`image()` is a comparable copy of the state.
-
-`history_start_state` has the executors `EXECUTORS`. `OwnershipModel` tracks what correct executors
-could still be running in the worst case.
+The commands are drawn with placeholders, such as "the shard's current epoch", which are resolved
+against the state so that many of them apply. A seeded history begins with three executors,
+`EXECUTORS`, and three unassigned shards. `state.check` is a dry run of `state.apply`, and `image()`
+is a comparable copy of the state.
 """
 
 import json
@@ -24,7 +21,7 @@ from coordinator.core import commands
 from coordinator.core.state.routing import Routing, changes_after
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
-from tests.core.any_commands import EXECUTORS, any_entry, entries, resolve_placeholders
+from tests.core.any_commands import EXECUTORS, any_entry, entry_strategy, resolve_placeholders
 from tests.core.builders import namespace_of
 from tests.core.invariants import invariant_violations
 from tests.core.random_histories import (
@@ -34,14 +31,15 @@ from tests.core.random_histories import (
     history_start_state,
     random_commands,
 )
+from tests.core.replay_entries import replay_entries
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 pytestmark = pytest.mark.long
 
 # Derandomized, so that every run tests the same examples. Hypothesis generates short logs, which
-# it can shrink. Bugs that need a long history are found by the seeded walks.
+# it can shrink. Bugs that need a long history are found by the seeded histories.
 HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, derandomize=True, database=None)
-ANY_ENTRIES = st.lists(entries(), max_size=25)
+ANY_ENTRIES = st.lists(entry_strategy(), max_size=25)
 
 
 # Applying never raises and keeps the invariants.
@@ -112,15 +110,15 @@ def test_no_shard_is_lost_unless_it_is_retired() -> None:
 def test_epochs_are_unique_and_increase_across_retirement() -> None:
     for seed in range(HISTORY_COUNT):
         state = history_start_state()
-        newest: dict[str, int] = {}
+        highest_epoch_by_key: dict[str, int] = {}
         owner_by_epoch: dict[int, tuple[str, str]] = {}
         for command in random_commands(seed, state):
             state.apply(command)
             for key, shard in namespace_of(state).shards.items():
                 if shard.executor is None:
                     continue
-                assert shard.epoch >= newest.get(key, 0)
-                newest[key] = shard.epoch
+                assert shard.epoch >= highest_epoch_by_key.get(key, 0)
+                highest_epoch_by_key[key] = shard.epoch
                 owner = (key, shard.executor)
                 # An epoch is only ever seen with one shard and one executor.
                 assert owner_by_epoch.setdefault(shard.epoch, owner) == owner
@@ -147,17 +145,17 @@ def test_restored_snapshot_behaves_identically() -> None:
         for command in random_commands(seed, state, HISTORY_STEPS // 2):
             state.apply(command)
         parts = [*encode_snapshot(state.image())]
-        twin = decode_snapshot(parts)
-        assert [*encode_snapshot(twin.image())] == parts
-        assert invariant_violations(twin) == []
+        replica = decode_snapshot(parts)
+        assert [*encode_snapshot(replica.image())] == parts
+        assert invariant_violations(replica) == []
         for command in random_commands(-seed - 1, state, HISTORY_STEPS // 2):
-            assert state.apply(command) == twin.apply(command)
-        assert [*encode_snapshot(twin.image())] == [*encode_snapshot(state.image())]
+            assert state.apply(command) == replica.apply(command)
+        assert [*encode_snapshot(replica.image())] == [*encode_snapshot(state.image())]
 
 
 @dataclass
 class Router:
-    """A reader that takes in snapshots and deltas as the HTTP API describes them."""
+    """Applies whole tables and deltas as the HTTP API describes."""
 
     revision: int | None = None
     owners: dict[str, tuple[str, int]] = field(default_factory=dict)
@@ -179,29 +177,33 @@ class Router:
         self.executors |= routing.executors
         self.revision = routing.revision
 
-    def view(self) -> object:
+    def known_routes(self) -> object:
         """What the router knows, without executors that no shard refers to."""
         referenced = {executor for executor, _ in self.owners.values()} | set(self.moving.values())
         known = {executor: self.executors[executor] for executor in sorted(referenced)}
         return (self.owners, self.moving, self.parked, known)
 
 
+def whole_table(state: ClusterState) -> Routing:
+    return changes_after(namespace_of(state), None)
+
+
 def test_a_delta_on_an_older_table_gives_the_newer_table() -> None:
     for seed in range(HISTORY_COUNT):
         state = history_start_state()
-        reader = Router()
-        reader.apply_update(changes_after(namespace_of(state), None))
-        for at, command in enumerate(random_commands(seed, state)):
+        commands_per_poll = seed % 7 + 1
+        router = Router()
+        router.apply_update(whole_table(state))
+        for step, command in enumerate(random_commands(seed, state)):
             state.apply(command)
-            # Depending on the seed, the router polls after every one to seven commands.
-            if at % (seed % 7 + 1):
+            if step % commands_per_poll != 0:
                 continue
-            routing = changes_after(namespace_of(state), reader.revision)
+            routing = changes_after(namespace_of(state), router.revision)
             assert not routing.is_snapshot
-            reader.apply_update(routing)
+            router.apply_update(routing)
             fresh = Router()
-            fresh.apply_update(changes_after(namespace_of(state), None))
-            assert reader.view() == fresh.view()
+            fresh.apply_update(whole_table(state))
+            assert router.known_routes() == fresh.known_routes()
 
 
 def test_routed_executor_status_is_never_stale() -> None:
@@ -221,28 +223,23 @@ def test_routed_executor_status_is_never_stale() -> None:
                     assert status_known_to_router[owner.id] == namespace.status_of(owner)
 
 
-def assignments_of(state: ClusterState) -> dict[str, object]:
-    """Each executor's incarnation and assignments."""
+def incarnation_and_assignments(state: ClusterState, executor: str) -> object:
     namespace = namespace_of(state)
-    return {
-        name: (
-            record and record.incarnation,
-            namespace.assignments(name, record.incarnation) if record else [],
-        )
-        for name in EXECUTORS
-        for record in (namespace.executors.get(name),)
-    }
+    record = namespace.executors.get(executor)
+    if record is None:
+        return None
+    return record.incarnation, namespace.assignments(executor, record.incarnation)
 
 
 def test_assignment_revision_tracks_assignment_changes() -> None:
     wakes = assignment_changes = 0
     for seed in range(HISTORY_COUNT):
         state = history_start_state()
-        before = assignments_of(state)
+        before = {name: incarnation_and_assignments(state, name) for name in EXECUTORS}
         for command in random_commands(seed, state):
             revision = namespace_of(state).revision
             state.apply(command)
-            after = assignments_of(state)
+            after = {name: incarnation_and_assignments(state, name) for name in EXECUTORS}
             for executor in EXECUTORS:
                 # An executor's long poll wakes when its revision rises. Every change must wake it.
                 is_woken = namespace_of(state).assignments_revision(executor) > revision
@@ -255,45 +252,30 @@ def test_assignment_revision_tracks_assignment_changes() -> None:
     assert assignment_changes <= wakes <= 3 * assignment_changes
 
 
-REPLAY = """
-import json, sys
-from coordinator.store.codec import encode_snapshot
-from tests.store.encoding import decode_entry
-from coordinator.core.state_machine import ClusterState
-state = ClusterState()
-outcomes = [repr(state.apply(decode_entry(bytes.fromhex(line)))) for line in json.load(sys.stdin)]
-print(b"".join(encode_snapshot(state.image())).hex(), json.dumps(outcomes))
-"""
-
-
-def _replay_in_subprocess(lines: list[str], hash_seed: str) -> str:
-    """Apply hex-encoded entries in a new process, and return its snapshot and outcomes as text."""
+def replay_in_subprocess(hex_entries: list[str], hash_seed: str) -> dict:
+    """Apply the entries to an empty state in a new process. Return its snapshot and outcomes."""
     result = subprocess.run(
-        [sys.executable, "-c", REPLAY],
-        input=json.dumps(lines),
+        [sys.executable, "-m", "tests.core.replay_entries"],
+        input=json.dumps(hex_entries),
         capture_output=True,
         text=True,
         check=True,
         cwd=Path(__file__).parents[2],
         env={"PYTHONHASHSEED": hash_seed},
     )
-    return result.stdout
+    return json.loads(result.stdout)
 
 
-def test_two_replicas_under_two_hash_seeds_have_the_same_bytes_and_outcomes() -> None:
+def test_replicas_with_different_hash_seeds_have_the_same_snapshot_and_outcomes() -> None:
     # `state` only serves to resolve placeholders. The replicas all start empty.
     state = history_start_state()
-    twin = ClusterState()
     pick = random.Random(0).choice
-    lines: list[str] = []
+    hex_entries: list[str] = []
     for _ in range(1_500):
         entry = resolve_placeholders(any_entry(pick), state)
-        lines.append(encode_entry(entry).hex())
+        hex_entries.append(encode_entry(entry).hex())
         state.apply(entry)
-    first, second = _replay_in_subprocess(lines, "1"), _replay_in_subprocess(lines, "2")
-    assert first == second
-    assert "Applied" in first
-    # A replica in this process reaches the same snapshot.
-    for line in lines:
-        twin.apply(decode_entry(bytes.fromhex(line)))
-    assert first.startswith(b"".join(encode_snapshot(twin.image())).hex())
+    first = replay_in_subprocess(hex_entries, hash_seed="1")
+    assert replay_in_subprocess(hex_entries, hash_seed="2") == first
+    assert replay_entries(hex_entries) == first
+    assert any(outcome.startswith("Applied") for outcome in first["outcomes"])

@@ -2,8 +2,8 @@
 
 Each seed applies one random history to both replicas. Only the replaying one also does a leader's
 read-only work, so a rule that depends on a cache or on the order of an index makes them differ.
-`PRESENT` and `NOW` are placeholders for a shard's current epoch and an executor's current
-incarnation.
+`CURRENT_EPOCH` and `CURRENT_INCARNATION` are placeholders, which `resolve_placeholders` replaces
+from the state.
 """
 
 import random
@@ -14,19 +14,18 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool, WhenEmpty
-from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import Claim, Placement
+from coordinator.core.model.types import Claim
 from coordinator.core.rules.removal import next_keys
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
 from tests.core import command_builders as cmd
 from tests.core.any_commands import (
     CLUSTER_KINDS,
+    CURRENT_EPOCH,
+    CURRENT_INCARNATION,
     EXECUTORS,
     KEYS,
     NAMESPACE_KINDS,
-    NOW,
-    PRESENT,
     any_command,
     resolve_placeholders,
 )
@@ -40,7 +39,7 @@ SEEDS_MIN, SEEDS_MAX = 50, 500
 STEPS = 200
 KINDS = CLUSTER_KINDS + NAMESPACE_KINDS
 # Drawn more often in every history, to keep shards assigned and moving.
-FLEET_KINDS = (
+FREQUENT_KINDS = (
     *(commands.DeclareShards, commands.MoveShard, commands.MarkOverdue),
     *(commands.AssignShards, commands.StartHandoffs, commands.Acknowledge),
 )
@@ -87,7 +86,7 @@ def with_rare_fields(command, rng):
         return command
     for name in ("claims", "released", "prepared"):
         if hasattr(command, name):
-            claims = tuple(Claim(key, PRESENT) for key in rng.sample(KEYS, 3))
+            claims = tuple(Claim(key, CURRENT_EPOCH) for key in rng.sample(KEYS, 3))
             command = replace(command, **{name: claims})
     if isinstance(
         command, commands.SettleReserved | commands.ReissueEpochs | commands.ForgetStrikes
@@ -110,15 +109,10 @@ def with_rare_fields(command, rng):
 def announced_restart_commands(rng):
     """Return the commands that reserve shards, which rarely follow each other by chance."""
     executor = rng.choice(EXECUTORS)
-    leave = cmd.close_incarnation(executor, incarnation=NOW, reserve_s=5.0)
+    leave = cmd.close_incarnation(executor, incarnation=CURRENT_INCARNATION, reserve_s=5.0)
     return (
-        commands.AssignShards(
-            namespace=NS,
-            placements=tuple(Placement(key, executor) for key in KEYS),
-            cause=Cause.PLACED,
-            at_ms=0,
-        ),
-        replace(cmd.announce_leaving(executor, back_within_s=9.0), incarnation=NOW),
+        cmd.assign_shards(*((key, executor) for key in KEYS), at_ms=0),
+        replace(cmd.announce_leaving(executor, back_within_s=9.0), incarnation=CURRENT_INCARNATION),
         replace(leave, is_batched=rng.random() < 0.7),
     )
 
@@ -147,12 +141,12 @@ def commands_that_resume_service(state, rng):
             yield cmd.join(executor, incarnation=f"at-{state.next_revision}", predecessor_dead=dead)
 
 
-def history(seed, state):
+def random_history(seed, state):
     """Yield entries that refer to `state`. Each seed has its own mix of commands."""
     rng = random.Random(seed)
     yield commands.Bootstrap(cluster_id="cluster", epoch_base=1_000)
     # The command types to draw from. A repeated type is drawn more often.
-    kinds = 3 * FLEET_KINDS + tuple(rng.sample(KINDS, 30)) + 3 * tuple(rng.sample(KINDS, 10))
+    kinds = 3 * FREQUENT_KINDS + tuple(rng.sample(KINDS, 30)) + 3 * tuple(rng.sample(KINDS, 10))
     for step in range(STEPS):
         # Random commands soon leave nothing that can be assigned, so repair that regularly.
         if step % 40 == 0:
@@ -175,47 +169,61 @@ def snapshot_bytes(state):
     return [*encode_snapshot(state.image())]
 
 
-def use_caches(state, rng):
-    """Do what only a leader does: dry runs, and planning the batches of a removal."""
+def do_leaders_reads(state, rng):
+    """Make a dry run and plan a batch of an executor's removal, both of which may fill caches."""
     state.check(resolve_placeholders(any_command(rng.choice, KINDS), state))
     for namespace in state.namespaces.values():
         next_keys(namespace, rng.choice(EXECUTORS), rng.choice(("", *KEYS)))
 
 
-def compare_replicas(seed, rewrite=lambda entry: entry):
+class ReloadingReplica:
+    """A replica that replaces its state with a snapshot of itself at random moments.
+
+    As on a node, the snapshot is begun at one point and read while later entries are applied.
+    Those entries are then replayed on the reloaded state.
+    """
+
+    def __init__(self, rng):
+        self.state = ClusterState()
+        self._rng = rng
+        self._open_snapshot = None
+        self._entries_since_snapshot = []
+
+    def apply(self, entry):
+        outcome = self.state.apply(entry)
+        self._entries_since_snapshot.append(entry)
+        if self._open_snapshot is None and self._rng.random() < 0.3:
+            self._open_snapshot, self._entries_since_snapshot = self.state.view(), []
+        if self._open_snapshot is not None and self._rng.random() < 0.5:
+            self.state = decode_snapshot(encode_snapshot(self._open_snapshot))
+            self._open_snapshot = None
+            for later_entry in self._entries_since_snapshot:
+                self.state.apply(later_entry)
+        return outcome
+
+
+def compare_replicas(seed, inject_bug=lambda entry: entry):
     """Assert equal outcomes and states after each entry. Return the command types with an effect.
 
-    `rewrite` changes each entry before it is applied, to inject a bug.
+    `inject_bug` can change each entry before it is applied.
     """
-    rng = random.Random(-seed - 1)
-    replayed, reloaded = ClusterState(), ClusterState()
-    effective_types, replayed_bytes = set(), snapshot_bytes(replayed)
-    view, since_view = None, []
-    for step, written in enumerate(history(seed, replayed)):
-        entry = decode_entry(encode_entry(rewrite(written)))
-        use_caches(replayed, rng)
-        # `prepared` is a cache outside the snapshot, and the only thing that `PrepareShards`
-        # changes.
-        before = (replayed_bytes, replayed.prepared.count)
+    rng = random.Random(-seed - 1)  # independent of the history's own generator
+    replayed, reloading = ClusterState(), ReloadingReplica(rng)
+    snapshot = snapshot_bytes(replayed)
+    effective_types = set()
+    for step, generated in enumerate(random_history(seed, replayed)):
+        entry = decode_entry(encode_entry(inject_bug(generated)))
+        do_leaders_reads(replayed, rng)
+        old_snapshot, old_prepared_count = snapshot, replayed.prepared.count
         outcome = replayed.apply(entry)
-        replayed_bytes = snapshot_bytes(replayed)
-        if not isinstance(entry, commands.Once) and before != (
-            replayed_bytes,
-            replayed.prepared.count,
-        ):
+        snapshot = snapshot_bytes(replayed)
+        # `PrepareShards` changes only `prepared`, a cache outside the snapshot.
+        if snapshot != old_snapshot or replayed.prepared.count != old_prepared_count:
             effective_types.add(type(entry))
         context = f"replicas differ: seed {seed}, step {step}, {entry}"
-        assert reloaded.apply(entry) == outcome, context
-        since_view.append(entry)
-        # As on a node, a snapshot is read while later entries are applied, which are then replayed.
-        if view is None and rng.random() < 0.3:
-            view, since_view = reloaded.view(), []
-        if view is not None and rng.random() < 0.5:
-            view, reloaded = None, decode_snapshot(encode_snapshot(view))
-            for later in since_view:
-                reloaded.apply(later)
-        assert snapshot_bytes(reloaded) == replayed_bytes, context
-    assert invariant_violations(replayed) == invariant_violations(reloaded) == [], seed
+        assert reloading.apply(entry) == outcome, context
+        assert snapshot_bytes(reloading.state) == snapshot, context
+    assert invariant_violations(replayed) == invariant_violations(reloading.state) == [], seed
     return effective_types
 
 
@@ -239,5 +247,9 @@ def test_replica_divergence_from_an_unnamed_pin_expiry_is_detected():
     def without_named_pins(entry):
         return replace(entry, pins=None) if isinstance(entry, commands.ExpireActions) else entry
 
+    def compare_all_seeds():
+        for seed in range(SEEDS_MAX):
+            compare_replicas(seed, inject_bug=without_named_pins)
+
     with pytest.raises(AssertionError, match=r"replicas differ.*ExpireActions"):
-        [compare_replicas(seed, without_named_pins) for seed in range(SEEDS_MAX)]
+        compare_all_seeds()

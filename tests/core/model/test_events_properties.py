@@ -1,14 +1,9 @@
-"""In random histories, every change that matters to operators emits an event.
-
-`random_commands(seed, state)` yields a random history of commands. The tests apply each command and
-compare the events that it emitted with what it changed.
-"""
+"""In random histories of commands, every change that matters to operators emits an event."""
 
 from coordinator.core import commands
-from coordinator.core.model.events import EventKind, position_at
+from coordinator.core.model.events import EventKind
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state_machine import ClusterState
-from tests.core.builders import namespace_of
+from tests.core.builders import events_after_revision, namespace_of, owners_by_key
 from tests.core.random_histories import HISTORY_COUNT, history_start_state, random_commands
 
 MAY_EMIT_NOTHING = (
@@ -26,7 +21,7 @@ MAY_CHANGE_NOTHING = (commands.NoteStrays, commands.EndRestore, commands.RecordF
 def reportable_state(namespace: NamespaceState) -> dict[object, object]:
     """The parts of the state whose changes must emit an event."""
     info = namespace.info
-    snapshot: dict[object, object] = {
+    facts: dict[object, object] = {
         "policy": info.policy,
         "pause": info.pause,
         "alarm": info.mass_failure,
@@ -34,45 +29,42 @@ def reportable_state(namespace: NamespaceState) -> dict[object, object]:
     for key, shard in namespace.shards.items():
         location = (shard.state, shard.executor, shard.epoch, shard.target, shard.overdue)
         pin = (shard.pin, shard.pin_note, shard.pin_until_ms)
-        snapshot["shard", key] = (*location, *pin, shard.fate, shard.strikes)
+        facts["shard", key] = (*location, *pin, shard.fate, shard.strikes)
     for name, record in namespace.executors.items():
         status = (record.evicted, record.predecessor, record.given_up, record.profile.status)
-        snapshot["executor", name] = (record.incarnation, *status)
-    snapshot |= {
+        facts["executor", name] = (record.incarnation, *status)
+    facts |= {
         ("drain", target): (drain.id, drain.finished_ms, drain.until_ms)
         for target, drain in namespace.drains.items()
     }
-    snapshot |= {
+    facts |= {
         ("cordon", target): (cordon.since_ms, cordon.until_ms)
         for target, cordon in namespace.cordons.items()
     }
-    return snapshot
+    return facts
 
 
 def test_a_command_emits_events_exactly_if_it_changes_reportable_state() -> None:
-    counts: dict[EventKind, int] = {}
+    emitted_kinds: set[EventKind] = set()
     for seed in range(HISTORY_COUNT):
-        state: ClusterState = history_start_state()
+        state = history_start_state()
         for command in random_commands(seed, state):
-            before, old_revision = (
-                reportable_state(namespace_of(state)),
-                namespace_of(state).revision,
-            )
+            before = reportable_state(namespace_of(state))
+            old_revision = namespace_of(state).revision
             outcome = state.apply(command)
-            events = list(namespace_of(state).events.after(position_at(old_revision)))
+            events = events_after_revision(state, old_revision)
             after = reportable_state(namespace_of(state))
             changed = {
                 fact for fact in before.keys() | after if before.get(fact) != after.get(fact)
             }
             is_exempt = isinstance(command, (*MAY_EMIT_NOTHING, *MAY_CHANGE_NOTHING))
             if not is_exempt and not acknowledges_warm_up(command):
-                assert bool(events) == bool(changed), f"walk {seed}: {command}: {changed}, {events}"
+                assert bool(events) == bool(changed), f"seed {seed}: {command}: {changed}, {events}"
             if isinstance(outcome, commands.Refused):
-                assert events == [], f"walk {seed}: {command}"
-            for event in events:
-                counts[event.kind] = counts.get(event.kind, 0) + 1
+                assert events == [], f"seed {seed}: {command}"
+            emitted_kinds.update(event.kind for event in events)
     # The histories must be varied enough to produce many kinds of event.
-    assert len(counts) >= 25, sorted(counts)
+    assert len(emitted_kinds) >= 25, sorted(emitted_kinds)
 
 
 def acknowledges_warm_up(command: commands.Command) -> bool:
@@ -84,20 +76,18 @@ def test_every_new_owner_appears_in_an_event() -> None:
     for seed in range(HISTORY_COUNT):
         state = history_start_state()
         for command in random_commands(seed, state):
-            owners = {key: shard.executor for key, shard in namespace_of(state).shards.items()}
+            old_owners = owners_by_key(state)
             old_revision = namespace_of(state).revision
             state.apply(command)
             moved = {
-                key
-                for key, shard in namespace_of(state).shards.items()
-                if shard.executor != owners.get(key)
+                key for key, owner in owners_by_key(state).items() if owner != old_owners.get(key)
             }
-            events = list(namespace_of(state).events.after(position_at(old_revision)))
+            events = events_after_revision(state, old_revision)
             event_keys = {event.shard for event in events}
             # An event about many shards names none of them and gives only their number.
             counted = sum(event.count for event in events if event.shard is None)
             unreported = moved - event_keys
             # Those events must count at least the moved shards that no event names.
             assert len(unreported) <= counted, (
-                f"walk {seed}: {command} moved {unreported} without an event: {events}"
+                f"seed {seed}: {command} moved {unreported} without an event: {events}"
             )

@@ -23,9 +23,8 @@ from coordinator.core.model.load_checkpoint import (
     pack_chunk,
     unpack_chunk,
 )
-from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.loads.tracker import LOAD_MAX
-from tests.core.builders import apply_ok, namespace_of, state_with
+from tests.core.builders import apply_ok, expect_refusal, namespace_of, state_without_executors
 from tests.core.command_builders import NS
 
 KEYS = st.text(st.characters(exclude_categories=("Cc", "Cs")), min_size=1, max_size=20)
@@ -33,9 +32,7 @@ ENTRIES = st.lists(st.tuples(KEYS, st.floats(0.0, LOAD_MAX), st.floats(1e-4, 1.0
 
 
 @given(ENTRIES)
-def test_chunk_round_trip(
-    entries: list[tuple[str, float, float]],
-) -> None:
+def test_chunk_round_trip(entries: list[tuple[str, float, float]]) -> None:
     unpacked = unpack_chunk(pack_chunk(entries))
     assert [key for key, _, _ in unpacked] == [key for key, _, _ in entries]
     for (_, mean, weight), (_, decoded_mean, decoded_weight) in zip(entries, unpacked, strict=True):
@@ -61,67 +58,59 @@ def test_truncated_or_oversized_chunk_yields_no_entries() -> None:
     assert unpack_chunk(zlib.compress(bytes(8 * CHUNK_BYTES_MAX))) == []
 
 
-def record_chunk(
-    state: ClusterState,
-    number: int,
-    chunk: bytes = b"x",
-    *,
-    sweep_ms: int = 7,
-    is_last: bool = False,
-) -> commands.Outcome:
-    return state.apply(
-        commands.RecordLoads(
-            namespace=NS, sweep_ms=sweep_ms, number=number, chunk=chunk, is_last=is_last
-        )
+def chunk_command(
+    *, sweep_ms: int, number: int, chunk: bytes = b"x", is_last: bool = False
+) -> commands.RecordLoads:
+    return commands.RecordLoads(
+        namespace=NS, sweep_ms=sweep_ms, number=number, chunk=chunk, is_last=is_last
     )
 
 
 def test_a_new_checkpoint_replaces_the_old_one_only_when_its_last_chunk_arrives() -> None:
-    state = state_with(executors=3, shards=12)
-    record_chunk(state, number=0, chunk=b"a", is_last=True)
-    assert namespace_of(state).saved_loads == SavedLoads(
-        complete=LoadCheckpoint(at_ms=7, chunks=(b"a",))
-    )
-    record_chunk(state, number=0, chunk=b"b", sweep_ms=8)
-    record_chunk(state, number=1, chunk=b"c", sweep_ms=8)
-    assert namespace_of(state).saved_loads == SavedLoads(
-        LoadCheckpoint(at_ms=7, chunks=(b"a",)), LoadCheckpoint(at_ms=8, chunks=(b"b", b"c"))
-    )
-    record_chunk(state, number=2, chunk=b"d", sweep_ms=8, is_last=True)
-    assert namespace_of(state).saved_loads == SavedLoads(
-        LoadCheckpoint(at_ms=8, chunks=(b"b", b"c", b"d"))
-    )
+    state = state_without_executors()
+    namespace = namespace_of(state)
+    apply_ok(state, chunk_command(sweep_ms=7, number=0, chunk=b"a", is_last=True))
+    old = LoadCheckpoint(at_ms=7, chunks=(b"a",))
+    assert namespace.saved_loads == SavedLoads(complete=old)
+
+    apply_ok(state, chunk_command(sweep_ms=8, number=0, chunk=b"b"))
+    apply_ok(state, chunk_command(sweep_ms=8, number=1, chunk=b"c"))
+    partial = LoadCheckpoint(at_ms=8, chunks=(b"b", b"c"))
+    assert namespace.saved_loads == SavedLoads(complete=old, partial=partial)
+
+    apply_ok(state, chunk_command(sweep_ms=8, number=2, chunk=b"d", is_last=True))
+    new = LoadCheckpoint(at_ms=8, chunks=(b"b", b"c", b"d"))
+    assert namespace.saved_loads == SavedLoads(complete=new)
 
 
-# After chunk 0 of checkpoint 7: a gap, a chunk of another checkpoint, and a negative number.
-@pytest.mark.parametrize(("number", "sweep_ms"), [(2, 7), (1, 8), (-1, 7)])
-def test_out_of_sequence_chunk_is_refused(number: int, sweep_ms: int) -> None:
-    state = state_with(executors=3, shards=12)
-    # `record_chunk` uses a `sweep_ms` of 7 by default.
-    record_chunk(state, number=0)
+@pytest.mark.parametrize(
+    "second_chunk",
+    [
+        pytest.param(chunk_command(sweep_ms=7, number=2), id="gap"),
+        pytest.param(chunk_command(sweep_ms=8, number=1), id="another checkpoint"),
+        pytest.param(chunk_command(sweep_ms=7, number=-1), id="negative number"),
+    ],
+)
+def test_out_of_sequence_chunk_is_refused(second_chunk: commands.RecordLoads) -> None:
+    state = state_without_executors()
+    apply_ok(state, chunk_command(sweep_ms=7, number=0))
     before = namespace_of(state).saved_loads
-    outcome = record_chunk(state, number, sweep_ms=sweep_ms)
-    assert isinstance(outcome, commands.Refused)
-    assert outcome.reason is Reason.CONFLICT
+    assert expect_refusal(state, second_chunk).reason is Reason.CONFLICT
     assert namespace_of(state).saved_loads is before
 
 
 def test_chunks_are_bounded_in_size_and_number() -> None:
-    state = state_with(executors=3, shards=12)
-    outcome = record_chunk(state, number=0, chunk=bytes(CHUNK_BYTES_MAX + 1))
-    assert isinstance(outcome, commands.Refused)
-    assert outcome.reason is Reason.INVALID
+    state = state_without_executors()
+    too_large = chunk_command(sweep_ms=7, number=0, chunk=bytes(CHUNK_BYTES_MAX + 1))
+    assert expect_refusal(state, too_large).reason is Reason.INVALID
     for number in range(CHUNKS_MAX):
-        assert isinstance(record_chunk(state, number, bytes(1)), commands.Applied)
-    outcome = record_chunk(state, CHUNKS_MAX)
-    assert isinstance(outcome, commands.Refused)
-    assert outcome.reason is Reason.QUOTA_EXCEEDED
+        assert isinstance(state.apply(chunk_command(sweep_ms=7, number=number)), commands.Applied)
+    one_too_many = chunk_command(sweep_ms=7, number=CHUNKS_MAX)
+    assert expect_refusal(state, one_too_many).reason is Reason.QUOTA_EXCEEDED
 
 
 def test_recording_a_checkpoint_does_not_advance_the_revision() -> None:
-    state = state_with(executors=3, shards=12)
+    state = state_without_executors()
     before = (state.next_revision, namespace_of(state).revision)
-    apply_ok(
-        state, commands.RecordLoads(namespace=NS, sweep_ms=1, number=0, chunk=b"x", is_last=True)
-    )
+    apply_ok(state, chunk_command(sweep_ms=7, number=0, is_last=True))
     assert (state.next_revision, namespace_of(state).revision) == before

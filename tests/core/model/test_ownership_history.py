@@ -4,16 +4,15 @@
 `forgotten_ms` is the time of the newest dropped record. Namespaces here are created at `AT_MS`.
 
 `owner_at` answers who owned a shard at a given time, and for which period. Its `known_from_ms` is
-the earliest time for which the answer is known.
+the earliest time for which the result is known.
 """
+
+from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands
 from coordinator.core.model import ownership_history
 from coordinator.core.model.ownership_history import OwnerAtTime, OwnershipHistory, OwnershipRecord
-from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import CloseCause, Placement
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
 from tests.core import command_builders as cmd
@@ -27,47 +26,25 @@ from tests.core.builders import (
     state_with,
     state_without_executors,
 )
-from tests.core.command_builders import AT_MS, NS
+from tests.core.command_builders import AT_MS
 from tests.store.encoding import decode_snapshot
 
 
-def owner_at(state: ClusterState, moment_ms: int, key: str = "0") -> OwnerAtTime:
+def owner_at(state: ClusterState, key: str, moment_ms: int) -> OwnerAtTime:
     namespace = namespace_of(state)
     return namespace.tenures.owner_at(shard_record(state, key), namespace.info, moment_ms)
 
 
 def assign_at(state: ClusterState, key: str, executor: str, at_ms: int) -> int:
     """Assign the shard at the given time, and return its new epoch."""
-    apply_ok(
-        state,
-        commands.AssignShards(
-            namespace=NS,
-            placements=(Placement(key, executor),),
-            cause=Cause.PLACED,
-            at_ms=at_ms,
-        ),
-    )
+    apply_ok(state, cmd.assign_shards((key, executor), at_ms=at_ms))
     return epoch_of(state, key)
-
-
-def expire_executor_at(state: ClusterState, executor: str, at_ms: int) -> None:
-    apply_ok(
-        state,
-        commands.CloseIncarnation(
-            namespace=NS,
-            executor=executor,
-            incarnation=f"{executor}-1",
-            cause=CloseCause.EXPIRED,
-            placements=(),
-            at_ms=at_ms,
-        ),
-    )
 
 
 def test_owner_at_returns_epoch_and_period() -> None:
     state = state_with(executors=2, shards=1, are_placed=False)
     first_epoch = assign_at(state, "0", "e1", AT_MS + 10)
-    expire_executor_at(state, "e1", AT_MS + 20)
+    apply_ok(state, replace(cmd.close_incarnation("e1"), at_ms=AT_MS + 20))
     second_epoch = assign_at(state, "0", "e2", AT_MS + 30)
     # The queried time, then the expected owner, epoch and period. Times are ms after `AT_MS`.
     for moment, owner, expected_epoch, since, until in (
@@ -79,7 +56,7 @@ def test_owner_at_returns_epoch_and_period() -> None:
         (30, "e2", second_epoch, 30, None),
         (9_999, "e2", second_epoch, 30, None),
     ):
-        assert owner_at(state, AT_MS + moment) == OwnerAtTime(
+        assert owner_at(state, "0", AT_MS + moment) == OwnerAtTime(
             is_known=True,
             executor=owner,
             epoch=expected_epoch,
@@ -91,21 +68,22 @@ def test_owner_at_returns_epoch_and_period() -> None:
 
 def test_owner_is_unknown_before_namespace_creation() -> None:
     state = state_with(executors=1, shards=1)
-    assert owner_at(state, AT_MS - 1) == OwnerAtTime(is_known=False, known_from_ms=AT_MS)
+    assert owner_at(state, "0", AT_MS - 1) == OwnerAtTime(is_known=False, known_from_ms=AT_MS)
 
 
 def test_handoff_and_restart_are_recorded() -> None:
     state = state_with(executors=2, shards=2)
-    before = len(namespace_of(state).tenures)
+    namespace = namespace_of(state)
+    before = len(namespace.tenures)
     # The start of a handoff adds no record, but its completion does.
     start_handoff(state, "0", target="e2")
-    assert len(namespace_of(state).tenures) == before
+    assert len(namespace.tenures) == before
     acknowledge_release(state, "0")
-    assert len(namespace_of(state).tenures) == before + 1
+    assert len(namespace.tenures) == before + 1
     # A restart adds a record with the same owner and a new epoch.
     apply_ok(state, cmd.join("e2", incarnation="e2-2"))
     apply_ok(state, cmd.inherit_shards("e2"))
-    history = namespace_of(state).tenures.of("0")
+    history = namespace.tenures.of("0")
     assert [record.executor for record in history] == ["e1", "e2", "e2"]
     assert history[-1].epoch == epoch_of(state, "0") > history[-2].epoch
 
@@ -114,31 +92,29 @@ def test_retired_shard_has_no_owner_until_reassigned() -> None:
     state = state_without_executors()
     apply_ok(state, cmd.join("e1"))
     apply_ok(state, cmd.declare_shards("a"))
-    first = assign_at(state, "a", "e1", AT_MS)
+    first_epoch = assign_at(state, "a", "e1", AT_MS)
     apply_ok(state, cmd.retire("a"))
     acknowledge_release(state, "a")
     apply_ok(state, cmd.declare_shards("a"))
-    second = assign_at(state, "a", "e1", AT_MS + 1)
-    assert [(owner, number) for _, owner, number, _ in namespace_of(state).tenures.kept()] == [
-        ("e1", first),
-        (None, 0),
-        ("e1", second),
-    ]
+    second_epoch = assign_at(state, "a", "e1", AT_MS + 1)
+    history = [(record.executor, record.epoch) for record in namespace_of(state).tenures.of("a")]
+    assert history == [("e1", first_epoch), (None, 0), ("e1", second_epoch)]
 
 
 def test_dropped_history_is_reported_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 2)
     state = state_with(executors=2, shards=3, are_placed=False)
-    for number, moment in enumerate((10, 20, 30)):
-        assign_at(state, str(number), "e1", AT_MS + moment)
+    assign_at(state, "0", "e1", AT_MS + 10)
+    assign_at(state, "1", "e1", AT_MS + 20)
+    assign_at(state, "2", "e1", AT_MS + 30)
     assert len(namespace_of(state).tenures) == 2
     assert namespace_of(state).tenures.forgotten_ms == AT_MS + 10
     # Shard 0's history was dropped, but the shard itself stores when its current owner began.
-    answer = owner_at(state, AT_MS + 10)
-    assert (answer.executor, answer.since_ms) == ("e1", AT_MS + 10)
-    assert owner_at(state, AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
+    result = owner_at(state, "0", AT_MS + 10)
+    assert (result.executor, result.since_ms) == ("e1", AT_MS + 10)
+    assert owner_at(state, "0", AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
     # Nothing is known before a shard's oldest stored change.
-    assert owner_at(state, AT_MS + 19, "1") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 20)
+    assert owner_at(state, "1", AT_MS + 19) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 20)
 
 
 def test_a_shard_without_records_is_known_to_be_unowned_only_since_the_last_dropped_record(
@@ -146,21 +122,23 @@ def test_a_shard_without_records_is_known_to_be_unowned_only_since_the_last_drop
 ) -> None:
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", 1)
     state = state_with(executors=2, shards=3, are_placed=False)
-    # Shard 0 is assigned at 10 ms and shard 1 at 11 ms, which drops the record of shard 0. Shard 2
-    # is never assigned.
-    for number in (0, 1):
-        assign_at(state, str(number), "e1", AT_MS + 10 + number)
-    result = owner_at(state, AT_MS + 10, "2")
+    assign_at(state, "0", "e1", AT_MS + 10)
+    assign_at(state, "1", "e1", AT_MS + 11)  # drops the record of shard 0
+    # Shard 2 was never assigned.
+    result = owner_at(state, "2", AT_MS + 10)
     assert (result.is_known, result.executor, result.since_ms) == (True, None, AT_MS + 10)
-    assert owner_at(state, AT_MS + 9, "2") == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
+    assert owner_at(state, "2", AT_MS + 9) == OwnerAtTime(is_known=False, known_from_ms=AT_MS + 10)
 
 
 def test_history_is_bounded() -> None:
-    ring = OwnershipHistory()
-    ring.load(OwnershipRecord(f"k{n}", "e", n, n) for n in range(ownership_history.HISTORY_MAX + 5))
-    assert len(ring) == ownership_history.HISTORY_MAX
+    history = OwnershipHistory()
+    history.load(
+        OwnershipRecord(key=f"k{n}", executor="e1", epoch=n, since_ms=n)
+        for n in range(ownership_history.HISTORY_MAX + 5)
+    )
+    assert len(history) == ownership_history.HISTORY_MAX
     # The five oldest records, with times 0 to 4, were dropped.
-    assert ring.forgotten_ms == 4
+    assert history.forgotten_ms == 4
 
 
 def test_snapshot_keeps_history(monkeypatch: pytest.MonkeyPatch) -> None:

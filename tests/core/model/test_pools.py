@@ -5,6 +5,8 @@ beats a prefix, a longer prefix beats a shorter one, and labels beat zones. What
 is in the pool "default".
 """
 
+from dataclasses import replace
+
 import pytest
 
 from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty, pool_errors
@@ -20,9 +22,9 @@ def test_the_most_specific_rule_wins_in_any_order(pools):
     pool_map = PoolMap(pools)
     keys = {"eu/a": "eu", "eu/acme": "big", "eu/acme2": "eu", "eu/big/1": "big", "eu": "default"}
     assert {key: pool_map.of_key(key) for key in keys} == keys
-    assert pool_map.of_executor("eu-2", (("size", "small"),)) == "eu"
-    assert pool_map.of_executor("eu-2", (("rack", "1"), ("size", "big"))) == "big"
-    assert pool_map.of_executor("us", ()) == "default"
+    assert pool_map.of_executor(zone="eu-2", labels=(("size", "small"),)) == "eu"
+    assert pool_map.of_executor(zone="eu-2", labels=(("rack", "1"), ("size", "big"))) == "big"
+    assert pool_map.of_executor(zone="us", labels=()) == "default"
 
 
 @pytest.mark.parametrize(
@@ -46,7 +48,6 @@ def test_the_most_specific_rule_wins_in_any_order(pools):
     ],
 )
 def test_an_invalid_or_conflicting_pool_gets_one_error_that_names_the_problem(fields, error):
-    # Without `fields`, this pool is valid beside the other two.
-    pool = Pool(**{"name": "x", "keys": ("k",), "zones": ("us",)} | fields)
-    (message,) = pool_errors((EU, BIG, pool))
+    valid_pool = Pool(name="x", keys=("k",), zones=("us",))
+    (message,) = pool_errors((EU, BIG, replace(valid_pool, **fields)))
     assert error in message

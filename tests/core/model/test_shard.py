@@ -6,9 +6,6 @@ executor, and `Transaction.free` leaves it without an owner.
 """
 
 from dataclasses import replace
-from typing import Any
-
-import pytest
 
 from coordinator.core.model.shard import (
     SHARD_FIELDS,
@@ -24,7 +21,7 @@ from coordinator.core.model.shard import (
 from coordinator.core.state.transaction import Transaction
 from tests.core.builders import namespace_of, state_with
 
-MARKS = Marks(
+LASTING_MARKS = Marks(
     note="n",
     pin="e2",
     pin_note="p",
@@ -41,14 +38,15 @@ SAMPLE = Shard(
     previous="e3",
     since_ms=6,
     claimed_epoch=4,
-    marks=replace(MARKS, target="e2", is_warm=True, overdue=True, next_cause=Cause.DRAIN),
+    marks=replace(LASTING_MARKS, target="e2", is_warm=True, overdue=True, next_cause=Cause.DRAIN),
 )
 
 
 def test_sample_has_no_default_values() -> None:
     """Otherwise the tests below could not notice that a copy resets a field to its default."""
     plain = Shard(key="")
-    assert [n for n in Shard.__struct_fields__ if getattr(SAMPLE, n) == getattr(plain, n)] == []
+    for name in Shard.__struct_fields__:
+        assert getattr(SAMPLE, name) != getattr(plain, name), name
 
 
 def test_values_and_replace_keep_every_field() -> None:
@@ -59,41 +57,41 @@ def test_values_and_replace_keep_every_field() -> None:
 
 
 def test_replace_applies_mark_fields_to_the_given_marks() -> None:
-    changed = SAMPLE.replace(marks=MARKS, note="other", epoch=8)
-    assert (changed.epoch, changed.marks) == (8, replace(MARKS, note="other"))
+    changed = SAMPLE.replace(marks=LASTING_MARKS, note="other", epoch=8)
+    assert (changed.epoch, changed.marks) == (8, replace(LASTING_MARKS, note="other"))
 
 
-def written_shard(txn: Transaction) -> Shard:
-    """The only shard record that the transaction wrote."""
-    (record,) = txn.shards.values()
-    assert record is not None
-    return record
+def new_transaction(next_epoch: int = 1) -> Transaction:
+    return Transaction(namespace_of(state_with(executors=3, shards=1)), next_epoch=next_epoch)
 
 
-@pytest.mark.parametrize(
-    ("is_granted", "changed"),
-    [
-        (False, {"state": ShardState.VACANT, "executor": None, "previous": "e1"}),
-        (
-            True,
-            {
-                "state": ShardState.OWNED,
-                "executor": "e2",
-                "epoch": 1 << 50,
-                "previous": "e1",
-                "since_ms": 9,
-                "claimed_epoch": 0,
-            },
-        ),
-    ],
-)
-def test_grant_and_free_keep_other_fields(*, is_granted: bool, changed: dict[str, Any]) -> None:
-    txn = Transaction(namespace_of(state_with(executors=3, shards=1)), next_epoch=1 << 50)
-    if is_granted:
-        txn.grant(SAMPLE, "e2", Cause.DRAIN, at_ms=9)
-    else:
-        txn.free(SAMPLE, Cause.DRAIN)
-    assert written_shard(txn) == SAMPLE.replace(cause=Cause.DRAIN, marks=MARKS, **changed)
+def test_free_clears_the_owner_and_the_handoff_and_keeps_the_other_fields() -> None:
+    txn = new_transaction()
+    txn.free(SAMPLE, Cause.DRAIN)
+    expected = SAMPLE.replace(
+        state=ShardState.VACANT,
+        executor=None,
+        previous="e1",
+        cause=Cause.DRAIN,
+        marks=LASTING_MARKS,
+    )
+    assert txn.shards == {"0": expected}
+
+
+def test_grant_sets_a_new_owner_and_epoch_and_keeps_the_other_fields() -> None:
+    txn = new_transaction(next_epoch=100)
+    txn.grant(SAMPLE, "e2", Cause.DRAIN, at_ms=9)
+    expected = SAMPLE.replace(
+        state=ShardState.OWNED,
+        executor="e2",
+        previous="e1",
+        cause=Cause.DRAIN,
+        marks=LASTING_MARKS,
+        epoch=100,
+        since_ms=9,
+        claimed_epoch=0,
+    )
+    assert txn.shards == {"0": expected}
 
 
 def test_key_must_be_encodable_as_utf8() -> None:

@@ -17,17 +17,21 @@ from tests.core.builders import namespace_of, state_with
 @pytest.mark.parametrize("sorted_max", [0, 2_000])
 def test_key_order_matches_sorting_under_changes(seed: int, sorted_max, monkeypatch) -> None:
     monkeypatch.setattr("coordinator.core.state.indexes.SORTED_MAX", sorted_max)
-    rng, namespace = random.Random(seed), namespace_of(state_with(executors=2, shards=30))
-    keys, after = sorted(namespace.shards), ""
+    rng = random.Random(seed)
+    namespace = namespace_of(state_with(executors=2, shards=30))
+    all_keys = sorted(namespace.shards)
+    after = ""
     for _ in range(400):
-        # Mostly ask about e1 again, so that the cache is reused. "none" owns nothing.
-        (executor,), count = rng.choices(["e1", "e2", "none"], [20, 1, 1]), rng.randint(1, 4)
-        after = rng.choice([after, after, "", rng.choice(keys)])
-        left = sorted(key for key in namespace.owned(executor) if key > after)
-        expected = (left[:count], len(left) <= count)
-        assert namespace.key_order.first(executor, after, count) == expected
-        # Reassign up to two shards between queries.
+        # Mostly query e1 again from the same key, so that the cache is reused.
+        (executor,) = rng.choices(["e1", "e2", "unknown"], weights=[20, 1, 1])
+        count = rng.randint(1, 4)
+        after = rng.choice([after, after, "", rng.choice(all_keys)])
+        remaining = sorted(key for key in namespace.owned(executor) if key > after)
+        keys, are_last = namespace.key_order.first(executor, after, count)
+        assert keys == remaining[:count]
+        assert are_last == (len(remaining) <= count)
+        # Give up to two shards a random owner before the next query.
         txn = Transaction(namespace, next_epoch=1)
-        for key in rng.sample(keys, rng.randrange(3)):
-            txn.grant(namespace.shards[key], rng.choice(["e1", "e2"]), Cause.LOST, 0)
+        for key in rng.sample(all_keys, rng.randint(0, 2)):
+            txn.grant(namespace.shards[key], rng.choice(["e1", "e2"]), Cause.LOST, at_ms=0)
         namespace.commit(txn, namespace.revision + 1)

@@ -1,17 +1,19 @@
 """When a shard's strikes identify it as poison, so that the leader parks it.
 
-`crash_exemption(suspect, peers, context)` and `failed_start_exemption` return the reason not to
-park the shard, or None if it is poison. `peers` is the number of other shards with as many crashes,
-and the context holds the namespace's totals. Executors are single letters, so `crashed(*"aba")` is
-a shard that was in two crashes of a and one of b.
+`crash_exemption` and `failed_start_exemption` return the reason not to park a suspect, or None if
+it is poison. `peers` is the number of other shards with as many crashes, and the context holds the
+namespace's totals. The reasons are:
 
-A strike is a crash or failed start that the shard was involved in. A restart in place returns all
-shards to the same executor. Among the reasons, ONE_PLACE means that too few executors failed to
-rule them out as the cause, CHANCE that the crashes could be coincidence, and OTHER_CRASHES that
-most crashes did not involve the shard.
+- BELOW_THRESHOLD: the shard has too few strikes.
+- NOT_ALONE: other shards were in as many crashes.
+- ONE_PLACE: too few executors failed to rule them out as the cause.
+- CHANCE: the crashes could be coincidence.
+- OTHER_CRASHES: most crashes did not involve the shard.
+- OTHERS_FAIL: too many other shards fail to start as well.
+- LIMIT: no more shards may be parked automatically.
 
-NOT_ALONE means that other shards were in as many crashes, OTHERS_FAIL that too many other shards
-fail to start as well, and LIMIT that no more shards may be parked automatically.
+Executors are single letters, so `shard_with_crashes("aba")` was in two crashes of a and one of b,
+and `crashes=Counter("abc")` says that a, b and c have each crashed once in the namespace.
 """
 
 from collections import Counter
@@ -33,12 +35,6 @@ from coordinator.core.state.poison import (
     scatter_threshold,
 )
 
-
-def crash_counts(*executors: str) -> Counter[str]:
-    """All crashes in the namespace by executor, with or without the suspect."""
-    return Counter(executors)
-
-
 CONTEXT = PoisonContext(
     threshold=3,  # the strikes needed for a park
     shards=1000,
@@ -47,147 +43,146 @@ CONTEXT = PoisonContext(
     failing=1,  # shards that are unassigned after a failed start
     executors=50,
     open_executors=3,  # executors that can receive shards
-    crashes=crash_counts(*"abc"),
+    crashes=Counter("abc"),
 )
 
 
-def with_strikes(strikes) -> Shard:
+def shard_with_strikes(strikes) -> Shard:
     return Shard(key="x", marks=Marks(strikes=tuple(strikes)))
 
 
-def crashed(*executors: str, restarts_in_place: int = 0) -> Shard:
-    """A shard with a crash on each executor. The last few can follow restarts in place."""
-    fresh = len(executors) - restarts_in_place
-    return with_strikes(
-        Strike(kind=StrikeKind.CRASH, executor=executor, at_ms=at, is_fresh=at < fresh)
-        for at, executor in enumerate(executors)
+def shard_with_crashes(executors: str, *, restarts_in_place: int = 0) -> Shard:
+    """The last `restarts_in_place` crashes follow a restart that kept all shards together."""
+    fresh_count = len(executors) - restarts_in_place
+    return shard_with_strikes(
+        Strike(
+            kind=StrikeKind.CRASH, executor=executor, at_ms=number, is_fresh=number < fresh_count
+        )
+        for number, executor in enumerate(executors)
     )
 
 
-def failed(*executors: str) -> Shard:
-    """A shard with a failed start on each executor."""
-    return with_strikes(
+def shard_with_failed_starts(executors: str) -> Shard:
+    return shard_with_strikes(
         Strike(kind=StrikeKind.FAILED_START, executor=executor, at_ms=0) for executor in executors
     )
 
 
 def test_crashes_and_failed_starts_are_counted_separately() -> None:
-    shard = with_strikes(crashed("a", "b").strikes + failed("c").strikes)
+    shard = shard_with_strikes(
+        shard_with_crashes("ab").strikes + shard_with_failed_starts("c").strikes
+    )
     assert (crashes_of(shard), failed_starts_of(shard)) == (2, 1)
-    assert most_crashes([shard, crashed("a"), Shard(key="y")]) == 2
+    assert most_crashes([shard, shard_with_crashes("a"), Shard(key="y")]) == 2
     assert most_crashes([]) == 0
 
 
 def test_the_only_shard_that_was_in_every_crash_is_poison() -> None:
-    assert crash_exemption(crashed("a", "b", "c"), peers=0, context=CONTEXT) is None
+    assert crash_exemption(shard_with_crashes("abc"), peers=0, context=CONTEXT) is None
 
 
 @pytest.mark.parametrize(
-    ("suspect", "peers", "context", "reason"),
+    ("suspect", "context_changes", "reason"),
     [
-        (crashed("a", "b"), 0, CONTEXT, ParkExemption.BELOW_THRESHOLD),
-        (crashed("a", "b", "c"), 1, CONTEXT, ParkExemption.NOT_ALONE),
-        (
-            crashed("a", "b", "c"),
-            0,
-            replace(CONTEXT, crashes=crash_counts(*"abcdddd")),
-            ParkExemption.OTHER_CRASHES,
-        ),
-        (crashed("a", "a", "a"), 0, CONTEXT, ParkExemption.ONE_PLACE),
-        (crashed("a", "a", "a"), 0, replace(CONTEXT, executors=1), ParkExemption.ONE_PLACE),
+        (shard_with_crashes("ab"), {}, ParkExemption.BELOW_THRESHOLD),
+        (shard_with_crashes("abc"), {"crashes": Counter("abcdddd")}, ParkExemption.OTHER_CRASHES),
+        (shard_with_crashes("aaa"), {}, ParkExemption.ONE_PLACE),
+        (shard_with_crashes("aaa"), {"executors": 1}, ParkExemption.ONE_PLACE),
         # a and b crashed as often without the shard as with it, which leaves only c as evidence.
-        (
-            crashed("a", "b", "c"),
-            0,
-            replace(CONTEXT, crashes=crash_counts(*"aabbc")),
-            ParkExemption.ONE_PLACE,
-        ),
+        (shard_with_crashes("abc"), {"crashes": Counter("aabbc")}, ParkExemption.ONE_PLACE),
         # Of 1,000 shards on ten executors, one is in three crashes by chance.
-        (crashed("a", "b", "c"), 0, replace(CONTEXT, executors=10), ParkExemption.CHANCE),
+        (shard_with_crashes("abc"), {"executors": 10}, ParkExemption.CHANCE),
         # A restart in place keeps the same shards together, so it is no new evidence.
-        (crashed("a", "b", "c", restarts_in_place=2), 0, CONTEXT, ParkExemption.CHANCE),
+        (shard_with_crashes("abc", restarts_in_place=2), {}, ParkExemption.CHANCE),
         # At most 1 % of the 1,000 shards are parked automatically.
-        (crashed("a", "b", "c"), 0, replace(CONTEXT, parked=10), ParkExemption.LIMIT),
+        (shard_with_crashes("abc"), {"parked": 10}, ParkExemption.LIMIT),
     ],
 )
-def test_crash_exemptions(
-    suspect: Shard, peers: int, context: PoisonContext, reason: ParkExemption
-) -> None:
-    assert crash_exemption(suspect, peers, context) is reason
+def test_crash_exemptions(suspect: Shard, context_changes: dict, reason: ParkExemption) -> None:
+    assert crash_exemption(suspect, peers=0, context=replace(CONTEXT, **context_changes)) is reason
+
+
+def test_a_shard_is_not_poison_while_another_was_in_as_many_crashes() -> None:
+    assert (
+        crash_exemption(shard_with_crashes("abc"), peers=1, context=CONTEXT)
+        is ParkExemption.NOT_ALONE
+    )
 
 
 def test_two_executors_need_14_crashes_for_1000_shards() -> None:
-    # At most 0.1 healthy shards may be expected to match by chance. With one of 14 crashes missed,
-    # that is 1000 * 14 / 2^13; with none missed, 1000 / 2^14.
-    in_13_crashes = crashed(*"ab" * 6, "a")
-    context = replace(CONTEXT, executors=2, crashes=crash_counts(*"ab" * 7))
+    # A shard is parked only if at most 0.1 healthy shards are expected to be in as many crashes by
+    # chance. For 13 of 14 crashes, 1000 * 14 / 2^13 = 1.7 are, and for all, 1000 / 2^14 = 0.06.
+    in_13_crashes = shard_with_crashes("ab" * 6 + "a")
+    context = replace(CONTEXT, executors=2, crashes=Counter("ab" * 7))
     assert crash_exemption(in_13_crashes, peers=0, context=context) is ParkExemption.CHANCE
-    assert crash_exemption(crashed(*"ab" * 7), peers=0, context=context) is None
+    assert crash_exemption(shard_with_crashes("ab" * 7), peers=0, context=context) is None
 
 
 def test_single_executor_counts_as_two() -> None:
     # With one executor left, the chance is computed as for two: 3 / 2^5 is just below 0.1.
-    context = replace(CONTEXT, executors=1, shards=3, crashes=crash_counts(*"ababa"))
-    assert crash_exemption(crashed(*"abab"), peers=0, context=context) is ParkExemption.CHANCE
-    assert crash_exemption(crashed(*"ababa"), peers=0, context=context) is None
+    context = replace(CONTEXT, executors=1, shards=3, crashes=Counter("ababa"))
+    assert (
+        crash_exemption(shard_with_crashes("abab"), peers=0, context=context)
+        is ParkExemption.CHANCE
+    )
+    assert crash_exemption(shard_with_crashes("ababa"), peers=0, context=context) is None
 
 
 def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
-    # 100 / 10^3 is just at the limit of 0.1. A fourth crash makes a match four times as likely,
-    # which a fleet of 50 executors still tolerates.
-    suspect = crashed("a", "b", "c")
-    context = replace(CONTEXT, shards=100, executors=10, crashes=crash_counts(*"abc"))
-    assert crash_exemption(suspect, peers=0, context=context) is None
+    suspect = shard_with_crashes("abc")
+    # 100 / 10^3 is just at the limit of 0.1.
+    small_fleet = replace(CONTEXT, shards=100, executors=10)
+    assert crash_exemption(suspect, peers=0, context=small_fleet) is None
+    # A fourth crash makes a match four times as likely, which only the larger fleet tolerates.
+    small_fleet = replace(small_fleet, crashes=Counter("abcd"))
+    large_fleet = replace(CONTEXT, executors=50, crashes=Counter("abcd"))
+    assert crash_exemption(suspect, peers=0, context=small_fleet) is ParkExemption.CHANCE
+    assert crash_exemption(suspect, peers=0, context=large_fleet) is None
+
+
+def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
+    assert failed_start_exemption(shard_with_failed_starts("abc"), CONTEXT) is None
     assert (
-        crash_exemption(suspect, peers=0, context=replace(context, crashes=crash_counts(*"abcd")))
-        is ParkExemption.CHANCE
-    )
-    assert (
-        crash_exemption(suspect, peers=0, context=replace(CONTEXT, crashes=crash_counts(*"abcd")))
+        failed_start_exemption(shard_with_failed_starts("aaa"), replace(CONTEXT, open_executors=1))
         is None
     )
 
 
-def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
-    assert failed_start_exemption(failed("a", "b", "c"), CONTEXT) is None
-    assert failed_start_exemption(failed("a", "a", "a"), replace(CONTEXT, open_executors=1)) is None
-
-
 def test_failed_starts_on_eight_of_fifty_executors_are_enough_to_park_a_shard() -> None:
     context = replace(CONTEXT, open_executors=50)
-    assert failed_start_exemption(failed(*"abcdefg"), context) is ParkExemption.ONE_PLACE
-    assert failed_start_exemption(failed(*"abcdefgh"), context) is None
+    assert (
+        failed_start_exemption(shard_with_failed_starts("abcdefg"), context)
+        is ParkExemption.ONE_PLACE
+    )
+    assert failed_start_exemption(shard_with_failed_starts("abcdefgh"), context) is None
 
 
 @pytest.mark.parametrize(
-    ("suspect", "context", "reason"),
+    ("failed_on", "context_changes", "reason"),
     [
-        (failed("a", "b"), CONTEXT, ParkExemption.BELOW_THRESHOLD),
-        (failed("a", "a", "b"), CONTEXT, ParkExemption.ONE_PLACE),
+        ("ab", {}, ParkExemption.BELOW_THRESHOLD),
+        ("aab", {}, ParkExemption.ONE_PLACE),
         # Over 1 % of the shards fail, or over half as many as are running.
-        (failed("a", "b", "c"), replace(CONTEXT, failing=11), ParkExemption.OTHERS_FAIL),
-        (
-            failed("a", "b", "c"),
-            replace(CONTEXT, shards=4, failing=2, running=3),
-            ParkExemption.OTHERS_FAIL,
-        ),
-        (failed("a", "b", "c"), replace(CONTEXT, shards=1, running=0), ParkExemption.OTHERS_FAIL),
-        (failed("a", "b", "c"), replace(CONTEXT, parked=10), ParkExemption.LIMIT),
+        ("abc", {"failing": 11}, ParkExemption.OTHERS_FAIL),
+        ("abc", {"shards": 4, "failing": 2, "running": 3}, ParkExemption.OTHERS_FAIL),
+        ("abc", {"shards": 1, "running": 0}, ParkExemption.OTHERS_FAIL),
+        ("abc", {"parked": 10}, ParkExemption.LIMIT),
     ],
 )
 def test_failed_start_exemptions(
-    suspect: Shard, context: PoisonContext, reason: ParkExemption
+    failed_on: str, context_changes: dict, reason: ParkExemption
 ) -> None:
-    assert failed_start_exemption(suspect, context) is reason
+    context = replace(CONTEXT, **context_changes)
+    assert failed_start_exemption(shard_with_failed_starts(failed_on), context) is reason
 
 
 @pytest.mark.parametrize(
-    ("least_crashed", "executors"), [(2, 1), (2, 2), (2, 4), (3, 5), (6, 12), (25, 50)]
+    ("crashes_needed", "executors"), [(2, 1), (2, 2), (2, 4), (3, 5), (6, 12), (25, 50)]
 )
-def test_storm_needs_half_the_fleet_and_two_executors(least_crashed: int, executors: int) -> None:
+def test_storm_needs_half_the_fleet_and_two_executors(crashes_needed: int, executors: int) -> None:
     """In a storm, too many executors crash together for one shard to be the cause."""
-    assert not is_storm(least_crashed - 1, executors)
-    assert is_storm(least_crashed, executors)
+    assert not is_storm(crashes_needed - 1, executors)
+    assert is_storm(crashes_needed, executors)
 
 
 def test_suspects_are_spread_out_one_crash_before_parking_but_not_before_two_crashes() -> None:

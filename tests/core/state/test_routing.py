@@ -2,12 +2,11 @@
 
 `changes_after(namespace, revision)` returns the changes since a revision, or the whole table
 (`is_snapshot`) for None or a revision that it cannot serve. `owners` maps keys to (executor,
-epoch), `moving` maps them to handoff targets, and `removed` lists the keys that have no route any
-more. `state_with(executors, shards)` deals shards to e1, e2, ... in turn.
+epoch), `moving` maps them to handoff targets, `removed` lists the keys that have no route any more,
+and `executors` holds the records that a router needs.
 
-`start` begins a handoff, `release` acknowledges the owner's stop of shard 0, and `close` removes an
-executor. Executor e1 runs on host h1. A table's `executors` holds the executor records that a
-router needs.
+`state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on host
+h1.
 """
 
 import pytest
@@ -26,6 +25,7 @@ from tests.core.builders import (
     start_handoff,
     state_with,
 )
+from tests.core.command_builders import DEFAULT_POLICY
 
 
 def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -> None:
@@ -33,12 +33,16 @@ def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -
     table = changes_after(namespace_of(state), None)
     assert table.is_snapshot
     assert table.revision == namespace_of(state).revision
-    assert table.owners == {key: (f"e{int(key) % 2 + 1}", epoch_of(state, key)) for key in "012"}
+    assert table.owners == {
+        "0": ("e1", epoch_of(state, "0")),
+        "1": ("e2", epoch_of(state, "1")),
+        "2": ("e1", epoch_of(state, "2")),
+    }
     assert list(table.executors) == ["e1", "e2"]
     assert (table.moving, table.parked, table.removed) == ({}, [], [])
 
 
-def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
+def test_a_router_that_is_up_to_date_gets_an_empty_delta() -> None:
     state = state_with(executors=1, shards=1)
     delta = changes_after(namespace_of(state), namespace_of(state).revision)
     assert not delta.is_snapshot
@@ -46,18 +50,14 @@ def test_a_reader_that_is_up_to_date_gets_an_empty_delta() -> None:
 
 
 @pytest.mark.parametrize("shift", [-10_000, 1])
-def test_a_reader_too_far_behind_or_ahead_gets_the_whole_table(shift: int) -> None:
+def test_a_router_too_far_behind_or_ahead_gets_the_whole_table(shift: int) -> None:
     state = state_with(executors=1, shards=1)
     assert changes_after(namespace_of(state), namespace_of(state).revision + shift).is_snapshot
 
 
 @pytest.mark.parametrize("warmup", [True, False])
-def test_handoff_lists_owner_and_target(warmup: bool) -> None:  # noqa: FBT001 - a parameter of the test
-    state = (
-        state_with(executors=2, shards=2, policy=WARMUP_POLICY)
-        if warmup
-        else state_with(executors=2, shards=2)
-    )
+def test_handoff_lists_owner_and_target(*, warmup: bool) -> None:
+    state = state_with(executors=2, shards=2, policy=WARMUP_POLICY if warmup else DEFAULT_POLICY)
     revision = namespace_of(state).revision
     start_handoff(state, "0", target="e2")
     delta = changes_after(namespace_of(state), revision)
@@ -78,39 +78,42 @@ def test_delta_contains_only_moved_shard() -> None:
 
 def test_park_is_visible_immediately() -> None:
     state = state_with(executors=1, shards=1)
-    revision = namespace_of(state).revision
+    namespace = namespace_of(state)
+    revision = namespace.revision
     apply_ok(state, cmd.park("0"))
-    assert changes_after(namespace_of(state), revision).parked == ["0"]
+    assert changes_after(namespace, revision).parked == ["0"]
     acknowledge_release(state, "0")
-    assert changes_after(namespace_of(state), None).parked == ["0"]
-    revision = namespace_of(state).revision
+    assert changes_after(namespace, None).parked == ["0"]
+    revision = namespace.revision
     apply_ok(state, cmd.unpark("0"))
-    delta = changes_after(namespace_of(state), revision)
+    delta = changes_after(namespace, revision)
     # The shard is no longer parked, and has no owner yet.
     assert (delta.parked, delta.removed) == ([], ["0"])
 
 
 def test_retirement_is_visible_immediately() -> None:
     state = state_with(executors=1, shards=1, kind=NamespaceKind.OPEN)
-    revision = namespace_of(state).revision
+    namespace = namespace_of(state)
+    revision = namespace.revision
     assert is_routable(shard_record(state, "0"))
     apply_ok(state, cmd.retire("0"))
     assert not is_routable(shard_record(state, "0"))
-    assert changes_after(namespace_of(state), revision).removed == ["0"]
+    assert changes_after(namespace, revision).removed == ["0"]
     acknowledge_release(state, "0")
-    assert changes_after(namespace_of(state), revision).removed == ["0"]
+    assert changes_after(namespace, revision).removed == ["0"]
     # A whole table simply omits the shard.
-    assert changes_after(namespace_of(state), None).removed == []
+    assert changes_after(namespace, None).removed == []
 
 
 def test_only_deltas_list_unowned_shards() -> None:
     state = state_with(executors=1, shards=2)
-    revision = namespace_of(state).revision
+    namespace = namespace_of(state)
+    revision = namespace.revision
     apply_ok(state, cmd.close_incarnation("e1"))
-    delta = changes_after(namespace_of(state), revision)
+    delta = changes_after(namespace, revision)
     assert delta.removed == ["0", "1"]
     assert delta.executors == {}
-    assert changes_after(namespace_of(state), None).removed == []
+    assert changes_after(namespace, None).removed == []
 
 
 def test_host_action_updates_all_its_executors() -> None:
@@ -121,40 +124,7 @@ def test_host_action_updates_all_its_executors() -> None:
         assert list(changes_after(namespace_of(state), revision).executors) == ["e1"]
 
 
-# `ChangeRing` logs the shard keys and executors that each revision changed. Its `floor` is the
-# oldest revision from which it can give a delta.
-
-
-def test_ring_returns_later_names_sorted_and_unique() -> None:
-    ring = ChangeRing(floor=0)
-    ring.add(1, ["b", "a"], ["e2"])
-    ring.add(2, ["b"], ["e1", "e2"])
-    assert ring.since(0) == (["a", "b"], ["e1", "e2"])
-    assert ring.since(1) == (["b"], ["e1", "e2"])
-    assert ring.since(2) == ([], [])
-
-
-def test_full_ring_raises_its_floor() -> None:
-    ring = ChangeRing(floor=0, names_max=6)
-    for revision in range(1, 6):
-        ring.add(revision, ["a"], [])
-    # Each revision counts as its names plus one, so only revisions 3 to 5 fit.
-    assert ring.floor == 2
-    assert ring.since(1) is None
-    assert ring.since(2) == (["a"], [])
-
-
-def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> None:
-    ring = ChangeRing(floor=0, names_max=3)
-    ring.add(1, ["a", "b", "c", "d"], [])
-    assert ring.floor == 1
-    assert ring.since(0) is None
-    assert ring.since(1) == ([], [])
-    ring.add(2, ["e"], [])
-    assert ring.since(1) == (["e"], [])
-
-
-def test_slices_ignore_later_changes() -> None:
+def test_a_table_that_is_sent_in_slices_ignores_later_changes() -> None:
     state = state_with(executors=2, shards=10)
     full = changes_after(namespace_of(state), None)
     # `snapshot_slices` yields the whole table in parts. The park comes before any part is read.
@@ -163,3 +133,36 @@ def test_slices_ignore_later_changes() -> None:
     owner_slices = [rows.owners for rows in slices]
     assert [len(chunk) for chunk in owner_slices] == [4, 4, 2]
     assert owner_slices[0] | owner_slices[1] | owner_slices[2] == full.owners
+
+
+# `ChangeRing` logs the shard keys and executors that each revision changed. Its `floor` is the
+# oldest revision from which `since` can return the changed (keys, executors).
+
+
+def test_ring_returns_later_names_sorted_and_unique() -> None:
+    ring = ChangeRing(floor=0)
+    ring.add(1, shards=["b", "a"], executors=["e2"])
+    ring.add(2, shards=["b"], executors=["e1", "e2"])
+    assert ring.since(0) == (["a", "b"], ["e1", "e2"])
+    assert ring.since(1) == (["b"], ["e1", "e2"])
+    assert ring.since(2) == ([], [])
+
+
+def test_full_ring_raises_its_floor() -> None:
+    ring = ChangeRing(floor=0, names_max=6)
+    for revision in range(1, 6):
+        ring.add(revision, shards=["a"], executors=[])
+    # Each revision counts as its names plus one, so only revisions 3 to 5 fit.
+    assert ring.floor == 2
+    assert ring.since(1) is None
+    assert ring.since(2) == (["a"], [])
+
+
+def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> None:
+    ring = ChangeRing(floor=0, names_max=3)
+    ring.add(1, shards=["a", "b", "c", "d"], executors=[])
+    assert ring.floor == 1
+    assert ring.since(0) is None
+    assert ring.since(1) == ([], [])
+    ring.add(2, shards=["e"], executors=[])
+    assert ring.since(1) == (["e"], [])

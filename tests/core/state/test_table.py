@@ -14,57 +14,60 @@ from hypothesis import strategies as st
 
 from coordinator.core.state.table import PARTS, Table, part_of
 
-names = st.text("abé0", max_size=3)
+KEYS = st.text("abé0", max_size=3)
 # Each change is a key and its new value, or None to delete the key.
-changes = st.lists(st.tuples(names, st.integers(0, 3) | st.none()), max_size=60)
+CHANGES = st.lists(st.tuples(KEYS, st.integers(0, 3) | st.none()), max_size=60)
 
 
-def table_after(changes):
+def table_and_dict_after(changes):
     """Apply the changes to a table and to a plain dict, and return both."""
     table, plain = Table(), {}
-    for name, record in changes:
-        if record is not None:
-            table[name] = plain[name] = record
-        elif name in plain:
-            del table[name]
-            del plain[name]
+    for key, value in changes:
+        if value is not None:
+            table[key] = plain[key] = value
+        elif key in plain:
+            del table[key]
+            del plain[key]
         else:
             with pytest.raises(KeyError):
-                del table[name]
+                del table[key]
     return table, plain
 
 
-@given(changes, names)
-def test_table_behaves_like_dict(changes, name):
-    table, plain = table_after(changes)
+@given(CHANGES, KEYS)
+def test_table_behaves_like_dict(changes, key):
+    table, plain = table_and_dict_after(changes)
     assert table == plain
     assert sorted(table) == sorted(plain)
     assert sorted(table.items()) == sorted(plain.items())
-    assert [*table.values()] == [table[key] for key in table]
+    assert [*table.values()] == [table[stored_key] for stored_key in table]
     assert (len(table), bool(table)) == (len(plain), bool(plain))
-    assert (name in table, table.get(name), table.get(name, "no")) == (
-        name in plain,
-        plain.get(name),
-        plain.get(name, "no"),
-    )
-    assert table.pop(name, None) == plain.pop(name, None)
-    assert 0 not in table
+    assert (key in table) == (key in plain)
+    assert table.get(key) == plain.get(key)
+    assert table.get(key, "no") == plain.get(key, "no")
+    assert table.pop(key, None) == plain.pop(key, None)
+    assert 0 not in table  # a key of another type does not raise
     with pytest.raises(KeyError):
-        table[name]
+        table[key]
 
 
-@given(changes)
+@given(CHANGES)
 def test_copy_preserves_order(changes):
-    table, _ = table_after(changes)
+    table, _ = table_and_dict_after(changes)
     rebuilt = Table()
-    for name, record in table.items():
-        rebuilt[name] = record
+    for key, value in table.items():
+        rebuilt[key] = value
     assert [*rebuilt.items()] == [*table.items()]
 
 
 def test_the_order_is_the_same_in_every_process():
-    script = "from coordinator.core.state.table import Table\nt = Table()\n"
-    script += "for n in range(200): t[str(n)] = n\nprint(*t)"
+    script = """
+from coordinator.core.state.table import Table
+table = Table()
+for number in range(200):
+    table[str(number)] = number
+print(*table)
+"""
     orders = {
         subprocess.run(
             [sys.executable, "-c", script],
@@ -93,25 +96,28 @@ def test_keys_spread_over_partitions(pattern):
 def test_partitions_do_not_resize_together():
     """Resizing all partitions together takes 0.1 s with a million keys."""
     table: Table[None] = Table()
-    sizes, number = [*map(sys.getsizeof, table.parts)], 0
-    while number < 60_000:
-        for _ in range(max(1, number // 50)):
+
+    def grow_to(key_count):
+        for number in range(len(table), key_count):
             table[f"tenant-{number:07}"] = None
-            number += 1
-        grown = [*map(sys.getsizeof, table.parts)]
-        # Once the table is large, growing it by 2 % resizes at most a sixth of the partitions.
-        assert number < 4_000 or sum(map(int.__ne__, sizes, grown)) <= PARTS // 6
-        sizes = grown
+
+    grow_to(4_000)
+    while len(table) < 60_000:
+        old_sizes = [sys.getsizeof(part) for part in table.parts]
+        grow_to(round(len(table) * 1.02))
+        new_sizes = [sys.getsizeof(part) for part in table.parts]
+        resized_count = sum(old != new for old, new in zip(old_sizes, new_sizes, strict=True))
+        assert resized_count <= PARTS // 6
 
 
 def test_empty_partition_frees_memory():
     table: Table[None] = Table()
-    keys_of_partition_0 = [name for name in map(str, range(20_000)) if part_of(name) == 0]
+    keys_of_partition_0 = [key for key in map(str, range(20_000)) if part_of(key) == 0]
     assert keys_of_partition_0
     size = sys.getsizeof(table.parts[0])
-    for name in keys_of_partition_0:
-        table[name] = None
+    for key in keys_of_partition_0:
+        table[key] = None
     assert sys.getsizeof(table.parts[0]) > size
-    for name in keys_of_partition_0:
-        del table[name]
+    for key in keys_of_partition_0:
+        del table[key]
     assert sys.getsizeof(table.parts[0]) <= size
