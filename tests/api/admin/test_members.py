@@ -19,7 +19,7 @@ from coordinator.node import Node
 from coordinator.process import Reloader, StartOptions
 from coordinator.runtime.systemd import Notifier
 from shard_coordinator import Operator, errors
-from tests.api.client import ApiClient, api_client
+from tests.api.client import ApiClient, api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
@@ -292,3 +292,38 @@ async def test_addresses_in_the_settings_override_recorded_moves_after_a_full_st
         await until(is_cluster_connected)
     finally:
         await stop_all()
+
+
+async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_members():
+    """A move works even if the nodes keep their state only in memory, as these do."""
+    settings = cluster_settings(count=3)
+    async with running_nodes(*settings) as (n1, n2, n3), api_client(n1) as api:
+        await wait_until_ready(api)
+        await n3.stop()
+        await until(lambda: all("n3" not in node.consensus._links.up for node in (n1, n2)))
+        await wait_until_ready(api)
+        raft, url, other_url = (
+            free_address(),
+            f"http://{free_address()}",
+            f"http://{free_address()}",
+        )
+
+        async def move_n3(**addresses: str) -> tuple[str, str]:
+            """Return the Raft address and the API URL that n3 has afterwards."""
+            status = (await api.post(MEMBERS, {"node": "n3", **addresses})).body
+            (member,) = [member for member in status["nodes"] if member["node"] == "n3"]
+            return member["address"], member["api"]
+
+        raft_of_n2 = n1.settings.node.peers["n2"]
+        response = await api.post(MEMBERS, {"node": "n3", "raft": raft_of_n2, "api": url})
+        assert (response.status, response.reason) == (409, "conflict")
+        assert "is the address of n2" in response.body["detail"]
+
+        move = {"node": "n3", "raft": raft, "api": url}
+        preview = (await api.post(f"{MEMBERS}?dry_run=true", move)).body
+        assert (preview["dry_run"], preview["creates"]) == (True, True)
+        # A move can be repeated. The URL's trailing slash is removed.
+        for _ in range(2):
+            assert await move_n3(raft=raft, api=f"{url}/") == (raft, url)
+        # Without `raft`, only the API URL changes.
+        assert await move_n3(api=other_url) == (raft, other_url)

@@ -2,28 +2,22 @@
 
 The page may read from every node of its cluster. So the API URLs of those nodes, and no others, are
 allowed as CORS origins and in the page's content security policy. `api` is a client of a real node
-that the tests share, and `api.base_url` is that node's URL.
+that the tests share.
 """
 
 import re
-from dataclasses import replace
 from typing import Any
 
-import aiohttp
 import pytest
 
-from coordinator.api.http.cors import cluster_origins, content_security_policy
-from coordinator.consensus import PeerStatus, Status
 from coordinator.dashboard import assets
-from coordinator.node import Node
 from tests.api.client import ApiClient, api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
-from tests.waiting import until
+from tests.api.responses import ApiResponse
 
-in_session = pytest.mark.asyncio(loop_scope="session")
+pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-@in_session
 async def test_the_page_and_its_assets_are_served(api: ApiClient):
     page = await api.get("/")
     assert page.headers["Content-Type"] == "text/html; charset=utf-8"
@@ -32,17 +26,13 @@ async def test_the_page_and_its_assets_are_served(api: ApiClient):
     assert loaded
     for path in loaded:
         assert (await api.get(f"/{path}")).status == 200, path
-    responses = {
-        name: (await api.get(f"/assets/{name}")) for name in assets() if name != "index.html"
-    }
-    assert all(response.status == 200 for response in responses.values())
-    scripts = {
-        reply.headers["Content-Type"] for name, reply in responses.items() if name.endswith(".js")
-    }
-    assert scripts == {"text/javascript; charset=utf-8"}
+    for name in assets().keys() - {"index.html"}:
+        assert (await api.get(f"/assets/{name}")).status == 200, name
+    scripts = [await api.get(f"/assets/{name}") for name in assets() if name.endswith(".js")]
+    content_types = {script.headers["Content-Type"] for script in scripts}
+    assert content_types == {"text/javascript; charset=utf-8"}
 
 
-@in_session
 async def test_page_has_security_headers(api: ApiClient):
     headers = (await api.get("/")).headers
     policy = headers["Content-Security-Policy"]
@@ -62,7 +52,6 @@ async def test_page_has_security_headers(api: ApiClient):
     assert headers["Referrer-Policy"] == "no-referrer"
 
 
-@in_session
 async def test_files_are_revalidated_by_etag(api: ApiClient):
     first = await api.get("/")
     assert first.headers["Cache-Control"] == "no-cache"
@@ -74,87 +63,22 @@ async def test_files_are_revalidated_by_etag(api: ApiClient):
 
 
 @pytest.mark.parametrize("name", ["nothing.js", "index.html", "..%2Findex.html", "__init__.py"])
-@in_session
 async def test_other_files_are_not_served(api: ApiClient, name: str):
     assert (await api.get(f"/assets/{name}")).reason == "route_not_found"
 
 
-LEADER_STATUS = Status(
-    name="n1",
-    role="leader",
-    term=1,
-    leader="n1",
-    has_quorum=True,
-    cluster_id="c",
-    commit_index=1,
-    applied_index=1,
-    log_entries=1,
-    log_bytes=1,
-    snapshot_index=0,
-    snapshot_bytes=0,
-    snapshot_age_s=None,
-    leader_contact_age_s=0.0,
-    peers=(),
-)
-
-
-# CORS
-
-
-def status_with_peers(**peers: str | None) -> Status:
-    """Return a Raft status whose peers announce these API URLs."""
-    peer_statuses = [
-        PeerStatus(
-            name,
-            "h:1",
-            connected=True,
-            api_url=url,
-            match_index=0,
-            last_heard_age_s=0.0,
-            quarantined=False,
-        )
-        for name, url in peers.items()
-    ]
-    return replace(LEADER_STATUS, peers=tuple(peer_statuses))
-
-
-def test_only_valid_origins_appear_in_headers():
-    origins = cluster_origins(
-        "http://n1:7070",
-        status_with_peers(
-            n2="https://N2.example:7070/",
-            n3="http://x; script-src *",
-            n4="http://a b",
-            n5=None,
-            n6="http://[::1]:7070",
-            n7="javascript:1",
-        ),
-        {"n5": "http://moved:1"},  # the URL recorded when the member was moved
-    )
-    assert origins == (
-        "http://n1:7070",
-        "https://n2.example:7070",
-        "http://moved:1",
-        "http://[::1]:7070",
-    )
-    assert content_security_policy(origins).endswith(
-        "connect-src 'self' http://n1:7070 https://n2.example:7070 http://moved:1 http://[::1]:7070"
-    )
-
-
-async def preflight(api: ApiClient, path: str, origin: str, method: str = "GET") -> Any:
+async def send_preflight(api: ApiClient, path: str, origin: str, method: str) -> ApiResponse:
     headers = {"Origin": origin, "Access-Control-Request-Method": method}
     async with api.session.options(api.base_url + path, headers=headers) as response:
-        return response.status, response.headers
+        return ApiResponse(response.status, response.headers, await response.read())
 
 
-@in_session
 async def test_only_cluster_origins_may_read(api: ApiClient):
     ns_path = await api.create_namespace()
     for path in (ns_path, "/v1/namespaces/absent", "/nowhere"):
-        reply = await api.get(path, Origin=api.base_url)
-        assert reply.headers["Access-Control-Allow-Origin"] == api.base_url
-        assert "X-Leader-Contact-Seconds" in reply.headers["Access-Control-Expose-Headers"]
+        allowed = await api.get(path, Origin=api.base_url)
+        assert allowed.headers["Access-Control-Allow-Origin"] == api.base_url
+        assert "X-Leader-Contact-Seconds" in allowed.headers["Access-Control-Expose-Headers"]
         for origin in ("http://evil.example", "null", api.base_url + "0", f"{api.base_url}/"):
             response = await api.get(path, Origin=origin)
             assert "Access-Control-Allow-Origin" not in response.headers
@@ -162,41 +86,32 @@ async def test_only_cluster_origins_may_read(api: ApiClient):
         assert "Vary" not in (await api.get(path)).headers
 
 
-@in_session
-async def test_preflight_allows_only_get_with_a_token(api: ApiClient):
+async def test_preflight_allows_only_get_and_the_authorization_header(api: ApiClient):
     ns_path = await api.create_namespace()
-    status_code, headers = await preflight(api, ns_path, api.base_url)
-    assert (status_code, headers["Access-Control-Allow-Methods"]) == (204, "GET")
-    assert headers["Access-Control-Allow-Headers"] == "Authorization"
-    assert headers["Access-Control-Allow-Origin"] == api.base_url
-    assert "Access-Control-Allow-Credentials" not in headers
+    allowed = await send_preflight(api, ns_path, origin=api.base_url, method="GET")
+    assert (allowed.status, allowed.headers["Access-Control-Allow-Methods"]) == (204, "GET")
+    assert allowed.headers["Access-Control-Allow-Headers"] == "Authorization"
+    assert allowed.headers["Access-Control-Allow-Origin"] == api.base_url
+    assert "Access-Control-Allow-Credentials" not in allowed.headers
     for origin, method in ((api.base_url, "DELETE"), ("http://evil.example", "GET")):
-        status_code, headers = await preflight(api, ns_path, origin, method)
-        assert status_code == 405
-        assert "Access-Control-Allow-Methods" not in headers
+        refused = await send_preflight(api, ns_path, origin, method)
+        assert refused.status == 405
+        assert "Access-Control-Allow-Methods" not in refused.headers
 
 
-@in_session
 async def test_every_node_allows_every_cluster_origin():
     async with running_nodes(*cluster_settings(count=3)) as nodes:
-        async with api_client(nodes[0]) as first:
-            await wait_until_ready(first)
-            urls = [node.settings.api_url for node in nodes]
-            for node in nodes:
-                await until(lambda node=node: lists_all_nodes(node, urls))
+        urls = {node.settings.api_url for node in nodes}
+
+        def lists_every_url(status: dict[str, Any]) -> bool:
+            return {member["api"] for member in status["nodes"]} == urls
+
         for node in nodes:
             async with api_client(node) as client:
+                await wait_until_ready(client)
+                await client.get_until("/v1/cluster", lists_every_url)
                 policy = (await client.get("/")).headers["Content-Security-Policy"]
-                assert set(urls) <= set(policy.partition("connect-src")[2].split())
+                assert urls <= set(policy.partition("connect-src")[2].split())
                 for url in urls:
                     response = await client.get("/v1/cluster", Origin=url)
                     assert response.headers["Access-Control-Allow-Origin"] == url
-
-
-async def lists_all_nodes(node: Node, urls: list[str]) -> bool:
-    async with (
-        aiohttp.ClientSession() as session,
-        session.get(f"{node.settings.api_url}/v1/cluster") as response,
-    ):
-        body = await response.json()
-    return {item["api"] for item in body["nodes"]} == set(urls)

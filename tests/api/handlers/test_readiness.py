@@ -2,7 +2,7 @@
 
 A restarted node becomes ready only when it is connected to every member that its peers can reach.
 Otherwise, stopping the next node could break the quorum. Once ready, it stays ready if a link
-breaks. `wait_until_ready(client)` waits for readiness and fails on a timeout.
+breaks.
 """
 
 import asyncio
@@ -21,25 +21,28 @@ pytestmark = pytest.mark.long
 
 
 class Pods:
-    """Three nodes with DNS names, replaced as in a Kubernetes StatefulSet."""
+    """The nodes n0 to n2, with DNS names, replaced as in a Kubernetes StatefulSet."""
 
     def __init__(self, folder, dns):
         self.folder, self.dns = folder, dns
-        self.ports = free_ports(6)
+        self.raft_ports, self.api_ports = free_ports(3), free_ports(3)
         self.stacks = [contextlib.AsyncExitStack() for _ in range(3)]
         self.nodes, self.clients = {}, {}
 
-    async def replace(self, number, ip):
+    async def stop(self, number):
+        await self.stacks[number].aclose()
+
+    async def restart_at(self, number, ip):
         """Restart node `number` at `ip` without updating DNS, and return a client of it."""
+        await self.stop(number)
         stack = self.stacks[number]
-        await stack.aclose()
-        peers = ", ".join(f'n{n} = "n{n}.test:{self.ports[n]}"' for n in range(3))
+        peers = ", ".join(f'n{n} = "n{n}.test:{self.raft_ports[n]}"' for n in range(3))
         settings = parse_settings(
             f"""
             node.name = "n{number}"
             node.peers = {{ {peers} }}
-            node.raft_bind = "{ip}:{self.ports[number]}"
-            api.bind = "{ip}:{self.ports[3 + number]}"
+            node.raft_bind = "{ip}:{self.raft_ports[number]}"
+            api.bind = "{ip}:{self.api_ports[number]}"
             storage.dir = "{self.folder}/n{number}"
             security.insecure = true
             """,
@@ -52,16 +55,16 @@ class Pods:
 
 @pytest.fixture
 async def pods(tmp_path, monkeypatch):
-    created = Pods(tmp_path, StubDns(monkeypatch))
+    pods = Pods(tmp_path, StubDns(monkeypatch))
     try:
         for number in range(3):
-            created.dns.records[f"n{number}.test"] = "127.0.0.1"
-            await created.replace(number, "127.0.0.1")
-        for client in created.clients.values():
+            pods.dns.records[f"n{number}.test"] = "127.0.0.1"
+            await pods.restart_at(number, ip="127.0.0.1")
+        for client in pods.clients.values():
             await wait_until_ready(client)
-        yield created
+        yield pods
     finally:
-        for stack in created.stacks:
+        for stack in pods.stacks:
             await stack.aclose()
 
 
@@ -73,8 +76,8 @@ async def failing_checks(client):
 
 async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
     # n2 moves and becomes ready. Then n1 moves, while DNS still has both old addresses.
-    await wait_until_ready(await pods.replace(number=2, ip="127.0.0.2"))
-    n1 = await pods.replace(number=1, ip="127.0.0.2")
+    await wait_until_ready(await pods.restart_at(number=2, ip="127.0.0.2"))
+    n1 = await pods.restart_at(number=1, ip="127.0.0.2")
     await until(lambda: pods.nodes[1].consensus.status().has_quorum)
     for _ in range(5):  # n1 and n2 cannot resolve each other, so n0 must not stop yet
         await asyncio.sleep(0.2)
@@ -84,17 +87,17 @@ async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
     pods.dns.records["n2.test"] = "127.0.0.2"
     await wait_until_ready(n1)
 
-    await pods.stacks[0].aclose()  # stops n0
+    await pods.stop(number=0)
     await wait_until_ready(n1)
     await n1.create_namespace()  # a write commits, so n1 and n2 form a quorum
-    n0 = await pods.replace(number=0, ip="127.0.0.2")
+    n0 = await pods.restart_at(number=0, ip="127.0.0.2")
     pods.dns.records["n1.test"] = "127.0.0.2"
     await wait_until_ready(n0)
 
 
 async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
-    await pods.stacks[2].aclose()  # stops n2
-    await wait_until_ready(await pods.replace(number=1, ip="127.0.0.1"))
+    await pods.stop(number=2)
+    await wait_until_ready(await pods.restart_at(number=1, ip="127.0.0.1"))
 
 
 async def test_a_broken_link_between_followers_does_not_end_readiness(pods):

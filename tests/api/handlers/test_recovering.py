@@ -15,12 +15,11 @@ import asyncio
 import pytest
 
 from tests.api.client import ApiClient, namespace_name, wait_for_polls
-from tests.waiting import until
+from tests.api.scraping import scrape_metrics
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-LEASE_S = 1.0
-SHORT_LEASE = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 0.4, "initial_hold_s": 0}
+SHORT_LEASE = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.4}
 LONG_LEASE = {"lease_ttl_s": 30}
 
 
@@ -31,22 +30,14 @@ async def survivor_heartbeat(
     return await api.heartbeat(ns_path, executor, sequence, joining=False, **fields)
 
 
-async def lengthen_lease(api: ApiClient, ns_path: str) -> None:
+async def lengthen_lease_of_e1(api: ApiClient, ns_path: str) -> None:
     """Give e1 a lease that outlasts the test. The window stays as short as it was."""
     assert (await api.request("PATCH", ns_path, {"policy": LONG_LEASE})).status == 200
     assert (await survivor_heartbeat(api, ns_path, "e1", sequence=2, shards=None)).status == 200
 
 
-async def is_window_open(api: ApiClient, ns_path: str) -> bool:
-    recovering: bool = (await api.get(ns_path)).body["recovering"]
-    return recovering
-
-
 async def wait_until_window_closes(api: ApiClient, ns_path: str) -> None:
-    async def is_closed() -> bool:
-        return not await is_window_open(api, ns_path)
-
-    await until(is_closed)
+    await api.get_until(ns_path, lambda namespace: not namespace["recovering"])
 
 
 @pytest.mark.parametrize(
@@ -76,21 +67,23 @@ async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClie
     name = namespace_name(ns_path)
     assert (await api.request("DELETE", f"{ns_path}?confirm={name}")).status == 204
     assert (await api.request("PUT", ns_path, {"kind": "open"})).status == 201
+    # The reason depends on whether the poll wakes before or after the recreation.
     assert (await poll).reason in {"recovering", "namespace_not_found"}
 
 
 async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
-    assert (
-        await survivor_heartbeat(api, ns_path, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}})
-    ).status == 200
+    response = await survivor_heartbeat(
+        api, ns_path, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 8}}
+    )
+    assert response.status == 200
     rows = (await api.get(f"{ns_path}/shards")).body["shards"]
     assert [(row["key"], row["executor"], row["state"]) for row in rows] == [
         ("a", "e1", "owned"),
         ("b", "e1", "owned"),
     ]
     assert all(row["epoch"] > 8 for row in rows)
-    await lengthen_lease(api, ns_path)
+    await lengthen_lease_of_e1(api, ns_path)
     await wait_until_window_closes(api, ns_path)
     assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e1"
     assignments = await api.get(f"{ns_path}/executors/e1/assignments?incarnation=e1-a")
@@ -101,10 +94,9 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
 
 async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
-    assert (
-        await survivor_heartbeat(api, ns_path, "e1", shards={}, last_held={"a": 7})
-    ).status == 200
-    await lengthen_lease(api, ns_path)
+    response = await survivor_heartbeat(api, ns_path, "e1", shards={}, last_held={"a": 7})
+    assert response.status == 200
+    await lengthen_lease_of_e1(api, ns_path)
     assert (await api.get(f"{ns_path}/shards")).body["shards"] == []
     await wait_until_window_closes(api, ns_path)
     owner = await api.look_up_owner(ns_path, "a")
@@ -112,18 +104,17 @@ async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClie
     assert owner["epoch"] > 7
 
 
-async def test_a_large_report_is_adopted_in_several_commits(api: ApiClient):
+async def test_a_large_report_is_adopted_completely(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True)
     shards = {f"shard-{number:05}": {"epoch": 7} for number in range(3_000)}
     assert (await survivor_heartbeat(api, ns_path, "e1", shards=shards)).status == 200
     assert (await api.get(ns_path)).body["shards"] == 3_000
-    metrics = (await api.get("/metrics")).text
-    name = namespace_name(ns_path)
-    assert f'claims_total{{namespace="{name}",outcome="adopted"}} 3000.0' in metrics
-    assert f'claims_open{{namespace="{name}"}} 1.0' in metrics
+    metrics, name = await scrape_metrics(api), namespace_name(ns_path)
+    assert metrics.value("claims_total", namespace=name, outcome="adopted") == 3_000
+    assert metrics.value("claims_open", namespace=name) == 1  # the window is still open
 
 
-async def test_impossible_epoch_is_rejected(api: ApiClient):
+async def test_a_claim_with_the_largest_possible_epoch_is_rejected(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True)
     response = await survivor_heartbeat(api, ns_path, "e1", shards={"a": {"epoch": 2**53 - 1}})
     assert (response.status, response.reason) == (422, "invalid")
@@ -132,15 +123,12 @@ async def test_impossible_epoch_is_rejected(api: ApiClient):
 
 async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True)
-    first = await survivor_heartbeat(
-        api, ns_path, "e1", shards={"a": {"epoch": 7}, "b": {"epoch": 7}}
-    )
+    claims_of_e1 = {"a": {"epoch": 7}, "b": {"epoch": 7}}
+    first = await survivor_heartbeat(api, ns_path, "e1", shards=claims_of_e1)
     assert first.body["not_renewed"] == []
     newer = await survivor_heartbeat(api, ns_path, "e2", shards={"a": {"epoch": 8}})
     assert newer.body["not_renewed"] == []
-    repeated = await survivor_heartbeat(
-        api, ns_path, "e1", sequence=2, shards={"a": {"epoch": 7}, "b": {"epoch": 7}}
-    )
+    repeated = await survivor_heartbeat(api, ns_path, "e1", sequence=2, shards=claims_of_e1)
     assert repeated.body["not_renewed"] == ["a"]
     conflicts = (await api.get(f"{ns_path}/events?kind=claim_conflict")).body["events"]
     # A conflict event names the loser in `executor` and the winner in `target`.
@@ -148,7 +136,7 @@ async def test_newest_claim_wins_and_the_other_is_not_renewed(api: ApiClient):
     assert pairs == {("e1", "e2", "a")}
 
 
-async def test_unknown_executor_that_neither_joins_nor_claims_is_told_it_expired(api: ApiClient):
+async def test_unknown_executor_that_neither_joins_nor_claims_counts_as_expired(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True)
     response = await survivor_heartbeat(api, ns_path, "e1")
     assert (response.status, response.body["cause"]) == (409, "expired")
@@ -173,9 +161,7 @@ async def test_a_second_surviving_incarnation_is_adopted_after_one_with_many_cla
     successor = await survivor_heartbeat(
         api, ns_path, "e1", incarnation="e1-b", shards={"other": {"epoch": 9}}
     )
-    assert (successor.status, successor.body["status"], successor.body["not_renewed"]) == (
-        200,
-        "active",
-        [],
-    )
+    assert successor.status == 200
+    assert successor.body["status"] == "active"
+    assert successor.body["not_renewed"] == []
     assert (await api.get(f"{ns_path}/shards/other")).body["executor"] == "e1"

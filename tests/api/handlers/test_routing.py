@@ -1,13 +1,12 @@
 """The routes that routers use: owner lookups and the routing table.
 
-`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
-namespace. The table comes as a full `snapshot`, or as a `delta` since the cursor in `after`, which
-has the form `<cluster ID>:<revision>`. `api.look_up_owner` performs a lookup, and
-`api.acknowledge_releases` acknowledges an executor's pending stops.
-
-`api.join` simulates an executor on the host h1, with the address `<executor>:1` and the
-incarnation `<executor>-a`. In a table, `owners` maps each key to `[executor, epoch]`, and
+The table comes as a full `snapshot`, or as a `delta` since the cursor in `after`, which has the
+form `<cluster ID>:<revision>`. In a table, `owners` maps each key to `[executor, epoch]`, and
 `moving` maps it to the target of its handoff.
+
+`api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
+namespace. `api.join` simulates an executor on the host h1, with the address `<executor>:1` and the
+incarnation `<executor>-a`.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ import msgspec
 import pytest
 
 from tests.api.client import ApiClient, namespace_name, wait_for_polls
-from tests.waiting import until
+from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -34,7 +33,7 @@ async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     owner = await api.look_up_owner(ns_path, "a")
-    assert owner.pop("epoch") > 2**20  # epochs start at the cluster's creation time << 20
+    assert owner.pop("epoch") > 2**20  # the first epoch is the cluster's creation time times 2**20
     cursor = owner.pop("cursor")
     assert owner == {
         "namespace": namespace_name(ns_path),
@@ -97,7 +96,10 @@ async def test_a_fixed_namespace_has_only_its_numbered_shards(api: ApiClient):
         assert (await api.get(f"{ns_path}/shards/2/owner{query}")).reason == "shard_not_found"
 
 
-async def test_without_an_executor_a_shard_is_unassigned(api: ApiClient):
+async def test_without_an_executor_a_lookup_times_out_as_unassigned(
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("coordinator.api.handlers.routing.OWNER_WAIT_S", 0.05)
     ns_path = await api.create_namespace()
     response = await api.get(f"{ns_path}/shards/a/owner")
     assert (response.status, response.reason) == (503, "shard_unassigned")
@@ -107,7 +109,7 @@ async def test_without_an_executor_a_shard_is_unassigned(api: ApiClient):
 async def test_a_lookup_waits_for_the_first_executor(api: ApiClient):
     ns_path = await api.create_namespace()
     lookup = asyncio.ensure_future(api.get(f"{ns_path}/shards/a/owner"))
-    await asyncio.sleep(0.1)
+    await wait_for_polls(api, count=1)
     await api.join(ns_path, "e1")
     assert (await lookup).body["executor"] == "e1"
 
@@ -140,8 +142,8 @@ async def test_a_lookup_accepts_linearizable_consistency_and_rejects_unknown_lev
     await api.join(ns_path, "e1")
     response = await api.get(f"{ns_path}/shards/a/owner?consistency=linearizable")
     assert response.body["executor"] == "e1"
-    reply = await api.get(f"{ns_path}/shards/a/owner?consistency=eventual")
-    assert reply.invalid_field == "consistency"
+    rejected = await api.get(f"{ns_path}/shards/a/owner?consistency=eventual")
+    assert rejected.invalid_field == "consistency"
 
 
 async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):
@@ -163,21 +165,16 @@ async def test_a_delta_holds_only_what_changed_since(api: ApiClient):
     await api.look_up_owner(ns_path, "gone")
     cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     await api.look_up_owner(ns_path, "b")
-    await api.post(f"{ns_path}/shards", {"keys": ["p"]})
-    await api.look_up_owner(ns_path, "p")
-    # Park "p" and retire "gone". Each takes effect when e1 acknowledges the stop.
-    for key in ("p", "gone"):
-        request = (
-            ("POST", f"{ns_path}/shards/p/drain")
-            if key == "p"
-            else ("DELETE", f"{ns_path}/shards/gone")
-        )
-        await api.request(*request)
-        await api.acknowledge_releases(ns_path, "e1")
+    await api.post(f"{ns_path}/shards", {"keys": ["parked"]})
+    await api.look_up_owner(ns_path, "parked")
+    # Park one shard and retire another. Each takes effect when e1 acknowledges the stop.
+    await api.post(f"{ns_path}/shards/parked/drain")
+    await api.request("DELETE", f"{ns_path}/shards/gone")
+    await api.acknowledge_releases(ns_path, "e1")
     delta = (await api.get(f"{ns_path}/routing?after={cursor}")).body
     assert delta["kind"] == "delta"
     assert set(delta["owners"]) == {"b"}
-    assert (delta["parked"], delta["removed"]) == (["p"], ["gone"])
+    assert (delta["parked"], delta["removed"]) == (["parked"], ["gone"])
     assert set(delta["executors"]) == {"e1"}
 
 
@@ -223,6 +220,7 @@ async def test_a_cursor_from_before_the_namespace_gets_a_snapshot(api: ApiClient
     assert (await api.get(f"{ns_path}/routing?after={cluster}:0")).body["kind"] == "snapshot"
 
 
+@pytest.mark.usefixtures("short_catch_up_wait")
 @pytest.mark.parametrize("path", ["routing?", "executors/e1/assignments?incarnation=e1-a&"])
 async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: ApiClient, path: str):
     ns_path = await api.create_namespace()
@@ -232,7 +230,10 @@ async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: ApiClient,
     assert (response.status, response.reason) == (503, "recovering")
 
 
-async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(api: ApiClient):
+async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("coordinator.api.http.long_poll.CATCH_UP_S", PATIENCE_S)
     ns_path = await api.create_namespace()
     cluster, _, revision = (await api.get(ns_path)).body["cursor"].partition(":")
     ahead = asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cluster}:{int(revision) + 1}"))
@@ -258,34 +259,28 @@ async def test_a_wait_requires_a_cursor_and_a_bounded_duration(api: ApiClient):
         assert response.invalid_field == "wait"
 
 
-async def test_the_table_comes_in_msgpack_when_asked_for(api: ApiClient):
+async def test_the_table_comes_in_msgpack_on_request(api: ApiClient):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     await api.look_up_owner(ns_path, "a")
     plain = await api.get(f"{ns_path}/routing")
     packed = await api.get(f"{ns_path}/routing", Accept="application/msgpack")
-    assert packed.body == plain.body
-    assert packed.raw == msgspec.msgpack.encode(plain.body) or len(packed.raw) < len(plain.raw)
+    assert packed.headers["Content-Type"] == "application/msgpack"
+    assert msgspec.msgpack.decode(packed.raw) == plain.body
+    assert len(packed.raw) < len(plain.raw)
 
 
 @pytest.mark.parametrize("shards", [200, 5000])
-async def test_a_table_over_a_kibibyte_is_compressed_when_asked_for(api: ApiClient, shards: int):
+async def test_a_table_over_a_kibibyte_is_compressed_on_request(api: ApiClient, shards: int):
     ns_path = await api.create_namespace("fixed", shard_count=shards)
     await api.join(ns_path, "e1")
-
-    async def placed() -> bool:
-        return len((await api.get(f"{ns_path}/routing")).body["owners"]) == shards
-
-    await until(placed)
+    await api.get_until(f"{ns_path}/routing", lambda table: len(table["owners"]) == shards)
     plain = await api.get(f"{ns_path}/routing")
     assert "Content-Encoding" not in plain.headers
-    async with api.session.get(
-        f"{api.base_url}{ns_path}/routing", headers={"Accept-Encoding": "gzip"}
-    ) as response:
-        assert response.headers["Content-Encoding"] == "gzip"
-        packed = await response.read()
-    assert gzip.decompress(packed) == plain.raw
-    assert len(packed) < len(plain.raw) / 2
+    compressed = await api.get(f"{ns_path}/routing", **{"Accept-Encoding": "gzip"})
+    assert compressed.headers["Content-Encoding"] == "gzip"
+    assert gzip.decompress(compressed.raw) == plain.raw
+    assert len(compressed.raw) < len(plain.raw) / 2
 
 
 async def test_a_small_table_is_not_compressed(api: ApiClient):
@@ -323,9 +318,9 @@ async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
 async def test_cross_site_lookup_cannot_create_a_shard(api: ApiClient, header: dict[str, str]):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
-    look_up = f"{ns_path}/shards/born/owner"
-    response = await api.get(look_up, **header)
+    lookup_path = f"{ns_path}/shards/new/owner"
+    response = await api.get(lookup_path, **header)
     assert (response.status, response.reason) == (403, "forbidden")
-    assert (await api.get(f"{ns_path}/shards/born")).status == 404
-    assert (await api.get(look_up, **{"Sec-Fetch-Site": "same-origin"})).status == 200
-    assert (await api.get(look_up, **header)).status == 200  # the shard exists now
+    assert (await api.get(f"{ns_path}/shards/new")).status == 404
+    assert (await api.get(lookup_path, **{"Sec-Fetch-Site": "same-origin"})).status == 200
+    assert (await api.get(lookup_path, **header)).status == 200  # the shard exists now

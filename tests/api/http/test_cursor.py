@@ -43,7 +43,7 @@ def test_reading_a_cursor_never_raises(text: str):
 
 
 def test_cursor_position_is_relative_to_the_current_state():
-    cursor = Cursor("c", 5)
+    cursor = Cursor(cluster_id="c", revision=5)
     assert cursor.position(cluster_id="c", revision=6) is CursorPosition.BEHIND
     assert cursor.position(cluster_id="c", revision=5) is CursorPosition.CURRENT
     assert cursor.position(cluster_id="c", revision=4) is CursorPosition.AHEAD

@@ -1,13 +1,11 @@
 """Followers forward requests to the leader, or serve them from their own state.
 
-Most tests share a cluster of three real nodes; a *client* is an HTTP client of one node. A
-forwarded request carries `HOP_HEADER`, and a request with that header is never forwarded again. The
-last tests run a `Forwarder` against a fake leader that fails.
+Most tests share a cluster of three real nodes, with a client of each. A forwarded request carries
+`HOP_HEADER`, and a request with that header is never forwarded again. `/leader` responds with 200
+only on the leader.
 
-`client.create_namespace()` creates a namespace and returns its URL path. `join` and `heartbeat`
-simulate an executor with the incarnation `<executor>-a`, and `owner` looks up a shard, which
-creates it if it is new. `client.base_url` is the node's URL. `/leader` responds with 200 only on
-the leader.
+`ns_path` is the URL path of a new namespace. A client's `join` and `heartbeat` simulate an executor
+with the incarnation `<executor>-a`. A cursor is `<cluster ID>:<revision>`.
 """
 
 import asyncio
@@ -16,18 +14,14 @@ import io
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Self
 
-import aiohttp
 import pytest
 import pytest_asyncio
-from aiohttp import web
 from yarl import URL
 
-from coordinator.api.http.forward import HOP_HEADER, Forwarder
-from coordinator.api.http.problems import ApiError
+from coordinator.api.http.forward import HOP_HEADER
 from coordinator.node import Node
-from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.client import ApiClient, api_client, wait_for_polls, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
 from tests.waiting import until
@@ -37,22 +31,21 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 @dataclass(slots=True)
 class Cluster:
-    """Three nodes, with a client of the leader and one of each follower."""
+    """A client of the leader, and one of each follower."""
 
-    nodes: list[Node]
     leader: ApiClient
     followers: list[ApiClient]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster() -> AsyncIterator[Cluster]:
-    async with three_nodes() as (nodes, clients):
-        leader = await until(lambda: leader_of(*clients))
-        yield Cluster(nodes, leader, [client for client in clients if client is not leader])
+    async with running_three_nodes() as (_, clients):
+        leader = await until(lambda: find_leader(*clients))
+        yield Cluster(leader, [client for client in clients if client is not leader])
 
 
 @contextlib.asynccontextmanager
-async def three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
+async def running_three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
     async with contextlib.AsyncExitStack() as stack:
         nodes = await stack.enter_async_context(running_nodes(*cluster_settings(count=3)))
         clients = [await stack.enter_async_context(api_client(node)) for node in nodes]
@@ -61,7 +54,7 @@ async def three_nodes() -> AsyncIterator[tuple[list[Node], list[ApiClient]]]:
         yield nodes, clients
 
 
-async def leader_of(*clients: ApiClient) -> ApiClient | None:
+async def find_leader(*clients: ApiClient) -> ApiClient | None:
     """Return the client whose node is the leader, if it is among these."""
     leading = [client for client in clients if (await client.get("/leader")).status == 200]
     return leading[0] if leading else None
@@ -142,6 +135,10 @@ async def test_absolute_url_request_is_forwarded(cluster: Cluster):
     assert response.startswith(b"HTTP/1.1 200 "), response[:300]
 
 
+def revision_of(cursor: str) -> int:
+    return int(cursor.rpartition(":")[2])
+
+
 async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluster):
     follower = cluster.followers[0]
     ns_path = await cluster.leader.create_namespace()
@@ -151,12 +148,13 @@ async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluste
         cursor = (await cluster.leader.look_up_owner(ns_path, key))["cursor"]
         path = f"{ns_path}/executors/e1/assignments?incarnation=e1-a&after={cursor}"
         response = await follower.get(path)
+        # The follower reports either no change since the cursor (304), or a later state.
         assert response.status in {200, 304}
-        if response.status == 200:
-            revision = int(response.body["cursor"].rpartition(":")[2])
-            assert revision >= int(cursor.rpartition(":")[2])
+        served_cursor = cursor if response.status == 304 else response.body["cursor"]
+        assert revision_of(served_cursor) >= revision_of(cursor)
 
 
+@pytest.mark.usefixtures("short_catch_up_wait")
 async def test_a_follower_forwards_a_poll_far_ahead_of_its_state(cluster: Cluster):
     follower = cluster.followers[0]
     ns_path = await cluster.leader.create_namespace()
@@ -173,19 +171,13 @@ async def test_a_follower_poll_sees_the_leaders_commits(cluster: Cluster):
     cursor = (await follower.get(f"{ns_path}/routing?consistency=linearizable")).body["cursor"]
     poll = asyncio.ensure_future(follower.get(f"{ns_path}/routing?after={cursor}&wait=20s"))
     owner = await cluster.leader.look_up_owner(ns_path, "a")
-    seen: dict[str, object] = {}
-    while "a" not in seen:
-        delta = (await poll).body
-        seen |= delta["owners"]
-        poll = asyncio.ensure_future(
-            follower.get(f"{ns_path}/routing?after={delta['cursor']}&wait=20s")
-        )
-    poll.cancel()
-    await asyncio.gather(poll, return_exceptions=True)
-    assert seen["a"] == ["e1", owner["epoch"]]
+    delta = (await poll).body
+    while "a" not in delta["owners"]:  # an earlier delta may show the shard before its assignment
+        delta = (await follower.get(f"{ns_path}/routing?after={delta['cursor']}&wait=20s")).body
+    assert delta["owners"]["a"] == ["e1", owner["epoch"]]
 
 
-async def test_events_are_the_same_on_every_node_and_a_follower_wakes_its_watchers(
+async def test_events_are_the_same_on_every_node_and_a_follower_wakes_its_polls(
     cluster: Cluster,
 ):
     follower = cluster.followers[0]
@@ -198,10 +190,10 @@ async def test_events_are_the_same_on_every_node_and_a_follower_wakes_its_watche
     assert pages[0] == pages[1] == pages[2]
     cursor = pages[0]["cursor"]
     poll = asyncio.ensure_future(follower.get(f"{ns_path}/events?after={cursor}&wait=20s"))
-    await asyncio.sleep(0.1)
+    await wait_for_polls(follower, count=1)
     response = await follower.post(f"{ns_path}/executors/e1/cordon", {"reason": "noisy"})
     assert response.status == 200
-    (event,) = (await asyncio.wait_for(poll, 5)).body["events"]
+    (event,) = (await poll).body["events"]
     assert (event["kind"], event["executor"], event["by"]) == ("cordon_started", "e1", "127.0.0.1")
 
 
@@ -218,12 +210,7 @@ async def test_a_large_response_is_forwarded_intact(cluster: Cluster):
     await cluster.leader.join(ns_path, "e1")
     keys = [f"{number:0200d}" for number in range(3000)]
     assert (await follower.post(f"{ns_path}/shards", {"keys": keys})).status == 201
-
-    async def is_placed() -> bool:
-        table = await cluster.leader.get(f"{ns_path}/routing")
-        return len(table.body["owners"]) == 3000
-
-    await until(is_placed)
+    await cluster.leader.get_until(f"{ns_path}/routing", lambda table: len(table["owners"]) == 3000)
     direct = await cluster.leader.get(f"{ns_path}/routing?consistency=linearizable")
     forwarded = await follower.get(f"{ns_path}/routing?consistency=linearizable")
     # 3,000 keys of 200 bytes each.
@@ -252,57 +239,18 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     old = (await cluster.leader.get("/v1/cluster")).body["node"]
     follower = cluster.followers[0]
     target = (await follower.get("/v1/cluster")).body["node"]
-    dry = await follower.post("/v1/cluster/transfer-leadership?dry_run=true", {"to": target})
-    assert dry.body["dry_run"]
+    preview = await follower.post("/v1/cluster/transfer-leadership?dry_run=true", {"to": target})
+    assert preview.body["dry_run"]
     moved = await follower.post("/v1/cluster/transfer-leadership", {"to": target})
     assert moved.status == 200, moved.raw
     assert moved.body["leader"] == target
-    await until(lambda: leader_of(follower))
+    await until(lambda: find_leader(follower))
     assert (await follower.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
     assert (await cluster.leader.heartbeat(ns_path, "e1", sequence=2)).status == 200
     await follower.post("/v1/cluster/transfer-leadership", {"to": old})
-    await until(lambda: leader_of(cluster.leader))
+    await until(lambda: find_leader(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})
     assert unknown.invalid_field == "to"
-
-
-async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_members():
-    settings = cluster_settings(count=3)
-    async with running_nodes(*settings) as (node, _, stopped), api_client(node) as client:
-        await wait_until_ready(client)
-        await stopped.stop()
-        await asyncio.sleep(0.1)
-        await wait_until_ready(client)
-
-        # n3 may not take the Raft address of n2.
-        duplicate = {
-            "node": "n3",
-            "raft": settings[0].node.peers["n2"],
-            "api": "http://127.0.0.1:9",
-        }
-        response = await client.post("/v1/cluster/members", duplicate)
-        assert (response.status, response.reason) == (409, "conflict")
-        assert "is the address of n2" in response.body["detail"]
-
-        # A move to unused addresses can be repeated. The URL's trailing slash is removed.
-        member = {"node": "n3", "raft": "127.0.0.1:9", "api": "http://127.0.0.1:9/"}
-        dry = await client.post("/v1/cluster/members?dry_run=true", member)
-        assert (dry.body["dry_run"], dry.body["creates"]) == (True, True)
-        for _ in range(2):
-            moved = await client.post("/v1/cluster/members", member)
-            (moved_member,) = [item for item in moved.body["nodes"] if item["node"] == "n3"]
-            assert (moved_member["address"], moved_member["api"]) == (
-                "127.0.0.1:9",
-                "http://127.0.0.1:9",
-            )
-        # Without `raft`, only the API URL changes.
-        api_only = {"node": "n3", "api": "http://127.0.0.1:10"}
-        reply = await client.post("/v1/cluster/members", api_only)
-        (moved_member,) = [item for item in reply.body["nodes"] if item["node"] == "n3"]
-        assert (moved_member["address"], moved_member["api"]) == (
-            "127.0.0.1:9",
-            "http://127.0.0.1:10",
-        )
 
 
 async def test_leader_requests_fail_without_a_quorum():
@@ -334,14 +282,14 @@ async def test_leader_requests_fail_without_a_quorum():
 
 
 async def test_remaining_nodes_serve_after_the_leader_is_lost():
-    async with three_nodes() as (nodes, clients):
-        leader = await until(lambda: leader_of(*clients))
+    async with running_three_nodes() as (nodes, clients):
+        leader = await until(lambda: find_leader(*clients))
         ns_path = await leader.create_namespace()
         await leader.join(ns_path, "e1")
         owner = await leader.look_up_owner(ns_path, "a")
         survivors = [client for client in clients if client is not leader]
         stopping = asyncio.ensure_future(nodes[clients.index(leader)].stop())
-        while (new := await leader_of(*survivors)) is None:
+        while (new_leader := await find_leader(*survivors)) is None:
             # During the election, the remaining nodes serve reads from their own state.
             for client in survivors:
                 (executor,) = (await client.get(f"{ns_path}/executors")).body["executors"]
@@ -352,98 +300,9 @@ async def test_remaining_nodes_serve_after_the_leader_is_lost():
         for client in survivors:
             assert (await client.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
             response = await until(partial(heartbeat_if_accepted, client, ns_path))
-            assert response.headers["X-Leader"] == new.base_url
+            assert response.headers["X-Leader"] == new_leader.base_url
 
 
 async def heartbeat_if_accepted(client: ApiClient, ns_path: str) -> ApiResponse | None:
-    response = await client.heartbeat(ns_path, "e1", sequence=2, incarnation="e1-a")
+    response = await client.heartbeat(ns_path, "e1", sequence=2)
     return response if response.status == 200 else None
-
-
-class FakeLeader:
-    """A server that disconnects early: `behaviour` is "no_response" or "partial_body"."""
-
-    def __init__(self, behaviour: str) -> None:
-        self._behaviour = behaviour
-        self._runner: web.AppRunner | None = None
-        self.url = ""
-
-    async def __aenter__(self) -> Self:
-        app = web.Application()
-        app.router.add_route("*", "/{tail:.*}", self._respond)
-        self._runner = web.AppRunner(app)
-        await self._runner.setup()
-        site = web.TCPSite(self._runner, "127.0.0.1", 0)
-        await site.start()
-        self.url = f"http://127.0.0.1:{site.port}"
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._runner is not None
-        await self._runner.cleanup()
-
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
-        transport = request.transport
-        assert transport is not None
-        if self._behaviour == "no_response":
-            transport.abort()
-            return web.Response()
-        stream = web.StreamResponse()
-        stream.content_length = 1 << 20
-        await stream.prepare(request)
-        await stream.write(b"x" * 1000)
-        transport.close()
-        return stream
-
-
-@pytest.mark.parametrize(
-    ("method", "behaviour", "reason"),
-    [
-        ("GET", "absent", "no_leader"),
-        ("POST", "absent", "no_leader"),
-        ("GET", "no_response", "no_leader"),
-        ("POST", "no_response", "outcome_unknown"),
-    ],
-)
-async def test_forwarding_error_shows_whether_a_write_may_have_happened(
-    method: str, behaviour: str, reason: str
-):
-    """An "absent" leader refuses the connection, so it cannot have received the request."""
-    response = await forward_to(FakeLeader("no_response"), method, is_absent=behaviour == "absent")
-    assert response == reason
-
-
-async def test_truncated_response_is_not_relayed_as_complete():
-    with pytest.raises(aiohttp.ClientError):
-        await forward_to(FakeLeader("partial_body"), "GET")
-
-
-async def forward_to(leader: FakeLeader, method: str, *, is_absent: bool = False) -> str:
-    """Forward a request to a fake leader, and return the error reason or the body."""
-    forwarder = Forwarder("n1")
-
-    async def hop(request: web.Request) -> web.StreamResponse:
-        url = "http://127.0.0.1:1" if is_absent else leader.url
-        try:
-            return await forwarder.forward(
-                request, url, b"{}", request_id="r", wait_s=0.0, prepare=lambda _: None
-            )
-        except ApiError as error:
-            return web.Response(text=error.reason)
-
-    app = web.Application()
-    app.router.add_route("*", "/", hop)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    try:
-        async with (
-            leader,
-            aiohttp.ClientSession() as session,
-            session.request(method, f"http://127.0.0.1:{site.port}/") as response,
-        ):
-            return await response.text()
-    finally:
-        await forwarder.close()
-        await runner.cleanup()

@@ -5,6 +5,7 @@ polls are open, and only to a wait whose jitter is at least `ALIGN_S` (5 s, but 
 """
 
 import asyncio
+import math
 import random
 
 import pytest
@@ -26,10 +27,12 @@ async def test_waits_end_within_their_jitter_and_align_only_if_few_and_long(
     polls = LongPolls(Watches(), waiters_max=10_000, rng=random.Random(1))
     now = asyncio.get_running_loop().time
     polls.count = open_polls
-    lengths_and_starts = [(polls._jittered_s(wait_s), now()) for _ in range(200)]
-    assert all(wait_s * (1 - JITTER) <= length_s <= wait_s for length_s, _ in lengths_and_starts)
-    # Each wait's end in units of `ALIGN_S`, which is a whole number if the wait is aligned.
-    ticks = [(began_at + length_s) / ALIGN_S for length_s, began_at in lengths_and_starts]
-    # Unaligned, only about 4 % of the 200 waits would end this close to a multiple.
-    aligned_count = sum(abs(tick - round(tick)) < 0.02 for tick in ticks)
+    aligned_count = 0
+    for _ in range(200):
+        length_s = polls._jittered_s(wait_s)
+        ends_at = now() + length_s
+        assert wait_s * (1 - JITTER) <= length_s <= wait_s
+        distance_to_multiple_s = abs(math.remainder(ends_at, ALIGN_S))
+        aligned_count += distance_to_multiple_s < 0.02 * ALIGN_S
+    # Without alignment, only about 4 % of the 200 waits would end this close to a multiple.
     assert (aligned_count > 150) is are_aligned

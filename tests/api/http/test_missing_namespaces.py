@@ -1,7 +1,6 @@
-"""`MissingNamespaces` remembers the nonexistent namespaces that clients recently asked for.
+"""`MissingNamespaces` remembers the nonexistent namespaces that clients recently requested.
 
-After a cluster has lost its state, these names tell the operator what to recreate. The last
-argument of `record` and `recent` is the current time in seconds.
+After a cluster has lost its state, these names tell the operator what to recreate.
 """
 
 from coordinator.api.http.missing_namespaces import NAMES_MAX, REMEMBER_S, MissingNamespaces
@@ -10,8 +9,8 @@ from coordinator.api.http.missing_namespaces import NAMES_MAX, REMEMBER_S, Missi
 def test_names_are_bounded_and_expire():
     missing = MissingNamespaces()
     for number in range(2 * NAMES_MAX):
-        missing.record(f"n{number}", 0.0)
-        missing.record("wanted", 1.0)
-    assert len(missing.recent(1.0)) == NAMES_MAX
+        missing.record(f"n{number}", now=0.0)
+        missing.record("wanted", now=1.0)
+    assert len(missing.recent(now=1.0)) == NAMES_MAX
     # The names from time 0 have just expired. "wanted" was recorded one second later.
-    assert missing.recent(REMEMBER_S) == ["wanted"]
+    assert missing.recent(now=REMEMBER_S) == ["wanted"]

@@ -68,7 +68,7 @@ def test_there_is_no_page_for_an_unknown_reason():
 
 
 @pytest.mark.parametrize("reason", CONTRACT)
-def test_retryable_errors_have_a_delay(reason: str):
+def test_only_retryable_errors_have_a_delay(reason: str):
     error = ApiError(reason)
     is_retryable = PROBLEMS[reason].status in {429, 503, 504}
     assert ("Retry-After" in error.headers) == is_retryable
@@ -96,6 +96,7 @@ def test_a_problem_has_the_fields_of_the_contract():
 
 
 def test_closed_incarnation_includes_the_cause():
+    # `refused` converts a refusal of the state machine to an API error.
     error = refused(Refused(Reason.INCARNATION_CLOSED, "over", cause="expired"))
     assert msgspec.json.decode(error.encode(request_id="r", leader=None))["cause"] == "expired"
 

@@ -1,8 +1,10 @@
 """Parsing and validation of URL parts: durations, names, shard keys, flags and times.
 
-Each parser raises `ApiError` for invalid text. `raw_segment(path, 4)` decodes the path segment that
-holds the shard key.
+Each parser raises `ApiError` for invalid text. Some also take the name of the parameter, such as
+"wait", for the error.
 """
+
+from urllib.parse import quote
 
 import pytest
 from hypothesis import given
@@ -10,6 +12,9 @@ from hypothesis import strategies as st
 
 from coordinator.api.http import query
 from coordinator.api.http.problems import ApiError
+
+KEY_SEGMENT = 4
+"""The position of the key in `/v1/namespaces/{namespace}/shards/{key}`, counted from 0."""
 
 
 @pytest.mark.parametrize(
@@ -64,15 +69,16 @@ def test_invalid_shard_keys_are_rejected(key: str):
 
 @given(st.text(st.characters(exclude_categories=("Cs",)), min_size=1, max_size=40))
 def test_path_key_is_percent_decoded(key: str):
-    from urllib.parse import quote
-
-    assert query.raw_segment(f"/v1/namespaces/n/shards/{quote(key, safe='')}/owner", 4) == key
+    assert (
+        query.raw_segment(f"/v1/namespaces/n/shards/{quote(key, safe='')}/owner", KEY_SEGMENT)
+        == key
+    )
 
 
 @pytest.mark.parametrize("segment", ["%ff", "%zz", "%", "%4"])
 def test_malformed_percent_encoding_is_rejected(segment: str):
     with pytest.raises(ApiError):
-        query.raw_segment(f"/v1/namespaces/n/shards/{segment}", 4)
+        query.raw_segment(f"/v1/namespaces/n/shards/{segment}", KEY_SEGMENT)
 
 
 def test_flags_are_true_or_false():
@@ -105,10 +111,9 @@ def test_times_are_milliseconds(text: str, at_ms: int):
     assert query.instant_ms(text, "since") == at_ms
 
 
-@given(st.from_regex(query.INSTANT_PATTERN, fullmatch=True))
+@given(st.from_regex(query.INSTANT_PATTERN, fullmatch=True, alphabet=st.characters(codec="ascii")))
 def test_every_time_matching_the_pattern_is_accepted(text: str):
-    if text.isascii():
-        assert isinstance(query.instant_ms(text, "since"), int)
+    assert isinstance(query.instant_ms(text, "since"), int)
 
 
 @pytest.mark.parametrize("text", ["", "now", "2026-11-30", "2026-13-01T00:00:00Z", "1", "\u0661"])

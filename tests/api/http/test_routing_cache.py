@@ -1,18 +1,16 @@
 """`RoutingCache` encodes a routing table once and shares the bytes between requests.
 
 A *variant* is one combination of the client's revision (`after`), the encoding and compression. A
-large table is built in slices, while the state may change. `state_with` builds a state whose
-numbered shards are all assigned, and `start` begins a handoff. "c" is the cluster ID.
-
-`namespace_of(state)` returns the only namespace of such a state, and `apply_ok` applies a command
-and asserts that it succeeds. A table is built in slices of `SLICE_SHARDS` if it has more than
-`INLINE_SHARDS_MAX` shards.
+table with more than `INLINE_SHARDS_MAX` shards is built in slices of `SLICE_SHARDS`, while the
+state may change. `state_with` builds a state with one namespace, whose shards "0", "1", ... all
+have owners.
 """
 
 import asyncio
 import gzip
 import json
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -27,8 +25,10 @@ from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
 from tests.core.builders import apply_ok, namespace_of, start_handoff, state_with
 from tests.core.command_builders import NS
 
+CLUSTER_ID = "cluster"
 
-def build_state(*names: str, shards: int = 0) -> ClusterState:
+
+def state_with_namespaces(*names: str, shards: int = 0) -> ClusterState:
     state = ClusterState()
     for name in names:
         state.apply(
@@ -44,16 +44,19 @@ def build_state(*names: str, shards: int = 0) -> ClusterState:
 
 
 async def get_table(
-    cache: RoutingCache, namespace: NamespaceState, after: int | None = None, **options: bool
+    cache: RoutingCache,
+    namespace: NamespaceState,
+    after: int | None = None,
+    *,
+    as_msgpack: bool = False,
+    as_gzip: bool = False,
 ) -> EncodedTable:
-    variant = RoutingCacheKey(
-        after, options.get("as_msgpack", False), options.get("as_gzip", False)
-    )
-    return await cache.get(namespace, "c", variant)
+    variant = RoutingCacheKey(after, as_msgpack, as_gzip)
+    return await cache.get(namespace, CLUSTER_ID, variant)
 
 
 async def test_identical_requests_share_the_same_bytes():
-    namespace = build_state("n").namespaces["n"]
+    namespace = state_with_namespaces("n").namespaces["n"]
     cache = RoutingCache()
     first = await get_table(cache, namespace)
     assert await get_table(cache, namespace) is first
@@ -62,7 +65,7 @@ async def test_identical_requests_share_the_same_bytes():
 
 
 async def test_change_invalidates_the_cache():
-    state = build_state("n")
+    state = state_with_namespaces("n")
     cache = RoutingCache()
     before = await get_table(cache, state.namespaces["n"])
     state.apply(DeclareShards(namespace="n", keys=("a",)))
@@ -71,26 +74,21 @@ async def test_change_invalidates_the_cache():
 
 
 async def test_number_of_variants_is_bounded(monkeypatch: pytest.MonkeyPatch):
-    encoded_for: list[int | None] = []
-    build_response = routing_cache._build_response
-
-    def counted(namespace: NamespaceState, cursor: str, after: int | None) -> Any:
-        encoded_for.append(after)
-        return build_response(namespace, cursor, after)
-
-    monkeypatch.setattr(routing_cache, "_build_response", counted)
-    namespace = build_state("n").namespaces["n"]
+    build = Mock(wraps=routing_cache._build_response)
+    monkeypatch.setattr(routing_cache, "_build_response", build)
+    namespace = state_with_namespaces("n").namespaces["n"]
     cache = RoutingCache()
-    for after in range(routing_cache.VARIANTS_MAX + 1):
-        await get_table(cache, namespace, after)
-    await get_table(cache, namespace, routing_cache.VARIANTS_MAX)
-    assert len(encoded_for) == routing_cache.VARIANTS_MAX + 1  # the newest was still cached
-    await get_table(cache, namespace, after=0)  # the oldest was evicted
-    assert len(encoded_for) == routing_cache.VARIANTS_MAX + 2
+    revisions = range(routing_cache.VARIANTS_MAX + 1)
+    for revision in revisions:
+        await get_table(cache, namespace, after=revision)
+    await get_table(cache, namespace, after=revisions[-1])  # the newest is still cached
+    assert build.call_count == len(revisions)
+    await get_table(cache, namespace, after=revisions[0])  # the oldest was evicted
+    assert build.call_count == len(revisions) + 1
 
 
 async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
-    namespace = build_state("n", shards=2).namespaces["n"]
+    namespace = state_with_namespaces("n", shards=2).namespaces["n"]
     cache = RoutingCache()
     # `ring` keeps recent changes. No delta exists for revisions below its `floor`.
     behind = [await get_table(cache, namespace, after) for after in range(namespace.ring.floor)]
@@ -102,42 +100,45 @@ async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
 async def test_the_number_of_cached_namespaces_is_bounded():
     cache = RoutingCache()
     for number in range(NAMESPACES_MAX + 1):
-        namespace = build_state(f"n{number}").namespaces[f"n{number}"]
+        namespace = state_with_namespaces(f"n{number}").namespaces[f"n{number}"]
         await get_table(cache, namespace)
     assert len(cache._entries) <= NAMESPACES_MAX
 
 
-@pytest.mark.parametrize("is_large", [False, True], ids=["at once", "off the loop"])
+@pytest.mark.parametrize("is_large", [False, True], ids=["on the event loop", "in a thread"])
 async def test_concurrent_requests_share_one_compression(
-    monkeypatch: pytest.MonkeyPatch, is_large: object
+    monkeypatch: pytest.MonkeyPatch, *, is_large: bool
 ):
-    calls: list[int] = []
-    compress = routing_cache._compress
-
-    def counted(pieces: list[bytes]) -> bytes:
-        calls.append(len(pieces))
-        return compress(pieces)
-
-    monkeypatch.setattr(routing_cache, "_compress", counted)
+    compress = Mock(wraps=routing_cache._compress)
+    monkeypatch.setattr(routing_cache, "_compress", compress)
     monkeypatch.setattr(routing_cache, "COMPRESS_FROM_BYTES", 10)
     if is_large:
         monkeypatch.setattr(routing_cache, "OFF_LOOP_FROM_BYTES", 20)
-    namespace = build_state("n", shards=10).namespaces["n"]
+    namespace = state_with_namespaces("n", shards=10).namespaces["n"]
     cache = RoutingCache()
-    leaving = asyncio.ensure_future(get_table(cache, namespace, as_gzip=True))
+    cancelled = asyncio.ensure_future(get_table(cache, namespace, as_gzip=True))
     await asyncio.sleep(0)
-    leaving.cancel()  # one cancellation does not affect the others
+    cancelled.cancel()  # one cancellation does not affect the others
     responses = await asyncio.gather(
         *(get_table(cache, namespace, as_gzip=True) for _ in range(10))
     )
     assert len({id(response) for response in responses}) == 1
-    assert len(calls) == 1
+    assert compress.call_count == 1
     assert gzip.decompress(responses[0].body) == (await get_table(cache, namespace)).body
+
+
+def cached_bytes(cache: RoutingCache) -> int:
+    total = 0
+    for _, variants in cache._entries.values():
+        total += sum(
+            len(table.body) for table in variants.values() if isinstance(table, EncodedTable)
+        )
+    return total
 
 
 async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
     names = [f"n{number}" for number in range(20)]
-    state = build_state(*names, shards=100)
+    state = state_with_namespaces(*names, shards=100)
     size = len((await get_table(RoutingCache(), state.namespaces["n0"])).body)
     monkeypatch.setattr(routing_cache, "CACHE_BYTES_MAX", 5 * size)
     cache = RoutingCache()
@@ -145,11 +146,7 @@ async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
         created = await get_table(cache, state.namespaces[name])
         assert await get_table(cache, state.namespaces[name]) is created
         # Five tables fit. The 99 bytes allow for tables that are slightly longer than the first.
-        held = [entry for _, by_cursor in cache._entries.values() for entry in by_cursor.values()]
-        assert (
-            sum(len(entry.body) for entry in held if isinstance(entry, EncodedTable))
-            <= 5 * size + 99
-        )
+        assert cached_bytes(cache) <= 5 * size + 99
 
 
 def park(state: ClusterState, key: str) -> None:
@@ -172,18 +169,16 @@ async def test_sliced_table_ignores_concurrent_changes(
     park(state, "1")
     unsliced = decode(await get_table(RoutingCache(), namespace_of(state)))
     # Of the 200 shards, only the parked one has no owner.
-    assert (len(unsliced["owners"]), unsliced["moving"], unsliced["parked"]) == (
-        199,
-        {"0": "e2"},
-        ["1"],
-    )
+    assert len(unsliced["owners"]) == 199
+    assert unsliced["moving"] == {"0": "e2"}
+    assert unsliced["parked"] == ["1"]
 
     # Build the same table in slices, one per iteration of the event loop.
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", slice_shards)
     building = RoutingCache().get_nowait(
         namespace_of(state),
-        "c",
+        CLUSTER_ID,
         RoutingCacheKey(after=None, as_msgpack=as_msgpack, as_gzip=as_gzip),
     )
     assert isinstance(building, asyncio.Task)
@@ -207,11 +202,11 @@ async def test_requests_after_a_change_share_the_next_build(
     for key in "01234":
         park(state, key)
         tasks.append(asyncio.ensure_future(get_table(cache, namespace_of(state))))
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
+        for _ in range(2):  # lets the request start, and a build advance
+            await asyncio.sleep(0)
     # The first request began a build. The other four arrived during it and share the next one.
     first, *later = await asyncio.gather(*tasks)
     assert decode(first)["parked"] == ["0"]
-    assert sorted(decode(later[0])["parked"]) == [*"01234"]
+    assert sorted(decode(later[0])["parked"]) == list("01234")
     assert {id(item) for item in later} == {id(await get_table(cache, namespace_of(state)))}
     assert not cache._building
