@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.command import init
-from coordinator.command.cert import main
+from coordinator.command.cert import main as cert_main
 from coordinator.config.settings import load_settings
 from coordinator.provision.authority import names_in, verify
 from coordinator.validation import validate
@@ -32,7 +32,7 @@ def initial_folder(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def cluster(initial_folder, tmp_path, monkeypatch):
+def fresh_cluster_folder(initial_folder, tmp_path, monkeypatch):
     shutil.copytree(initial_folder, tmp_path / "cluster")
     monkeypatch.chdir(tmp_path)
 
@@ -56,18 +56,18 @@ def load_and_validate(node):
 def run_cert(arguments):
     """Run the command and return its exit status."""
     try:
-        return main(arguments.split())
+        return cert_main(arguments.split())
     except SystemExit as ended:
         return ended.code
 
 
-@pytest.mark.parametrize("nodes", [[], ["n3"]])
-def test_renewal_replaces_only_certificates_and_keys_and_keeps_their_names(nodes):
+@pytest.mark.parametrize(("nodes", "renewed"), [([], ["n1", "n2", "n3"]), (["n3"], ["n3"])])
+def test_renewal_replaces_only_certificates_and_keys_and_keeps_their_names(nodes, renewed):
     before = read_files()
-    assert main(["renew", *nodes, "--name", "198.51.100.7"]) == 0
+    assert cert_main(["renew", *nodes, "--name", "198.51.100.7"]) == 0
     assert files_changed_since(before) == {
         f"{node}/{stem}.{suffix}"
-        for node in nodes or ("n1", "n2", "n3")
+        for node in renewed
         for stem in (node, "api")
         for suffix in ("pem", "key")
     }
@@ -79,16 +79,16 @@ def test_renewal_replaces_only_certificates_and_keys_and_keeps_their_names(nodes
 
 
 @pytest.mark.parametrize(
-    ("node", "options", "verb"),
+    ("node", "options", "next_command"),
     [("n2", [], "move-member"), ("n4.b", ["--new"], "add-member")],
 )
-def test_a_node_on_a_new_host_gets_all_its_files(capsys, node, options, verb):
+def test_a_node_on_a_new_host_gets_all_its_files(capsys, node, options, next_command):
     for path in Path("cluster").glob("*/node.toml"):
         # An operator's own edit, which must survive.
         path.write_text(f'{path.read_text()}\n# edited\n[log]\nlevel = "debug"\n')
     for _ in range(2):  # repeating it is safe
-        assert main(["issue", node, "192.0.2.9:9000", *options]) == 0
-    command = f"cluster {verb} {node} --raft 192.0.2.9:9001 --api https://192.0.2.9:9000"
+        assert cert_main(["issue", node, "192.0.2.9:9000", *options]) == 0
+    command = f"cluster {next_command} {node} --raft 192.0.2.9:9001 --api https://192.0.2.9:9000"
     # The output tells the operator which `shardctl` command to run next.
     assert command in capsys.readouterr().out
     settings = load_and_validate(node)
@@ -123,7 +123,7 @@ def test_a_mistyped_command_changes_nothing(capsys, arguments, status, message):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "target", "source", "message"),
+    ("arguments", "damaged_file", "replacement", "message"),
     [
         ("renew", "ca/api-ca.key", None, "api-ca.key is missing"),
         ("issue n4 d.example --new", "ca/ca.key", None, "ca.key is missing"),
@@ -133,11 +133,11 @@ def test_a_mistyped_command_changes_nothing(capsys, arguments, status, message):
         ("renew", "n3/node.toml", "n1/node.toml", "is for n1"),
     ],
 )
-def test_a_damaged_folder_changes_nothing(capsys, arguments, target, source, message):
-    """The file `target` is deleted, or overwritten with `source`."""
-    Path("cluster", target).unlink()
-    if source:
-        shutil.copy(f"cluster/{source}", f"cluster/{target}")
+def test_a_damaged_folder_changes_nothing(capsys, arguments, damaged_file, replacement, message):
+    """Without a replacement, the file is deleted."""
+    Path("cluster", damaged_file).unlink()
+    if replacement:
+        shutil.copy(f"cluster/{replacement}", f"cluster/{damaged_file}")
     before = read_files()
     assert run_cert(arguments) == 1
     assert message in capsys.readouterr().err
@@ -160,27 +160,34 @@ def test_a_kubernetes_folder_is_renewed(capsys):
     assert init.main(["--kubernetes", "shards", "--image", "image:1"]) == 0
     # A Kubernetes folder keeps all certificates in `tls/`. All but those of the CAs are renewed.
     before, names = read_files(), names_in(Path("cluster/tls/api.pem"))
-    assert main(["renew"]) == 0
+    assert cert_main(["renew"]) == 0
     assert files_changed_since(before) == {
-        n for n in before if n.startswith("tls/") and "ca.pem" not in n
+        file for file in before if file.startswith("tls/") and "ca.pem" not in file
     }
     assert names_in(Path("cluster/tls/api.pem")) == names
     assert "kubectl apply -k cluster" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("removed", ["ca.key", "ca.pem", None])
-def test_the_script_never_replaces_a_ca(removed):
-    def script(*nodes):
-        command = [SCRIPT, "cluster/certs", *nodes]
-        return subprocess.run(command, capture_output=True, text=True, check=False)
+def run_script(*nodes):
+    command = [SCRIPT, "cluster/certs", *nodes]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
 
-    assert script("n1", "n2").returncode == 0
+
+@pytest.mark.parametrize(
+    ("deleted_files", "node", "message"),
+    [
+        (["ca.key"], "n1", "ca.key is missing"),
+        (["ca.pem"], "n1", "ca.pem is missing"),
+        ([], "ca", "is the CA"),  # a node of this name would overwrite the CA's files
+    ],
+)
+def test_the_script_never_replaces_a_ca(deleted_files, node, message):
+    assert run_script("n1", "n2").returncode == 0
     verify(Path("cluster/certs/n2.pem"), Path("cluster/certs/ca.pem"))
-    if removed:
-        Path("cluster/certs", removed).unlink()
+    for file in deleted_files:
+        Path("cluster/certs", file).unlink()
     before = read_files()
-    # Either half of the CA is missing, or a node named "ca" would overwrite its files.
-    result = script("n1" if removed else "ca")
+    result = run_script(node)
     assert result.returncode == 1
-    assert (f"{removed} is missing" if removed else "is the CA") in result.stderr
+    assert message in result.stderr
     assert read_files() == before

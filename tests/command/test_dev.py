@@ -14,6 +14,7 @@ from coordinator.command import dev
 from coordinator.node import Node
 from shard_coordinator import Executor, Operator, Router, errors
 from tests.ports import free_ports
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -26,7 +27,7 @@ def settings(tmp_path, monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def running(settings):
+async def running_dev_node(settings):
     """Run a development node, and yield an operator."""
     node = Node(settings)
     await node.start()
@@ -53,7 +54,7 @@ def new_executor(settings, started):
 async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, caplog):
     caplog.set_level("INFO", "client")
     started = asyncio.Queue()
-    async with running(settings) as operator:
+    async with running_dev_node(settings) as operator:
         # An operator's read creates no namespace. A declaration, a router and an executor each do.
         with pytest.raises(errors.NotFound):
             await operator.executors("jobs")
@@ -69,30 +70,62 @@ async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, capl
             assert "_failed" not in caplog.text  # no client logged a failed request
 
 
-@pytest.mark.parametrize("loss", [None, "journal", "namespace"])
-async def test_a_restarted_node_opens_a_claim_window_only_if_it_lost_the_owners(settings, loss):
-    """The node restarts while an executor runs. `loss` is what is deleted before the restart."""
-    started = asyncio.Queue()
-    async with contextlib.AsyncExitStack() as node:
-        operator = await node.enter_async_context(running(settings))
-        async with new_executor(settings, started):
-            await operator.declare_shards("jobs", ["acme"])
-            epoch = (await started.get()).epoch
-            if loss == "namespace":
-                await operator.delete_namespace("jobs", force=True)
-            await node.aclose()
-            if loss == "journal":
-                shutil.rmtree(settings.storage.dir)
-            operator = await node.enter_async_context(running(settings))
-            if loss == "namespace":
-                await operator.declare_shards("jobs", ["acme"])
-            # Wait until the restarted node knows the executor.
-            while not any(view.executors for view in await operator.namespaces()):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-            # If the node no longer knows who owns the shard, it must wait for claims.
-            assert (await operator.namespace("jobs")).recovering == (loss is not None)
-            if loss is None:
-                assert (await operator.shard("jobs", "acme")).epoch == epoch
+class RestartableNode:
+    """A development node on which one executor runs the shard "acme"."""
+
+    def __init__(self, settings):
+        self._settings, self._stack = settings, contextlib.AsyncExitStack()
+
+    async def start(self):
+        self.operator = await self._stack.enter_async_context(running_dev_node(self._settings))
+
+    async def stop(self):
+        await self._stack.aclose()
+
+    async def is_claim_window_open(self):
+        """Wait until the node knows the executor, and then check its namespace."""
+
+        async def knows_the_executor():
+            return any(view.executors for view in await self.operator.namespaces())
+
+        await until(knows_the_executor, within_s=50)
+        return (await self.operator.namespace("jobs")).recovering
+
+
+@pytest.fixture
+async def node(settings):
+    node, started = RestartableNode(settings), asyncio.Queue()
+    await node.start()
+    async with new_executor(settings, started):
+        await node.operator.declare_shards("jobs", ["acme"])
+        await started.get()
+        yield node
+    await node.stop()
+
+
+async def test_a_restarted_node_that_knows_the_owners_opens_no_claim_window(node: RestartableNode):
+    epoch = (await node.operator.shard("jobs", "acme")).epoch
+    await node.stop()
+    await node.start()
+    assert not await node.is_claim_window_open()
+    assert (await node.operator.shard("jobs", "acme")).epoch == epoch
+
+
+async def test_a_node_that_lost_its_journal_opens_a_claim_window(node: RestartableNode, settings):
+    await node.stop()
+    shutil.rmtree(settings.storage.dir)
+    await node.start()
+    assert await node.is_claim_window_open()
+
+
+async def test_a_namespace_that_was_deleted_before_a_restart_gets_a_claim_window(
+    node: RestartableNode,
+):
+    await node.operator.delete_namespace("jobs", force=True)
+    await node.stop()
+    await node.start()
+    await node.operator.declare_shards("jobs", ["acme"])
+    assert await node.is_claim_window_open()
 
 
 def test_settings_in_the_environment_are_reported_as_ignored(monkeypatch, capsys):

@@ -4,6 +4,7 @@ The command must then print how to install the extra instead of a traceback. `co
 the modules that the extra provides.
 """
 
+import re
 import subprocess
 import sys
 import tomllib
@@ -17,7 +18,7 @@ from shard_coordinator._support.extras import install_advice
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
 
-def run_without(package: str) -> subprocess.CompletedProcess[str]:
+def run_command_without(package: str) -> subprocess.CompletedProcess[str]:
     program = (
         f"import sys; sys.modules[{package!r}] = None\n"  # as if it could not be found
         "from coordinator.command import main; main()"
@@ -28,7 +29,7 @@ def run_without(package: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("package", sorted(command._NEEDED))
 def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
-    result = run_without(package)
+    result = run_command_without(package)
     assert (result.returncode, result.stdout) == (2, "")
     assert result.stderr == (
         f"shard-coordinator: cannot start: {package} is not installed. "
@@ -40,10 +41,10 @@ def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
 
 def test_the_optional_modules_match_the_extra() -> None:
     extra = PROJECT["optional-dependencies"]["server"]
-    names = {requirement.split(">")[0].split("=")[0].replace("-", "_") for requirement in extra}
+    names = {re.split("[<>=]", requirement)[0].replace("-", "_") for requirement in extra}
     assert names - {"aiohttp"} == command._NEEDED  # the extra only narrows its version range
     assert PROJECT["scripts"]["shard-coordinator"] == "coordinator.command:main"
 
 
 def test_a_missing_module_outside_the_extra_gives_the_usual_traceback() -> None:
-    assert "ModuleNotFoundError" in run_without("msgspec").stderr
+    assert "ModuleNotFoundError" in run_command_without("msgspec").stderr

@@ -11,13 +11,12 @@ the certificates and the tokens file in that folder.
 import asyncio
 import shutil
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from coordinator.command.healthcheck import is_alive
-from coordinator.config.settings import Settings, parse_settings
+from coordinator.config.settings import parse_settings
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tls import tls_cluster_settings
 from tests.api.tokens_file import write_tokens_file
@@ -40,25 +39,15 @@ async def test_the_check_works_with_tokens_and_tls(tmp_path: Path) -> None:
         assert await asyncio.to_thread(is_alive, settings)
 
 
-@pytest.fixture
-def unresponsive_port() -> Iterator[Settings]:
-    """A port that accepts connections but never responds, like a stalled node."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
-        yield parse_settings(
-            f'[node]\nname = "n1"\npeers = {{ n1 = "127.0.0.1:7071" }}\n'
-            f'[api]\nbind = "127.0.0.1:{port}"',
-            {},
-        )
-
-
-def test_an_unresponsive_port_fails(unresponsive_port: Settings) -> None:
-    assert not is_alive(unresponsive_port, timeout_s=0.2)
+def test_a_port_that_accepts_connections_but_never_responds_fails() -> None:
+    (settings,) = cluster_settings()
+    with socket.create_server(settings.api_address):  # like a stalled node
+        assert not is_alive(settings, timeout_s=0.2)
 
 
 async def test_a_wildcard_address_is_checked_on_loopback() -> None:
     (settings,) = cluster_settings()
-    port = settings.api_address[1]
+    _host, port = settings.api_address
     wildcard = parse_settings(
         f"""
         [node]

@@ -26,7 +26,7 @@ def working_directory(tmp_path, monkeypatch):
 @pytest.mark.long
 async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
     free = free_ports(12)
-    # Keep the ports whose successor is free too.
+    # Each node needs two adjacent ports, for its API and for Raft.
     ports = [port for port in free[::2] if port + 1 in free]
     hosts = [f"localhost:{ports[0]}", f"127.0.0.1:{ports[1]}", f"127.0.0.1:{ports[2]}"]
     assert main([*hosts, "--config-dir", ".", "--data-dir", "journal"]) == 0
@@ -34,7 +34,7 @@ async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
     tls.verify_flags |= ssl.VERIFY_X509_STRICT
 
     def connect(host, role):
-        token_file = role and f"cluster/clients/{role}.token"
+        token_file = f"cluster/clients/{role}.token" if role else None
         return Operator([f"https://{host}"], tls=tls, token_file=token_file, timeout_s=40)
 
     async with Processes() as processes:
@@ -52,8 +52,10 @@ async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
     assert all((tmp_path / f"cluster/n{number}/journal").is_dir() for number in (1, 2, 3))
 
 
-def test_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
-    def files():
+def test_settings_have_the_hosts_files_are_private_and_a_second_run_changes_nothing(
+    tmp_path, capsys
+):
+    def read_files():
         return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
     # Hosts in every accepted form, and a folder name that needs escaping in TOML.
@@ -65,15 +67,14 @@ def test_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
         ("https://[2001:db8::1]:7070", "[::]:7071"),
     ]
     assert nodes[0].storage.dir == '/a "b"\\é'
-    before = files()
+    before = read_files()
     assert {path.stat().st_mode & 0o777 for path in before} == {0o600}
-    assert {path.parent.name for path in tmp_path.rglob("*ca.key")} == {
-        "ca"
-    }  # no node has a CA key
+    # No node's folder has a CA's key.
+    assert {path.parent.name for path in tmp_path.rglob("*ca.key")} == {"ca"}
     with pytest.raises(SystemExit):
         main(["a", "b", "c"])
     assert "exists and was not changed" in capsys.readouterr().err
-    assert files() == before
+    assert read_files() == before
 
 
 @pytest.mark.parametrize(

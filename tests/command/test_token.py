@@ -28,16 +28,16 @@ NOW_MS = int(NOW.timestamp() * 1000)
 def create_token(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[str, str]:
     """Run the command, and return the secret token and its entry for the tokens file."""
     assert main(["new", *args], NOW) == 0
-    token, line = capsys.readouterr().out.splitlines()
-    return token, line
+    token, entry_line = capsys.readouterr().out.splitlines()
+    return token, entry_line
 
 
 @pytest.mark.parametrize("role", list(Role))
 def test_the_entry_authenticates_the_token(capsys: pytest.CaptureFixture[str], role: Role):
-    token, line = create_token(capsys, "--role", role.value, "--label", "one")
+    token, entry_line = create_token(capsys, "--role", role.value, "--label", "one")
     assert token.startswith(PREFIX)
-    assert token not in line
-    entry = parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS)
+    assert token not in entry_line
+    entry = parse_tokens(f"[tokens]\n{entry_line}").find_token(token, NOW_MS)
     assert entry is not None
     assert (entry.caller.label, entry.caller.role) == ("one", role)
 
@@ -45,12 +45,12 @@ def test_the_entry_authenticates_the_token(capsys: pytest.CaptureFixture[str], r
 def test_limits_and_expiry_are_in_the_entry(capsys: pytest.CaptureFixture[str]):
     args = ["--role", "executor", "--label", "a.b@c", "--namespace", "n", "--namespace", "m-*"]
     args += ["--executor", "e-*", "--host", "h", "--requests-per-s", "50", "--days", "1.5"]
-    token, line = create_token(capsys, *args)
-    token_store = parse_tokens(f"[tokens]\n{line}")
-    # 1.5 days are 129,600 s.
-    entry = token_store.find_token(token, NOW_MS + 129_599_000)
+    token, entry_line = create_token(capsys, *args)
+    token_store = parse_tokens(f"[tokens]\n{entry_line}")
+    expires_at_ms = NOW_MS + 36 * 3600 * 1000  # after 1.5 days
+    entry = token_store.find_token(token, expires_at_ms - 1000)
     assert entry is not None
-    assert token_store.find_token(token, NOW_MS + 129_600_000) is None
+    assert token_store.find_token(token, expires_at_ms) is None
     assert entry.requests_per_s == 50
     assert entry.caller.namespaces.patterns == ("n", "m-*")
     assert entry.caller.executors.patterns == ("e-*",)
@@ -63,10 +63,10 @@ def test_the_token_file_is_private_and_never_overwritten(
     path = tmp_path / "token"
     args = ["new", "--role", "viewer", "--label", "one", "--out", str(path)]
     assert main(args, NOW) == 0
-    (line,) = capsys.readouterr().out.splitlines()
+    (entry_line,) = capsys.readouterr().out.splitlines()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     token = path.read_text().strip()
-    assert parse_tokens(f"[tokens]\n{line}").find_token(token, NOW_MS) is not None
+    assert parse_tokens(f"[tokens]\n{entry_line}").find_token(token, NOW_MS) is not None
     assert main(args, NOW) == 1
     assert "cannot be created: File exists" in capsys.readouterr().err
     assert path.read_text().strip() == token
@@ -114,19 +114,20 @@ def test_the_token_commands_of_the_deployment_guide_work(tmp_path: Path):
         cwd=tmp_path, env=environment, capture_output=True, text=True, check=False, timeout=50,
     )  # fmt: skip
     assert result.returncode == 0, result.stderr
+    # The guide creates the executor token "fleet" for the namespace "orders", on every node.
     secret = (tmp_path / "fleet.token").read_text().strip()
     assert secret not in result.stdout
     for node in ("n1", "n2", "n3"):
         tokens = read_tokens(str(tmp_path / "cluster" / node / "tokens.toml"))
-        fleet = tokens.find_token(secret, NOW_MS).caller
-        assert (fleet.label, fleet.role) == ("fleet", Role.EXECUTOR)
-        assert fleet.namespaces.patterns == ("orders",)
+        caller = tokens.find_token(secret, NOW_MS).caller
+        assert (caller.label, caller.role) == ("fleet", Role.EXECUTOR)
+        assert caller.namespaces.patterns == ("orders",)
 
 
 def test_check_validates_the_tokens_file_without_echoing_secrets(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ):
-    token, line = create_token(capsys, "--role", "viewer", "--label", "eye")
+    token, entry_line = create_token(capsys, "--role", "viewer", "--label", "eye")
     tokens, config = tmp_path / "tokens.toml", tmp_path / "n1.toml"
     config.write_text(
         '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:7071" }\n'
@@ -141,8 +142,8 @@ def test_check_validates_the_tokens_file_without_echoing_secrets(
             program.main()
         return raised.value.code
 
-    assert exit_status_of_check(f"[tokens]\n{line}\n") == 0
-    assert exit_status_of_check(f'[tokens]\n{line}\n"spare" = "{token}"\n') == 2
+    assert exit_status_of_check(f"[tokens]\n{entry_line}\n") == 0
+    assert exit_status_of_check(f'[tokens]\n{entry_line}\n"spare" = "{token}"\n') == 2
     output = capsys.readouterr().err
     assert "tokens.spare: must be a table" in output
     assert token not in output

@@ -16,9 +16,10 @@ from coordinator.config.environment import misspelled_variables
 from coordinator.config.policy import PolicyFields
 from coordinator.config.settings import SettingsError, load_settings, parse_settings
 from shard_coordinator.cli.commands.namespaces import parse_policy
+from tests.config.parsing import CONFIGS
 
-CONFIGS = Path(__file__).parents[2] / "configs"
 NODE = '[node]\nname = "n"\npeers = { n = "127.0.0.1:7071" }\n'
+# Ends inside the policy of the namespace "a", to which tests append keys.
 POLICY = '[namespaces.a]\nkind = "open"\n[namespaces.a.policy]\n'
 
 
@@ -27,7 +28,7 @@ POLICY = '[namespaces.a]\nkind = "open"\n[namespaces.a.policy]\n'
 def test_line_endings_and_byte_order_mark_do_not_matter(tmp_path, newline, bom):
     original, saved = CONFIGS / "node-1.toml", tmp_path / "node.toml"
     saved.write_text(bom + original.read_text(), encoding="utf-8", newline=newline)
-    assert load_settings(saved, {}) == load_settings(original, {})
+    assert load_settings(saved, environ={}) == load_settings(original, environ={})
     tokens = (CONFIGS / "tokens.toml").read_text()
     assert vars(parse_tokens(bom + tokens.replace("\n", newline))) == vars(parse_tokens(tokens))
 
@@ -61,7 +62,7 @@ def test_choices_ignore_case_and_numbers_may_be_quoted():
 )
 def test_errors_name_the_cause(text, message):
     with pytest.raises(SettingsError) as raised:
-        parse_settings(NODE + text, {})
+        parse_settings(NODE + text, environ={})
     assert message in str(raised.value)
 
 
@@ -94,18 +95,18 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
 def test_toml_environment_and_flags_read_a_value_alike(path, written, value):
     text = written.strip('"')
     variable = f"SHARD_COORDINATOR__NAMESPACES__A__POLICY__{path.replace('.', '__').upper()}"
-    # The same value in a settings file, in an environment variable, and in `shardctl --set`.
-    for policy in (
-        parse_settings(f"{NODE}{POLICY}{path} = {written}", {}).namespaces["a"].policy,
-        parse_settings(NODE + POLICY, {variable: text}).namespaces["a"].policy,
-        msgspec.convert(parse_policy((f"{path}={text}",)), PolicyFields),
-    ):
-        assert attrgetter(path)(policy) == value
+    from_file = parse_settings(f"{NODE}{POLICY}{path} = {written}", environ={})
+    from_variable = parse_settings(NODE + POLICY, environ={variable: text})
+    from_shardctl_set = msgspec.convert(parse_policy((f"{path}={text}",)), PolicyFields)
+    get_field = attrgetter(path)
+    assert get_field(from_file.namespaces["a"].policy) == value
+    assert get_field(from_variable.namespaces["a"].policy) == value
+    assert get_field(from_shardctl_set) == value
 
 
 def test_a_node_name_may_look_like_a_number():
     text = 'node = {name = 1, peers = {1 = "[::1]:1", "1.10" = "[::1]:2"}}\nlog.level = "WARN"'
-    settings = parse_settings(text, {})
+    settings = parse_settings(text, environ={})
     assert (settings.node.name, settings.log.level) == ("1", "warning")
     assert parse_settings(text, {"SHARD_COORDINATOR__NODE__NAME": "1.10"}).node.name == "1.10"
 
@@ -114,11 +115,11 @@ def test_a_tilde_is_the_home_folder_unless_a_journal_is_already_there(tmp_path, 
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.chdir(tmp_path)
     text = NODE + '[storage]\ndir = "~/sc"\n[security]\ntokens_file = "~/t"'
-    settings = parse_settings(text, {})
+    settings = parse_settings(text, environ={})
     assert (settings.storage.dir, settings.security.tokens_file) == ("/home/me/sc", "/home/me/t")
     # A folder literally named "~" may hold an existing journal, which must stay in use.
     Path("~/sc").mkdir(parents=True)
-    assert parse_settings(text, {}).storage.dir == "~/sc"
+    assert parse_settings(text, environ={}).storage.dir == "~/sc"
 
 
 @pytest.mark.parametrize(
@@ -137,7 +138,9 @@ POOL = '[[namespaces.a.policy.pools]]\nname = "eu"\n'
 def test_pools_accept_the_spellings_of_other_settings():
     loose = 'keys = [7, "a"]\nprefixes = "eu/"\nlabels = { tier = 1 }\nwhen_empty = "Anywhere"'
     exact = 'keys = ["7", "a"]\nprefixes = ["eu/"]\nlabels.tier = "1"\nwhen_empty = "anywhere"'
-    first, second = (parse_settings(NODE + POLICY + POOL + text, {}) for text in (loose, exact))
+    first, second = (
+        parse_settings(NODE + POLICY + POOL + text, environ={}) for text in (loose, exact)
+    )
     assert first == second
     assert first.namespaces["a"].policy.pools[0].keys == ("7", "a")
 
@@ -158,5 +161,5 @@ def test_pools_accept_the_spellings_of_other_settings():
 )
 def test_errors_in_pools_name_the_field(text, message):
     with pytest.raises(SettingsError) as raised:
-        parse_settings(NODE + POLICY + text, {})
+        parse_settings(NODE + POLICY + text, environ={})
     assert message in str(raised.value)

@@ -7,33 +7,33 @@ one shard, from start to stop.
 """
 
 from coordinator.demo.explanations import explanation, moves_of, unexplained
-from coordinator.demo.ownership import Activity, tenures_of
+from coordinator.demo.ownership import tenures_of
 from shard_coordinator.views import EventView, ShardView
-
-
-def activity(kind, at, executor, epoch):
-    return Activity(kind, at, executor, incarnation="1", key="k", epoch=epoch, until=at + 3.0)
-
+from tests.demo.activities import activity
 
 TENURES = tenures_of(
     [
-        activity("start", at=0.0, executor="a", epoch=1),
-        activity("stop", at=9.0, executor="a", epoch=1),
-        activity("start", at=10.0, executor="b", epoch=2),
-        activity("stop", at=19.0, executor="b", epoch=2),
-        activity("start", at=20.0, executor="c", epoch=3),
+        activity("start", "a", at=0.0, key="k", epoch=1),
+        activity("stop", "a", at=9.0, key="k", epoch=1),
+        activity("start", "b", at=10.0, key="k", epoch=2),
+        activity("stop", "b", at=19.0, key="k", epoch=2),
+        activity("start", "c", at=20.0, key="k", epoch=3),
     ]
 )
 MOVE_A_TO_B, MOVE_B_TO_C = moves_of(TENURES, since=0.0, until=100.0)
 
 
-def event(source, target, *, detail="", reason=""):
-    return EventView(1, shard="k", executor=source, target=target, detail=detail, reason=reason)
+def move_event(source, target, *, detail="", reason=""):
+    return EventView(id=1, shard="k", executor=source, target=target, detail=detail, reason=reason)
 
 
-def view(*history, executor="c", epoch=3, why_here="it was moved from b to balance the load"):
-    """What inspecting the shard returns after its last move."""
-    return ShardView("k", executor, epoch=epoch, why_here=why_here, history=list(history))
+def inspected_shard(
+    *history, executor="c", epoch=3, why_here="it was moved from b to balance the load"
+):
+    """The view of the shard after its last move. `history` has the newest event first."""
+    return ShardView(
+        key="k", executor=executor, epoch=epoch, why_here=why_here, history=list(history)
+    )
 
 
 def test_a_move_is_a_start_on_another_executor_within_the_period():
@@ -46,38 +46,43 @@ def test_a_move_is_a_start_on_another_executor_within_the_period():
 
 
 def test_the_last_move_is_explained_by_the_current_placement_reason():
-    assert explanation(MOVE_B_TO_C, view()) == "it was moved from b to balance the load"
+    assert explanation(MOVE_B_TO_C, inspected_shard()) == "it was moved from b to balance the load"
     # `why_here` covers only the last move, and this view has no events for the earlier one.
-    assert unexplained([MOVE_A_TO_B, MOVE_B_TO_C], {"k": view()}) == [MOVE_A_TO_B]
+    assert unexplained([MOVE_A_TO_B, MOVE_B_TO_C], {"k": inspected_shard()}) == [MOVE_A_TO_B]
 
 
 def test_an_earlier_move_is_explained_by_its_event():
-    assert (
-        explanation(MOVE_A_TO_B, view(event("a", "b", detail="takes a from 3 to 2")))
-        == "takes a from 3 to 2"
-    )
-    assert (
-        explanation(MOVE_A_TO_B, view(event("a", "b", reason="an operator's"))) == "an operator's"
-    )
+    by_balancer = move_event("a", "b", detail="takes a from 3 to 2")
+    assert explanation(MOVE_A_TO_B, inspected_shard(by_balancer)) == "takes a from 3 to 2"
+    by_operator = move_event("a", "b", reason="maintenance")
+    assert explanation(MOVE_A_TO_B, inspected_shard(by_operator)) == "maintenance"
     # An event explains nothing if it has no text, or if it is about another move.
-    assert not explanation(MOVE_A_TO_B, view(event("a", "b")))
-    assert not explanation(MOVE_A_TO_B, view(event("a", "c", detail="takes a from 3 to 2")))
+    assert not explanation(MOVE_A_TO_B, inspected_shard(move_event("a", "b")))
+    assert not explanation(
+        MOVE_A_TO_B, inspected_shard(move_event("a", "c", detail="takes a from 3 to 2"))
+    )
 
 
 def test_an_explanation_for_another_executor_or_epoch_does_not_count():
     assert not explanation(MOVE_B_TO_C, None)
-    assert not explanation(MOVE_B_TO_C, view(why_here=""))
-    assert not explanation(MOVE_B_TO_C, view(why_here="it was moved from d to balance the load"))
-    assert not explanation(MOVE_B_TO_C, view(epoch=5))
-    assert not explanation(MOVE_B_TO_C, view(executor="b"))
+    assert not explanation(MOVE_B_TO_C, inspected_shard(why_here=""))
+    assert not explanation(
+        MOVE_B_TO_C, inspected_shard(why_here="it was moved from d to balance the load")
+    )
+    assert not explanation(MOVE_B_TO_C, inspected_shard(epoch=5))
+    assert not explanation(MOVE_B_TO_C, inspected_shard(executor="b"))
 
 
 def test_a_move_through_an_owner_that_never_started_the_shard_needs_both_events_in_order():
     # The shard went from b to "dead", which was lost before it started it, and from there to c.
-    balanced, lost = event("b", "dead", detail="balanced"), event("dead", "c", detail="lost")
+    balanced, lost = (
+        move_event("b", "dead", detail="balanced"),
+        move_event("dead", "c", detail="lost"),
+    )
     why_here = "dead was lost"
     assert (
-        explanation(MOVE_B_TO_C, view(lost, balanced, why_here=why_here)) == "balanced; then lost"
+        explanation(MOVE_B_TO_C, inspected_shard(lost, balanced, why_here=why_here))
+        == "balanced; then lost"
     )
-    assert not explanation(MOVE_B_TO_C, view(balanced, lost, why_here=why_here))
-    assert not explanation(MOVE_B_TO_C, view(lost, why_here=why_here))
+    assert not explanation(MOVE_B_TO_C, inspected_shard(balanced, lost, why_here=why_here))
+    assert not explanation(MOVE_B_TO_C, inspected_shard(lost, why_here=why_here))

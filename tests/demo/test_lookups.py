@@ -9,12 +9,8 @@ previous owner for `HANDOFF_S`: the *handoff window*.
 """
 
 from coordinator.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, classify
-from coordinator.demo.ownership import Activity, by_key, tenures_of
-
-
-def activity(kind, executor, *, at, lease_until, key="", epoch=0):
-    return Activity(kind, at, executor, incarnation="1", key=key, epoch=epoch, until=lease_until)
-
+from coordinator.demo.ownership import by_key, tenures_of
+from tests.demo.activities import activity
 
 # Executor "a" hands shard "k" over to "b" at time 10.
 HANDOFF = by_key(
@@ -28,7 +24,7 @@ HANDOFF = by_key(
     )
 )
 # Executor "a" crashes at time 20, and "b" starts its shard at 23.
-CRASHED = by_key(
+AFTER_CRASH = by_key(
     tenures_of(
         [
             activity("start", "a", at=0.0, key="k", epoch=1, lease_until=3.0),
@@ -40,46 +36,54 @@ CRASHED = by_key(
 )
 CRASH = Crash("a", at=20.0, lease_s=3.0)
 
-# Results of `classify_one`: the numbers of lost, misdirected and excused lookups.
-CORRECT, LOST, MISDIRECTED, EXCUSED = (0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1)
 
-
-def lookup_at(at, executor="", epoch=0, key="k"):
+def lookup_at(at, *, executor="", epoch=0, key="k"):
     """A lookup at time `at` that returned this executor and epoch; by default, no owner."""
-    return Lookup(at, at + 0.01, key, executor, epoch, "http")
+    return Lookup(since=at, until=at + 0.01, key=key, executor=executor, epoch=epoch, way="http")
 
 
-def classify_one(lookup, tenures, crashes=(), outages=()):
-    verdict = classify([lookup], tenures, crashes, outages)
-    assert verdict.lookups == lookup.count
-    return verdict.lost, verdict.misdirected, verdict.excused
+def classify_one(lookup, tenures, *, crashes=(), outages=()):
+    """Return the name of the one outcome under which the lookup is counted."""
+    counts = classify([lookup], tenures, crashes, outages)
+    assert counts.lookups == 1
+    assert counts.lost + counts.misdirected + counts.excused <= 1
+    if counts.lost:
+        return "lost"
+    if counts.misdirected:
+        return "misdirected"
+    return "excused" if counts.excused else "correct"
 
 
 def test_a_lookup_of_the_running_owner_and_epoch_is_correct():
-    assert classify_one(lookup_at(5.0, "a", epoch=1), HANDOFF) == CORRECT
-    assert classify_one(lookup_at(20.0, "b", epoch=2), HANDOFF) == CORRECT
+    assert classify_one(lookup_at(5.0, executor="a", epoch=1), HANDOFF) == "correct"
+    assert classify_one(lookup_at(20.0, executor="b", epoch=2), HANDOFF) == "correct"
 
 
 def test_a_lookup_without_an_owner_is_lost():
-    assert classify_one(lookup_at(5.0), HANDOFF) == LOST
-    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF) == LOST
+    assert classify_one(lookup_at(5.0), HANDOFF) == "lost"
+    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF) == "lost"
 
 
 def test_another_executor_or_another_epoch_is_misdirected():
-    assert classify_one(lookup_at(5.0, "b", epoch=2), HANDOFF) == MISDIRECTED
-    assert classify_one(lookup_at(5.0, "a", epoch=9), HANDOFF) == MISDIRECTED
+    assert classify_one(lookup_at(5.0, executor="b", epoch=2), HANDOFF) == "misdirected"
+    assert classify_one(lookup_at(5.0, executor="a", epoch=9), HANDOFF) == "misdirected"
 
 
 def test_the_previous_owner_is_correct_only_within_the_handoff_window():
-    assert classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, "a", epoch=1), HANDOFF) == CORRECT
-    assert classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, "a", epoch=1), HANDOFF) == MISDIRECTED
+    assert (
+        classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, executor="a", epoch=1), HANDOFF) == "correct"
+    )
+    assert (
+        classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, executor="a", epoch=1), HANDOFF)
+        == "misdirected"
+    )
 
 
 def test_a_leader_outage_extends_the_handoff_window():
     # The lookup is 0.4 s too late. Only an outage during the handoff, here of 0.6 s, covers that.
-    late = lookup_at(10.0 + HANDOFF_S + 0.4, "a", epoch=1)
-    assert classify_one(late, HANDOFF, outages=[Outage(since=9.9, until=10.5)]) == CORRECT
-    assert classify_one(late, HANDOFF, outages=[Outage(since=40.0, until=40.6)]) == MISDIRECTED
+    late = lookup_at(10.0 + HANDOFF_S + 0.4, executor="a", epoch=1)
+    assert classify_one(late, HANDOFF, outages=[Outage(since=9.9, until=10.5)]) == "correct"
+    assert classify_one(late, HANDOFF, outages=[Outage(since=40.0, until=40.6)]) == "misdirected"
 
 
 def test_a_stale_table_counts_as_misdirected_for_each_lookup():
@@ -90,16 +94,22 @@ def test_a_stale_table_counts_as_misdirected_for_each_lookup():
 
 def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
     # The shards of a crashed executor must be reassigned within its lease plus LEASE_SLACK_S.
-    over_at = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
-    assert classify_one(lookup_at(21.0), CRASHED, [CRASH]) == EXCUSED
-    assert classify_one(lookup_at(over_at - 0.1, "a", epoch=1), CRASHED, [CRASH]) == EXCUSED
-    assert classify_one(lookup_at(over_at + 0.1, "a", epoch=1), CRASHED, [CRASH]) == MISDIRECTED
-    assert classify_one(lookup_at(over_at + 0.1), CRASHED, [CRASH]) == LOST
+    deadline = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
+    assert classify_one(lookup_at(21.0), AFTER_CRASH, crashes=[CRASH]) == "excused"
+    assert (
+        classify_one(lookup_at(deadline - 0.1, executor="a", epoch=1), AFTER_CRASH, crashes=[CRASH])
+        == "excused"
+    )
+    assert (
+        classify_one(lookup_at(deadline + 0.1, executor="a", epoch=1), AFTER_CRASH, crashes=[CRASH])
+        == "misdirected"
+    )
+    assert classify_one(lookup_at(deadline + 0.1), AFTER_CRASH, crashes=[CRASH]) == "lost"
 
 
 def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
     # Shard "k" went from "c" to "a" under epoch 2, but "a" crashed before it recorded a start.
-    given_too_late = by_key(
+    tenures = by_key(
         tenures_of(
             [
                 activity("start", "c", at=0.0, key="k", epoch=1, lease_until=3.0),
@@ -108,19 +118,21 @@ def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
             ]
         )
     )
-    assert classify_one(lookup_at(22.0, "a", epoch=2), given_too_late, [CRASH]) == EXCUSED
-    assert classify_one(lookup_at(22.0), given_too_late, [CRASH]) == LOST
+    assert (
+        classify_one(lookup_at(22.0, executor="a", epoch=2), tenures, crashes=[CRASH]) == "excused"
+    )
+    assert classify_one(lookup_at(22.0), tenures, crashes=[CRASH]) == "lost"
 
 
 def test_a_crash_does_not_excuse_lookups_of_other_shards():
     others = by_key(
         tenures_of([activity("start", "b", at=0.0, key="k", epoch=1, lease_until=60.0)])
     )
-    assert classify_one(lookup_at(21.0), others, [CRASH]) == LOST
+    assert classify_one(lookup_at(21.0), others, crashes=[CRASH]) == "lost"
 
 
 def test_a_wrong_lookup_is_reported_with_its_context():
-    (example,) = classify([lookup_at(5.0, "b", epoch=2)], HANDOFF).examples
-    # The text names the kind of lookup, the key and the time, and then the wrong answer.
+    (example,) = classify([lookup_at(5.0, executor="b", epoch=2)], HANDOFF).examples
+    # The text names the kind of lookup, the key and the time, and then the wrong result.
     assert "http k 5.000" in example
     assert "b epoch 2" in example

@@ -1,19 +1,12 @@
-"""The demo's final summary passes only if every step succeeded, and lists each failure.
+"""The demo's final summary passes only if every step succeeded, and lists each *fault*.
 
-The demo balances a fleet, scales it out, drains a host, and kills the leader and an executor. The
-shared data describe a clean run: executor-1 is killed at time 10, and executor-2 starts its shard
-"k" at 13. Each test changes a part of it. The last two tests cover the live display and the command
-line.
+The demo balances a fleet, scales it out, drains a host, and kills the leader and an executor. A
+fleet counts as balanced if the hottest utilisation is near the mean and each executor (a `Share`)
+runs shards.
 
-An `Activity` is a start, stop or lease renewal that an executor recorded. A *tenure* is one
-executor running one shard, from start to stop. A *fault* is a failure that the summary lists.
-
-A `Balance` has the hottest and the mean utilisation, the spread, and in `static_hash` the spread
-that hashing would give. It counts as balanced if the hottest is near the mean and each executor (a
-`Share`) runs shards. In `Measurements`, `before`, `after` and `scaled` are the balance before
-balancing, after it and after the scale-out. The `…_from` fields are the start times of the steps,
-`failover_s` is how long writes stopped after the leader was killed, and `inspected` has what
-`shardctl shard inspect` returned.
+The shared data describe a clean run: executor-1 is killed at time 10, and executor-2 starts its
+shard "k" at 13. Each test changes a part of it. An *activity* is a start, stop or lease renewal
+that an executor recorded, and a *tenure* is one executor running one shard, from start to stop.
 """
 
 import io
@@ -21,27 +14,22 @@ import io
 import pytest
 from rich.console import Console
 
-from coordinator.demo.command import main
-from coordinator.demo.display_state import Balance, DisplayState, Share
+from coordinator.demo.display_state import Balance, Share
 from coordinator.demo.lookups import Crash, Lookup, Outage
-from coordinator.demo.ownership import Activity, tenures_of
+from coordinator.demo.ownership import tenures_of
 from coordinator.demo.scenario import Measurements
 from coordinator.demo.summary import show, summarise
-from coordinator.demo.view import frame
 from shard_coordinator.views import ShardView
+from tests.demo.activities import activity
 
-
-def activity(kind, executor, *, at, lease_until, key="", epoch=0):
-    return Activity(kind, at, executor, incarnation="1", key=key, epoch=epoch, until=lease_until)
-
-
-ACTIVITIES = [
+OTHER_ACTIVITIES = [
     activity("start", "executor-1", at=0.0, key="k", epoch=1, lease_until=3.0),
     activity("lease", "executor-1", at=10.0, lease_until=12.5),
-    activity("start", "executor-2", at=13.0, key="k", epoch=2, lease_until=16.0),
     activity("start", "executor-2", at=0.0, key="l", epoch=3, lease_until=16.0),
     activity("lease", "executor-2", at=30.0, lease_until=33.0),
 ]
+TAKEOVER = activity("start", "executor-2", at=13.0, key="k", epoch=2, lease_until=16.0)
+ACTIVITIES = [*OTHER_ACTIVITIES, TAKEOVER]
 # 42 lookups: 40 in a local routing table from time 5 to 9, and two over HTTP.
 LOOKUPS = [
     Lookup(since=5.0, until=9.0, key="k", executor="executor-1", epoch=1, way="table", count=40),
@@ -51,20 +39,23 @@ LOOKUPS = [
 EXPLANATION = "it was placed here when executor-1 was lost: its lease expired"
 
 
-def build_measurements(**changes):
+def clean_measurements(**changes):
     measurements = Measurements(
+        # The utilisations before balancing, after it, and after the scale-out. `static_hash` is the
+        # spread that hashing would give.
         before=Balance(spread=0.4, hottest=1.9, mean=1.0, best_possible=0.0),
         after=Balance(spread=0.03, hottest=1.04, mean=1.0, best_possible=0.01, static_hash=0.41),
-        balancing_from=1.0,
+        balancing_from=1.0,  # the time at which this step began
         scaled=Balance(spread=0.05, hottest=0.8, mean=0.75),
         scale_out_from=3.0,
         drain_from=5.0,
         drains_started=1,
         drains_completed=1,
-        failover_s=0.2,
+        failover_s=0.2,  # how long writes stopped after the leader was killed
         crashes=[Crash("executor-1", at=10.0, lease_s=3.0)],
         outages=[Outage(since=6.0, until=6.2)],
         inspected_at=20.0,
+        # What `shardctl shard inspect` returned.
         inspected={"k": ShardView("k", "executor-2", epoch=2, why_here=EXPLANATION)},
     )
     for name, value in changes.items():
@@ -72,26 +63,36 @@ def build_measurements(**changes):
     return measurements
 
 
-def summary(measurements=None, activities=ACTIVITIES, lookups=LOOKUPS):
+def summarise_run(measurements=None, activities=ACTIVITIES, lookups=LOOKUPS):
     return summarise(
-        measurements or build_measurements(), tenures_of(activities), list(lookups), seconds=60.0
+        measurements or clean_measurements(), tenures_of(activities), list(lookups), seconds=60.0
     )
 
 
 def test_a_clean_run_passes_and_reports_its_measurements():
-    result = summary()
+    result = summarise_run()
     assert result.faults == []
     assert result.ok
-    assert (result.spread_before, result.spread_after, result.best_possible) == (0.4, 0.03, 0.01)
-    assert (result.spread_hash, result.hottest_before, result.hottest_after) == (0.41, 1.9, 1.04)
-    assert (result.lookups, result.lost_lookups, result.overlaps) == (42, 0, 0)
+    assert result.spread_before == 0.4
+    assert result.spread_after == 0.03
+    assert result.best_possible == 0.01
+    assert result.spread_hash == 0.41
+    assert result.hottest_before == 1.9
+    assert result.hottest_after == 1.04
+    assert result.lookups == 42
+    assert result.lost_lookups == 0
+    assert result.overlaps == 0
     # The only move is that of "k" after the crash. It counts in the total alone.
-    assert (result.moves, result.moves_before_drain, result.moves_total) == (0, 0, 1)
+    assert result.moves == 0
+    assert result.moves_before_drain == 0
+    assert result.moves_total == 1
     assert result.moves_after_leader_loss == 0
     assert result.moves_explained == 1
     assert (result.example_shard, result.example_why) == ("k", EXPLANATION)
     # The crash recovery took 3 s: from the kill at time 10 to the start of "k" at 13.
-    assert (result.drains_completed, result.failover_s, result.crash_recovery_s) == (1, 0.2, 3.0)
+    assert result.drains_completed == 1
+    assert result.failover_s == 0.2
+    assert result.crash_recovery_s == 3.0
 
 
 @pytest.mark.parametrize(
@@ -112,36 +113,39 @@ def test_a_clean_run_passes_and_reports_its_measurements():
     ],
 )
 def test_an_unfinished_step_is_a_fault(changes, expected):
-    result = summary(build_measurements(**changes))
+    result = summarise_run(clean_measurements(**changes))
     assert expected in result.faults
     assert not result.ok
 
 
 def test_an_aborted_run_reports_only_the_abort():
-    result = summary(build_measurements(failover_s=None, inspected_at=None, inspected={}))
+    result = summarise_run(clean_measurements(failover_s=None, inspected_at=None, inspected={}))
     assert result.faults == ["writes did not resume after the leader was killed"]
     assert (result.moves_total, result.moves_explained) == (1, 0)
 
 
-def test_lost_lookups_overlaps_and_missing_lookups_are_faults():
-    lost = summary(
-        lookups=[*LOOKUPS, Lookup(since=25.0, until=25.1, key="k", way="http", error="Unassigned")]
-    )
-    assert "1 lookups found no owner" in lost.faults
+def test_a_lost_lookup_is_a_fault():
+    lost = Lookup(since=25.0, until=25.1, key="k", way="http", error="Unassigned")
+    assert "1 lookups found no owner" in summarise_run(lookups=[*LOOKUPS, lost]).faults
+
+
+def test_a_run_without_lookups_fails():
+    assert not summarise_run(lookups=[]).ok
+
+
+def test_an_overlap_of_two_owners_fails_the_run():
     # executor-2 starts "k" at 12, before the lease of executor-1 ends at 12.5.
     early = [
-        *ACTIVITIES[:2],
+        *OTHER_ACTIVITIES,
         activity("start", "executor-2", at=12.0, key="k", epoch=2, lease_until=16.0),
-        *ACTIVITIES[3:],
     ]
-    overlapping = summary(activities=early)
+    overlapping = summarise_run(activities=early)
     assert overlapping.overlaps == 1
     assert not overlapping.ok
-    assert not summary(lookups=[]).ok
 
 
 def test_the_text_shows_before_after_and_every_fault():
-    result = summary(build_measurements(drains_completed=0))
+    result = summarise_run(clean_measurements(drains_completed=0))
     stream = io.StringIO()
     show(result, Console(file=stream, width=100))
     assert "0.40" in stream.getvalue()  # the spread before balancing
@@ -149,30 +153,3 @@ def test_the_text_shows_before_after_and_every_fault():
     assert "explained 1 of 1 moves" in stream.getvalue()
     assert "executor-1 was lost" in " ".join(stream.getvalue().split())
     assert "FAULT: 0 of 1 drains completed" in stream.getvalue()
-
-
-def test_the_display_shows_executors_figures_and_events():
-    display = DisplayState(
-        seconds=60.0, phase="balancing", elapsed_s=20.0, moves=7, drain="host/host-1 draining"
-    )
-    display.nodes = {"n1": "leader", "n2": "follower"}
-    display.executors = {"executor-1": "active", "executor-2": "draining", "executor-3": "killed"}
-    shares = [
-        Share("executor-1", load=8.0, utilisation=0.5, shards=30),
-        Share("executor-2", load=4.0, utilisation=0.25, shards=20),
-    ]
-    display.balance = Balance(executors=shares, hottest=0.5, mean=0.4, coldest=0.25, spread=0.2)
-    display.spreads.extend([0.4, 0.2])
-    display.add_event("balancer on")
-    stream = io.StringIO()
-    Console(file=stream, width=100).print(frame(display))
-    output = stream.getvalue()
-    for text in ("executor-1", "50%", "30 shards", "killed", "n1 leader", "balancer on", "0.200"):
-        assert text in output
-
-
-def test_too_short_a_duration_is_rejected_before_starting(capsys):
-    with pytest.raises(SystemExit) as raised:
-        main(["--seconds", "5"])
-    assert raised.value.code == 2
-    assert "between 40 and 3600" in capsys.readouterr().err

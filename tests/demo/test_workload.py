@@ -12,7 +12,7 @@ def test_the_series_has_a_shard_per_carrier_and_destination_and_every_departure(
     series = read_series()
     # The totals of the bundled data file.
     assert len(series) == 243
-    assert sum(sum(cells.values()) for cells in series.values()) == 51_870
+    assert sum(sum(departures.values()) for departures in series.values()) == 51_870
 
 
 def test_hours_of_the_day_follow_each_other_and_nights_are_left_out():

@@ -1,1 +1,5 @@
 """Checks that the documentation matches the product."""
+
+import pytest
+
+pytest.register_assert_rewrite("tests.docs.pages")

@@ -1,19 +1,25 @@
 """Generates docs/cli.md from the help texts and checks that it is current.
 
-`shardctl` is built with click and `shard-coordinator` with argparse, so each has its own code for
-table rows. A command or option without help text fails the test. `make rewrite` sets REWRITE, which
-updates the page.
+The page has one table row per command, with its usage and its summary. `shardctl` is built with
+click and `shard-coordinator` with argparse, so each has its own code for those rows. A command or
+option without help text fails the test. `make rewrite` updates the page.
 """
 
-import os
 import textwrap
+from collections import defaultdict
 
 import click
 
 from shard_coordinator.cli.commands.root import shardctl
 from tests.client.cli_run import commands_by_name
-from tests.docs.pages import ROOT
-from tests.docs.parsers import NODE_PARSER, SUBCOMMAND_PARSERS
+from tests.docs.pages import ROOT, assert_page_is_current
+from tests.docs.parsers import (
+    NODE_PARSER,
+    SUBCOMMAND_PARSERS,
+    arguments_of,
+    subcommand_summaries,
+    subcommands_of,
+)
 
 PAGE = ROOT / "docs" / "cli.md"
 INTRODUCTION = """# Command-line reference
@@ -29,66 +35,86 @@ Global options go before or after the command. Choices ignore case. A duration i
 seconds, or has units: `20s`, `1h30m`. Environment variables are in brackets."""
 
 
-def one_line(text):
-    return " ".join(text.split())
+def first_paragraph(text):
+    return text.partition("\n\n")[0]
 
 
-def table(heading, rows):
+def format_cell(text):
+    return " ".join(text.split()).replace("|", "\\|")
+
+
+def format_table(heading, rows):
     lines = [f"| {heading} | Description |", "|---|---|"]
     for name, description in rows:
         assert description, f"{name} has no help text"
-        cells = (f"`{name}`", one_line(description))
-        lines.append("| {} | {} |".format(*(cell.replace("|", "\\|") for cell in cells)))
+        lines.append(f"| `{format_cell(name)}` | {format_cell(description)} |")
     return "\n".join(lines)
 
 
-def click_row(command, paths):
-    """Return the usage and summary of a command. `paths` has its name, then its aliases."""
+def shardctl_row(command, name, aliases):
+    """Return the usage and the summary of one command."""
     context = click.Context(command)
-    options = [param for param in command.params if isinstance(param, click.Option)]
-    assert [option.name for option in options if not option.help] == [], paths[0]
-    required = [
-        f"{option.opts[0]} {option.make_metavar(context)}" for option in options if option.required
+    _options_placeholder, *positionals = command.collect_usage_pieces(context)
+    usage = [name, *positionals]
+    for option in command.params:
+        if isinstance(option, click.Option):
+            assert option.help, f"{name}: {option.name} has no help text"
+            if option.required:
+                usage += [option.opts[0], option.make_metavar(context)]
+    summary = first_paragraph(command.help) + "".join(f" Alias: `{alias}`." for alias in aliases)
+    return " ".join(usage), summary
+
+
+def shardctl_rows():
+    """Return a row for each command, sorted by its first word, such as "shard"."""
+    names_by_command = defaultdict(list)
+    for name, command in commands_by_name().items():
+        names_by_command[command].append(name)
+    rows = [
+        shardctl_row(command, name, aliases)
+        for command, (name, *aliases) in names_by_command.items()
     ]
-    usage = [paths[0], *command.collect_usage_pieces(context)[1:], *required]
-    aliases = "".join(f" Alias: `{path}`." for path in paths[1:])
-    return " ".join(usage), command.help.partition("\n\n")[0] + aliases
+    return sorted(rows, key=first_word_of_usage)
 
 
-def render_shardctl():
-    """Yield the table of global options, the help's epilog and the table of commands."""
-    paths = {}
-    for path, command in commands_by_name().items():
-        paths.setdefault(command, []).append(path)
-    context = click.Context(shardctl)
-    yield table("Option", [option.get_help_record(context) for option in shardctl.params])
-    yield textwrap.fill(one_line(shardctl.epilog), 100)
-    by_group = sorted(paths.items(), key=lambda item: item[1][0].split()[0])
-    yield table("Command", [click_row(*item) for item in by_group])
+def first_word_of_usage(row):
+    usage, _summary = row
+    return usage.split()[0]
 
 
-def argparse_rows(parser, description=None):
-    """Yield a row for the parser, or one for each of its subcommands."""
+def argparse_row(parser, summary):
+    """Return the usage and the summary of a command that has no subcommands."""
     usage = [parser.prog]
-    for action in parser._actions:
-        if action.choices and not action.option_strings:
-            for choice in action._choices_actions:
-                yield from argparse_rows(action.choices[choice.dest], choice.help)
-            return
-        assert action.help, f"{parser.prog}: {action.dest} has no help text"
-        name = action.metavar or action.dest.upper()
-        if not action.option_strings:
-            usage.append(f"[{name}...]" if action.nargs == "*" else name)
-        elif action.required:
-            usage += [action.option_strings[0], name]
-    summary = (description or parser.description).partition("\n\n")[0].rstrip(".")
-    yield " ".join(usage), f"{summary[0].upper()}{summary[1:]}."
+    for argument in arguments_of(parser):
+        assert argument.help, f"{parser.prog}: {argument.dest} has no help text"
+        placeholder = argument.metavar or argument.dest.upper()
+        if not argument.option_strings:  # a positional argument
+            usage.append(f"[{placeholder}...]" if argument.nargs == "*" else placeholder)
+        elif argument.required:
+            usage += [argument.option_strings[0], placeholder]
+    sentence = first_paragraph(summary).rstrip(".")
+    return " ".join(usage), f"{sentence[0].upper()}{sentence[1:]}."
+
+
+def shard_coordinator_rows():
+    for parser in (NODE_PARSER, *SUBCOMMAND_PARSERS):
+        subcommands = subcommands_of(parser)
+        if not subcommands:
+            yield argparse_row(parser, parser.description)
+        for name, subcommand in subcommands.items():
+            yield argparse_row(subcommand, subcommand_summaries(parser)[name])
 
 
 def test_cli_reference_is_current():
-    rows = [row for parser in (NODE_PARSER, *SUBCOMMAND_PARSERS) for row in argparse_rows(parser)]
-    blocks = [INTRODUCTION, *render_shardctl(), "## shard-coordinator", table("Command", rows)]
+    context = click.Context(shardctl)
+    global_options = [option.get_help_record(context) for option in shardctl.params]
+    blocks = [
+        INTRODUCTION,
+        format_table("Option", global_options),
+        textwrap.fill(" ".join(shardctl.epilog.split()), width=100),
+        format_table("Command", shardctl_rows()),
+        "## shard-coordinator",
+        format_table("Command", shard_coordinator_rows()),
+    ]
     expected = "\n\n".join(blocks) + "\n"
-    if os.environ.get("REWRITE"):
-        PAGE.write_text(expected)
-    assert PAGE.read_text() == expected, "Run `make rewrite`."
+    assert_page_is_current(PAGE, expected)

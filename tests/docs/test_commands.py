@@ -11,39 +11,47 @@ import click
 import pytest
 
 from shard_coordinator.cli.commands.root import shardctl
-from tests.docs.pages import PAGES, SOURCES, find_files, markdown_nodes, relative
-from tests.docs.parsers import NODE_PARSER, SUBCOMMAND_PARSERS
+from tests.docs.pages import (
+    PAGES,
+    SOURCES,
+    find_files,
+    markdown_nodes,
+    relative_to_root,
+)
+from tests.docs.parsers import NODE_PARSER, SUBCOMMAND_PARSERS, arguments_of, subcommands_of
 
-# "shard-coordinator" also names a user, a service and an image, so it counts as a command only
-# at the start of a line or quotation, or after "bin/" or "$ ".
-# The first line of the pattern matches what precedes a command. The second captures the command up
-# to a shell operator, a comment or the end of the quotation.
 COMMAND = re.compile(
-    r"""(?: (?<![\w./-])(?=shardctl) | (?:^[ #]*|[`"'>]|bin/|\$\ ) )
-    ((?:shardctl|shard-coordinator)\ (?: (?<=[ =])(?:"[^"\n]*"|'[^'\n]*') | [^\n`"'|&;<>()\#\\] )+)
+    r"""
+    (?: (?<![\w./-])(?=shardctl)           # "shardctl" counts anywhere outside a name or path.
+      | ^[ #]* | [`"'>] | bin/ | \$\       # "shard-coordinator" also names a user and an image, so
+    )                                      # it must begin a line or quotation, or look executed.
+    (
+      (?:shardctl|shard-coordinator)\      # The program, followed by
+      (?: (?<=[ =])(?:"[^"\n]*"|'[^'\n]*')  # quoted arguments and
+        | [^\n`"'|&;<>()\#\\]              # anything up to a shell operator, comment or quote.
+      )+
+    )
     """,
     re.VERBOSE | re.MULTILINE,
 )
-
-
-def _option(action):
-    return click.Option(action.option_strings, is_flag=action.nargs == 0)
+SHELL_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|\S)+""")
+# `${variable}` or `<placeholder>`, but not an HTML tag that precedes a command.
+PLACEHOLDER = re.compile(r"\$\{[^}]*\}|<[\w-]+>(?!shard)")
 
 
 def to_click(parser):
     """Mirror an argparse parser in click, so that `usage_error` can check both programs alike."""
-    group = click.Group(invoke_without_command=True)
-    for action in parser._actions:
-        if action.option_strings:
-            group.params.append(_option(action))
-        elif not action.choices:  # a positional argument, so the parser has no subcommands
-            return click.Command(
-                None,
-                params=[_option(action) for action in parser._actions if action.option_strings],
-            )
-        else:
-            group.commands |= {name: to_click(sub) for name, sub in action.choices.items()}
-    return group
+    arguments = arguments_of(parser)
+    options = [
+        click.Option(argument.option_strings, is_flag=argument.nargs == 0)
+        for argument in arguments
+        if argument.option_strings
+    ]
+    subcommands = {name: to_click(child) for name, child in subcommands_of(parser).items()}
+    takes_positionals = len(options) < len(arguments) and not subcommands
+    if takes_positionals:
+        return click.Command(None, params=options)
+    return click.Group(params=options, commands=subcommands, invoke_without_command=True)
 
 
 PROGRAMS = {"shardctl": shardctl, "shard-coordinator": to_click(NODE_PARSER)}
@@ -73,14 +81,12 @@ def quoted_commands(path):
         )
     elif path.suffix == ".py":
         text = "\n".join(python_strings(ast.parse(text)))
-    return COMMAND.findall(
-        re.sub(r"\$\{[^}]*\}|<[\w-]+>(?!shard)", "VALUE", text.replace("\\\n", " "))
-    )
+    return COMMAND.findall(PLACEHOLDER.sub("VALUE", text.replace("\\\n", " ")))
 
 
 def usage_error(line, *, must_be_complete=False):
     """Describe the first unknown option or subcommand in a command line, or return None."""
-    words = iter(re.findall(r"""(?:"[^"]*"|'[^']*'|\S)+""", line))
+    words = iter(SHELL_WORD.findall(line))
     command = PROGRAMS[next(words)]
     for word in words:
         name = word.rstrip(".,:").partition("=")[0]
@@ -107,10 +113,10 @@ def usage_error(line, *, must_be_complete=False):
     "paths", [PAGES, SOURCES + find_files(["bench"], {".py"})], ids=["pages", "sources"]
 )
 def test_quoted_commands_exist(paths):
-    quoted = [(relative(path), line) for path in paths for line in quoted_commands(path)]
+    quoted = [(relative_to_root(path), line) for path in paths for line in quoted_commands(path)]
     assert quoted
-    errors = [f"{path}: {line}: {error}" for path, line in quoted if (error := usage_error(line))]
-    assert not errors, "\n".join(errors)
+    errors = {f"{path}: {line}": usage_error(line) for path, line in quoted}
+    assert {place: error for place, error in errors.items() if error} == {}
 
 
 def test_shell_examples_do_not_end_at_a_command_group():
@@ -119,7 +125,7 @@ def test_shell_examples_do_not_end_at_a_command_group():
         for block in markdown_nodes(page.read_text(), "fence"):
             if block.info in {"bash", "sh", "console"}:
                 for line in COMMAND.findall(block.content.replace("\\\n", " ")):
-                    assert not usage_error(line, must_be_complete=True), relative(page)
+                    assert not usage_error(line, must_be_complete=True), relative_to_root(page)
 
 
 @pytest.mark.parametrize(

@@ -5,17 +5,16 @@ explained in configs/node-1.toml.
 """
 
 import json
-import os
 import re
-from pathlib import Path
+from typing import NamedTuple
 
 from msgspec import inspect
 
 from coordinator.config.policy import POLICY_DESCRIPTIONS
 from coordinator.config.settings import Settings, parse_settings
 from coordinator.core.model.policy import Policy
+from tests.docs.pages import ROOT, assert_page_is_current
 
-ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "configuration.md"
 # These have empty defaults in the schema, so that validation can report other errors with them.
 REQUIRED = {"node.name", "node.peers"}
@@ -56,7 +55,7 @@ examples for three kinds of workload.
 |---|---|---|---|
 {policy}
 """
-POLICY = "namespaces.NAME.policy."
+POLICY_PREFIX = "namespaces.NAME.policy."
 
 
 def read_comments():
@@ -102,37 +101,45 @@ def format_type(schema):
     return names[type(schema)]
 
 
+class Key(NamedTuple):
+    path: str
+    type_cell: str
+    default_cell: str
+    description: str | None  # only the policy's fields declare one
+
+
 def list_keys(schema, section, defaults):
-    """Yield each key's dotted path, its type and default as table cells, and its description."""
+    """Yield the keys of one section and its subsections. `defaults` has the section's values."""
     for field in schema.fields:
         path = f"{section}.{field.name}".lstrip(".")
         kind = field.type.type if isinstance(field.type, inspect.Metadata) else field.type
-        default = (
-            Policy() if field.name == "policy" else getattr(defaults, field.name, field.default)
-        )
-        if path == "namespaces":
-            path, kind = "namespaces.NAME", kind.value_type
-        if isinstance(kind, inspect.StructType):
+        default = getattr(defaults, field.name, field.default)
+        if path == "namespaces":  # a table with one section for each namespace
+            yield from list_keys(kind.value_type, "namespaces.NAME", defaults=None)
+        elif field.name == "policy":  # its fields are optional, and default to those of `Policy`
+            yield from list_keys(kind, path, Policy())
+        elif isinstance(kind, inspect.StructType):
             yield from list_keys(kind, path, default)
-            continue
-        value = "required" if field.required or path in REQUIRED else format_value(default)
-        description = POLICY_DESCRIPTIONS.get(schema.cls, {}).get(field.name)
-        yield path, f"{format_type(kind)} | {value}", description
+        else:
+            is_required = field.required or path in REQUIRED
+            default_cell = "required" if is_required else format_value(default)
+            description = POLICY_DESCRIPTIONS.get(schema.cls, {}).get(field.name)
+            yield Key(path, format_type(kind), default_cell, description)
 
 
 def test_configuration_reference_is_current():
     comments, settings, policy = read_comments(), [], []
-    for path, cells, description in list_keys(inspect.type_info(Settings), "", Settings()):
-        if path.startswith(POLICY):
+    for key in list_keys(inspect.type_info(Settings), section="", defaults=Settings()):
+        path, description = key.path, key.description
+        cells = f"{key.type_cell} | {key.default_cell}"
+        if path.startswith(POLICY_PREFIX):
             assert description, f"Describe {path} where it is declared."
-            policy.append(f"| `{path.removeprefix(POLICY)}` | {cells} | {description} |")
+            policy.append(f"| `{path.removeprefix(POLICY_PREFIX)}` | {cells} | {description} |")
         else:
             assert comments.get(path), f"Explain {path} in configs/node-1.toml."
             settings.append(f"| `{path}` | {cells} |")
     expected = TEMPLATE.format(settings="\n".join(settings), policy="\n".join(policy))
-    if os.environ.get("REWRITE"):
-        PAGE.write_text(expected)
-    assert PAGE.read_text() == expected, "Run `make rewrite`."
+    assert_page_is_current(PAGE, expected)
 
 
 def test_deployment_example_is_valid_and_secure():

@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import markdown_nodes, relative
+from tests.docs.pages import ROOT, markdown_nodes, relative_to_root
 
-ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs" / "design").glob("*.md"))
 # Matches `ClassName`, `ClassName.member` and `CONSTANT_NAME`.
 CODE_NAME = r"[A-Z][a-z]\w*(\.\w+)?|[A-Z]+(_[A-Z]+)+"
@@ -24,28 +23,44 @@ def code_spans(page: Path, pattern: str) -> set[str]:
 
 
 @cache
-def product_names() -> set[str]:
-    """Names that the product defines or uses, and `Class.member` for its own classes."""
-    names = set(dir(builtins))
-    for package in ("coordinator", "client"):
-        for path in (ROOT / package).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
-                if isinstance(node, ast.ClassDef):
-                    names |= {node.name, *(f"{node.name}.{member}" for member in members(node))}
-                elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                    names.add(node.name)
-                elif isinstance(node, ast.Name | ast.Attribute):
-                    names.add(node.id if isinstance(node, ast.Name) else node.attr)
-                elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-                    names.add(node.value)  # environment variables, getattr
+def product_sources() -> list[str]:
+    packages = [ROOT / "coordinator", ROOT / "client"]
+    return [path.read_text() for package in packages for path in package.rglob("*.py")]
+
+
+@cache
+def names_in(source: str) -> set[str]:
+    """Names that a module defines or uses, and `Class.member` for its own classes."""
+    names = set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.ClassDef(name=name):
+                names |= {name, *(f"{name}.{member}" for member in members(node))}
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                names.add(name)
+            case ast.Name(id=name) | ast.Attribute(attr=name):
+                names.add(name)
+            case ast.Constant(value=str(name)):  # environment variables, getattr
+                names.add(name)
     return names
 
 
+def is_in_product(name: str) -> bool:
+    # Parsing is slow, so only modules whose text has the name or its class are parsed.
+    text = f"class {name.partition('.')[0]}" if "." in name else name
+    return any(name in names_in(source) for source in product_sources() if text in source)
+
+
+@cache
+def repository_paths() -> list[Path]:
+    return [path for folder in FOLDERS for path in (ROOT / folder, *(ROOT / folder).rglob("*"))]
+
+
 def assigned_names(node: ast.Assign | ast.AnnAssign) -> set[str]:
-    listed = node.targets if isinstance(node, ast.Assign) else [node.target]
+    targets = node.targets if isinstance(node, ast.Assign) else [node.target]
     return {
         target.id if isinstance(target, ast.Name) else target.attr
-        for target in listed
+        for target in targets
         if isinstance(target, ast.Name | ast.Attribute)
     }
 
@@ -61,18 +76,19 @@ def members(node: ast.ClassDef) -> set[str]:
     return names
 
 
-@pytest.mark.parametrize("page", PAGES, ids=relative)
+@pytest.mark.parametrize("page", PAGES, ids=relative_to_root)
 def test_mentioned_files_exist(page: Path) -> None:
     """A page may give paths relative to the package that it describes."""
-    paths = [path for folder in FOLDERS for path in (ROOT / folder, *(ROOT / folder).rglob("*"))]
+    paths = repository_paths()
     names = code_spans(page, r"\w[\w./-]*(\.py|\.md|\.js|/)")
     names -= {line.lstrip("/") for line in (ROOT / ".gitignore").read_text().split()}  # generated
     assert {name for name in names if not any(path.match(name) for path in paths)} == set()
 
 
-@pytest.mark.parametrize("page", PAGES, ids=relative)
+@pytest.mark.parametrize("page", PAGES, ids=relative_to_root)
 def test_mentioned_classes_and_members_exist(page: Path) -> None:
-    assert code_spans(page, CODE_NAME) - product_names() == set()
+    names = code_spans(page, CODE_NAME) - set(dir(builtins))
+    assert {name for name in names if not is_in_product(name)} == set()
 
 
 def test_the_pattern_finds_names() -> None:

@@ -2,21 +2,24 @@
 
 import re
 from collections import Counter
+from functools import cache
 from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from tests.docs.pages import PAGES, markdown_nodes, relative
+from tests.docs.pages import PAGES, markdown_nodes, relative_to_root
 
 
+@cache
 def anchors(page):
     """The anchors that GitHub gives the page's headings."""
-    seen = Counter()
+    result, seen = set(), Counter()
     for heading in markdown_nodes(page.read_text(), "heading"):
         title = "".join(n.content for n in heading.walk() if n.type in {"text", "code_inline"})
         slug = re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
-        yield f"{slug}-{seen[slug]}" if seen[slug] else slug
+        result.add(f"{slug}-{seen[slug]}" if seen[slug] else slug)
         seen[slug] += 1
+    return result
 
 
 def broken_links(page):
@@ -25,13 +28,13 @@ def broken_links(page):
         url = urlsplit(link)
         if url.scheme:
             continue
-        target = page.parent / unquote(url.path) if url.path else page
+        target = (page.parent / unquote(url.path)).resolve() if url.path else page
         has_anchor = url.fragment and target.suffix == ".md"
         if not target.exists() or (has_anchor and unquote(url.fragment) not in anchors(target)):
             yield link
 
 
-@pytest.mark.parametrize("page", PAGES, ids=relative)
+@pytest.mark.parametrize("page", PAGES, ids=relative_to_root)
 def test_links_resolve(page):
     assert list(broken_links(page)) == []
 

@@ -7,12 +7,14 @@ import re
 
 import pytest
 
-from tests.docs.pages import PAGES, SOURCES, markdown_nodes, relative
+from tests.docs.pages import PAGES, SOURCES, markdown_nodes, relative_to_root
 
 TOPICS = {"runbook", "deployment", "operating", "operations", "security", "protocol"}
 
 
-@pytest.mark.parametrize("page", [p for p in PAGES if p.stem.lower() in TOPICS], ids=relative)
+@pytest.mark.parametrize(
+    "page", [p for p in PAGES if p.stem.lower() in TOPICS], ids=relative_to_root
+)
 def test_snake_case_names_occur_in_the_product(page):
     source = "\n".join(path.read_text() for path in SOURCES)
     # A metric is looked up without the prefix and suffixes that are added when it is exported.

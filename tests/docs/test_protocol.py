@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -21,8 +20,9 @@ from coordinator.api.schemas.data_plane import (
     RoutingResponse,
 )
 from shard_coordinator import shard_for
+from tests.docs.pages import ROOT
 
-PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
+PAGE = (ROOT / "docs" / "protocol.md").read_text()
 NODE = shutil.which("node")
 
 
@@ -32,7 +32,8 @@ def table_rows(first_heading):
         rf"^\| {re.escape(first_heading)} .*\n.*\n((?:\|.*\n)+)", PAGE, re.MULTILINE
     )
     assert tables
-    return [[cell.strip() for cell in row.split("|")[1:-1]] for row in "".join(tables).splitlines()]
+    rows = "".join(tables).splitlines()
+    return [list(map(str.strip, row.strip("|").split("|"))) for row in rows]
 
 
 VECTORS = [

@@ -2,13 +2,10 @@
 
 A *recipe* is the Python block under one heading of that page: an application plus the lines that
 add the sharding middleware. The `servers` fixture, from tests/asgi, starts a development node and
-uvicorn processes, and keeps their files and logs in a temporary folder. `Service.accept` and
-`_relay` are the load balancer, which sends each request to the next worker.
+uvicorn processes, and keeps their files and logs in a temporary folder.
 """
 
 import asyncio
-import contextlib
-import itertools
 import re
 
 import pytest
@@ -18,6 +15,7 @@ from tests.asgi import conftest as asgi
 from tests.browser import conftest as browsers
 from tests.docs.pages import ROOT
 from tests.ports import free_port
+from tests.recipes.load_balancer import LoadBalancer
 
 servers, chromium_path = asgi.servers, browsers.chromium_path
 
@@ -36,55 +34,42 @@ def read_recipe(title):
     return re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
 
 
-class Service:
+class RecipeService:
     """Workers "w0", "w1" and so on, behind a round-robin load balancer at `url`."""
 
     def __init__(self, servers, operator):
         self.servers, self.operator = servers, operator
-        self.url, self.namespace, self.ports, self.connections = "", "", {}, set()
-        self._turns = itertools.count()
+        self.url = self.namespace = ""
+        self.ports: dict[str, int] = {}
 
-    async def start(self, title, *, has_middleware=True, ending=""):
-        """Run a recipe in three workers, with or without its added lines, plus `ending`."""
+    async def run_recipe(self, title, *, has_middleware=True, extra_source=""):
+        """Run a recipe in three workers, with or without its added lines, plus `extra_source`."""
         lines = read_recipe(title).splitlines()
         self.namespace = re.search(r'namespace="(\w+)"', "".join(lines))[1]
         # A recipe must add at least one line, and may add at most three.
         assert 0 < sum(line.endswith(ADDED) for line in lines) <= 3
         selected = [line for line in lines if has_middleware or not line.endswith(ADDED)]
-        (self.servers.folder / "service.py").write_text("\n".join([*selected, ending]))
+        (self.servers.folder / "service.py").write_text("\n".join([*selected, extra_source]))
         await asyncio.gather(*(self.add_worker(f"w{number}") for number in range(3)))
 
     async def add_worker(self, name="w3"):
-        await self.servers.start_uvicorn(name, port := free_port(), "service:app")
+        port = free_port()
+        await self.servers.start_uvicorn(name, port, "service:app")
         self.ports[name] = port
 
-    async def move(self, key):
+    async def move_to_another_worker(self, key):
         """Move a shard, as balancing might after a scale-out."""
         owner = (await self.operator.shard(self.namespace, key)).executor
         names = [executor.executor for executor in await self.operator.executors(self.namespace)]
         target = max(name for name in names if name != owner)
         await self.operator.move_shard(self.namespace, key, to=target, reason="test")
 
-    def accept(self, reader, writer):
-        self.connections.add(asyncio.create_task(self._relay(reader, writer)))
+    async def kill_worker(self, name):
+        await self.servers.processes.kill(name)
+        del self.ports[name]
 
-    async def _relay(self, reader, writer):
-        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
-            head = await reader.readuntil(b"\r\n\r\n")
-            if b"\nupgrade:" not in head.lower():  # one request per connection
-                head = re.sub(rb"(?i)\nconnection:.*", b"", head)[:-2]
-                head += b"Connection: close\r\n\r\n"
-            port = list(self.ports.values())[next(self._turns) % len(self.ports)]
-            from_worker, to_worker = await asyncio.open_connection("127.0.0.1", port)
-            to_worker.write(head)
-            await asyncio.gather(copy(reader, to_worker), copy(from_worker, writer))
-
-
-async def copy(reader, writer):
-    with contextlib.closing(writer), contextlib.suppress(OSError):
-        while data := await reader.read(65536):
-            writer.write(data)
-            await writer.drain()
+    def read_logs(self):
+        return "".join(map(self.servers.read_log, self.ports))
 
 
 @pytest.fixture(autouse=True)
@@ -97,14 +82,9 @@ def no_telemetry(monkeypatch, tmp_path):
 async def service(servers):
     await servers.start_dev_node()
     async with Operator(servers.endpoints) as operator:
-        service = Service(servers, operator)
-        async with await asyncio.start_server(service.accept, "127.0.0.1", 0) as balancer:
-            # A name, because aiohttp keeps no cookies for an address.
-            service.url = f"http://localhost:{balancer.sockets[0].getsockname()[1]}"
+        service = RecipeService(servers, operator)
+        async with LoadBalancer(service.ports).listening() as service.url:
             yield service
-            for task in service.connections:
-                task.cancel()
-            await asyncio.gather(*service.connections, return_exceptions=True)
 
 
 @pytest.fixture
@@ -118,11 +98,11 @@ async def open_page(chromium_path):
     async with playwright.async_playwright() as driver:
         browser = await driver.chromium.launch(executable_path=chromium_path, args=arguments)
 
-        async def opened(url):
+        async def open_url(url):
             page = await browser.new_page()
             page.set_default_timeout(60_000)
             await page.goto(url, wait_until="commit")
             return page
 
-        yield opened
+        yield open_url
         await browser.close()

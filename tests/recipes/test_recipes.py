@@ -1,17 +1,17 @@
 """Each recipe of docs/recipes.md works through a scale-out, and fails without its added lines.
 
-A recipe adds the sharding middleware to an application built on a third-party library. The
-`service` fixture runs it in three uvicorn workers behind a round-robin load balancer. Most recipes
-keep a counter per session in one worker's memory, so counting works only if all requests of a
-session reach that worker. Each `…_counter` helper provides a function that increments one session's
-counter and returns the new value.
+A recipe adds the sharding middleware to an application built on a third-party library.
+`service.run_recipe(title)` runs it in the uvicorn workers "w0" to "w2", behind a round-robin load
+balancer at `service.url`. `open_page` opens a URL in Chromium.
 
-`service.start(title)` runs the recipe under that heading in workers "w0" to "w2". `add_worker` adds
-a fourth, and `move(key)` moves a shard to another worker. `open_page` opens a URL in Chromium.
+Most recipes keep a counter per session in one worker's memory, so counting works only if all
+requests of a session reach that worker. Each `…_counter` helper provides a function that increments
+one session's counter and returns the new value.
 """
 
 import asyncio
 import contextlib
+import functools
 import importlib.util
 import re
 
@@ -37,7 +37,7 @@ RELOADED_OR_CONNECTED = """performance.getEntriesByType("navigation")[0].type ==
 JOB, YJS = "A job that is polled by id", "Yjs with pycrdt-websocket"
 
 
-async def check_counting(service, counters):
+async def assert_counts_to_6_through_a_scale_out(service, counters):
     """Assert that each session counts from 1 to 6, while a fourth worker joins."""
     for number in range(1, 7):
         if number == 3:
@@ -59,20 +59,20 @@ async def mcp_counter(service):
 
 
 async def test_mcp_sessions_keep_their_state(service):
-    await service.start("MCP")
+    await service.run_recipe("MCP")
     async with contextlib.AsyncExitStack() as stack:
         counters = [await stack.enter_async_context(mcp_counter(service)) for _ in range(24)]
-        await check_counting(service, counters)
+        await assert_counts_to_6_through_a_scale_out(service, counters)
     # Every original worker created sessions, so they were really spread.
     for name in ("w0", "w1", "w2"):
         assert "Created new" in service.servers.read_log(name)
 
 
 async def test_mcp_loses_sessions_without_the_middleware(service):
-    await service.start("MCP", has_middleware=False)
+    await service.run_recipe("MCP", has_middleware=False)
     with pytest.raises(ExceptionGroup) as raised:
         async with mcp_counter(service) as count:
-            await check_counting(service, [count])
+            await assert_counts_to_6_through_a_scale_out(service, [count])
     assert raised.group_contains(Exception, match="Session (not found|terminated)")
 
 
@@ -89,23 +89,23 @@ async def socketio_counter(service, transports):
 
 
 async def test_socketio_sessions_keep_their_state_on_every_transport(service):
-    await service.start("Socket.IO")
+    await service.run_recipe("Socket.IO")
     async with contextlib.AsyncExitStack() as stack:
         kinds = [["polling"], ["websocket"], ["polling", "websocket"]] * 3
         counters = [
             await stack.enter_async_context(socketio_counter(service, kind)) for kind in kinds
         ]
-        await check_counting(service, counters)
+        await assert_counts_to_6_through_a_scale_out(service, counters)
 
 
 async def test_socketio_loses_sessions_without_the_middleware(service):
     import socketio
 
-    await service.start("Socket.IO", has_middleware=False)
+    await service.run_recipe("Socket.IO", has_middleware=False)
     with pytest.raises(socketio.exceptions.SocketIOError):
         async with socketio_counter(service, ["polling"]) as count:
             await count()
-    assert "Invalid session" in "".join(map(service.servers.read_log, service.ports))
+    assert "Invalid session" in service.read_logs()
 
 
 @contextlib.asynccontextmanager
@@ -129,46 +129,51 @@ def page_counter(page, within_s=60):
     async def count():
         before = await total.input_value()
 
-        async def changed():
-            return (now := await total.input_value()) != before and now
+        async def new_value():
+            value = await total.input_value()
+            return value if value != before else None
 
         await page.get_by_role("button", name="Count").click()
-        return float(await until(changed, within_s))
+        return float(await until(new_value, within_s))
 
     return count
 
 
 async def test_gradio_sessions_keep_their_state(service, open_page):
-    await service.start("Gradio")
+    await service.run_recipe("Gradio")
     async with contextlib.AsyncExitStack() as stack:
         counters = [await stack.enter_async_context(gradio_counter(service)) for _ in range(3)]
-        await check_counting(service, [*counters, page_counter(await open_page(service.url))])
+        await assert_counts_to_6_through_a_scale_out(
+            service, [*counters, page_counter(await open_page(service.url))]
+        )
 
 
 async def test_gradio_loses_sessions_without_the_middleware(service, open_page):
-    await service.start("Gradio", has_middleware=False)
+    await service.run_recipe("Gradio", has_middleware=False)
     with pytest.raises((AssertionError, TimeoutError)):
-        await check_counting(service, [page_counter(await open_page(service.url), 5)])
+        await assert_counts_to_6_through_a_scale_out(
+            service, [page_counter(await open_page(service.url), within_s=5)]
+        )
     # The client cancels a job whose event stream the worker does not know.
     with pytest.raises((asyncio.CancelledError, AssertionError)):
         async with gradio_counter(service) as count:
-            await check_counting(service, [count])
+            await assert_counts_to_6_through_a_scale_out(service, [count])
 
 
 async def test_nicegui_pages_keep_their_state_across_a_reconnect(service, open_page):
-    await service.start("NiceGUI")
+    await service.run_recipe("NiceGUI")
     pages = [await open_page(service.url) for _ in range(3)]
     for page in pages:
         await page.wait_for_function("window.did_handshake")
-    await check_counting(service, list(map(page_counter, pages)))
+    await assert_counts_to_6_through_a_scale_out(service, list(map(page_counter, pages)))
     for page in pages:  # the new connection must find the page's state
         await page.evaluate("window.did_handshake = false; window.socket.io.engine.close()")
         await page.wait_for_function("window.did_handshake")
-        assert await page_counter(page)() == 7  # `check_counting` stopped at 6
+        assert await page_counter(page)() == 7
 
 
 async def test_nicegui_reloads_pages_without_the_middleware(service, open_page):
-    await service.start("NiceGUI", has_middleware=False)
+    await service.run_recipe("NiceGUI", has_middleware=False)
     for _ in range(20):  # one socket in three reaches its page's worker by chance
         page = await open_page(service.url)
         outcome = await page.wait_for_function(RELOADED_OR_CONNECTED)
@@ -178,7 +183,7 @@ async def test_nicegui_reloads_pages_without_the_middleware(service, open_page):
 
 
 @contextlib.asynccontextmanager
-async def editing(service, document):
+async def connected_to_room(service, document):
     from httpx_ws import aconnect_ws
     from pycrdt import Provider
     from pycrdt.websocket.websocket import HttpxWebsocket
@@ -202,7 +207,7 @@ async def edit_together(service, documents, within_s=20):
     """Connect the documents to one room, and return how many entries each has after syncing."""
     async with contextlib.AsyncExitStack() as stack:
         for document in documents:
-            await stack.enter_async_context(editing(service, document))
+            await stack.enter_async_context(connected_to_room(service, document))
         with contextlib.suppress(TimeoutError):
             await until(
                 lambda: all(len(document["map"]) == len(documents) for document in documents),
@@ -212,12 +217,12 @@ async def edit_together(service, documents, within_s=20):
 
 
 async def test_yjs_editors_share_one_document_across_a_move(service):
-    await service.start(YJS)
+    await service.run_recipe(YJS)
     documents = new_documents(5)
     assert await edit_together(service, documents[:3]) == [3] * 3
     await service.add_worker()
     async with aiohttp.ClientSession() as http, http.ws_connect(f"{service.url}/room") as socket:
-        await service.move("room")
+        await service.move_to_another_worker("room")
         async for _ in socket:
             pass
         assert socket.close_code == 1012  # "service restart": the client should reconnect
@@ -225,8 +230,8 @@ async def test_yjs_editors_share_one_document_across_a_move(service):
 
 
 async def test_yjs_editors_see_only_their_own_edits_without_the_middleware(service):
-    await service.start(YJS, has_middleware=False)
-    assert await edit_together(service, new_documents(3), 1) == [1] * 3
+    await service.run_recipe(YJS, has_middleware=False)
+    assert await edit_together(service, new_documents(3), within_s=1) == [1] * 3
 
 
 async def start_job(http, number):
@@ -240,67 +245,73 @@ async def poll_job(http, job):
 
 
 async def test_a_polled_job_is_found_unless_its_worker_is_killed(service):
-    await service.start(JOB)
+    await service.run_recipe(JOB)
     async with aiohttp.ClientSession(service.url) as http:
         jobs = {number: await start_job(http, number) for number in range(1, 10)}
         await service.add_worker()
         # A job squares its number. Each is polled at least four times, through the load balancer.
-        for number, job in [*jobs.items()] * 4:
-            assert await until(lambda job=job: poll_job(http, job)) == number**2
+        for number, job in list(jobs.items()) * 4:
+            assert await until(functools.partial(poll_job, http, job)) == number**2
 
         # Only the jobs of a killed worker are lost, and polling them returns 404.
-        await service.servers.processes.kill("w0")
-        del service.ports["w0"]
+        await service.kill_worker("w0")
         polls = (poll_job(http, job) for job in jobs.values())
         results = await asyncio.gather(*polls, return_exceptions=True)
-        lost = [result.status for result, n in zip(results, jobs, strict=True) if result != n**2]
+        lost = []
+        for number, result in zip(jobs, results, strict=True):
+            if isinstance(result, aiohttp.ClientResponseError):
+                lost.append(result.status)
+            else:
+                assert result == number**2
         assert set(lost) == {404}
         assert len(lost) < len(jobs)
 
 
 async def test_a_polled_job_is_not_found_without_the_middleware(service):
-    await service.start(JOB, has_middleware=False)
+    await service.run_recipe(JOB, has_middleware=False)
     async with aiohttp.ClientSession(service.url) as http:
         with pytest.raises(aiohttp.ClientResponseError, match="404"):
             await poll_job(http, await start_job(http, 1))
 
 
-def reporting_pids(service):
+def pids_of_job_runs(service):
     """The process ID of the worker for each run of the scheduled job so far."""
-    return re.findall(r"report from (\d+)", "".join(map(service.servers.read_log, service.ports)))
+    return re.findall(r"report from (\d+)", service.read_logs())
 
 
 async def test_apscheduler_runs_in_one_worker_at_a_time(service):
-    await service.start("APScheduler")
-    await until(lambda: len(reporting_pids(service)) >= 3, 60)
+    await service.run_recipe("APScheduler")
+    await until(lambda: len(pids_of_job_runs(service)) >= 3, within_s=60)
     # All runs so far were in one worker.
-    (first_pid,) = set(reporting_pids(service))
+    (first_pid,) = set(pids_of_job_runs(service))
     await service.add_worker()
     # The recipe runs its scheduler in the worker that owns the shard "cron".
-    await service.move("cron")
-    await until(lambda: len(set(reporting_pids(service))) == 2, 60)
-    before = reporting_pids(service)
-    await until(lambda: len(reporting_pids(service)) >= len(before) + 3)
+    await service.move_to_another_worker("cron")
+    await until(lambda: len(set(pids_of_job_runs(service))) == 2, within_s=60)
+    before = pids_of_job_runs(service)
+    await until(lambda: len(pids_of_job_runs(service)) >= len(before) + 3)
     # Since the move, the job has run neither in a third worker nor in the first.
-    assert set(reporting_pids(service)) == set(before)
-    assert reporting_pids(service).count(first_pid) == before.count(first_pid)
+    assert set(pids_of_job_runs(service)) == set(before)
+    assert pids_of_job_runs(service).count(first_pid) == before.count(first_pid)
 
 
 async def test_apscheduler_runs_in_every_worker_without_the_middleware(service):
     # Without the middleware, start the scheduler the ordinary way, in the lifespan of each worker.
-    ending = "import contextlib\napp = FastAPI(lifespan=contextlib.asynccontextmanager(schedule))"
-    await service.start("APScheduler", has_middleware=False, ending=ending)
-    await until(lambda: len(set(reporting_pids(service))) == 3)
+    extra_source = (
+        "import contextlib\napp = FastAPI(lifespan=contextlib.asynccontextmanager(schedule))"
+    )
+    await service.run_recipe("APScheduler", has_middleware=False, extra_source=extra_source)
+    await until(lambda: len(set(pids_of_job_runs(service))) == 3)
 
 
 async def test_one_shard_calls_another(service):
-    await service.start("One shard calls another")
-    names = [*"abcdefgh", "é ?"]
+    await service.run_recipe("One shard calls another")
+    greeters, recipient = list("abcdefgh"), "é ?"  # this name needs URL escaping
     async with aiohttp.ClientSession(service.url, raise_for_status=True) as http:
-        # Eight users greet the last name, which needs URL escaping. Each response lists all
-        # greeters so far.
-        for count, name in enumerate("abcdefgh", 1):
-            async with http.post(f"/users/{name}/greet", params={"to": names[-1]}) as response:
-                assert await response.json() == names[:count]
+        # Each user is a shard. A greeting responds with all who have greeted the recipient so far.
+        for count, name in enumerate(greeters, start=1):
+            async with http.post(f"/users/{name}/greet", params={"to": recipient}) as response:
+                assert await response.json() == greeters[:count]
     # The shards are on several workers, so some of those calls crossed processes.
-    assert len({(await service.operator.shard("mail", name)).executor for name in names}) > 1
+    shards = [await service.operator.shard("mail", name) for name in [*greeters, recipient]]
+    assert len({shard.executor for shard in shards}) > 1

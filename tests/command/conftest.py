@@ -1,0 +1,14 @@
+"""Fixtures of the tests of `local://`."""
+
+from pathlib import Path
+
+import pytest
+
+from shard_coordinator._support import local_folder
+
+
+@pytest.fixture
+def folder(request) -> Path:
+    """The folder of the test's own local node. The kit's `shard_node` fixture sets it up."""
+    request.getfixturevalue("shard_node")
+    return local_folder.find_folder()
