@@ -15,13 +15,11 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.commands import ImportedShard as Row
 from coordinator.core.commands import Reason
-from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import InitialPlacement, Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import NamespaceKind, Pause, TargetKind
-from coordinator.core.queries.explain import explain
-from coordinator.core.queries.holds import HoldKind, list_holds
+from coordinator.core.queries.holds import HoldKind
 from coordinator.core.rules import admin
 from coordinator.store.codec import FORMATS, NotReadableYetError
 from tests.core import command_builders as cmd
@@ -36,6 +34,7 @@ from tests.core.builders import (
 )
 from tests.core.command_builders import NS
 from tests.core.controller_world import World
+from tests.core.queries.world_queries import current_holds, explain_shard
 
 NOW_MS = 100
 COMMON_FIELDS = {"namespace": NS, "by": "ops", "at_ms": NOW_MS}
@@ -56,14 +55,7 @@ def restore_command(*rows, drains=(), cordons=()):
 
 def import_hold_reasons(world: World) -> list[str]:
     """The reasons for which operators are shown that an import or restore delays assignment."""
-    namespace, soft = world.namespace, world.soft_state
-    holds = list_holds(namespace, soft, build_fleet(namespace, soft, world.now), world.now, at_ms=0)
-    return [hold.reason for hold in holds if hold.kind is HoldKind.IMPORT]
-
-
-def why_shard_waits(world: World, key: str) -> str:
-    shard = world.namespace.shards[key]
-    return explain(world.namespace, world.soft_state, shard, world.now, at_ms=0).stays
+    return [hold.reason for hold in current_holds(world) if hold.kind is HoldKind.IMPORT]
 
 
 @pytest.mark.parametrize(
@@ -89,7 +81,8 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     assert shard_record(world.state, "a").cause is Cause.IMPORTED
     assert import_hold_reasons(world) == ["not_joined"]
     assert (
-        why_shard_waits(world, "late") == "it waits for e3 to join, until the import's join timeout"
+        explain_shard(world, "late").stays
+        == "it waits for e3 to join, until the import's join timeout"
     )
     # A new leader still knows the preferred owner, and assigns the shard when that joins.
     world.elect_leader()
@@ -148,7 +141,7 @@ def test_restore_holds_the_claim_window_open():
     # The window would normally close after one lease of 10 s.
     assert set(world.run_for(seconds=30).owners.values()) == {None}
     assert import_hold_reasons(world) == ["restoring"]
-    assert why_shard_waits(world, "0") == "it will be assigned when the restore has ended"
+    assert explain_shard(world, "0").stays == "it will be assigned when the restore has ended"
     close = commands.CloseWindow(
         namespace=NS, created_revision=world.namespace.info.created_revision, at_ms=0
     )

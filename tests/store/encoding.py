@@ -3,13 +3,17 @@
 from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS, read_snapshot
 
+DEEPLY_NESTED = b"\x91" * 100_000 + b"\xc0"
+"""Arrays nested 100,000 deep, which exceed the decoder's recursion limit."""
+
 
 def encode_entry(entry):
     return FORMATS.encode(entry, FORMATS.newest)
 
 
 def decode_entry(payload):
-    return FORMATS.decode(payload)[1]
+    _format, entry = FORMATS.decode(payload)
+    return entry
 
 
 def decode_snapshot(parts):

@@ -2,16 +2,13 @@
 
 In each *round*, all nodes hash their state at the same *marker* entry of the log. A digest has two
 hashes: `records` for what ownership depends on, and `history` for events, past owners (`tenures`)
-and the stored outcomes of idempotent requests (`once`). A node whose digest differs from that of a
-majority is *outvoted* and stops serving. If nodes served different records, the cluster then needs
-a *recovery*, which gives it a new id and makes clients start over.
+and the stored outcomes of idempotent requests (`once`). `state.image()` copies a state, and
+`state.view()` gives the same content lazily.
 
-`Comparison("n1")` is what node n1 concludes. `state.image()` copies a state, and `state.view()`
-gives the same content lazily.
-
-Its `differing` lists the nodes whose digest differs from n1's, and `is_outvoted` is about n1
-itself. `needs_recovery` takes the current cluster id. `state_with()` builds a state with executors
-e1 to e3 and the assigned shards "0" to "11".
+A node whose digest differs from that of a majority is *outvoted* and stops serving. If nodes served
+different records, the cluster then needs a *recovery*, which gives it a new id and makes clients
+start over. `Comparison("n1")` is what node n1 concludes: `differing` lists the nodes whose digest
+differs from its own, and `is_outvoted` is about n1 itself.
 """
 
 from dataclasses import replace
@@ -19,6 +16,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
+from coordinator.core.commands import Reason
 from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS
 from coordinator.store.digests import Comparison, Digest, Report, compute_digest
@@ -61,33 +59,30 @@ def test_history_is_hashed_apart_from_records():
 
 
 def test_digest_covers_the_reason_of_a_stored_refusal_but_not_its_wording():
-    def with_refusal(reason, detail):
-        return digest_of(
-            replace(
-                state_with(executors=3, shards=12).image(),
-                once=(("k", "r", commands.Refused(reason, detail)),),
-            )
-        )
+    image = state_with(executors=3, shards=12).image()
 
-    assert with_refusal(commands.Reason.CONFLICT, "old") == with_refusal(
-        commands.Reason.CONFLICT, "new"
-    )
-    assert with_refusal(commands.Reason.CONFLICT, "old") != with_refusal(
-        commands.Reason.INVALID, "old"
-    )
+    def digest_with_refusal(reason, wording):
+        stored_outcome = ("key", "request", commands.Refused(reason, wording))
+        return digest_of(replace(image, once=(stored_outcome,)))
+
+    original = digest_with_refusal(Reason.CONFLICT, "old wording")
+    assert digest_with_refusal(Reason.CONFLICT, "new wording") == original
+    assert digest_with_refusal(Reason.INVALID, "old wording") != original
 
 
-def test_marker_has_format_1_and_changes_nothing():
-    machine, rounds = StateMachine(), []
-    machine.state, machine.on_marker = state_with(executors=3, shards=12), rounds.append
+def test_a_marker_fits_the_oldest_log_format_starts_a_round_and_changes_nothing():
+    started_rounds = []
+    machine = StateMachine()
+    machine.state = state_with(executors=3, shards=12)
+    machine.on_marker = started_rounds.append
     before = machine.state.image()
-    machine.apply(7, FORMATS.encode(digest_marker("label"), readable=1))
+    log_index = 7
+    machine.apply(log_index, FORMATS.encode(digest_marker("label"), readable=1))
     # A marker is a ResumeBalancer with an empty namespace name. This ordinary one starts no round.
-    machine.apply(
-        8, FORMATS.encode(commands.ResumeBalancer(namespace=NS, reason="label"), readable=1)
-    )
-    # A round is named by its log index and label.
-    assert (rounds, machine.state.image()) == (["7-label"], before)
+    resume = commands.ResumeBalancer(namespace=NS, reason="label")
+    machine.apply(log_index + 1, FORMATS.encode(resume, readable=1))
+    assert started_rounds == [f"{log_index}-label"]
+    assert machine.state.image() == before
 
 
 def run_round(comparison, cluster_id="first", outvoted=(), **digests):
@@ -129,17 +124,20 @@ def test_a_differing_peer_is_remembered_for_one_round_in_which_it_does_not_repor
 
 def test_recovery_waits_until_the_differing_node_is_out_of_service_and_happens_once():
     comparison = Comparison("n1")
-    assert not run_round(comparison, n1=A, n2=B, n3=C).needs_recovery("first")  # no majority
-    assert not run_round(comparison, n1=A, n2=A, n3=C).needs_recovery("first")  # n3 still serves
-    assert run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=C).needs_recovery("first")
+    run_round(comparison, n1=A, n2=B, n3=C)
+    assert not comparison.needs_recovery(cluster_id="first")  # there is no majority
+    run_round(comparison, n1=A, n2=A, n3=C)
+    assert not comparison.needs_recovery(cluster_id="first")  # n3 still serves
+    run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=C)
+    assert comparison.needs_recovery(cluster_id="first")
     # The recovery changes the cluster id from "first" to "second".
-    assert not comparison.needs_recovery("second")
-    assert not run_round(
-        comparison, cluster_id="second", outvoted=["n3"], n1=A, n2=A, n3=C
-    ).needs_recovery("second")
+    assert not comparison.needs_recovery(cluster_id="second")
+    run_round(comparison, cluster_id="second", outvoted=["n3"], n1=A, n2=A, n3=C)
+    assert not comparison.needs_recovery(cluster_id="second")
 
 
 def test_a_difference_only_in_history_needs_no_recovery():
     comparison, other = Comparison("n1"), replace(A, history="other")
     run_round(comparison, n1=A, n2=A, n3=other)
-    assert not run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=other).needs_recovery("first")
+    run_round(comparison, outvoted=["n3"], n1=A, n2=A, n3=other)
+    assert not comparison.needs_recovery(cluster_id="first")

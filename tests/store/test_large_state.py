@@ -25,7 +25,8 @@ from tests.consensus.cluster import Cluster
 from tests.store.encoding import encode_entry
 from tests.waiting import until
 
-SHARDS = 20 * SLICE_RECORDS
+SLICES = 20
+SHARDS = SLICES * SLICE_RECORDS
 
 
 class RecordingMachine(StateMachine):
@@ -33,22 +34,21 @@ class RecordingMachine(StateMachine):
 
     def __init__(self):
         super().__init__()
-        self.events = []
+        self.steps = []
         self.shards_per_part_max = 0
 
     def apply(self, index, payload):
-        self.events.append("applied")
+        self.steps.append("applied")
         return super().apply(index, payload)
 
     def parts(self):
-        return map(self._wrote, super().parts())
+        return map(self._record_written_part, super().parts())
 
-    def _wrote(self, part):
-        self.events.append("wrote")
+    def _record_written_part(self, part):
+        self.steps.append("wrote")
         tag, rows = msgspec.msgpack.decode(part)
-        self.shards_per_part_max = max(
-            self.shards_per_part_max, len(rows) if tag == "shards" else 0
-        )
+        if tag == "shards":
+            self.shards_per_part_max = max(self.shards_per_part_max, len(rows))
         return part
 
     def prepare(self, parts):
@@ -57,9 +57,9 @@ class RecordingMachine(StateMachine):
             try:
                 next(reading)
             except StopIteration as done:
-                self.events.append("read to its end")
+                self.steps.append("read to its end")
                 return done.value
-            self.events.append("read")
+            self.steps.append("read")
             yield
 
 
@@ -67,12 +67,12 @@ class LargeCluster(Cluster):
     """A cluster whose nodes use `RecordingMachine`."""
 
     async def start_node(self, name, **changes):
-        self.starts += 1
+        self.start_count += 1
         machine = RecordingMachine()
         node = ConsensusNode(
             self.config(name, **changes),
             machine,
-            rng=random.Random(f"{name} {self.starts}"),
+            rng=random.Random(f"{name} {self.start_count}"),
             monotonic=self.clock.monotonic,
         )
         await node.start()
@@ -85,8 +85,7 @@ async def commit(node, command):
     assert isinstance(outcome, Applied), outcome
 
 
-async def fill(leader):
-    """Create a namespace with `SHARDS` shards."""
+async def create_large_namespace(leader):
     await commit(leader, Bootstrap(cluster_id="c", epoch_base=1))
     await commit(
         leader,
@@ -112,7 +111,7 @@ async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
         for name in cluster.addresses:
             await cluster.start_node(name)
         leader = await cluster.wait_for_leader()
-        await fill(leader)
+        await create_large_namespace(leader)
         writes = []
         writing = asyncio.create_task(write_forever(leader, writes))
         # The writes make the leader take a snapshot.
@@ -120,8 +119,8 @@ async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
         # A follower restarts empty and catches up from that snapshot.
         name = cluster.followers()[0].config.name
         await cluster.stop_node(name)
-        fresh = await cluster.start_node(name)
-        await until(lambda: fresh.status().role == "follower", within_s=30.0)
+        restarted = await cluster.start_node(name)
+        await until(lambda: restarted.status().role == "follower", within_s=30.0)
         # Writes still commit afterwards.
         before = len(writes)
         await until(lambda: len(writes) > before + 5)
@@ -136,14 +135,13 @@ async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
         await asyncio.gather(*[node.stop() for node in cluster.nodes.values()])
 
 
-def assert_snapshot_was_sliced(leader, fresh):
+def assert_snapshot_was_sliced(leader: RecordingMachine, restarted: RecordingMachine):
     assert leader.shards_per_part_max == SLICE_RECORDS
-    written = leader.events
-    first = written.index("wrote")
-    # The leader applied an entry before it had written all the slices of its first snapshot.
-    assert "applied" in written[first : first + SHARDS // SLICE_RECORDS]
-    read = fresh.events
-    # The restarted node took at least one step per slice.
-    assert read.index("read to its end") > SHARDS // SLICE_RECORDS
-    # The node applies nothing until it has read the whole snapshot.
-    assert set(read[: read.index("read to its end")]) == {"read"}
+    leader_steps = leader.steps
+    first_write = leader_steps.index("wrote")
+    # The leader applied an entry before it had leader_steps all the slices of its first snapshot.
+    assert "applied" in leader_steps[first_write : first_write + SLICES]
+    steps_while_reading = restarted.steps[: restarted.steps.index("read to its end")]
+    # The restarted node took at least one step per slice, and applied no entry meanwhile.
+    assert len(steps_while_reading) > SLICES
+    assert set(steps_while_reading) == {"read"}

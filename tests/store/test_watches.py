@@ -1,18 +1,17 @@
-"""Tests `Watches`, which wakes the long polls of routers and executors when their topic changes.
+"""`Watches` wakes the long polls of routers and executors when their topic changes.
 
 A watch is one waiting poll. Its `result` is True after a change, and False on timeout or shutdown.
 `wake` wakes one batch of executors and one of routers, and timers wake the rest. A batch is
 `WOKEN_MAX` routers, or executors whose responses list `SHARDS_MAX` shards together.
 
-`state_with(executors, shards)` deals shards "0", "1", … to e1, e2, … in turn. `start(state, key,
-target)` starts a handoff, which changes the routing table and the assignments of the shard's owner.
+`state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. The start of a handoff
+changes the routing table and the assignments of the shard's owner.
 """
 
 import asyncio
 
 import pytest
 
-from coordinator.core.commands import ContinueRemoval
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
@@ -20,13 +19,17 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, start_handoff, state_with
 from tests.core.command_builders import NS
 
-LONG_S = 60.0
+LONG_TIMEOUT_S = 60.0
 ROUTERS: Topic = (NS, None)
 """Routers watch the whole namespace. An executor's topic has its name in place of None."""
 
 
+def begin_watch(watches: Watches, topic: Topic, state: ClusterState) -> Watch:
+    return watches.begin(topic, namespace_of(state).revision, timeout_s=LONG_TIMEOUT_S)
+
+
 def begin_watches(watches: Watches, topic: Topic, state: ClusterState, count: int) -> list[Watch]:
-    return [watches.begin(topic, namespace_of(state).revision, LONG_S) for _ in range(count)]
+    return [begin_watch(watches, topic, state) for _ in range(count)]
 
 
 def count_woken(watches: list[Watch]) -> int:
@@ -36,7 +39,7 @@ def count_woken(watches: list[Watch]) -> int:
 async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_them() -> None:
     state, watches = state_with(executors=2, shards=2), Watches()
     routers = begin_watches(watches, ROUTERS, state, count=3 * WOKEN_MAX)
-    (executor,) = begin_watches(watches, (NS, "e1"), state, count=1)
+    executor = begin_watch(watches, (NS, "e1"), state)
     start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert executor.result.done()
@@ -49,9 +52,7 @@ async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_th
 
 async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_routers() -> None:
     state, watches = state_with(executors=3, shards=3 * SHARDS_MAX), Watches()
-    executors = [
-        begin_watches(watches, (NS, name), state, count=1)[0] for name in ("e1", "e2", "e3")
-    ]
+    executors = [begin_watch(watches, (NS, name), state) for name in ("e1", "e2", "e3")]
     # Each executor's shards fill a batch. The three handoffs change the assignments of all three.
     routers = begin_watches(watches, ROUTERS, state, count=2)
     for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
@@ -70,8 +71,8 @@ async def test_a_change_between_batches_loses_no_waiter() -> None:
     routers = begin_watches(watches, ROUTERS, state, count=2 * WOKEN_MAX)
     start_handoff(state, "0", target="e2")
     watches.wake(state)
-    (late,) = begin_watches(watches, ROUTERS, state, count=1)
-    routers[-1].end()  # gone before its turn
+    late = begin_watch(watches, ROUTERS, state)
+    routers[-1].end()  # this router disconnects before its batch is woken
     start_handoff(state, "1", target="e1")
     watches.wake(state)
     watches.wake(state)
@@ -86,10 +87,10 @@ async def test_a_change_between_batches_loses_no_waiter() -> None:
 async def test_a_watch_wakes_only_for_its_topic() -> None:
     state, watches = state_with(executors=3, shards=3), Watches()
     # The handoff below is from e1 to e2, so it does not concern e3.
-    (executor,) = begin_watches(watches, (NS, "e3"), state, count=1)
+    executor = begin_watch(watches, (NS, "e3"), state)
     # This topic's namespace does not exist, as after a deletion.
-    (gone,) = begin_watches(watches, ("elsewhere", None), state, count=1)
-    (events,) = begin_watches(watches, (NS, EVENTS), state, count=1)
+    gone = begin_watch(watches, ("elsewhere", None), state)
+    events = begin_watch(watches, (NS, EVENTS), state)
     start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert not executor.result.done()
@@ -129,10 +130,10 @@ async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_pass
     *, is_failover_finished: bool
 ) -> None:
     state, watches = state_with(executors=3, shards=3 * (BATCH_SHARDS + 1)), Watches()
-    (executor,) = begin_watches(watches, (NS, "e1"), state, count=1)
-    (router,) = begin_watches(watches, ROUTERS, state, count=1)
+    executor = begin_watch(watches, (NS, "e1"), state)
+    router = begin_watch(watches, ROUTERS, state)
     # e3's lease expires. It has more shards than one command can release, so its failover stays
-    # unfinished until `ContinueRemoval`.
+    # unfinished until the next batch of its removal.
     apply_ok(state, cmd.close_incarnation("e3"))
     start_handoff(state, "0", target="e2")
     watches.wake(state)
@@ -140,13 +141,10 @@ async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_pass
     assert not executor.result.done()
     assert router.result.done()
     if is_failover_finished:
-        command = ContinueRemoval(
-            namespace=NS, executor="e3", incarnation="e3-1", placements=(), at_ms=0
-        )
-        apply_ok(state, command)
+        apply_ok(state, cmd.continue_removal("e3"))
         watches.wake(state)
         assert executor.result.done()
     # If the failover stays unfinished, a timer wakes the executor long before its timeout.
-    assert await asyncio.wait_for(executor.result, LONG_S / 4)
+    assert await asyncio.wait_for(executor.result, LONG_TIMEOUT_S / 4)
     # No queued watch or timer is left behind.
     assert (watches._due, watches._delayed) == ({}, {})

@@ -1,40 +1,39 @@
-"""The executor, shard and balance statistics that the leader computes from its soft state.
+"""The executor, shard and balance statistics that the leader computes from its soft state, `soft`.
 
-The leader's term begins at `NOW`. `state_with(executors, shards)` deals shards to e1, e2, ... in
-turn, and `ReportedShard` takes an epoch and a load. In a balance status, `figures` describes the
-present balance, `bound` the best possible one, and `hashed` the one that static hashing would give.
-
-`soft` is the leader's soft state. `start` begins a handoff, `close` removes an executor, and
-`report(s0=2.0)` reports a load of 2 for shard 0. Static hashing is computed both by `modulo` and on
-a consistent-hash `ring`.
+The leader's term begins at `NOW`. `state_with` gives the shards "0", "1", … to the executors e1,
+e2, … in turn. In a balance status, `figures` describes the present balance and `bound` the best
+possible one. `hashed` is the balance that static hashing would give, both by `modulo` and on a
+consistent-hash `ring`.
 """
+
+from collections.abc import Callable
 
 import pytest
 
-from coordinator.core.controller.balancing.planner_input import (
-    build_planner_input,
-)
+from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import run_to_completion
-from coordinator.core.queries.status import (
-    all_executor_stats,
-    executor_stats,
-    shard_stats,
-)
+from coordinator.core.queries.status import all_executor_stats, executor_stats, shard_stats
+from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy, namespace_of, start_handoff, state_with
-from tests.core.controller_world import ReportedShard, balance_status
+from tests.core.controller_world import balance_status
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
+
+
+def report_loads(state: ClusterState, soft: SoftState, load_of: Callable[[str], float]) -> None:
+    """Record a heartbeat of each executor at `NOW`, with the loads of its shards."""
+    namespace = namespace_of(state)
+    for executor in namespace.executors:
+        shards = reported_loads({key: load_of(key) for key in namespace.owned(executor)})
+        soft.record_heartbeat(namespace, build_heartbeat(executor, shards=shards))
 
 
 def test_executor_stats_count_moving_load_at_its_target() -> None:
     state = state_with(executors=2, shards=4)
     soft = new_soft_state(state)
-    for executor in ("e1", "e2"):
-        reported = {
-            key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned(executor)
-        }
-        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
+    report_loads(state, soft, load_of=lambda _key: 1.0)
     start_handoff(state, "0", target="e2")
     status = all_executor_stats(namespace_of(state), soft, NOW + 3)
     # The query for one executor agrees with that for all.
@@ -61,21 +60,22 @@ def test_shard_stats_show_load_and_cooldown() -> None:
     assert (unmeasured.load, unmeasured.measured_s, unmeasured.cooldown_left_s) == (None, 0.0, 0.0)
 
 
-def test_balance_status_excludes_unavailable_capacity() -> None:
+def test_balance_status_describes_the_reported_loads() -> None:
     state = state_with(executors=3, shards=6)
     soft = new_soft_state(state)
-    for executor in ("e1", "e2", "e3"):
-        reported = {
-            key: ReportedShard(epoch=1, load=1.0 + int(key))
-            for key in namespace_of(state).owned(executor)
-        }
-        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
-    full = balance_status(namespace_of(state), soft, NOW, AT_MS)
-    assert full.figures.total == pytest.approx(21.0)  # 1 + 2 + ... + 6
-    assert (full.figures.hottest, full.figures.coldest) == ("e3", "e1")
-    assert set(full.capacities) == {"e1", "e2", "e3"}
+    report_loads(state, soft, load_of=lambda key: 1.0 + int(key))
+    status = balance_status(namespace_of(state), soft, NOW, AT_MS)
+    assert status.figures.total == pytest.approx(21.0)  # 1 + 2 + ... + 6
+    assert (status.figures.hottest, status.figures.coldest) == ("e3", "e1")
+    assert set(status.capacities) == {"e1", "e2", "e3"}
     # "listening" means that the new leader is still collecting loads.
-    assert (full.unmeasured, full.in_flight, full.skipped) == (0, 0, "listening")
+    assert (status.unmeasured, status.in_flight, status.skipped) == (0, 0, "listening")
+
+
+def test_balance_status_counts_the_load_but_not_the_capacity_of_a_draining_executor() -> None:
+    state = state_with(executors=3, shards=6)
+    soft = new_soft_state(state)
+    report_loads(state, soft, load_of=lambda key: 1.0 + int(key))
     apply_ok(state, cmd.drain("e1"))
     drained = balance_status(namespace_of(state), soft, NOW, AT_MS)
     assert drained.hashed is not None
@@ -90,15 +90,11 @@ def test_balance_status_reports_stale_loads() -> None:
     state = state_with(executors=3, shards=6, policy=balancer_policy(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     assert balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
-    for executor in ("e1", "e2", "e3"):
-        reported = {
-            key: ReportedShard(epoch=1, load=1.0) for key in namespace_of(state).owned(executor)
-        }
-        soft.record_heartbeat(namespace_of(state), build_heartbeat(executor, shards=reported))
+    report_loads(state, soft, load_of=lambda _key: 1.0)
     assert not balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
 
 
-def test_an_executor_removed_during_collection_is_omitted() -> None:
+def test_an_executor_that_is_removed_while_the_planner_input_is_collected_is_omitted() -> None:
     state = state_with(executors=3, shards=6)
     soft = new_soft_state(state)
     collecting = build_planner_input(namespace_of(state), soft, NOW)
@@ -108,9 +104,7 @@ def test_an_executor_removed_during_collection_is_omitted() -> None:
     assert {executor.name for executor in run_to_completion(collecting).executors} == {"e1", "e2"}
 
 
-def test_a_query_does_not_hash_a_large_namespace(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_query_does_not_hash_a_large_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     # A query computes the hash baseline for at most `HASHED_MAX` shards. This fleet has six.
     monkeypatch.setattr("coordinator.core.queries.status.HASHED_MAX", 5)
     state = state_with(executors=3, shards=6)
