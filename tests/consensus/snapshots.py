@@ -1,18 +1,25 @@
-"""Encode and decode single-part snapshots."""
+"""Encode and decode Raft snapshots in one call."""
 
 from coordinator.consensus.storage.snapshot_format import (
     LastEntries,
     SnapshotReader,
     SnapshotWriter,
 )
+from tests.consensus.harness import entry
 
 
-def encode_snapshot(entries: LastEntries, state: bytes) -> bytes:
-    """A snapshot of one part as bytes."""
+def encode_snapshot(entries: LastEntries, *parts: bytes) -> bytes:
+    """Encode the parts of a state, with the last two log entries that it covers."""
     writer = SnapshotWriter(entries)
-    writer.add(state)
+    for part in parts:
+        writer.add(part)
     writer.close()
     return bytes(writer.encoded)
+
+
+def encode_snapshot_up_to(index: int, term: int, state: bytes = b"[]") -> bytes:
+    """Encode a snapshot whose last two entries, `index` and the one before, are of `term`."""
+    return encode_snapshot((entry(index - 1, term), entry(index, term)), state)
 
 
 def decode_snapshot(data: bytes) -> tuple[LastEntries, bytes]:

@@ -1,19 +1,12 @@
 """A simulated disk with fault injection and, like SQLite, atomic commits.
 
-Usage:
-
-    disk = SimDisk("n1")                    one per node; survives restarts
-    patches = [DurableLog(disk), *others]   `DurableLog` must come first
-    disk.arm(Fault.CUT_BEFORE)              the next commit raises PowerCut and is lost
-    disk.arm(Fault.CUT_AFTER)               the next commit raises PowerCut and is stored
-    disk.arm(Fault.BROKEN, keeps=True)      the next commit raises DiskFailed; stored if `keeps`
-    disk.is_full = True                     commits raise DiskUnwritable until this is reset
-    disk.wipe()                             the node loses all stored state
+There is one `SimDisk` per node, which survives its restarts. `fail_next_commit` injects one fault,
+and while `is_full` is set, every commit raises `DiskUnwritable`.
 
 `PowerCut` propagates out of `RaftMember.step`. The caller catches it and kills the node without
 sending messages or responses. A crash between steps needs no disk fault, because a step's changes
 are stored before its messages are sent. The exception is `RaftMember.send_early`, which production
-sets: a leader then sends entries before storing them, so after CUT_BEFORE followers may have
+sets: a leader then sends entries before storing them, so after a power cut followers may have
 entries that the leader lost.
 
 After DiskFailed the member sets `fatal`, and the caller kills it, as the real process would exit.
@@ -43,12 +36,12 @@ class PowerCut(BaseException):
 class Fault(Enum):
     """A fault to inject into the next commit."""
 
-    CUT_BEFORE = auto()
+    POWER_CUT_BEFORE_WRITE = auto()
     """Power fails before the commit is durable. The batch is lost."""
-    CUT_AFTER = auto()
+    POWER_CUT_AFTER_WRITE = auto()
     """Power fails after the commit is durable, but before any response. The batch is stored."""
-    BROKEN = auto()
-    """A device error."""
+    IO_ERROR = auto()
+    """The commit raises `DiskFailed`. The batch may or may not be stored."""
 
 
 class SimDisk:
@@ -59,7 +52,7 @@ class SimDisk:
         self.is_full = False
         self.commits = 0
         self.fault: Fault | None = None
-        self._keeps = False
+        self._stores_failed_batch = False
         self.wipe()
 
     def wipe(self) -> None:
@@ -73,9 +66,13 @@ class SimDisk:
         self.snapshot: tuple[int, int] | None = None
         """The log index and chunk count of the current snapshot."""
 
-    def arm(self, fault: Fault, *, keeps: bool = False) -> None:
-        """Inject a fault into the next commit. `keeps` applies only to BROKEN."""
-        self.fault, self._keeps = fault, keeps
+    def fail_next_commit(self, fault: Fault, *, is_stored: bool = False) -> None:
+        """Inject a fault into the next commit. `is_stored` applies only to `IO_ERROR`."""
+        self.fault, self._stores_failed_batch = fault, is_stored
+
+    def terms_by_index(self) -> dict[int, int]:
+        """Return the term of each stored log entry."""
+        return {index: term for _, index, term in self.load().entries}
 
     def load(self) -> RecoveredState:
         """Return the stored state."""
@@ -95,7 +92,10 @@ class SimDisk:
 
     def _is_current(self, chunk: Chunk) -> bool:
         index, number = chunk
-        return self.snapshot is not None and index == self.snapshot[0] and number < self.snapshot[1]
+        if self.snapshot is None:
+            return False
+        snapshot_index, chunk_count = self.snapshot
+        return index == snapshot_index and number < chunk_count
 
     def _snapshot_bytes(self) -> bytes | None:
         if self.snapshot is None:
@@ -111,13 +111,13 @@ class SimDisk:
         match fault:
             case None:
                 self._store(batch)
-            case Fault.CUT_BEFORE:
+            case Fault.POWER_CUT_BEFORE_WRITE:
                 raise PowerCut
-            case Fault.CUT_AFTER:
+            case Fault.POWER_CUT_AFTER_WRITE:
                 self._store(batch)
                 raise PowerCut
-            case Fault.BROKEN:
-                if self._keeps:
+            case Fault.IO_ERROR:
+                if self._stores_failed_batch:
                     self._store(batch)
                 raise DiskFailed("input/output error")
 
@@ -126,8 +126,8 @@ class SimDisk:
         if batch.delete_from is not None:
             for index in [index for index in self.entries if index >= batch.delete_from]:
                 del self.entries[index]
-        # An entry is (payload, index, term).
-        self.entries.update((entry[1], entry) for entry in batch.entries)
+        for payload, index, term in batch.entries:
+            self.entries[index] = (payload, index, term)
         if batch.delete_before is not None:
             for index in [index for index in self.entries if index < batch.delete_before]:
                 del self.entries[index]

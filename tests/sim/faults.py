@@ -280,15 +280,17 @@ class Injector:
         (name,) = event.names
         if name in self.cluster.nodes:
             self.crashes += 1
-            fault = Fault.CUT_BEFORE if event.share < 0.5 else Fault.CUT_AFTER
-            self.cluster.disks[name].arm(fault)
+            fault = (
+                Fault.POWER_CUT_BEFORE_WRITE if event.share < 0.5 else Fault.POWER_CUT_AFTER_WRITE
+            )
+            self.cluster.disks[name].fail_next_commit(fault)
 
     def _disk_breaks(self, event: Event) -> None:
         (name,) = event.names
         if name in self.cluster.nodes:
             self.crashes += 1
             self.cluster.expect_disk_failure(name)
-            self.cluster.disks[name].arm(Fault.BROKEN, keeps=event.share < 0.5)
+            self.cluster.disks[name].fail_next_commit(Fault.IO_ERROR, is_stored=event.share < 0.5)
 
     def _disk_full(self, event: Event) -> None:
         disk = self.cluster.disks[event.names[0]]

@@ -177,8 +177,7 @@ def test_each_member_name_is_adopted_only_once():
     run_until_true(cluster, cluster.is_settled)
 
 
-# The interrupted disk commit is lost with `CUT_BEFORE`, and stored with `CUT_AFTER`.
-@pytest.mark.parametrize("fault", [Fault.CUT_BEFORE, Fault.CUT_AFTER])
+@pytest.mark.parametrize("fault", [Fault.POWER_CUT_BEFORE_WRITE, Fault.POWER_CUT_AFTER_WRITE])
 def test_forcing_can_be_retried_after_a_power_cut_at_any_point(fault):
     # Cut the power at the first disk commit, then at the second, and so on until forcing finishes.
     commits_before_cut = 0
@@ -210,7 +209,7 @@ def commit_failing_at(disk, commit, number, fault):
 
     def commit_or_fail(batch):
         if disk.commits == number:
-            disk.arm(fault)
+            disk.fail_next_commit(fault)
         commit(batch)
 
     return commit_or_fail

@@ -37,10 +37,9 @@ DEDICATED_TESTS = {
     "test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch",
     "bounded": "consensus/patches/test_limits.py::"
     "test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch",
-    "total-apply": "consensus/patches/test_limits.py::"
-    "test_without_total_apply_one_entry_stops_the_node_and_it_says_so",
+    "total-apply": "consensus/patches/test_limits.py::test_without_total_apply_one_entry_is_fatal",
     "journal-floor": "consensus/patches/test_limits.py::"
-    "test_truncating_past_the_end_is_harmless_only_with_the_patch",
+    "test_without_journal_floor_deleting_the_whole_log_is_fatal",
     "membership-gate": "consensus/patches/test_limits.py::"
     "test_only_the_patch_keeps_a_library_entry_from_changing_the_members",
     "own-links": "consensus/transport/test_links.py::"

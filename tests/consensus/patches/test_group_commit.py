@@ -4,23 +4,33 @@
 placeholder and the leader's no-op) are committed before the first proposal.
 """
 
+from typing import NamedTuple
+
 from coordinator.consensus.base.adapter import NOT_LEADER
 from coordinator.consensus.patches.engine import GROUP_ENTRIES, GROUP_WAIT_S
-from tests.consensus.harness import Harness
+from tests.consensus.harness import Harness, ProposalResult
+
+
+class Append(NamedTuple):
+    entry_count: int
+    commit_index: int
 
 
 def step_and_take_appends(harness):
-    """Run a step, and return (entry count, commit index) of each append to n3."""
+    """Run a step, and summarize the appends that it sends to n3."""
     harness.step()
-    return [(len(m["entries"]), m["commit_index"]) for m in harness.sent("n3", "append_entries")]
+    appends = harness.take_sent("n3", "append_entries")
+    return [Append(len(append["entries"]), append["commit_index"]) for append in appends]
 
 
-def with_waiting_proposals(count=2):
-    """A leader whose entry 3 is not committed yet, with later proposals."""
+def leader_with_waiting_proposals(count):
+    """Return a leader that has sent entry 3 and holds `count` later proposals back."""
     harness = Harness()
-    harness.lead()
+    harness.become_leader()
     harness.propose()
-    assert step_and_take_appends(harness) == [(1, 2)]  # an idle leader does not wait
+    assert step_and_take_appends(harness) == [
+        Append(entry_count=1, commit_index=2)
+    ]  # an idle leader does not wait
     for _ in range(count):
         harness.propose()
         assert step_and_take_appends(harness) == []
@@ -28,36 +38,36 @@ def with_waiting_proposals(count=2):
 
 
 def test_the_next_group_is_sent_when_the_previous_one_commits():
-    harness = with_waiting_proposals()
-    harness.acknowledge("n2")
-    assert step_and_take_appends(harness) == [(2, 3)]
+    harness = leader_with_waiting_proposals(count=2)
+    harness.receive_ack("n2")
+    assert step_and_take_appends(harness) == [Append(entry_count=2, commit_index=3)]
 
 
 def test_a_slow_commit_does_not_hold_the_next_group():
-    harness = with_waiting_proposals()
+    harness = leader_with_waiting_proposals(count=2)
     harness.now += GROUP_WAIT_S
-    assert step_and_take_appends(harness) == [(2, 2)]
+    assert step_and_take_appends(harness) == [Append(entry_count=2, commit_index=2)]
 
 
 def test_a_full_group_does_not_wait():
-    harness = with_waiting_proposals(1)
+    harness = leader_with_waiting_proposals(count=1)
     for _ in range(GROUP_ENTRIES - 1):
         harness.propose()
-    assert step_and_take_appends(harness) == [(GROUP_ENTRIES, 2)]
+    assert step_and_take_appends(harness) == [Append(entry_count=GROUP_ENTRIES, commit_index=2)]
 
 
 def test_waiting_proposals_fail_when_the_leader_steps_down():
-    harness = with_waiting_proposals()
+    harness = leader_with_waiting_proposals(count=2)
     harness.engine.step_down()
     harness.step()
-    assert harness.results == [(None, NOT_LEADER)] * 2
+    assert harness.proposal_results == [ProposalResult(None, NOT_LEADER)] * 2
     assert harness.engine.last_index == 3  # the two were never appended
 
 
 def test_leadership_is_offered_only_after_waiting_proposals_are_replicated():
-    harness = with_waiting_proposals()
-    harness.acknowledge("n2")
+    harness = leader_with_waiting_proposals(count=2)
+    harness.receive_ack("n2")
     assert not harness.raft.offer_leadership("n2")
     harness.step()
-    harness.acknowledge("n2")
+    harness.receive_ack("n2")
     assert harness.raft.offer_leadership("n2")

@@ -1,15 +1,13 @@
 """The `quarantine` patch: a node that starts empty must not contradict its forgotten votes.
 
 Until it is admitted, such a node does not vote. It sends `rejoin` with a nonce that identifies its
-new state. Each `rejoin_ack` gives the peer's term, its nonce (`own`), the nonces that it knows
-(`views`) and whether it is `fresh` (still at term 0). The node is admitted when it has caught up
-with a leader, or when all members are fresh and found a cluster (`proceed` lists the founders).
+new state. Each `rejoin_ack` gives the peer's term, the nonces that it knows (`views`), whether it
+is `admitted` itself and whether it is `fresh` (still at term 0). The node is admitted when it has
+caught up with a leader, or when all members are fresh and found a cluster (`proceed` lists the
+founders).
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. `next_node_idx`
-is the acknowledgement of an append.
-
-`follow` delivers an append from a leader, with entries built by `entry(index, term)`. `lead` makes
-n1 the leader. `sent` returns the matching messages, and empties the whole outbox.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Their own nonces
+are "n2-nonce" and "n3-nonce". A log starts with a placeholder at index 1.
 """
 
 import logging
@@ -19,127 +17,100 @@ import pytest
 from coordinator.consensus import Membership
 from coordinator.consensus.patches.quarantine import UNREACHABLE_AFTER_S, Quarantine
 from tests.consensus.harness import Harness, entry
+from tests.consensus.rejoin import receive_rejoin_ack, start_quarantined_member
+
+SERIALIZED_MOVES = "the new addresses of members, which the journal stores as an opaque note"
 
 
-def nonce_of(harness):
-    (nonce,) = {m["nonce"] for m in harness.sent(kind="rejoin")}
-    return nonce
-
-
-def receive_rejoin_ack(
-    harness, peer, nonce, *, term=5, fresh=False, admitted=True, views=None, own=None
-):
-    own = own or f"{peer}-start"
-    harness.receive(
-        peer,
-        "rejoin_ack",
-        nonce=nonce,
-        own=own,
-        term=term,
-        fresh=fresh,
-        admitted=admitted,
-        views=views or {},
+def almost_caught_up_member():
+    """A quarantined n1 that follows n2 in term 5. Entry 3, of that term, is not committed yet."""
+    harness, nonce = start_quarantined_member()
+    for peer in ("n2", "n3"):
+        receive_rejoin_ack(harness, peer, nonce, term=5)
+    harness.receive_append(
+        term=5, entries=[entry(index=2, term=4), entry(index=3, term=5)], commit_index=2
     )
-
-
-def empty_node(*without, **settings):
-    """Return a quarantined n1 and its nonce."""
-    harness = Harness(*without, admitted=False, **settings)
-    harness.advance(0.2)
-    return harness, nonce_of(harness)
-
-
-def request_vote(harness, term=6):
-    """Ask for a vote as n2, and return the votes that n1 sent."""
-    harness.receive("n2", "request_vote", term=term, last_log_index=9, last_log_term=5)
-    return harness.sent("n2", "response_vote")
+    harness.step()
+    return harness
 
 
 def test_an_empty_node_gives_no_vote():
-    harness, _ = empty_node()
-    assert request_vote(harness) == []
+    harness, _ = start_quarantined_member()
+    harness.receive_vote_request("n2", term=6)
+    assert harness.take_voted_terms() == []
     assert harness.engine.term == 0
 
 
 def test_without_quarantine_an_empty_node_votes_at_once():
-    harness = Harness("quarantine")
-    assert len(request_vote(harness)) == 1
+    harness = Harness(without=["quarantine"])
+    harness.receive_vote_request("n2", term=6)
+    assert harness.take_voted_terms() == [6]
 
 
 def test_an_empty_node_never_campaigns():
-    harness, _ = empty_node()
+    harness, _ = start_quarantined_member()
     harness.advance(20)
     assert harness.engine.term == 0
-    assert harness.sent(kind="pre_vote") == []
+    assert harness.take_sent(kind="pre_vote") == []
 
 
 def test_nothing_is_acknowledged_until_every_member_has_replied():
-    harness, nonce = empty_node()
-    receive_rejoin_ack(harness, "n2", nonce)
-    harness.follow(term=5, entries=[entry(2, 5)])
-    assert harness.sent("n2", "next_node_idx") == []
-    receive_rejoin_ack(harness, "n3", "another start")  # a reply to another nonce does not count
-    harness.follow(term=5, entries=[entry(2, 5)])
-    assert harness.sent("n2", "next_node_idx") == []
-    receive_rejoin_ack(harness, "n3", nonce)
-    harness.follow(term=5, entries=[entry(2, 5)])
-    assert len(harness.sent("n2", "next_node_idx")) == 1
+    harness, nonce = start_quarantined_member()
+    receive_rejoin_ack(harness, "n2", nonce, term=5)
+    harness.receive_append(term=5, entries=[entry(index=2, term=5)])
+    assert harness.take_append_responses("n2") == []
+    receive_rejoin_ack(harness, "n3", "another nonce", term=5)  # does not count
+    harness.receive_append(term=5, entries=[entry(index=2, term=5)])
+    assert harness.take_append_responses("n2") == []
+    receive_rejoin_ack(harness, "n3", nonce, term=5)
+    harness.receive_append(term=5, entries=[entry(index=2, term=5)])
+    assert len(harness.take_append_responses("n2")) == 1
 
 
 def test_a_replaced_members_reply_is_requested_again():
     """The old n3 replied, but its replacement may since have received this node's vote."""
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_rejoin_ack(harness, "n3", nonce, term=4)
-    harness.raft.members_moved("", ["n3"])
-    receive_rejoin_ack(harness, "n2", nonce)
-    harness.follow(term=5, entries=[entry(2, 5)])
-    assert harness.sent("n2", "next_node_idx") == []
+    harness.raft.members_moved(SERIALIZED_MOVES, ["n3"])  # n3 is replaced at a new address
+    receive_rejoin_ack(harness, "n2", nonce, term=5)
+    harness.receive_append(term=5, entries=[entry(index=2, term=5)])
+    assert harness.take_append_responses("n2") == []
     receive_rejoin_ack(harness, "n3", nonce, term=6)
     assert harness.engine.term == 6
 
 
 def test_another_members_change_of_address_is_stored_and_does_not_restart_quarantine():
-    harness = caught_up_node()
-    harness.follow(term=5, prev=(3, 5), commit=3)
+    harness = almost_caught_up_member()
+    harness.receive_append(term=5, prev_index=3, prev_term=5, commit_index=3)
     harness.step()
-    harness.raft.members_moved("kept", ["n3"])  # "kept" stands for the serialised moves
+    harness.raft.members_moved(SERIALIZED_MOVES, ["n3"])
     assert not harness.raft.is_quarantined
-    assert harness.engine.log.notes["moved"] == "kept"
+    assert harness.engine.log.notes["moved"] == SERIALIZED_MOVES
 
 
-def test_the_answer_of_a_member_in_quarantine_does_not_count():
-    harness, nonce = empty_node()
-    receive_rejoin_ack(harness, "n2", nonce)
-    receive_rejoin_ack(harness, "n3", nonce, admitted=False)
-    harness.follow(term=5, entries=[entry(2, 5)])
-    assert harness.sent("n2", "next_node_idx") == []
+def test_the_reply_of_a_member_in_quarantine_does_not_count():
+    harness, nonce = start_quarantined_member()
+    receive_rejoin_ack(harness, "n2", nonce, term=5)
+    receive_rejoin_ack(harness, "n3", nonce, admitted=False, term=5)
+    harness.receive_append(term=5, entries=[entry(index=2, term=5)])
+    assert harness.take_append_responses("n2") == []
 
 
 def test_the_highest_replied_term_is_adopted_and_lower_leaders_are_refused():
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_rejoin_ack(harness, "n2", nonce, term=5)
     # n3 was a candidate in term 6, and may have this node's vote.
     receive_rejoin_ack(harness, "n3", nonce, term=6)
     assert harness.engine.term == 6
-    harness.follow(term=5, leader="n2", entries=[entry(2, 5)])
+    harness.receive_append(term=5, leader="n2", entries=[entry(index=2, term=5)])
     assert harness.engine.last_index == 1
-    assert harness.sent("n2", "next_node_idx") == []
-
-
-def caught_up_node():
-    """A quarantined n1 that follows n2 in term 5. Entry 3, of that term, is not committed yet."""
-    harness, nonce = empty_node()
-    for peer in ("n2", "n3"):
-        receive_rejoin_ack(harness, peer, nonce)
-    harness.follow(term=5, entries=[entry(2, 4), entry(3, 5)], commit=2)
-    harness.step()
-    return harness
+    assert harness.take_append_responses("n2") == []
 
 
 def test_a_node_stays_in_quarantine_until_an_entry_of_the_leaders_own_term_is_applied():
-    harness = caught_up_node()
+    harness = almost_caught_up_member()
     assert harness.raft.is_quarantined  # entry 2 is of an older term
-    harness.follow(term=5, prev=(3, 5), commit=3)
+    harness.receive_append(term=5, prev_index=3, prev_term=5, commit_index=3)
     assert harness.raft.is_quarantined  # not applied yet
     harness.step()
     assert not harness.raft.is_quarantined
@@ -147,53 +118,54 @@ def test_a_node_stays_in_quarantine_until_an_entry_of_the_leaders_own_term_is_ap
 
 
 def test_a_rejoined_node_does_not_vote_in_the_current_term():
-    harness = caught_up_node()
-    harness.follow(term=5, prev=(3, 5), commit=3)
+    harness = almost_caught_up_member()
+    harness.receive_append(term=5, prev_index=3, prev_term=5, commit_index=3)
     harness.step()
-    harness.sent()
+    harness.discard_sent()
     harness.advance(2)
-    assert request_vote(harness, term=5) == []
-    assert len(request_vote(harness, term=6)) == 1
+    harness.receive_vote_request("n2", term=5)
+    assert harness.take_voted_terms() == []
+    harness.receive_vote_request("n2", term=6)
+    assert harness.take_voted_terms() == [6]
 
 
-def test_probes_are_not_answered_in_quarantine():
-    harness = caught_up_node()
+def test_probes_are_not_acknowledged_in_quarantine():
+    """A leader sends probes to confirm that a majority still follows it."""
+    harness = almost_caught_up_member()
     harness.receive("n2", "probe", id=1, term=5)
-    assert harness.sent("n2", "probe_ack") == []
-    harness.follow(term=5, prev=(3, 5), commit=3)
+    assert harness.take_sent("n2", "probe_ack") == []
+    harness.receive_append(term=5, prev_index=3, prev_term=5, commit_index=3)
     harness.step()
     harness.receive("n2", "probe", id=2, term=5)
-    assert [m["id"] for m in harness.sent("n2", "probe_ack")] == [2]
+    assert [message["id"] for message in harness.take_sent("n2", "probe_ack")] == [2]
 
 
 def test_a_new_nonce_resets_the_peers_match_index():
-    harness = Harness(admitted=False)
+    harness = Harness(with_quarantine=True)
     harness.raft.is_quarantined = False
-    harness.lead()
-    assert harness.match("n2") == 2  # the leader's no-op
-    harness.receive("n2", "rejoin", nonce="new life", views={})
-    assert harness.match("n2") == 0
-    (reply,) = harness.sent("n2", "rejoin_ack")
-    assert (reply["nonce"], reply["term"], reply["admitted"]) == (
-        "new life",
-        harness.engine.term,
-        True,
-    )
+    harness.become_leader()
+    assert harness.match_index_of("n2") == 2  # the leader's no-op
+    harness.receive("n2", "rejoin", nonce="new nonce", views={})
+    assert harness.match_index_of("n2") == 0
+    (reply,) = harness.take_sent("n2", "rejoin_ack")
+    assert reply["nonce"] == "new nonce"
+    assert reply["term"] == harness.engine.term
+    assert reply["admitted"] is True
 
 
 def receive_fresh_acks(harness, nonce, peers=("n2", "n3"), known=("n2", "n3")):
     """Deliver replies from fresh `peers`, which know the nonces of n1 and of `known`."""
-    views = {"n1": nonce, **{peer: f"{peer}-start" for peer in known}}
+    views = {"n1": nonce, **{peer: f"{peer}-nonce" for peer in known}}
     for peer in peers:
         receive_rejoin_ack(harness, peer, nonce, term=0, fresh=True, admitted=False, views=views)
 
 
 def test_a_cluster_is_bootstrapped_once_all_members_are_fresh_and_know_each_other():
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_fresh_acks(harness, nonce)
     assert not harness.raft.is_quarantined
-    (proceed,) = harness.sent("n3", "proceed")
-    assert proceed["nonces"] == {"n1": nonce, "n2": "n2-start", "n3": "n3-start"}
+    (proceed,) = harness.take_sent("n3", "proceed")
+    assert proceed["nonces"] == {"n1": nonce, "n2": "n2-nonce", "n3": "n3-nonce"}
 
 
 @pytest.mark.parametrize(
@@ -202,23 +174,23 @@ def test_a_cluster_is_bootstrapped_once_all_members_are_fresh_and_know_each_othe
     ids=["one is missing", "they do not know each other"],
 )
 def test_bootstrap_is_blocked_by_an_unmet_condition(peers, known):
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_fresh_acks(harness, nonce, peers, known)
     assert harness.raft.is_quarantined
 
 
 def test_a_member_with_state_prevents_bootstrap():
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_fresh_acks(harness, nonce, peers=("n2",))
     receive_rejoin_ack(
-        harness, "n3", nonce, term=4, views={"n1": nonce, "n2": "n2-start", "n3": "n3-start"}
+        harness, "n3", nonce, term=4, views={"n1": nonce, "n2": "n2-nonce", "n3": "n3-nonce"}
     )
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
 
 def test_only_a_listed_nonce_is_admitted_as_founder():
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     harness.receive("n2", "proceed", nonces={"n1": "a former start", "n2": "x", "n3": "y"})
     assert harness.raft.is_quarantined
     harness.receive("n2", "proceed", nonces={"n1": nonce, "n2": "x", "n3": "y"})
@@ -226,18 +198,18 @@ def test_only_a_listed_nonce_is_admitted_as_founder():
 
 
 def test_a_founder_resends_the_founder_list():
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_fresh_acks(harness, nonce)
-    harness.sent()
-    harness.receive("n3", "rejoin", nonce="n3-start", views={})
-    assert len(harness.sent("n3", "proceed")) == 1
+    harness.discard_sent()
+    harness.receive("n3", "rejoin", nonce="n3-nonce", views={})
+    assert len(harness.take_sent("n3", "proceed")) == 1
     harness.receive("n3", "rejoin", nonce="a later start", views={})
-    assert harness.sent("n3", "proceed") == []
+    assert harness.take_sent("n3", "proceed") == []
 
 
-def test_the_operators_override_bootstraps_with_a_majority():
-    """The override is `--bootstrap`. It waits until the missing member is clearly unreachable."""
-    harness, nonce = empty_node(bootstrap=True)
+def test_the_bootstrap_flag_founds_a_cluster_with_a_majority():
+    """`--bootstrap` waits until the missing member is clearly unreachable."""
+    harness, nonce = start_quarantined_member(bootstrap=True)
     harness.advance(UNREACHABLE_AFTER_S)
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined, "n3 is connected and has not replied"
@@ -247,19 +219,19 @@ def test_the_operators_override_bootstraps_with_a_majority():
     harness.advance(UNREACHABLE_AFTER_S)
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert not harness.raft.is_quarantined
-    (proceed,) = harness.sent("n2", "proceed")
-    assert proceed["nonces"] == {"n1": nonce, "n2": "n2-start"}
+    (proceed,) = harness.take_sent("n2", "proceed")
+    assert proceed["nonces"] == {"n1": nonce, "n2": "n2-nonce"}
 
 
-def test_the_override_does_not_bootstrap_if_a_member_has_state():
-    harness, nonce = empty_node(bootstrap=True)
+def test_the_bootstrap_flag_founds_no_cluster_if_a_member_has_state():
+    harness, nonce = start_quarantined_member(bootstrap=True)
     receive_rejoin_ack(harness, "n3", nonce, term=4)
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
 
 def test_a_waiting_node_logs_its_reason_every_five_seconds(caplog):
-    harness = Harness(admitted=False)
+    harness = Harness(with_quarantine=True)
     harness.raft.link_closed("n3")
     with caplog.at_level(logging.WARNING, "coordinator.consensus"):
         harness.advance(16)
@@ -269,17 +241,17 @@ def test_a_waiting_node_logs_its_reason_every_five_seconds(caplog):
 
 
 def test_a_peer_counts_as_quarantined_from_its_rejoin_until_it_reports_admission():
-    harness = Harness(admitted=False)
+    harness = Harness(with_quarantine=True)
     (quarantine,) = [patch for patch in harness.raft.patches if isinstance(patch, Quarantine)]
     assert not quarantine.peer_is_quarantined("n2")
-    harness.receive("n2", "rejoin", nonce="n2-start", views={})
+    harness.receive("n2", "rejoin", nonce="n2-nonce", views={})
     assert quarantine.peer_is_quarantined("n2")
     harness.receive("n2", "admitted")
     assert not quarantine.peer_is_quarantined("n2")
 
 
-def test_the_override_waits_while_a_running_member_refuses_the_link():
-    harness, nonce = empty_node(bootstrap=True)
+def test_the_bootstrap_flag_waits_while_a_running_member_refuses_the_link():
+    harness, nonce = start_quarantined_member(bootstrap=True)
     harness.raft.link_closed("n3")
     harness.advance(UNREACHABLE_AFTER_S)
     harness.raft.link_refused()
@@ -288,32 +260,34 @@ def test_the_override_waits_while_a_running_member_refuses_the_link():
 
 
 def test_a_node_that_reaches_a_member_with_state_joins_no_bootstrap():
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     receive_rejoin_ack(harness, "n3", nonce, term=4)
-    harness.receive("n2", "rejoin", nonce="n2-start", views={})
-    assert [reply["fresh"] for reply in harness.sent("n2", "rejoin_ack")] == [False]
+    harness.receive("n2", "rejoin", nonce="n2-nonce", views={})
+    assert [reply["fresh"] for reply in harness.take_sent("n2", "rejoin_ack")] == [False]
 
 
 def test_replies_count_only_if_they_know_the_other_empty_member():
     """Otherwise their senders may still vote for the lost process of n5."""
-    harness, nonce = empty_node()
+    harness, nonce = start_quarantined_member()
     five = Membership(0, {f"n{number}": "h:1" for number in range(1, 6)})
-    harness.raft.set_members(five, five)
+    harness.raft.set_members(latest=five, committed=five)
     receive_rejoin_ack(harness, "n5", nonce, term=0, admitted=False)
     # n1 adopts term 5 only once the replies count.
-    for known, term in (("n5-lost", 0), ("n5-start", 5)):
-        for peer in ("n2", "n3", "n4"):
-            receive_rejoin_ack(harness, peer, nonce, views={"n5": known})
-        assert harness.engine.term == term
+    for peer in ("n2", "n3", "n4"):
+        receive_rejoin_ack(harness, peer, nonce, term=5, views={"n5": "n5-former-nonce"})
+    assert harness.engine.term == 0
+    for peer in ("n2", "n3", "n4"):
+        receive_rejoin_ack(harness, peer, nonce, term=5, views={"n5": "n5-nonce"})
+    assert harness.engine.term == 5
 
 
 def test_a_recovery_vote_needs_the_current_nonce_of_every_empty_member():
-    """In a recovery election, quarantined members vote too. The request lists their nonces."""
-    harness, nonce = empty_node()
+    """If too few members kept their state, quarantined ones vote too, listed in `recovery`."""
+    harness, nonce = start_quarantined_member()
     harness.receive("n3", "rejoin", nonce="new", views={})
     request = {"term": 6, "last_log_index": 9, "last_log_term": 5}
-    for lost in ({"n3": "new"}, {"n1": nonce, "n3": "old"}):
-        harness.receive("n2", "request_vote", **request, recovery=lost)
-        assert harness.sent("n2", "response_vote") == []
+    for wrong_nonces in ({"n3": "new"}, {"n1": nonce, "n3": "old"}):
+        harness.receive("n2", "request_vote", **request, recovery=wrong_nonces)
+        assert harness.take_sent("n2", "response_vote") == []
     harness.receive("n2", "request_vote", **request, recovery={"n1": nonce, "n3": "new"})
-    assert len(harness.sent("n2", "response_vote")) == 1
+    assert len(harness.take_sent("n2", "response_vote")) == 1

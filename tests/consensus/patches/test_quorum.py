@@ -1,39 +1,35 @@
 """Which votes and acknowledgements form a majority, and when the members may change.
 
-`Harness` runs member n1 on a manual clock, and the test plays its peers. `Harness("pre-vote")`
-omits the pre-vote, so n1 campaigns as soon as its election timer expires. A candidate votes for
-itself. A learner is a new member that receives entries but does not count toward a majority.
+`Harness` runs member n1 on a manual clock, and the test plays its peers. Without the pre-vote, n1
+starts an election as soon as its timer expires, and votes for itself. A learner is a new member
+that receives entries but does not count toward a majority.
 """
 
 import pytest
 
 from coordinator.consensus import ChangeRefused, Membership, NotLeader
 from coordinator.consensus.base.adapter import CANDIDATE
-from tests.consensus.harness import Harness
+from tests.consensus.harness import TICK_S, Harness
 from tests.sim.disk import SimDisk
 
 
-def with_members(harness, count, learner=None):
-    """Make n1 to n`count` the members, and connect them all."""
-    members = Membership(1, {f"n{n}": f"n{n}:1" for n in range(1, count + 1)}, learner)
-    harness.raft.set_members(members, members)
-    for peer in sorted({*harness.raft.peers} - harness.raft.links):
-        harness.raft.link_opened(peer)
-    return harness
+def make_n4_a_learner(harness):
+    members = Membership(version=1, addresses=harness.raft.config.peers, learner="n4")
+    harness.raft.set_members(latest=members, committed=members)
 
 
-def campaign(harness):
+def start_election(harness):
     """Let a node without pre-vote start an election, and return its term."""
     term = harness.engine.term + 1
     while harness.engine.term < term:
-        harness.advance(0.03)
+        harness.advance(TICK_S)
     assert harness.engine.role == CANDIDATE
     return term
 
 
 def test_two_of_four_votes_elect_no_leader():
-    harness = with_members(Harness("pre-vote"), count=4)
-    term = campaign(harness)
+    harness = Harness(size=4, without=["pre-vote"])
+    term = start_election(harness)
     harness.receive("n2", "response_vote", term=term)
     assert not harness.engine.is_leader
     harness.receive("n3", "response_vote", term=term)
@@ -41,8 +37,9 @@ def test_two_of_four_votes_elect_no_leader():
 
 
 def test_a_learners_vote_elects_no_leader():
-    harness = with_members(Harness("pre-vote"), count=4, learner="n4")
-    term = campaign(harness)
+    harness = Harness(size=4, without=["pre-vote"])
+    make_n4_a_learner(harness)
+    term = start_election(harness)
     harness.receive("n4", "response_vote", term=term)
     assert not harness.engine.is_leader
     harness.receive("n2", "response_vote", term=term)
@@ -50,9 +47,10 @@ def test_a_learners_vote_elects_no_leader():
 
 
 def test_votes_of_two_elections_do_not_add_up():
-    harness = with_members(Harness("pre-vote"), count=5)
-    harness.receive("n2", "response_vote", term=campaign(harness))
-    term = campaign(harness)
+    harness = Harness(size=5, without=["pre-vote"])
+    first_term = start_election(harness)
+    harness.receive("n2", "response_vote", term=first_term)
+    term = start_election(harness)
     harness.receive("n3", "response_vote", term=term)
     assert not harness.engine.is_leader
     harness.receive("n4", "response_vote", term=term)
@@ -68,12 +66,13 @@ def test_a_recovery_election_needs_every_vote():
 
 
 def test_a_learners_acknowledgement_commits_nothing():
-    harness = with_members(Harness(), count=4, learner="n4")
+    harness = Harness(size=4)
+    make_n4_a_learner(harness)
     harness.win_election()
-    harness.acknowledge("n4")
+    harness.receive_ack("n4")
     harness.step()
     assert harness.engine.commit_index == 1  # only the placeholder that starts every log
-    harness.acknowledge("n2")
+    harness.receive_ack("n2")
     harness.step()
     assert harness.engine.commit_index == 2  # the leader's no-op
 
@@ -83,19 +82,19 @@ def test_a_new_leader_changes_no_member_before_it_has_committed_an_entry():
     harness.win_election()
     with pytest.raises(NotLeader):
         harness.raft.changes.plan_remove("n3")
-    harness.acknowledge("n2")
+    harness.receive_ack("n2")
     harness.step()
     assert harness.raft.changes.plan_remove("n3").voters == {"n1", "n2"}
 
 
 def test_a_member_change_waits_until_the_previous_one_is_committed():
     harness = Harness(disk=SimDisk("n1"))
-    harness.lead()
+    harness.become_leader()
     changes = harness.raft.changes
     changes.append(changes.plan_remove("n3"), b"", lambda _result, _error: None)
     harness.step()
     with pytest.raises(ChangeRefused, match="another membership change"):
         changes.plan_remove("n2")
-    harness.acknowledge("n2")
+    harness.receive_ack("n2")
     harness.step()
     assert changes.plan_remove("n2").voters == {"n1"}

@@ -357,14 +357,16 @@ class Injector:
         disk = self.targets.nodes[event.names[0]].disk
         if disk is not None and self.targets.nodes[event.names[0]].is_up:
             self.crashes += 1
-            disk.arm(Fault.CUT_BEFORE if event.share < 0.5 else Fault.CUT_AFTER)
+            disk.fail_next_commit(
+                Fault.POWER_CUT_BEFORE_WRITE if event.share < 0.5 else Fault.POWER_CUT_AFTER_WRITE
+            )
 
     def _disk_breaks(self, event: Event) -> None:
         host = self.targets.nodes[event.names[0]]
         if host.disk is not None and host.is_up:
             self.crashes += 1
             host.has_broken_disk = True
-            host.disk.arm(Fault.BROKEN, keeps=event.share < 0.5)
+            host.disk.fail_next_commit(Fault.IO_ERROR, is_stored=event.share < 0.5)
 
     def _disk_full(self, event: Event) -> None:
         disk = self.targets.nodes[event.names[0]].disk

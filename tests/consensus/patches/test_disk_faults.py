@@ -1,0 +1,136 @@
+"""A node whose disk is full, failing or slow sends nothing that it has not stored.
+
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. `SimDisk` is an
+in-memory disk, which the member writes to in each `step`. `raft.disk_fault` describes a fault that
+the node can outlast, and `raft.fatal` one that makes it exit. A log starts with a placeholder at
+index 1. The last test uses a real node and SQLite.
+"""
+
+import pytest
+
+from coordinator.consensus import NotLeader, OutcomeUnknown
+from coordinator.consensus.raft.member import DISK_RETRY_S
+from tests.consensus.cluster import running_cluster
+from tests.consensus.harness import Harness, entry
+from tests.sim.disk import Fault, SimDisk
+
+
+def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
+    disk = SimDisk("n1")
+    harness = Harness(disk=disk)
+    term = harness.become_leader()
+    before = harness.log_terms_by_index()
+    # While the disk is full, n1 sends nothing and refuses proposals.
+    disk.is_full = True
+    harness.propose(b"late")
+    harness.advance(0.3)
+    assert harness.take_sent() == []
+    assert not harness.engine.is_leader
+    assert "no space" in harness.raft.disk_fault
+    with pytest.raises(NotLeader):
+        harness.propose(b"refused")
+    confirmed_terms = []
+    harness.raft.confirm(confirmed_terms.append)
+    harness.advance(0.7)
+    assert harness.take_sent() == []
+    assert harness.proposal_results == []  # the outcome is still unknown
+
+    # With room again, it recovers and has lost no entry.
+    disk.is_full = False
+    harness.advance(0.6)
+    assert confirmed_terms == [None]  # the leadership was not confirmed
+    assert harness.raft.disk_fault is None
+    assert harness.raft.fatal is None
+    assert harness.engine.term >= term
+    assert before.items() <= disk.terms_by_index().items()
+    harness.become_leader()
+    # The proposal with the unknown outcome was committed after all.
+    assert harness.machine.values == ["late"]
+
+
+def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
+    disk = SimDisk("n1")
+    harness = Harness(disk=disk)
+    harness.receive_append(term=3, entries=[entry(index=2, term=3)])
+    harness.step()
+    harness.discard_sent()
+    disk.is_full = True
+    harness.receive_append(term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3)
+    harness.step()
+    harness.receive_append(
+        term=9, leader="n3", entries=[entry(index=4, term=9)], prev_index=3, prev_term=3
+    )
+    harness.receive_vote_request("n3", term=11)
+    harness.advance(1.0)
+    assert harness.take_sent() == []
+    assert harness.engine.term == 3
+    disk.is_full = False
+    harness.now += DISK_RETRY_S
+    harness.receive_append(
+        term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3
+    )  # still ignored
+    harness.step()  # retries the write
+    harness.receive_append(term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3)
+    harness.step()
+    assert harness.take_acked_indexes("n2") == [3]
+    assert disk.terms_by_index() == harness.log_terms_by_index() == {1: 0, 2: 3, 3: 3}
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_an_io_error_is_fatal_before_anything_is_sent(is_stored):
+    disk = SimDisk("n1")
+    harness = Harness(disk=disk)
+    harness.step()
+    harness.discard_sent()
+    disk.fail_next_commit(Fault.IO_ERROR, is_stored=is_stored)
+    harness.receive_vote_request("n2", term=5)
+    harness.step()
+    assert harness.take_voted_terms() == []
+    assert "a journal write failed" in harness.raft.fatal
+    harness.advance(2.0)
+    assert harness.take_sent() == []
+
+
+class SlowDisk(SimDisk):
+    """A disk whose commits advance the clock of `harness` by `commit_s`."""
+
+    harness = None
+    commit_s = 0.0
+
+    def commit(self, batch):
+        super().commit(batch)
+        if self.harness is not None:
+            self.harness.now += self.commit_s
+
+
+@pytest.mark.parametrize(("commit_s", "is_leader"), [(0.4, True), (5.0, False)])
+def test_a_short_sync_stall_keeps_the_leadership_and_a_long_one_costs_it(commit_s, is_leader):
+    """A leader normally steps down after 0.45 s without messages, which both cases exceed."""
+    disk = SlowDisk("n1")
+    harness = Harness(disk=disk)
+    harness.become_leader()
+    disk.harness, disk.commit_s = harness, commit_s
+    harness.now += 0.1
+    harness.propose(b"x")
+    harness.step()  # no message from a follower arrives during this sync
+    disk.harness = None
+    harness.step()
+    assert harness.engine.is_leader == is_leader
+
+
+async def test_a_node_whose_disk_fills_up_reports_unknown_outcomes(tmp_path):
+    async with running_cluster(size=1, storage_dir=str(tmp_path)) as nodes:
+        node = await nodes.wait_for_leader()
+        database = node._raft.engine.log._disk._db
+        database.execute("pragma query_only = on")  # writes now fail, as on a full disk
+        with pytest.raises(OutcomeUnknown):
+            await node.propose(b"x")
+        assert "readonly" in node.status().disk_fault
+        with pytest.raises(NotLeader):
+            await node.propose(b"y")
+        with pytest.raises(NotLeader):
+            await node.confirm_leadership()
+        database.execute("pragma query_only = off")
+        await nodes.wait_for_leader()
+        assert node.status().disk_fault is None
+        assert nodes.machines["n1"].values == ["x"]  # the unknown outcome was a late commit
