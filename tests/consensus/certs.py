@@ -5,6 +5,7 @@ import ssl
 from pathlib import Path
 
 from coordinator.consensus import PeerCertificates
+from tests.consensus.cluster import Cluster
 
 
 def peer_certificates(folder, node, **names):
@@ -22,8 +23,8 @@ def copy_certificates(folder, to):
     return Path(shutil.copytree(folder, to, dirs_exist_ok=True))
 
 
-def client_context(folder, node=None, version=ssl.TLSVersion.TLSv1_3):
-    """Return a client TLS context, with or without a certificate."""
+def tls_client_of(folder, node=None, version=ssl.TLSVersion.TLSv1_3):
+    """Return a client TLS context, with the certificate of `node` or with none."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -31,3 +32,15 @@ def client_context(folder, node=None, version=ssl.TLSVersion.TLSv1_3):
     if node is not None:
         context.load_cert_chain(folder / f"{node}.pem", folder / f"{node}.key")
     return context
+
+
+class TlsCluster(Cluster):
+    """A cluster whose nodes have their certificates from `folder`."""
+
+    def __init__(self, folder, size=3, **settings):
+        super().__init__(size, **settings)
+        self.folder = folder
+
+    def config(self, name, **changes):
+        changes.setdefault("certificates", peer_certificates(self.folder, name))
+        return super().config(name, **changes)

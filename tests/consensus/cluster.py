@@ -4,9 +4,11 @@ import asyncio
 import contextlib
 import json
 import random
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator
 
 from coordinator.consensus import ConsensusConfig, ConsensusNode
+from coordinator.consensus.node import PATCHES
+from coordinator.consensus.patches.base import RaftPatch
 from tests.clock import StallFreeClock
 from tests.ports import free_ports
 from tests.waiting import PATIENCE_S, until
@@ -30,7 +32,10 @@ class ListMachine:
 
 
 class Cluster:
-    """Real nodes on loopback, named n1, n2, ... A node that is started again has a new machine."""
+    """Real nodes on loopback, named n1, n2 and so on. `settings` go to their `ConsensusConfig`.
+
+    Every start gives a node a new state machine. Leaving `async with` stops the running nodes.
+    """
 
     def __init__(self, size=3, node_class=ConsensusNode, **settings):
         names = [f"n{number + 1}" for number in range(size)]
@@ -47,9 +52,8 @@ class Cluster:
     def config(self, name, **changes):
         return ConsensusConfig(
             name=name,
-            peers=self.addresses,
             api_url=f"http://{name}.example",
-            **{**self.settings, **changes},
+            **{"peers": self.addresses, **self.settings, **changes},
         )
 
     async def start_node(self, name, **changes):
@@ -68,6 +72,21 @@ class Cluster:
     async def stop_node(self, name):
         await self.nodes.pop(name).stop()
 
+    async def stop_followers(self):
+        """Stop all followers, and return before the leader has noticed."""
+        leader = self.leader()
+        await asyncio.gather(*(self.stop_node(node.config.name) for node in self.followers()))
+        assert leader.status().role == "leader"
+
+    async def stop_all(self):
+        await asyncio.gather(*(self.stop_node(name) for name in list(self.nodes)))
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_error):
+        await self.stop_all()
+
     def leader(self):
         """Return the only leader, once it has applied an entry of its term. Otherwise None."""
         leaders = [node for node in self.nodes.values() if node.status().role == "leader"]
@@ -84,12 +103,21 @@ class Cluster:
 
 @contextlib.asynccontextmanager
 async def running_cluster(size=3, **settings) -> AsyncIterator[Cluster]:
-    """A running cluster of this many nodes; everything is stopped at the end."""
-    created = Cluster(size, **settings)
-    try:
-        for name in created.addresses:
-            await created.start_node(name)
-        yield created
-    finally:
-        stops: list[Awaitable[None]] = [node.stop() for node in created.nodes.values()]
-        await asyncio.gather(*stops)
+    """Start all nodes of a cluster, and stop them at the end."""
+    async with Cluster(size, **settings) as cluster:
+        for name in cluster.addresses:
+            await cluster.start_node(name)
+        yield cluster
+
+
+def connected_peers(node: ConsensusNode) -> set[str]:
+    return {peer.name for peer in node.status().peers if peer.connected}
+
+
+def node_class_without(omitted: type[RaftPatch]) -> type[ConsensusNode]:
+    """Return a node class that lacks one of our corrections to the Raft library."""
+
+    class UnpatchedNode(ConsensusNode):
+        patches = tuple(patch for patch in PATCHES if patch is not omitted)
+
+    return UnpatchedNode

@@ -12,16 +12,19 @@ import shutil
 import pytest
 
 from coordinator.consensus import ConsensusError, force_new_cluster
-from tests.consensus.cluster import Cluster, ListMachine
+from tests.consensus.cluster import (
+    Cluster,
+    ListMachine,
+)
 from tests.waiting import until
 
 OLD_VALUE_COUNT = 20
 
 
-def force_new_cluster_on_n1(nodes, folder):
+def force_new_cluster_on_n1(cluster, folder):
     """Return the new cluster id. It is "new" only if "force" is applied after the old values."""
     return force_new_cluster(
-        nodes.config("n1", storage_dir=str(folder)),
+        cluster.config("n1", storage_dir=str(folder)),
         ListMachine(),
         former_id="old",
         payload=lambda: b"force",
@@ -37,7 +40,7 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
     async def start_node(name):
         return await cluster.start_node(name, storage_dir=str(folders[name]))
 
-    try:
+    async with cluster:
         # Three members commit values and stop.
         for name in cluster.addresses:
             await start_node(name)
@@ -51,8 +54,7 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
                 len(machine.values) == OLD_VALUE_COUNT for machine in cluster.machines.values()
             )
         )
-        for name in list(cluster.nodes):
-            await cluster.stop_node(name)
+        await cluster.stop_all()
         shutil.move(folders["n3"], tmp_path / "away")  # n3 returns later with this old journal
         shutil.rmtree(folders["n2"])
 
@@ -83,9 +85,6 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
         shutil.rmtree(folders["n3"])
         await start_node("n3")
         await until(lambda: cluster.machines["n3"].values == cluster.machines["n1"].values)
-    finally:
-        for name in list(cluster.nodes):
-            await cluster.stop_node(name)
 
 
 def test_a_journal_in_use_is_left_alone(tmp_path):
@@ -97,9 +96,8 @@ def test_a_journal_in_use_is_left_alone(tmp_path):
 
 
 async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
-    cluster = Cluster(size=3, storage_dir=str(tmp_path / "n1"))
-    node = await cluster.start_node("n1")
-    try:
+    async with Cluster(size=3, storage_dir=str(tmp_path / "n1")) as cluster:
+        node = await cluster.start_node("n1")
         node.set_cluster_id("new")
         node._raft.engine.log.note("sole", "1")
         node._on_foreign_majority()  # a majority reports another cluster id
@@ -107,5 +105,3 @@ async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
         node._raft.engine.log.note("sole", "")
         node._on_foreign_majority()
         assert "belongs to cluster new" in node._raft.fatal
-    finally:
-        await cluster.stop_node("n1")

@@ -1,17 +1,15 @@
 """The decoders of peer input reject invalid bytes quickly and with the documented error.
 
-Each target in `tests/fuzz/targets.py` feeds bytes to one decoder and raises if it misbehaves, so
-calling it is the check. A link is a connection between two nodes. It starts with a hello, and
-`Owner` records its messages and errors. `python -m tests.fuzz` runs the same targets longer, guided
-by coverage.
+Each of the `TARGETS` feeds bytes to one decoder and raises if it misbehaves, so calling it is the
+check. `CORPUS` holds valid inputs for each. `python -m tests.fuzz` runs the same targets longer,
+guided by coverage.
 
-`CORPUS` holds valid inputs for each target, and `mutated` corrupts one at random. `linked(owner)`
-returns a link that is fed by hand, and `framed` adds a message's length prefix. A link's
-`transport` is None once it is closed. Atheris is the fuzzing library that the command needs.
+A link is a connection between two nodes, whose first message is a hello. `accept_link` returns one
+without a socket, which reports its messages and errors to its owner. A link's `transport` is None
+once it is closed.
 """
 
 import random
-import subprocess
 import sys
 import time
 import tracemalloc
@@ -22,6 +20,7 @@ from hypothesis import strategies as st
 
 from coordinator.consensus.base.codec import (
     FRAME_BYTES_MAX,
+    HANDSHAKE_BYTES_MAX,
     REQUIRED_FIELDS,
     Malformed,
     decode_message,
@@ -29,11 +28,12 @@ from coordinator.consensus.base.codec import (
     unpack,
 )
 from coordinator.consensus.transport.handshake import encode_hello
-from tests.fuzz.corpus import framed, mutated, valid, valid_messages
-from tests.fuzz.targets import HELLO, TARGETS, Owner, frames, linked, unidentified_peer
+from tests.fuzz.__main__ import main
+from tests.fuzz.corpus import length_prefixed, mutated, seed_corpus, valid_messages
+from tests.fuzz.targets import HELLO, TARGETS, RecordingOwner, accept_link
 
 HYPOTHESIS_SETTINGS = settings(max_examples=150, deadline=None, derandomize=True, database=None)
-CORPUS = valid()
+CORPUS = seed_corpus()
 
 
 @pytest.mark.parametrize("target", TARGETS)
@@ -70,11 +70,11 @@ def test_every_message_decodes_with_all_optional_fields():
 @HYPOTHESIS_SETTINGS
 @given(st.data())
 def test_framing_is_independent_of_read_boundaries(data):
-    messages = [pack(m) for m in valid_messages()]
+    messages = [pack(message) for message in valid_messages()]
     sent = data.draw(st.lists(st.sampled_from(messages), min_size=1, max_size=8))
-    stream = framed(encode_hello(HELLO)) + b"".join(map(framed, sent))
-    owner = Owner()
-    link, _ = linked(owner)
+    stream = length_prefixed(encode_hello(HELLO)) + b"".join(map(length_prefixed, sent))
+    owner = RecordingOwner()
+    link, _ = accept_link(owner)
     at = 0
     while at < len(stream):
         end = at + data.draw(st.integers(1, len(stream)))
@@ -84,15 +84,26 @@ def test_framing_is_independent_of_read_boundaries(data):
     assert link.transport is not None
 
 
+MAP_WITH_KEY_X = b"\x81\xa1x"
+
+
+def array_header(length):
+    return b"\xdd" + length.to_bytes(4, "big")
+
+
+def map_header(length):
+    return b"\xdf" + length.to_bytes(4, "big")
+
+
 @pytest.mark.parametrize(
     "frame",
     [
-        b"\xdd" + (FRAME_BYTES_MAX - 5).to_bytes(4, "big"),
-        b"\xdf" + (FRAME_BYTES_MAX // 2).to_bytes(4, "big"),
-        b"".join(b"\xdd" + (FRAME_BYTES_MAX // 2).to_bytes(4, "big") for _ in range(500)),
-        b"".join(b"\x81\xa1x\xdf" + (1 << 22).to_bytes(4, "big") for _ in range(400)),
-        b"\x91" * 100_000,
-        b"\xc6\xff\xff\xff\xff",
+        array_header(FRAME_BYTES_MAX - 5),
+        map_header(FRAME_BYTES_MAX // 2),
+        array_header(FRAME_BYTES_MAX // 2) * 500,
+        (MAP_WITH_KEY_X + map_header(1 << 22)) * 400,
+        b"\x91" * 100_000,  # nested arrays of one item
+        b"\xc6\xff\xff\xff\xff",  # 4 GiB of binary data
     ],
     ids=["array", "map", "nested arrays", "nested maps", "deep", "bytes"],
 )
@@ -113,37 +124,34 @@ def test_false_lengths_in_the_largest_frame_cost_no_memory_or_time(frame):
 
 
 def test_memory_for_an_unknown_client_is_bounded():
-    owner = Owner()
-    link, _ = linked(owner)
+    owner = RecordingOwner()
+    link, _ = accept_link(owner)
+    read = (HANDSHAKE_BYTES_MAX - 1).to_bytes(4, "little") + b"x" * 1000  # announces a large hello
     for _ in range(100):
-        link.data_received(b"\xff\x3f\0\0" + b"x" * 1000)  # 16,383 bytes are announced
+        link.data_received(read)
         if link.transport is None:
             break
-    assert owner.events == ["link_malformed"]
-    assert len(link._buffer) < 20_000  # one announced frame and one read
+    assert owner.errors == ["link_malformed"]
+    assert len(link._buffer) < HANDSHAKE_BYTES_MAX + 2 * len(read)
 
 
 def test_an_invalid_frame_is_reported():
-    owner = Owner()
-    link, _ = linked(owner)
-    link.data_received(framed(encode_hello(HELLO)))
-    link.data_received(framed(b"\xc1"))  # never valid in msgpack
-    assert owner.events != []
+    owner = RecordingOwner()
+    link, _ = accept_link(owner)
+    link.data_received(length_prefixed(encode_hello(HELLO)))
+    link.data_received(length_prefixed(b"\xc1"))  # never valid in msgpack
+    assert owner.errors != []
 
 
 def test_the_link_targets_accept_empty_input():
-    unidentified_peer(b"")
-    frames(b"")
+    TARGETS["unidentified_peer"](b"")
+    TARGETS["frames"](b"")
 
 
-def test_the_fuzz_command_exits_with_status_2_if_atheris_is_missing():
-    hidden = "import sys; sys.modules['atheris'] = None; import runpy; sys.argv = ['tests.fuzz']"
-    result = subprocess.run(
-        [sys.executable, "-c", f"{hidden}; runpy.run_module('tests.fuzz', run_name='__main__')"],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
-    assert result.returncode == 2
-    assert "needs atheris" in result.stderr
+def test_the_fuzz_command_exits_with_status_2_if_its_fuzzing_library_is_missing(
+    monkeypatch, capsys
+):
+    monkeypatch.setitem(sys.modules, "atheris", None)  # makes it unimportable
+    monkeypatch.setattr(sys, "argv", ["tests.fuzz"])
+    assert main() == 2
+    assert "needs atheris" in capsys.readouterr().err

@@ -1,7 +1,7 @@
 """Three real processes keep committing after SIGKILL, SIGSTOP and SIGCONT.
 
 Each process runs `member.py`, which increments a replicated counter for as long as it leads.
-`written` is the last counter value that the process saw committed.
+It prints an event for each change of its role, and for each counter value that it saw committed.
 """
 
 import asyncio
@@ -13,20 +13,20 @@ import time
 
 import pytest
 
-from tests.ports import free_ports
+from tests.ports import free_port
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
 
-class Member:
+class MemberProcess:
     """A member process and its latest event of each kind."""
 
     def __init__(self, name):
         self.name = name
         self.role = None
-        self.written = 0
-        self.written_at_s = 0.0
+        self.last_count = 0
+        self.committed_at_s = 0.0
         self.process = None
         self._reading = None
 
@@ -47,11 +47,11 @@ class Member:
             if "role" in event:
                 self.role = event["role"]
             else:
-                self.written, self.written_at_s = event["written"], event["at_s"]
+                self.last_count, self.committed_at_s = event["written"], event["at_s"]
 
-    async def end(self, signum=signal.SIGKILL):
+    async def kill(self):
         if self.process.returncode is None:
-            self.process.send_signal(signum)
+            self.process.kill()
         await self.process.wait()
         await self._reading
         self.process.stdin.close()
@@ -60,50 +60,55 @@ class Member:
 @contextlib.asynccontextmanager
 async def three_processes():
     names = ("n1", "n2", "n3")
-    peers = {n: f"127.0.0.1:{p}" for n, p in zip(names, free_ports(3), strict=True)}
-    members = {name: Member(name) for name in names}
+    peers = {name: f"127.0.0.1:{free_port()}" for name in names}
+    members = {name: MemberProcess(name) for name in names}
     try:
         for member in members.values():
             await member.start(peers)
         yield members, peers
     finally:
         for member in members.values():
-            await member.end()
+            await member.kill()
 
 
-def member_that_wrote(members, since_s):
-    """The member that wrote after this moment."""
-    return next((m for m in members.values() if m.written_at_s > since_s), None)
+async def wait_for_commit(members, after_s=0.0):
+    """Wait until one of the members commits later than `after_s`, and return that member."""
+    writers = await until(lambda: [member for member in members if member.committed_at_s > after_s])
+    return writers[0]
+
+
+async def wait_for_role(member, role):
+    await until(lambda: member.role == role)
 
 
 @pytest.mark.timeout(60)
 async def test_writes_resume_soon_after_the_leader_is_killed_and_none_is_lost():
     async with three_processes() as (members, peers):
-        leader = await until(lambda: member_that_wrote(members, 0.0))
+        leader = await wait_for_commit(members.values())
         for _ in range(3):
-            await until(lambda old=leader: old.role == "leader")
-            await leader.end()
-            killed_s, written = time.monotonic(), leader.written
-            others = {n: m for n, m in members.items() if m is not leader}
-            successor = await until(lambda o=others, s=killed_s: member_that_wrote(o, s))
-            assert successor.written_at_s - killed_s < 1.5  # the longest election timeout is 1 s
-            assert successor.written > written  # counts on: nothing acknowledged is lost
+            await wait_for_role(leader, "leader")
+            await leader.kill()
+            killed_s, last_count = time.monotonic(), leader.last_count
+            others = [member for member in members.values() if member is not leader]
+            successor = await wait_for_commit(others, after_s=killed_s)
+            assert successor.committed_at_s - killed_s < 1.5  # the longest election timeout is 1 s
+            assert successor.last_count > last_count  # no acknowledged increment was lost
             await leader.start(peers)
-            await until(lambda old=leader: old.role == "follower")
+            await wait_for_role(leader, "follower")
             leader = successor
 
 
 @pytest.mark.timeout(60)
 async def test_a_leader_that_stalled_is_replaced_and_follows_when_it_wakes():
     async with three_processes() as (members, _):
-        leader = await until(lambda: member_that_wrote(members, 0.0))
+        leader = await wait_for_commit(members.values())
         leader.process.send_signal(signal.SIGSTOP)
         stopped_s = time.monotonic()
-        others = {n: m for n, m in members.items() if m is not leader}
-        successor = await until(lambda: member_that_wrote(others, stopped_s + 0.3))
-        assert successor.written_at_s - stopped_s < 2.5
+        others = [member for member in members.values() if member is not leader]
+        successor = await wait_for_commit(others, after_s=stopped_s + 0.3)
+        assert successor.committed_at_s - stopped_s < 2.5
         leader.process.send_signal(signal.SIGCONT)
-        await until(lambda: leader.role == "follower")
-        count = leader.written
-        await until(lambda: successor.written > count + 50)
-        assert leader.written == count  # the old leader commits nothing more
+        await wait_for_role(leader, "follower")
+        count = leader.last_count
+        await until(lambda: successor.last_count > count + 50)
+        assert leader.last_count == count  # the old leader commits nothing more

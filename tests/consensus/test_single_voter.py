@@ -6,13 +6,19 @@ not depend on its periodic tick instead.
 
 import asyncio
 
-from tests.consensus.cluster import running_cluster
+from tests.consensus.cluster import (
+    running_cluster,
+)
+from tests.waiting import PATIENCE_S
 
 
 async def test_a_single_voter_commits_without_waiting_for_a_tick():
-    async with running_cluster(size=1) as nodes:
-        leader = await nodes.wait_for_leader()
-        leader._timer.cancel()  # no more ticks
-        async with asyncio.timeout(30):
-            # The positions of the values.
-            assert [await leader.propose(value) for value in (b"a", b"b")] == [1, 2]
+    async with running_cluster(size=1) as cluster:
+        leader = await cluster.wait_for_leader()
+        # `_timer` is the task that runs the periodic tick. If a commit needed the tick, `propose`
+        # would now never succeed.
+        leader._timer.cancel()
+        async with asyncio.timeout(PATIENCE_S):
+            await leader.propose(b"a")
+            await leader.propose(b"b")
+        assert cluster.machines["n1"].values == ["a", "b"]

@@ -20,7 +20,7 @@ MEMORY_MB_MAX = 512
 INPUT_S_MAX = 5
 
 
-def fuzz(target: str, arguments: list[str]) -> None:
+def fuzz_in_this_process(target: str, arguments: list[str]) -> None:
     """Never returns: libFuzzer ends the process."""
     import atheris
 
@@ -30,7 +30,9 @@ def fuzz(target: str, arguments: list[str]) -> None:
     atheris.Fuzz()
 
 
-def run(target: str, seeds: list[bytes], seconds: int, artifacts: Path) -> dict[str, object]:
+def fuzz_in_subprocess(
+    target: str, seeds: list[bytes], seconds: int, artifacts: Path
+) -> dict[str, object]:
     """Fuzz one target in a subprocess for the given time."""
     with tempfile.TemporaryDirectory() as corpus:
         for number, seed in enumerate(seeds):
@@ -74,6 +76,7 @@ def main() -> int:
     parser.add_argument(
         "--keep", type=Path, default=Path("build/fuzz"), help="directory for failing inputs"
     )
+    # These two are for the subprocess: its target, and the arguments of libFuzzer.
     parser.add_argument("--target", help=argparse.SUPPRESS)
     parser.add_argument("rest", nargs="*", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -85,10 +88,10 @@ def main() -> int:
         )
         return 2
     if arguments.target:
-        fuzz(arguments.target, arguments.rest)
-    from tests.fuzz.corpus import valid
+        fuzz_in_this_process(arguments.target, arguments.rest)
+    from tests.fuzz.corpus import seed_corpus
 
-    corpus = valid()
+    corpus = seed_corpus()
     if arguments.only is not None and arguments.only not in corpus:
         parser.error(f"--only must be one of {', '.join(corpus)}")
     chosen = [arguments.only] if arguments.only else list(corpus)
@@ -96,7 +99,7 @@ def main() -> int:
     is_broken = False
     for target in chosen:
         seconds = max(1, arguments.seconds // len(chosen))
-        result = run(target, corpus[target], seconds, arguments.keep)
+        result = fuzz_in_subprocess(target, corpus[target], seconds, arguments.keep)
         is_broken = is_broken or bool(result["is_broken"])
         if arguments.json:
             print(json.dumps(result), flush=True)

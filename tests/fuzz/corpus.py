@@ -20,7 +20,7 @@ from tests.fuzz.targets import HELLO
 
 # A Raft log entry: command, index and term.
 ENTRY: Final = (b"\0command", 8, 3)
-# Values for the message fields whose structure `BY_TYPE` cannot supply.
+# Values for the message fields whose structure `VALUE_BY_TYPE` cannot supply.
 FIELD_VALUES: Final[dict[str, Any]] = {
     "entries": (ENTRY, ENTRY),
     "serialized": (b"chunk", True, False),
@@ -40,7 +40,14 @@ HOSTILE_FRAGMENTS: Final = (
     b"\x81\xa1x" * 600,
 )
 # A valid value for a message field of each type.
-BY_TYPE: Final[dict[type, Any]] = {tuple: (), int: 7, bool: True, bytes: b"x", str: "x", dict: {}}
+VALUE_BY_TYPE: Final[dict[type, Any]] = {
+    tuple: (),
+    int: 7,
+    bool: True,
+    bytes: b"x",
+    str: "x",
+    dict: {},
+}
 
 
 def valid_messages() -> list[dict[str, Any]]:
@@ -48,36 +55,44 @@ def valid_messages() -> list[dict[str, Any]]:
     messages = []
     for kind, required in REQUIRED_FIELDS.items():
         minimal: dict[str, Any] = {"type": kind}
-        for field, kinds in required.items():
-            minimal[field] = {"n1": "a"} if NONCE_FIELDS.get(kind) == field else BY_TYPE[kinds[0]]
-        complete = {**minimal, "stamp": 3}
-        for field, kinds in OPTIONAL_FIELDS.get(kind, {}).items():
-            complete[field] = FIELD_VALUES.get(field, BY_TYPE.get(kinds[0]))
+        for field, allowed_types in required.items():
+            minimal[field] = VALUE_BY_TYPE[allowed_types[0]]
+        if kind in NONCE_FIELDS and NONCE_FIELDS[kind] in minimal:
+            minimal[NONCE_FIELDS[kind]] = {"n1": "a"}  # this field maps members to random strings
+        complete = {**minimal, "stamp": 3}  # any message may carry the sender's term
+        for field, allowed_types in OPTIONAL_FIELDS.get(kind, {}).items():
+            complete[field] = FIELD_VALUES.get(field, VALUE_BY_TYPE.get(allowed_types[0]))
         messages += [minimal, complete]
     return messages
 
 
-def framed(body: bytes) -> bytes:
+def length_prefixed(body: bytes) -> bytes:
     """Prefix a message with its length, as on a connection between nodes."""
     return len(body).to_bytes(4, "little") + body
 
 
-def entries() -> list[bytes]:
+def encoded_entries() -> list[bytes]:
+    declare = DeclareShards(namespace="n", keys=("a", "b"))
     commands = (
         Bootstrap(cluster_id="c", epoch_base=1),
         CreateNamespace(
             namespace="n", kind=NamespaceKind.OPEN, shard_count=0, policy=Policy(), at_ms=1
         ),
-        DeclareShards(namespace="n", keys=("a", "b")),
+        declare,
         MoveMember(node="n1", raft="h:1", api="http://h"),
     )
     # `Once` wraps a command with an idempotency key.
-    once = Once(key="k", digest="d", command=commands[2])
+    once = Once(key="k", digest="d", command=declare)
     return [FORMATS.encode(command, FORMATS.newest) for command in (*commands, once)]
 
 
-def valid() -> dict[str, list[bytes]]:
-    """Return the seed inputs by target. A leading byte sets the size of reads (see targets.py)."""
+def read_size(size: int) -> bytes:
+    """Return the first byte for a target that splits the rest of its input into reads."""
+    return bytes([size - 1])
+
+
+def seed_corpus() -> dict[str, list[bytes]]:
+    """Return the seed inputs by target."""
     messages = [pack(message) for message in valid_messages()]
     hellos = [encode_hello(HELLO), encode_rejection(Rejection("no"))]
     parts = [*encode_snapshot(ClusterState().image())]
@@ -86,34 +101,35 @@ def valid() -> dict[str, list[bytes]]:
     writer.close()
     encoded = bytes(writer.encoded)
     return {
-        "unidentified_peer": [b"\xff" + framed(hellos[0]) + framed(messages[0])],
-        "frames": [b"\x10" + framed(a) + framed(b) for a, b in pairwise(messages)],
+        "unidentified_peer": [
+            read_size(256) + length_prefixed(hellos[0]) + length_prefixed(messages[0])
+        ],
+        "frames": [
+            read_size(17) + length_prefixed(a) + length_prefixed(b) for a, b in pairwise(messages)
+        ],
         "message": messages,
         "hello": hellos,
-        "entry": entries(),
-        "snapshot": [b"\x20" + encoded],
+        "entry": encoded_entries(),
+        "snapshot": [read_size(33) + encoded],
         "state": parts,
     }
 
 
 def mutated(data: bytes, rng: random.Random) -> bytes:
-    """Apply one mutation: truncate, change, duplicate or insert bytes."""
-    at = rng.randrange(len(data) + 1)
-    to = rng.randrange(at, len(data) + 1)
+    """Apply one random mutation."""
+    start = rng.randrange(len(data) + 1)
+    end = rng.randrange(start, len(data) + 1)
     fragment = rng.choice(HOSTILE_FRAGMENTS)
-    match rng.randrange(5):
-        case 0:
-            return data[:at]
-        case 1 if data:
-            position = min(at, len(data) - 1)
-            return (
-                data[:position]
-                + bytes([data[position] ^ (1 << rng.randrange(8))])
-                + data[position + 1 :]
-            )
-        case 2:
-            return data[:at] + fragment + data[at:]
-        case 3:
-            return data[:at] + fragment + data[to:]
+    match rng.choice(("truncate", "flip a bit", "insert", "replace", "duplicate")):
+        case "truncate":
+            return data[:start]
+        case "flip a bit" if data:
+            flipped = bytearray(data)
+            flipped[min(start, len(data) - 1)] ^= 1 << rng.randrange(8)
+            return bytes(flipped)
+        case "insert":
+            return data[:start] + fragment + data[start:]
+        case "replace":
+            return data[:start] + fragment + data[end:]
         case _:
-            return data[:to] + data[at:]
+            return data[:end] + data[start:]

@@ -16,11 +16,22 @@ from coordinator.core.planner import run_to_completion
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import FORMATS, UnknownFormatError, read_snapshot
 
-HELLO: Final = Hello("n2", "n1", "c", "http://n2", "h:2", {"n3": (7, "h:3")}, (1, 2))
+HELLO: Final = Hello(
+    name="n2",
+    to="n1",
+    cluster_id="c",
+    api_url="http://n2",
+    address="h:2",
+    moved={"n3": (7, "h:3")},
+    formats=(1, 2),
+)
 
 
-class Loop:
-    """A fake event loop with only the methods that a link uses."""
+class FakeLoop:
+    """A fake event loop with only the methods that a link uses.
+
+    It also serves as the timers and futures that it creates.
+    """
 
     def time(self) -> float:
         return 0.0
@@ -38,7 +49,7 @@ class Loop:
         return True
 
 
-class Wire:
+class FakeTransport:
     """A fake transport that records writes."""
 
     def __init__(self) -> None:
@@ -59,15 +70,17 @@ class Wire:
     abort = close
 
 
-class Owner:
-    """A link owner that accepts any well-formed hello."""
+class RecordingOwner:
+    """Stands in for the pool that owns a link. It accepts any well-formed hello.
+
+    It records the messages that the link delivers, and the errors that it reports.
+    """
 
     def __init__(self) -> None:
-        self.loop: Any = Loop()
+        self.loop: Any = FakeLoop()
         self.policy = LinkPolicy()
         self.delivered: list[Any] = []
-        self.events: list[str] = []
-        self.reads = 0
+        self.errors: list[str] = []
 
     def create_session(self, *, is_server: bool) -> None:
         del is_server
@@ -87,7 +100,7 @@ class Owner:
         return HELLO
 
     def on_rejected(self, _peer: str, rejection: Rejection) -> None:
-        self.events.append(rejection.reason)
+        self.errors.append(rejection.reason)
 
     def add_unidentified(self, _link: Link) -> None:
         pass
@@ -102,10 +115,10 @@ class Owner:
         self.delivered.append(message)
 
     def after_read(self) -> None:
-        self.reads += 1
+        pass
 
     def warn(self, event: str, _peer: str, _why: str) -> None:
-        self.events.append(event)
+        self.errors.append(event)
 
 
 def split_into_reads(data: bytes) -> Iterator[bytes]:
@@ -114,48 +127,48 @@ def split_into_reads(data: bytes) -> Iterator[bytes]:
     return (data[at : at + size] for at in range(1, len(data), size))
 
 
-def linked(owner: Owner) -> tuple[Link, Wire]:
+def accept_link(owner: RecordingOwner) -> tuple[Link, FakeTransport]:
     """Return a new incoming link and its fake transport."""
-    link, wire = Link(owner, None), Wire()
-    link.connection_made(wire)  # type: ignore[arg-type]  # a partial transport
-    return link, wire
+    link, transport = Link(owner, None), FakeTransport()
+    link.connection_made(transport)  # type: ignore[arg-type]  # a partial transport
+    return link, transport
 
 
-def unidentified_peer(data: bytes) -> None:
+def fuzz_unidentified_peer(data: bytes) -> None:
     """Fuzz a new connection, which must neither respond nor deliver before a valid hello."""
-    owner = Owner()
-    link, wire = linked(owner)
+    owner = RecordingOwner()
+    link, transport = accept_link(owner)
     for read in split_into_reads(data):
         link.data_received(read)
         if link.transport is None:
             break
     if link.hello is None:  # the peer has not identified itself
-        assert owner.events or not wire.written  # only a reported rejection may be written
+        assert owner.errors or not transport.written  # only a reported rejection may be written
         assert not owner.delivered
 
 
-def frames(data: bytes) -> None:
+def fuzz_frames(data: bytes) -> None:
     """Fuzz a member's connection, which must close and report the first error."""
-    owner = Owner()
-    link, _ = linked(owner)
+    owner = RecordingOwner()
+    link, _ = accept_link(owner)
     hello = encode_hello(HELLO)
     link.data_received(len(hello).to_bytes(4, "little") + hello)
     assert link.is_up
     for read in split_into_reads(data):
         link.data_received(read)
         if link.transport is None:
-            assert owner.events == ["link_malformed"]
+            assert owner.errors == ["link_malformed"]
             break
 
 
-def message(data: bytes) -> None:
+def fuzz_message(data: bytes) -> None:
     try:
         decode_message(data)
     except Malformed:
         return
 
 
-def hello(data: bytes) -> None:
+def fuzz_hello(data: bytes) -> None:
     try:
         decoded = decode_hello(data)
     except Malformed:
@@ -164,7 +177,7 @@ def hello(data: bytes) -> None:
         assert decode_hello(encode_hello(decoded)) == decoded
 
 
-def entry(data: bytes) -> None:
+def fuzz_entry(data: bytes) -> None:
     """Fuzz the decoding and applying of a log entry."""
     try:
         _, command = FORMATS.decode(data)
@@ -173,8 +186,8 @@ def entry(data: bytes) -> None:
     ClusterState().apply(command)  # must never raise
 
 
-def snapshot(data: bytes) -> None:
-    """Fuzz a sealed snapshot received in chunks from a peer."""
+def fuzz_snapshot(data: bytes) -> None:
+    """Fuzz an encoded snapshot received in chunks from a peer."""
     reader = SnapshotReader()
     try:
         for chunk in split_into_reads(data):
@@ -183,10 +196,10 @@ def snapshot(data: bytes) -> None:
         parts = [*reader.parts()]
     except Malformed:
         return
-    state(*parts)
+    fuzz_state(*parts)
 
 
-def state(*parts: bytes) -> None:
+def fuzz_state(*parts: bytes) -> None:
     """Fuzz the decoding of snapshot parts after the integrity check."""
     try:
         run_to_completion(read_snapshot(parts))
@@ -195,11 +208,11 @@ def state(*parts: bytes) -> None:
 
 
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
-    "unidentified_peer": unidentified_peer,
-    "frames": frames,
-    "message": message,
-    "hello": hello,
-    "entry": entry,
-    "snapshot": snapshot,
-    "state": state,
+    "unidentified_peer": fuzz_unidentified_peer,
+    "frames": fuzz_frames,
+    "message": fuzz_message,
+    "hello": fuzz_hello,
+    "entry": fuzz_entry,
+    "snapshot": fuzz_snapshot,
+    "state": fuzz_state,
 }

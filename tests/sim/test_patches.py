@@ -43,7 +43,7 @@ DEDICATED_TESTS = {
     "membership-gate": "consensus/patches/test_limits.py::"
     "test_only_the_patch_keeps_a_library_entry_from_changing_the_members",
     "own-links": "consensus/transport/test_links.py::"
-    "test_a_silent_link_is_dead_after_a_second_only_with_the_keepalive_patch",
+    "test_a_silent_link_is_closed_in_time_only_with_the_keepalive_patch",
     "closed-port": "consensus/transport/test_links.py::"
     "test_another_cluster_is_refused_with_advice_only_with_the_authentication_patch",
 }

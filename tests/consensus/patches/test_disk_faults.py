@@ -10,7 +10,9 @@ import pytest
 
 from coordinator.consensus import NotLeader, OutcomeUnknown
 from coordinator.consensus.raft.member import DISK_RETRY_S
-from tests.consensus.cluster import running_cluster
+from tests.consensus.cluster import (
+    running_cluster,
+)
 from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, SimDisk
 
@@ -119,8 +121,8 @@ def test_a_short_sync_stall_keeps_the_leadership_and_a_long_one_costs_it(commit_
 
 
 async def test_a_node_whose_disk_fills_up_reports_unknown_outcomes(tmp_path):
-    async with running_cluster(size=1, storage_dir=str(tmp_path)) as nodes:
-        node = await nodes.wait_for_leader()
+    async with running_cluster(size=1, storage_dir=str(tmp_path)) as cluster:
+        node = await cluster.wait_for_leader()
         database = node._raft.engine.log._disk._db
         database.execute("pragma query_only = on")  # writes now fail, as on a full disk
         with pytest.raises(OutcomeUnknown):
@@ -131,6 +133,6 @@ async def test_a_node_whose_disk_fills_up_reports_unknown_outcomes(tmp_path):
         with pytest.raises(NotLeader):
             await node.confirm_leadership()
         database.execute("pragma query_only = off")
-        await nodes.wait_for_leader()
+        await cluster.wait_for_leader()
         assert node.status().disk_fault is None
-        assert nodes.machines["n1"].values == ["x"]  # the unknown outcome was a late commit
+        assert cluster.machines["n1"].values == ["x"]  # the unknown outcome was a late commit

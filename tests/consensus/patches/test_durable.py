@@ -22,7 +22,10 @@ from coordinator.consensus.storage.journal import (
     DELETES_PER_STEP_MAX,
     Journal,
 )
-from tests.consensus.cluster import Cluster, running_cluster
+from tests.consensus.cluster import (
+    Cluster,
+    running_cluster,
+)
 from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, PowerCut, SimDisk
 
@@ -338,16 +341,16 @@ def test_nothing_is_persisted_without_a_storage_directory():
 
 
 async def test_a_single_node_recovers_its_state(tmp_path):
-    async with running_cluster(size=1, storage_dir=str(tmp_path)) as nodes:
-        node = await nodes.wait_for_leader()
+    async with running_cluster(size=1, storage_dir=str(tmp_path)) as cluster:
+        node = await cluster.wait_for_leader()
         node.set_cluster_id("c1")  # synced in the next step
         for number in range(3):
             await node.propose(f"v{number}".encode())
-        await nodes.stop_node("n1")
-        await nodes.start_node("n1")
-        restarted = await nodes.wait_for_leader()
+        await cluster.stop_node("n1")
+        await cluster.start_node("n1")
+        restarted = await cluster.wait_for_leader()
         assert await restarted.propose(b"v3") == 4  # the fourth value
-        assert nodes.machines["n1"].values == ["v0", "v1", "v2", "v3"]
+        assert cluster.machines["n1"].values == ["v0", "v1", "v2", "v3"]
         assert (restarted.status().storage, restarted.status().cluster_id) == ("journal", "c1")
 
 
