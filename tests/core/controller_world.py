@@ -253,7 +253,7 @@ class World:
             at_ms=self.wall_ms,
         )
         soft.leases.close(name, executor.incarnation)
-        controller.record_outcome(command, self.apply_command(command), self.state, self.now)
+        self._commit(controller, command)
 
     def lose_cluster_state(self, *, back_after_s: float = 0.0) -> None:
         """Lose the state of all nodes, and start an empty cluster after a delay."""
@@ -303,17 +303,11 @@ class World:
         for executor in list(self.executors.values()):
             if executor.is_alive and not executor.is_partitioned:
                 if self.controller is not None and self.now >= executor.next_heartbeat_at:
-                    self._handle_heartbeat(self.controller, executor)
+                    self._send_heartbeat(self.controller, executor)
                 self._follow_assignments(executor)
             if not executor.has_lease(self.now):
                 executor.stop_on_lease_loss()
-            delay_s = executor.restarts_after_s
-            if (
-                delay_s is not None
-                and not executor.is_alive
-                and self.now - executor.crashed_at >= delay_s
-            ):
-                executor.restart(is_proven_dead=executor.proves_predecessor_dead)
+            executor.restart_if_due(self.now)
         if self.controller is not None and (
             self.now >= self.wake_at or self.state.next_revision != self._revision_at_last_step
         ):
@@ -334,7 +328,7 @@ class World:
             # An immediate wake-up without commands is the next slice of a pass.
             if not step.commands and step.wake_at > self.now:
                 break
-            assert steps < 50, f"a hot loop: {step.commands}"
+            assert steps < 50, f"a busy loop: {step.commands}"
         self.steps += steps
         self.max_steps_per_tick = max(self.max_steps_per_tick, steps)
         self.wake_at = step.wake_at
@@ -353,64 +347,69 @@ class World:
             self.command_log.append(LoggedCommand(self.now, command, outcome))
         controller.record_outcome(command, outcome if roll > 0.2 else None, self.state, self.now)
 
-    def _handle_heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
-        """Handle one heartbeat as the leader does."""
-        policy = self.namespace.info.policy
-        executor.next_heartbeat_at = self.now + policy.heartbeat_interval_s / executor.clock_rate
-        executor.sequence += 1
+    def _send_heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
+        """Handle the executor's next heartbeat as the leader does.
+
+        The leader may first have to commit a join, a profile, claims, or the transfer of a previous
+        incarnation's shards (INHERIT). After each of these, it validates the heartbeat again.
+        """
+        heartbeat = self._next_heartbeat(executor)
         soft = controller.soft_state(self.namespace, self.now)
-        heartbeat = Heartbeat(
+        for _ in range(len(RequiredAction)):
+            match soft.validate_heartbeat(self.namespace, heartbeat):
+                case None:
+                    if soft.record_heartbeat(self.namespace, heartbeat):
+                        self._extend_lease(executor, rejected_claims(self.namespace, heartbeat))
+                    return
+                case commands.Refused(cause=cause):
+                    executor.handle_refusal(cause)
+                    return
+                case RequiredAction.WAIT:
+                    return
+                case RequiredAction.CLAIM:
+                    self._commit_claims(controller, soft, heartbeat)
+                case RequiredAction.INHERIT:
+                    predecessor = self.namespace.executors[executor.name].predecessor or ""
+                    self._commit(
+                        controller, cmd.inherit_shards(executor.name, predecessor=predecessor)
+                    )
+                case RequiredAction.UPDATE:
+                    update = cmd.update_profile(executor.name, incarnation=executor.incarnation)
+                    self.apply_command(replace(update, profile=executor.profile))
+                case RequiredAction.JOIN:
+                    outcome = self._commit_join(soft, heartbeat)
+                    if isinstance(outcome, commands.Refused):
+                        executor.handle_refusal(outcome.cause)
+                        return
+
+    def _next_heartbeat(self, executor: SimExecutor) -> Heartbeat:
+        """Build the heartbeat that is due, and schedule the one after it."""
+        interval_s = self.namespace.info.policy.heartbeat_interval_s
+        executor.next_heartbeat_at = self.now + interval_s / executor.clock_rate
+        executor.sequence += 1
+        running = executor.running
+        return Heartbeat(
             executor=executor.name,
             incarnation=executor.incarnation,
             sequence=executor.sequence,
             joining=executor.joining,
             profile=executor.profile,
-            shards={
-                key: ReportedShard(epoch, self.load_of(key))
-                for key, epoch in executor.running.items()
-            },
-            starting=executor.starts_slowly & executor.running.keys(),
-            connected=executor.connected & executor.running.keys(),
+            shards={key: ReportedShard(epoch, self.load_of(key)) for key, epoch in running.items()},
+            starting=executor.starts_slowly & running.keys(),
+            connected=executor.connected & running.keys(),
             memory=self.shard_memory,
             declares_capacity=executor.capacity != UNDECLARED_CAPACITY,
             predecessor_dead=executor.predecessor_dead,
             last_held={
-                key: epoch
-                for key, epoch in executor.last_held.items()
-                if key not in executor.running
+                key: epoch for key, epoch in executor.last_held.items() if key not in running
             },
             received_at=self.now,
             at_ms=self.wall_ms,
         )
-        # The leader may first have to commit a join, claims, or the transfer of a previous
-        # incarnation's shards (INHERIT). It then validates the heartbeat again.
-        for _ in range(5):
-            verdict = soft.validate_heartbeat(self.namespace, heartbeat)
-            if isinstance(verdict, commands.Refused):
-                executor.handle_closed(verdict.cause)
-                return
-            if verdict is None:
-                if soft.record_heartbeat(self.namespace, heartbeat):
-                    self._extend_lease(executor, rejected_claims(self.namespace, heartbeat))
-                return
-            if verdict is RequiredAction.WAIT:
-                return
-            if verdict is RequiredAction.CLAIM:
-                self._commit_claims(controller, soft, heartbeat)
-                continue
-            if verdict is RequiredAction.INHERIT:
-                command = cmd.inherit_shards(
-                    executor.name,
-                    predecessor=self.namespace.executors[executor.name].predecessor or "",
-                )
-                controller.record_outcome(
-                    command, self.apply_command(command), self.state, self.now
-                )
-                continue
-            outcome = self._commit_join_or_profile(controller, executor, heartbeat, verdict)
-            if outcome is not None:
-                executor.handle_closed(outcome.cause)
-                return
+
+    def _commit(self, controller: Controller, command: commands.Command) -> None:
+        """Apply a command that a request caused, and report its outcome to the controller."""
+        controller.record_outcome(command, self.apply_command(command), self.state, self.now)
 
     def _commit_claims(self, controller: Controller, soft: SoftState, heartbeat: Heartbeat) -> None:
         """Commit the claims that a heartbeat makes during a claim window."""
@@ -423,37 +422,19 @@ class World:
                 is_held=True,
                 at_ms=heartbeat.at_ms,
             )
-            controller.record_outcome(command, self.apply_command(command), self.state, self.now)
+            self._commit(controller, command)
 
-    def _commit_join_or_profile(
-        self,
-        controller: Controller,
-        executor: SimExecutor,
-        heartbeat: Heartbeat,
-        action: RequiredAction,
-    ) -> commands.Refused | None:
-        """Commit the executor's join or changed profile. Return the refusal, if there is one."""
-        soft = controller.soft_state(self.namespace, self.now)
-        if action is RequiredAction.UPDATE:
-            self.apply_command(
-                commands.UpdateExecutor(
-                    namespace=NS,
-                    executor=executor.name,
-                    incarnation=executor.incarnation,
-                    profile=executor.profile,
-                )
-            )
-            return None
-        record = self.namespace.executors.get(executor.name)
-        if record is not None:
-            soft.leases.close(record.id, record.incarnation)
+    def _commit_join(self, soft: SoftState, heartbeat: Heartbeat) -> commands.Outcome:
+        """Commit a join. Meanwhile, the lease of a previous incarnation may not be renewed."""
+        previous = self.namespace.executors.get(heartbeat.executor)
+        if previous is not None:
+            soft.leases.close(previous.id, previous.incarnation)
         outcome = self.apply_command(join_command(self.namespace, soft, heartbeat, self.wall_ms))
-        if isinstance(outcome, commands.Refused):
-            if record is not None:
-                soft.leases.reopen(record.id, record.incarnation)
-            return outcome
-        soft.reports.reset(executor.name)
-        return None
+        if not isinstance(outcome, commands.Refused):
+            soft.reports.reset(heartbeat.executor)
+        elif previous is not None:
+            soft.leases.reopen(previous.id, previous.incarnation)
+        return outcome
 
     def _extend_lease(self, executor: SimExecutor, rejected: Iterable[str]) -> None:
         """Extend the lease, except on rejected claims and on shards whose stop is overdue."""
@@ -467,7 +448,7 @@ class World:
 
     def _follow_assignments(self, executor: SimExecutor) -> None:
         """Start and stop shards to match the assignments, and acknowledge the results."""
-        # Acknowledgements action a leader, and are retried until there is one.
+        # Acknowledgements need a leader, and are retried until there is one.
         if not executor.has_lease(self.now) or self.controller is None:
             return
         # No assignments are served during a claim window.

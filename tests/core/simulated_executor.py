@@ -171,6 +171,13 @@ class SimExecutor:
         self.predecessor_dead = self.incarnation if is_proven_dead else ""
         self._begin_incarnation()
 
+    def restart_if_due(self, now: float) -> None:
+        """Act as the supervisor, which restarts a dead process after `restarts_after_s`."""
+        if self.is_alive or self.restarts_after_s is None:
+            return
+        if now - self.crashed_at >= self.restarts_after_s:
+            self.restart(is_proven_dead=self.proves_predecessor_dead)
+
     def _begin_incarnation(self) -> None:
         """Begin the next incarnation, without shards or a lease."""
         self.incarnation_number += 1
@@ -189,7 +196,7 @@ class SimExecutor:
         self.last_held |= self.running
         self.running.clear()
 
-    def handle_closed(self, cause: str) -> None:
+    def handle_refusal(self, cause: str) -> None:
         """React to a refused heartbeat: join again if the lease expired, or else exit."""
         self.close_cause = cause
         self.stop_on_lease_loss()

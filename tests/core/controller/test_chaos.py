@@ -178,11 +178,9 @@ def end_faults(world: World) -> None:
     if world.controller is None:
         world.elect_leader()
     for name, executor in world.executors.items():
-        executor.hangs_stopping, executor.hangs_preparing, executor.fails_to_start = (
-            set(),
-            set(),
-            set(),
-        )
+        executor.hangs_stopping.clear()
+        executor.hangs_preparing.clear()
+        executor.fails_to_start.clear()
         executor.is_partitioned = False
         executor.status, executor.back_within_s, executor.version = ExecutorStatus.ACTIVE, 0.0, ""
         # An evicted executor exits when it learns of the eviction.

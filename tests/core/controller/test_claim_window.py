@@ -112,14 +112,11 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     soft = new_soft_state(state)
     # `lease_s` is the length of the lease that the executor got from the previous cluster.
     initial_window_s = window_length_s(state)
-    assert (
-        soft.validate_heartbeat(namespace, heartbeat_with_report(lease_s=initial_window_s)) is None
-    )
+    heartbeat = heartbeat_with_report(lease_s=initial_window_s)
+    assert soft.validate_heartbeat(namespace, heartbeat) is None
     # A process that is joining never had a lease, so its value is ignored.
-    assert (
-        soft.validate_heartbeat(namespace, heartbeat_with_report(joining=True, lease_s=60.0))
-        is None
-    )
+    heartbeat = heartbeat_with_report(joining=True, lease_s=60.0)
+    assert soft.validate_heartbeat(namespace, heartbeat) is None
     # A running executor's longer lease must be committed first, and extends the window.
     heartbeat = heartbeat_with_report(shards={}, lease_s=60.0)
     assert soft.validate_heartbeat(namespace, heartbeat) is RequiredAction.CLAIM
@@ -135,19 +132,18 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     assert soft.validate_heartbeat(namespace, replace(heartbeat, lease_s=90.0)) is None
 
 
-def test_the_highest_claim_is_the_highest_epoch_among_running_and_last_held_shards() -> None:
-    # A new process claims nothing.
-    assert (
-        highest_claim(heartbeat_with_report(joining=True, shards=reported_epochs({"0": 7}))) is None
-    )
-    assert highest_claim(heartbeat_with_report(shards=None)) == 0
-    assert (
-        highest_claim(
-            heartbeat_with_report(shards=reported_epochs({"0": 7, "1": 9}), last_held={"2": 8})
-        )
-        == 9
-    )
-    assert highest_claim(heartbeat_with_report(shards={}, last_held={"2": 8})) == 8
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"shards": reported_epochs({"0": 7, "1": 9}), "last_held": {"2": 8}}, 9),
+        ({"last_held": {"2": 8}}, 8),
+        ({"shards": None}, 0),
+        ({"joining": True, "shards": reported_epochs({"0": 7})}, None),
+    ],
+    ids=["running", "last held", "no shard list", "a new process claims nothing"],
+)
+def test_the_highest_claim_is_the_highest_epoch_that_a_heartbeat_reports(fields, expected) -> None:
+    assert highest_claim(heartbeat_with_report(**fields)) == expected
 
 
 def test_a_heartbeat_is_acknowledged_only_after_its_claims_are_adopted() -> None:
@@ -349,11 +345,7 @@ def test_a_key_that_is_not_utf_8_has_an_error_and_a_non_ascii_key_has_none() -> 
 def test_only_a_registered_executor_can_claim_and_it_gets_a_higher_epoch() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
-    assert (
-        uncommitted_claim_keys(
-            state, soft, heartbeat_with_report("unknown", shards=reported_epochs({"0": 7}))
-        )
-        == []
-    )
+    unregistered = heartbeat_with_report("unknown", shards=reported_epochs({"0": 7}))
+    assert uncommitted_claim_keys(state, soft, unregistered) == []
     commit_claims(state, soft, heartbeat_with_report(shards=reported_epochs({"0": 7})))
     assert epoch_of(state, "0") > 7

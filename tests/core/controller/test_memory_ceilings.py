@@ -64,7 +64,7 @@ def test_one_more_executor_is_needed_only_if_it_would_end_a_memory_excess(sizes,
     world.shard_memory = dict(zip(world.owners, sizes, strict=True))
     world.run_for(seconds=10)
     status = status_by_pool(world)["default"]
-    assert status.over_ceiling == 1
+    assert status.over_ceiling == 1  # executors
     assert status.needed == executors_needed
     assert hold_messages(world)["misplaced"] == "1 executor(s) exceed a ceiling."
 

@@ -222,9 +222,8 @@ def test_the_fleet_totals_follow_handoffs_and_removals() -> None:
     # Repeated loads, and the load of an unknown shard, change no total.
     large.record_heartbeats(PASS_AT + 1, sequence=2)
     large.soft.loads.restore([("unknown-shard", load, 0.5)], PASS_AT + 1)  # key, load and weight
-    assert build_fleet(large.namespace, large.soft, PASS_AT + 1).loads == pytest.approx(
-        during.loads
-    )
+    after = build_fleet(large.namespace, large.soft, PASS_AT + 1)
+    assert after.loads == pytest.approx(during.loads)
     # A removed executor has no totals.
     expire_and_remove(large.state, "e3")
     assert build_fleet(large.namespace, large.soft, PASS_AT + 1).counts.keys() == {"e1", "e2"}

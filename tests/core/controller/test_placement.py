@@ -2,8 +2,8 @@
 
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
-no handoff is open. Its `run_until` methods fail the test at their time limit. `run_until` returns
-the elapsed seconds. Shards have a load of 1 unless a test says otherwise.
+no handoff is open. `run_until` returns the elapsed seconds. Like `run_until_settled`, it fails the
+test at its time limit. Shards have a load of 1 unless a test says otherwise.
 """
 
 import pytest

@@ -72,9 +72,8 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owner,
 
 def test_a_new_pool_gets_its_shards_by_handoff_once_it_has_an_executor():
     world = world_with_executors(["us1", "us2"])
-    assert (
-        world.soft_state.limits.index is None
-    )  # without pools or ceilings, the leader builds no index of them
+    # Without pools or ceilings, the leader builds no index of them.
+    assert world.soft_state.limits.index is None
     since = world.now
     change_policy(world, pools=(EU_POOL,), drain_in_flight=1)
     # No executor is in the pool's zone yet, so its shards keep running where they are.

@@ -183,11 +183,8 @@ def test_a_scale_out_spreads_idle_shards_and_then_stops_moving(load):
     add_empty_executor(world)
     world.run_for(seconds=20)
     assert world.shard_counts == {"e1": 12, "e2": 12}
-    assert world.namespace.owned("e1").keys() >= {
-        "2",
-        "3",
-        "4",
-    }  # the connected and pinned shards stay
+    # The connected and pinned shards stay.
+    assert {"2", "3", "4"} <= set(world.keys_owned_by("e1"))
     started_at = world.now
     world.run_for(CHANGE_WINDOW_S + 30)
     assert world.shards_moved_since(started_at) == []

@@ -96,7 +96,7 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
         slow |= {keys[0], *keys[-2:]}
     for name in ("e1", "e2"):
         world.executors[name].hangs_stopping = slow
-    world.run_until(repacked_keys, within_s=10)
+    world.run_until(lambda w: len(repacked_keys(w)) > 0, within_s=10)
     assert slow.intersection(repacked_keys(world))
     world.run_for(seconds=0.1)
     since = world.now
@@ -111,7 +111,7 @@ def test_the_balancer_leaves_the_room_free_during_slow_handoffs():
 
 @pytest.mark.parametrize("seed", [0, 5])  # seed 5 needs repacking
 def test_skewed_shards_all_run_although_their_memory_is_unknown_at_first(seed):
-    # Random loads and memory sizes, with one shard that is hard to fit under the ceiling.
+    # The case has random loads and memory sizes by key, and one shard that is hard to fit.
     case = skewed_ceiling_case(shards=53, executors=4, seed=seed)
     # The tiny gaps make the balancer act on load differences of 0.6 % of the mean.
     policy = fast_balancing_policy(

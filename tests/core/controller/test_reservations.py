@@ -2,8 +2,8 @@
 
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
-no handoff is open. Its `run_until` methods fail the test at their time limit. `run_until` returns
-the elapsed seconds. `world_at_v1` is a settled world whose executors run version v1, and whose
+no handoff is open. `run_until` returns the elapsed seconds. Like `run_until_settled`, it fails the
+test at its time limit. `world_at_v1` is a settled world whose executors run version v1, and whose
 shards have a load of 1. `moves_since` omits shards that returned to their previous owner.
 """
 

@@ -137,9 +137,8 @@ def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
     assert set(past) <= set(recent)
     balanced.elect_leader()
     assert balanced.soft_state.samples.recent.newest is None
-    assert balanced.soft_state.samples.recent.merged_with(
-        balanced.namespace.saved_loads.past, since_ms=0
-    ) == list(past)
+    stored = balanced.namespace.saved_loads.past
+    assert balanced.soft_state.samples.recent.merged_with(stored, since_ms=0) == list(past)
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:

@@ -102,7 +102,7 @@ def test_crash_suspects_are_spread_within_the_limits():
     world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, within_s=300)
 
 
-def test_a_full_cold_executor_trades_light_shards_for_load():
+def test_an_executor_that_is_full_of_light_shards_swaps_some_for_a_heavy_one():
     world = world_with_executors(["e1", "e2"], shards=5, max_shards_per_executor=3)
     # e1 is full with 3 light shards, and e2 has the 2 heavy ones.
     heavy = set(world.namespace.owned("e2"))
@@ -170,7 +170,7 @@ def test_a_refused_join_is_a_hold_until_it_succeeds_or_the_executor_stops_trying
 
 def test_a_drained_executor_has_no_load_left():
     world = world_with_executors(["e1", "e2"], shards=12)
-    world.load_of = lambda key: 0.1 / (int(key) + 3)
+    world.load_of = lambda key: 0.1 / (int(key) + 3)  # fractions whose sums are inexact
     world.run_for(seconds=30)
     world.apply_command(cmd.drain("e1"))
     for _ in range(20):

@@ -96,10 +96,8 @@ def test_only_lasting_saturation_lowers_the_limit():
 
 def test_silent_executors_do_not_make_the_leader_look_fast():
     # Only one heartbeat per second arrives. At its cost, all five would already take 60 %.
-    assert (
-        SimulatedLeader().run_for(seconds=10, busy_share=0.12, heartbeats_per_s=1).count_admitted()
-        == 0
-    )
+    leader = SimulatedLeader().run_for(seconds=10, busy_share=0.12, heartbeats_per_s=1)
+    assert leader.count_admitted() == 0
 
 
 def test_time_as_a_follower_does_not_count():

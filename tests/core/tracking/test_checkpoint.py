@@ -7,8 +7,8 @@ restored checkpoint lets a new leader begin it sooner.
 
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
-no handoff is open. Its `run_until` methods fail the test at their time limit. `run_until` returns
-the elapsed seconds.
+no handoff is open. `run_until` returns the elapsed seconds. Like `run_until_settled`, it fails the
+test at its time limit.
 """
 
 from itertools import pairwise

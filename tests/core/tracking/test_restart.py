@@ -45,6 +45,9 @@ from tests.core.heartbeats import reported_epochs
 RECOVER = commands.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
 
 
+AFTER_HOLD = 11.0
+
+
 def state_and_guard_after_restart():
     """Return a state and a guard whose hold began at time 0.
 
@@ -244,7 +247,7 @@ def test_an_assignment_that_never_starts_gets_a_new_epoch_without_a_recovery():
     for _ in range(IGNORED_HEARTBEATS):
         assert not plan_ignored_assignments(guard, WALL_MS)
         assert guard.check_heartbeat(
-            namespace_of(state), heartbeat_of_e1(state, shards={}, received_at=11.0)
+            namespace_of(state), heartbeat_of_e1(state, shards={}, received_at=AFTER_HOLD)
         )
     assert not guard.evidence(state)
     for command in plan_ignored_assignments(guard, WALL_MS):
@@ -259,7 +262,7 @@ def test_an_unreported_shard_in_a_handoff_gets_no_new_epoch():
     apply_ok(state, cmd.move_shard("0", target="e2"))
     for _ in range(IGNORED_HEARTBEATS):
         assert guard.check_heartbeat(
-            namespace_of(state), heartbeat_of_e1(state, shards={}, received_at=11.0)
+            namespace_of(state), heartbeat_of_e1(state, shards={}, received_at=AFTER_HOLD)
         )
     assert not guard.evidence(state)
     assert not plan_ignored_assignments(guard, WALL_MS)
