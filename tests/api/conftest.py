@@ -15,7 +15,7 @@ from tests.api.raw_http import count_fast_path_requests
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark the tests that need the fast path, which `--public-aiohttp` turns off."""
-    if item.path.name in {"test_fast_path.py", "test_fast_long_polls.py"}:
+    if item.path.match("api/server/test_fast_*.py"):
         item.add_marker("fast_path")
 
 

@@ -98,3 +98,13 @@ def skip_balancer_warm_up(leader: Node, ns_path: str) -> None:
     balancer = leader.leader.current().soft_state(namespace, now=0.0).balancer
     balancer.next_pass_at = balancer.tuning_from = 0.0
     leader.leader.wake()
+
+
+async def create_namespace_with_owned_shard(api: ApiClient) -> str:
+    """Create a namespace in which e1 owns the shard "7", and return its URL path."""
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    await api.look_up_owner(ns_path, "7")
+    # The fast path accepts only a Host that the ordinary path has seen. Raw requests use this one.
+    await api.get(ns_path, Host="127.0.0.1")
+    return ns_path

@@ -1,51 +1,31 @@
 """The values of the Prometheus metrics, scraped from real nodes.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
-namespace. `value_of` returns None if a series is absent. `api.look_up_owner` looks up a shard and
-waits until it is assigned.
-
-`api.join` and `api.heartbeat` simulate executors, and `api.acknowledge_releases` acknowledges their
-pending stops. `namespace_name(ns_path)` is the namespace's name.
+namespace. `api.join` and `api.heartbeat` simulate executors. A scrape's `value` takes a metric's
+name without the common prefix, and returns None if the series is absent.
 """
 
 import asyncio
-import math
 import subprocess
-from typing import Any
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families as parse_metrics
 
 from coordinator.api.app import APP_CONTEXT
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.metrics.definitions import PREFIX
 from coordinator.metrics.namespaces import listed_executors
 from coordinator.node import Node
 from coordinator.runtime.clock import SystemClock
 from tests.api.client import ApiClient, api_client, namespace_name, wait_until_ready
+from tests.api.namespaces import build_shard_report
 from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.scraping import Metrics, scrape_metrics
 from tests.metrics.promtool import PROMTOOL, needs_promtool
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-Samples = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
-
-async def scrape(api: ApiClient) -> Samples:
-    text = (await api.get("/metrics")).text
-    return {
-        (sample.name.removeprefix(PREFIX), frozenset(sample.labels.items())): sample.value
-        for family in parse_metrics(text)
-        for sample in family.samples
-    }
-
-
-def value_of(samples: Samples, name: str, **labels: str) -> float | None:
-    return samples.get((name, frozenset(labels.items())))
-
-
-class AdvancedClock(SystemClock):
+class ClockAheadByHalfALease(SystemClock):
     """Runs ahead by just over half of a 60 s lease, so that every executor counts as silent."""
 
     def monotonic(self) -> float:
@@ -57,85 +37,65 @@ async def test_executor_load_is_absent_when_unknown(
 ):
     ns_path = await api.create_namespace(lease_ttl_s=60)
     name = namespace_name(ns_path)
-    await api.join(ns_path, "e1", "e2", "e3")
-    await api.post(f"{ns_path}/executors/e3/cordon", {"reason": "it stays empty"})
-    owned = {key: await api.look_up_owner(ns_path, key) for key in "0123"}
-    held = {
-        key: {"epoch": owner["epoch"], "load": 2.0}
-        for key, owner in owned.items()
-        if owner["executor"] == "e1"
-    }
-    process = {"event_loop_lag_s": 0.125}
+    # e1 owns two shards, e2 owns one, and e3 none. Only e1 reports its loads.
+    await api.join(ns_path, "e1")
+    report = await build_shard_report(api, ns_path, {"a": 2.0, "b": 2.0})
+    await api.join(ns_path, "e2")
+    assert (await api.look_up_owner(ns_path, "c"))["executor"] == "e2"
+    await api.join(ns_path, "e3")
     await asyncio.sleep(0.05)  # a mean needs a nonzero interval
+    lag = {"event_loop_lag_s": 0.125}
     assert (
-        await api.heartbeat(ns_path, "e1", sequence=2, shards=held, process=process)
+        await api.heartbeat(ns_path, "e1", sequence=2, shards=report, process=lag)
     ).status == 200
-    samples = await scrape(api)
+    metrics = await scrape_metrics(api)
 
-    # e1 has reported a load of 2 for each of its shards.
-    labels = {"namespace": name, "executor": "e1"}
-    assert value_of(samples, "executor_load", **labels) == pytest.approx(2.0 * len(held))
-    assert value_of(samples, "executor_shards", **labels) == len(held)
-    assert value_of(samples, "executor_loop_lag_seconds", **labels) == 0.125
-    age_s = value_of(samples, "executor_heartbeat_age_seconds", **labels)
-    assert age_s is not None
-    assert 0.0 <= age_s < 30.0
-    assert 0 < len(held) < 4
-    # e2 has reported no loads, so its load is unknown. e3 has no shards, so its load is 0.
-    other = {"namespace": name, "executor": "e2"}
-    assert value_of(samples, "executor_load", **other) is None
-    assert value_of(samples, "executor_shards", **other) == 4 - len(held)
-    assert value_of(samples, "executor_loop_lag_seconds", **other) is None
-    assert value_of(samples, "executor_load", namespace=name, executor="e3") == 0.0
-    assert value_of(samples, "shards_unmeasured", namespace=name) == 4 - len(held)
-    assert value_of(samples, "lease_seconds", namespace=name) == 60.0
+    e1 = {"namespace": name, "executor": "e1"}
+    assert metrics.value("executor_load", **e1) == pytest.approx(4.0)
+    assert metrics.value("executor_shards", **e1) == 2
+    assert metrics.value("executor_loop_lag_seconds", **e1) == 0.125
+    assert 0.0 <= metrics.value("executor_heartbeat_age_seconds", **e1) < 30.0
+    e2 = {"namespace": name, "executor": "e2"}
+    assert metrics.value("executor_load", **e2) is None
+    assert metrics.value("executor_shards", **e2) == 1
+    assert metrics.value("executor_loop_lag_seconds", **e2) is None
+    assert metrics.value("shards_unmeasured", namespace=name) == 1
+    # The load of an executor without shards is known to be 0.
+    assert metrics.value("executor_load", namespace=name, executor="e3") == 0.0
 
+    assert metrics.value("lease_seconds", namespace=name) == 60.0
     # The smallest remaining fraction of any lease. The bound allows for a slow test machine.
-    left = value_of(samples, "lease_left_min_ratio", namespace=name)
-    assert left is not None
-    assert 0.4 < left <= 1.0
+    assert 0.4 < metrics.value("lease_left_min_ratio", namespace=name) <= 1.0
+
     # The last load of a silent executor is stale, so it is not exported.
-    monkeypatch.setattr(node.app[APP_CONTEXT].metrics, "_clock", AdvancedClock())
-    samples = await scrape(api)
-    assert value_of(samples, "executor_load", **labels) is None
-    assert value_of(samples, "executors_silent", namespace=name) == 3
-    assert value_of(samples, "heartbeat_age_max_seconds", namespace=name) >= 30.0
+    monkeypatch.setattr(node.app[APP_CONTEXT].metrics, "_clock", ClockAheadByHalfALease())
+    metrics = await scrape_metrics(api)
+    assert metrics.value("executor_load", **e1) is None
+    assert metrics.value("executors_silent", namespace=name) == 3
+    assert metrics.value("heartbeat_age_max_seconds", namespace=name) >= 30.0
 
 
 async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
     """Drained executors are excluded, so that a drain does not look like imbalance."""
     ns_path = await api.create_namespace(balancer={"mode": "off"})
     name = namespace_name(ns_path)
-    await api.join(ns_path, "e1", "e2", "e3")
-    held: dict[str, dict[str, Any]] = {}
-    for key in "abcd":
-        owner = await api.look_up_owner(ns_path, key)
-        reported = held.setdefault(owner["executor"], {})
-        reported[key] = {"epoch": owner["epoch"], "load": 0.1 * (1 + len(reported))}
-    # Drain the executor that got no shard, or e3 if each got some.
-    without_shards = {"e1", "e2", "e3"} - held.keys()
-    (drained,) = without_shards or {"e3"}
-    for executor, shards in held.items():
-        if executor != drained:
-            await asyncio.sleep(0.02)
-            assert (await api.heartbeat(ns_path, executor, sequence=2, shards=shards)).status == 200
-    await api.post(f"{ns_path}/executors/{drained}/drain", {"reason": "kernel", "force": True})
-
-    async def is_drained() -> bool:
-        await api.acknowledge_releases(ns_path, drained)
-        return (await api.get(f"{ns_path}/executors/{drained}")).body["status"] == "drained"
-
-    await until(is_drained)
-    balance, samples = (await api.get(f"{ns_path}/balance")).body, await scrape(api)
+    for executor, loads in (("e1", {"a": 0.1, "b": 0.2}), ("e2", {"c": 0.1})):
+        await api.join(ns_path, executor)  # each new shard goes to the executor that just joined
+        report = await build_shard_report(api, ns_path, loads)
+        await asyncio.sleep(0.02)  # a mean needs a nonzero interval
+        assert (await api.heartbeat(ns_path, executor, sequence=2, shards=report)).status == 200
+    await api.join(ns_path, "e3")
+    assert (await api.post(f"{ns_path}/executors/e3/drain")).body["state"] == "drained"
+    balance, metrics = (await api.get(f"{ns_path}/balance")).body, await scrape_metrics(api)
     for metric, field in (
         ("fleet_load_max", "hottest"),
         ("fleet_load_mean", "mean"),
         ("fleet_load_min", "coldest"),
         ("fleet_load_spread_ratio", "spread"),
     ):
-        assert value_of(samples, metric, namespace=name) == pytest.approx(balance[field]), metric
+        assert metrics.value(metric, namespace=name) == pytest.approx(balance[field]), metric
     # If the drained executor were included, the lowest utilisation would be 0.
-    assert balance["coldest"] > 0.0
+    assert balance["coldest"] == pytest.approx(0.1)
 
 
 async def test_executors_needed_requires_a_high_mark(api: ApiClient):
@@ -144,14 +104,13 @@ async def test_executors_needed_requires_a_high_mark(api: ApiClient):
     plain = await api.create_namespace("fixed", shard_count=2)
     for ns_path in (marked, plain):
         await api.join(ns_path, "e1")
-        epochs = {key: (await api.look_up_owner(ns_path, key))["epoch"] for key in "01"}
-        await asyncio.sleep(0.02)
-        shards = {key: {"epoch": epoch, "load": 0.6} for key, epoch in epochs.items()}
+        shards = await build_shard_report(api, ns_path, {"0": 0.6, "1": 0.6})
+        await asyncio.sleep(0.02)  # a mean needs a nonzero interval
         assert (await api.heartbeat(ns_path, "e1", sequence=2, shards=shards)).status == 200
-    samples = await scrape(api)
+    metrics = await scrape_metrics(api)
     # A load of 1.2 on executors of capacity 1 that are to be half full.
-    assert value_of(samples, "executors_needed", namespace=namespace_name(marked)) == 3
-    assert value_of(samples, "executors_needed", namespace=namespace_name(plain)) is None
+    assert metrics.value("executors_needed", namespace=namespace_name(marked)) == 3
+    assert metrics.value("executors_needed", namespace=namespace_name(plain)) is None
 
 
 async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
@@ -159,69 +118,58 @@ async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
     route = "/v1/namespaces/{namespace}/routing"
 
     async def count_timed_requests() -> float:
-        samples = await scrape(api)
-        return value_of(samples, "http_request_seconds_count", route=route) or 0.0
+        metrics = await scrape_metrics(api)
+        return metrics.value("http_request_seconds_count", route=route) or 0.0
 
     before = await count_timed_requests()
     cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
     assert await count_timed_requests() == before + 1
     assert (await api.get(f"{ns_path}/routing?after={cursor}&wait=0.1s")).status == 304
     assert await count_timed_requests() == before + 1
-    samples = await scrape(api)
-    buckets = {
-        labels: count
-        for (name, labels), count in samples.items()
-        if name == "http_request_seconds_bucket" and ("route", route) in labels
-    }
-    assert buckets[frozenset({("route", route), ("le", "+Inf")})] == before + 1
+    metrics = await scrape_metrics(api)
+    assert metrics.value("http_request_seconds_bucket", route=route, le="+Inf") == before + 1
 
 
 async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: ApiClient):
-    before = await scrape(api)
+    before = await scrape_metrics(api)
     await api.create_namespace()
-    after = await scrape(api)
-    commits = value_of(after, "raft_commit_seconds_count") - value_of(
-        before, "raft_commit_seconds_count"
-    )
-    assert commits >= 1
-    assert value_of(after, "raft_commit_seconds_sum") > value_of(before, "raft_commit_seconds_sum")
-    assert value_of(after, "leader_step_seconds_count") > value_of(
-        before, "leader_step_seconds_count"
-    )
-    assert value_of(after, "raft_leader_changes_total") == 1
-    assert value_of(after, "raft_members") == 1
-    assert value_of(after, "raft_applied_index") <= value_of(after, "raft_commit_index")
-    assert 1 <= value_of(after, "http_connections") <= value_of(after, "http_connections_max")
+    after = await scrape_metrics(api)
+    for name in (
+        "raft_commit_seconds_count",
+        "raft_commit_seconds_sum",
+        "leader_step_seconds_count",
+    ):
+        assert after.value(name) > before.value(name), name
+    assert after.value("raft_leader_changes_total") == 1
+    assert after.value("raft_members") == 1
+    assert after.value("raft_applied_index") <= after.value("raft_commit_index")
+    assert 1 <= after.value("http_connections") <= after.value("http_connections_max")
     # The default limit on open long polls.
-    assert value_of(after, "watch_waiters_max") == 10_000
+    assert after.value("watch_waiters_max") == 10_000
 
 
 async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
     ns_path = await api.create_namespace("fixed", shard_count=3)
     name = namespace_name(ns_path)
 
-    async def scrape_if_unassigned_for_a_while() -> Samples | None:
-        samples = await scrape(api)
-        since = value_of(samples, "shards_unassigned_for_seconds", namespace=name)
-        return samples if since is not None and since > 0.1 else None
+    async def get_unassigned_for_s() -> float | None:
+        """Return for how long the namespace has had unassigned shards."""
+        metrics = await scrape_metrics(api)
+        return metrics.value("shards_unassigned_for_seconds", namespace=name)
 
-    samples = await until(scrape_if_unassigned_for_a_while)
-    assert value_of(samples, "shards_unassigned", namespace=name) == 3
+    async def is_unassigned_for_a_while() -> bool:
+        return (await get_unassigned_for_s() or 0.0) > 0.1
+
+    async def is_all_assigned() -> bool:
+        return await get_unassigned_for_s() == 0.0
+
+    await until(is_unassigned_for_a_while)
+    assert (await scrape_metrics(api)).value("shards_unassigned", namespace=name) == 3
     await api.join(ns_path, "e1")
-    for key in "012":
-        await api.look_up_owner(ns_path, key)
-
-    async def scrape_if_all_assigned() -> Samples | None:
-        samples = await scrape(api)
-        return (
-            samples
-            if value_of(samples, "shards_unassigned_for_seconds", namespace=name) == 0.0
-            else None
-        )
-
-    samples = await until(scrape_if_all_assigned)
+    await until(is_all_assigned)
+    metrics = await scrape_metrics(api)
     # Three shards, each without an owner for over 0.1 s.
-    assert value_of(samples, "shards_unowned_seconds_total", namespace=name) >= 0.3
+    assert metrics.value("shards_unowned_seconds_total", namespace=name) >= 0.3
 
 
 async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
@@ -232,26 +180,26 @@ async def test_pins_drains_and_pauses_are_counted(api: ApiClient):
     await api.post(f"{ns_path}/shards/0/pin", {"executor": "e1", "reason": "r"})
     await api.post(f"{ns_path}/hosts/h9/drain", {"reason": "r"})
     await api.post(f"{ns_path}/balance/pause", {"reason": "r"})
-    samples = await scrape(api)
+    metrics = await scrape_metrics(api)
     for metric in ("shards_pinned", "drains", "balance_paused"):
-        assert value_of(samples, metric, namespace=name) == 1, metric
+        assert metrics.value(metric, namespace=name) == 1, metric
 
 
 async def test_namespaces_over_the_limit_are_omitted_and_counted(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1", "e2", "e3")
+    for _ in range(2):
+        await api.join(await api.create_namespace(), "e1", "e2", "e3")
     total = len(node.store.state.namespaces)
     monkeypatch.setattr("coordinator.metrics.namespaces.NAMESPACES_MAX", 1)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_MAX", 2)
-    samples = await scrape(api)
-    assert value_of(samples, "namespaces") == total > 1
-    assert value_of(samples, "namespaces_unlisted") == total - 1
-    names = {value for _, labels in samples for label, value in labels if label == "namespace"}
+    metrics = await scrape_metrics(api)
+    assert metrics.value("namespaces") == total > 1
+    assert metrics.value("namespaces_unlisted") == total - 1
+    samples = metrics.samples()
+    names = {sample.labels["namespace"] for sample in samples if "namespace" in sample.labels}
     assert len(names) == 1
-    executors = {labels for metric, labels in samples if metric == "executor_shards"}
-    assert len(executors) <= 2
+    assert len(metrics.samples("executor_shards")) <= 2
 
 
 async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.MonkeyPatch):
@@ -283,24 +231,29 @@ async def test_promtool_accepts_a_scrape(api: ApiClient):
     assert (result.returncode, result.stdout, result.stderr) == (0, b"", b"")
 
 
+def series_of(metrics: Metrics, namespace: str) -> set[str]:
+    """Return the series, such as `name{label="value"}`, of the node and of this namespace.
+
+    Other namespaces belong to other tests, and their executors may expire at any time.
+    """
+    series = {
+        line.rpartition(" ")[0] for line in metrics.text.splitlines() if not line.startswith("#")
+    }
+    return {name for name in series if 'namespace="' not in name or f'"{namespace}"' in name}
+
+
 async def test_batched_and_threaded_scrape_has_the_same_series(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await api.create_namespace("fixed", shard_count=8, lease_ttl_s=60)
     name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2", "e3", "e4", "e5")
-    samples = await scrape(api)
+    at_once = await scrape_metrics(api)
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 2)
     monkeypatch.setattr("coordinator.metrics.collector.INLINE_SAMPLES_MAX", 1)
-    sliced = await scrape(api)
-    # Ignore other tests' namespaces, whose executors may expire meanwhile.
-    expected_series = {
-        (metric, labels)
-        for metric, labels in samples
-        if dict(labels).get("namespace", name) == name and metric != "http_requests_total"
-    }
-    assert sliced.keys() >= expected_series
-    assert value_of(sliced, "executor_shards", namespace=name, executor="e5") is not None
+    batched = await scrape_metrics(api)
+    assert series_of(batched, name) >= series_of(at_once, name)
+    assert batched.value("executor_shards", namespace=name, executor="e5") is not None
 
 
 async def test_executor_removed_during_a_scrape_has_no_series(
@@ -312,22 +265,20 @@ async def test_executor_removed_during_a_scrape_has_no_series(
     monkeypatch.setattr("coordinator.metrics.collector.EXECUTORS_PER_BATCH", 1)
 
     # Remove e1 from the state in the middle of the scrape, and restore it afterwards.
-    names = iter(["e1", "e2"])
-
-    def list_and_remove_one(namespace: NamespaceState, limit: int) -> list[str]:
+    def list_and_remove_e1(namespace: NamespaceState, limit: int) -> list[str]:
         listed = listed_executors(namespace, limit)
         if namespace.info.name == name:
-            namespace.executors.pop(next(names))
+            del namespace.executors["e1"]
         return listed
 
-    monkeypatch.setattr("coordinator.metrics.collector.listed_executors", list_and_remove_one)
+    monkeypatch.setattr("coordinator.metrics.collector.listed_executors", list_and_remove_e1)
     records = node.store.state.namespaces[name].executors
     saved = dict(records)
-    samples = await scrape(api)
+    metrics = await scrape_metrics(api)
     records.update(saved)
     # e1 was removed after the scrape had listed it, and before its values were read.
-    assert value_of(samples, "executor_shards", namespace=name, executor="e1") is None
-    assert value_of(samples, "executor_shards", namespace=name, executor="e2") is not None
+    assert metrics.value("executor_shards", namespace=name, executor="e1") is None
+    assert metrics.value("executor_shards", namespace=name, executor="e2") is not None
 
 
 async def test_followers_omit_leader_only_metrics():
@@ -340,25 +291,18 @@ async def test_followers_omit_leader_only_metrics():
         await wait_until_ready(second)
         response = await first.request("PUT", "/v1/namespaces/shared", {"kind": "open"})
         assert response.status == 201
-
-        async def is_replicated() -> bool:
-            return all("shared" in node.store.state.namespaces for node in nodes)
-
-        await until(is_replicated)
+        await until(lambda: all("shared" in node.store.state.namespaces for node in nodes))
         (leader,) = [node for node in nodes if node.leader.is_leading]
         for node in nodes:
             async with api_client(node) as client:
-                samples = await scrape(client)
+                metrics = await scrape_metrics(client)
             is_leader = node is leader
-            assert value_of(samples, "raft_is_leader") == is_leader
-            assert value_of(samples, "raft_members") == 3
-            assert value_of(samples, "raft_peers_connected") == 2
+            assert metrics.value("raft_is_leader") == is_leader
+            assert metrics.value("raft_members") == 3
+            assert metrics.value("raft_peers_connected") == 2
             # Every node exports replicated state, such as the open claim window. Only the leader
             # knows which executors are silent.
-            assert value_of(samples, "claims_open", namespace="shared") == 1
-            silent = value_of(samples, "executors_silent", namespace="shared")
+            assert metrics.value("claims_open", namespace="shared") == 1
+            silent = metrics.value("executors_silent", namespace="shared")
             assert silent == (0 if is_leader else None)
-            contact_s = value_of(samples, "raft_leader_contact_seconds")
-            assert contact_s is not None
-            assert 0.0 <= contact_s < 20.0
-            assert not math.isnan(contact_s)
+            assert 0.0 <= metrics.value("raft_leader_contact_seconds") < 20.0

@@ -1,6 +1,6 @@
 """The OpenAPI document describes every item and suits client generators.
 
-A real node's validation errors also list the allowed values of an enum.
+The last test sends requests to a real node, whose errors must list the allowed values of an enum.
 """
 
 import json
@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from tests.api.client import ApiClient
 from tests.api.responses import OPENAPI_DOCUMENT
 
 SCHEMAS = OPENAPI_DOCUMENT["components"]["schemas"]
@@ -49,7 +50,7 @@ PARAMETERS = {
 )
 def test_everything_has_a_description(items):
     def own_text(item):
-        """The description without its generated suffix."""
+        """The description without the sentences that the generator appends."""
         return re.split("Default: |Served by ", item.get("description", ""))[0].strip()
 
     assert items
@@ -93,8 +94,9 @@ def test_request_fields_have_no_default_keyword():
         ("GET", "/shards?sort=x", None, "key, load"),
     ],
 )
-async def test_invalid_enum_value_lists_the_choices(api, method, path, body, choices):
-    response = await api.request(method, await api.create_namespace() + path, body)
+async def test_invalid_enum_value_lists_the_choices(api: ApiClient, method, path, body, choices):
+    ns_path = await api.create_namespace()
+    response = await api.request(method, ns_path + path, body)
     assert response.reason == "invalid"
     assert "'x'" in response.body["detail"]
     assert choices in response.body["detail"]

@@ -14,20 +14,27 @@ from coordinator.dashboard import assets
 
 FILES = {name: asset.body.decode() for name, asset in assets().items()}
 SCRIPTS = {name: text for name, text in FILES.items() if name.endswith(".js")}
+ALL_SCRIPTS = "".join(SCRIPTS.values())
 PAGE, STYLE = FILES["index.html"], FILES["style.css"]
+LIGHT_STYLE, DARK_STYLE = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[:2]
+"""The two blocks of CSS variables that define the colours."""
 DESIGN = (Path(__file__).parents[2] / "docs" / "design" / "dashboard.md").read_text()
 
 
+def plain_paths_in(script: str) -> list[str]:
+    """Return the API paths in a script's strings, with "x" for each variable and no query."""
+    script = script.replace("${base(namespace)}", "/v1/namespaces/x")
+    script = re.sub(r"\$\{(encodeURIComponent\(\w+\)|\w+)\}", "x", script)
+    # A path ends at the closing quote, at the query, or at an expression that adds a query.
+    return re.findall(r"""["`](/v1/[^"`?$]*)""", script)
+
+
 def test_requested_paths_are_get_routes() -> None:
-    # Turn each URL template of paths.js into a plain path: "x" for a variable, and no query.
-    text = SCRIPTS["paths.js"].replace("${base(namespace)}", "/v1/namespaces/x")
-    requested = re.findall(r"""["`](/v1/[^"`?]*)""", text.replace("${encodeURIComponent(", "x${("))
-    paths = [re.sub(r"x?\$\{\(?\w+\)?\}\)?", "x", item).split("${")[0] for item in requested]
+    paths = plain_paths_in(SCRIPTS["paths.js"])
     assert len(paths) >= 12
     for path in paths:
-        parts = path.rstrip("`").split("/")
-        matching = [route for route in ROUTES if route.method == "GET" and route.matches(parts)]
-        assert matching, path
+        segments = path.split("/")
+        assert any(route.method == "GET" and route.matches(segments) for route in ROUTES), path
     # No other script builds an API path, so the check above covers all of them.
     elsewhere = [name for name, text in SCRIPTS.items() if name != "paths.js" and "/v1/" in text]
     assert elsewhere == []
@@ -41,9 +48,9 @@ def test_query_parameters_exist() -> None:
 
 
 def test_referenced_element_ids_exist() -> None:
-    created = set(re.findall(r'\bid: [`"]([\w-]+)', "".join(SCRIPTS.values())))
+    created = set(re.findall(r'\bid: [`"]([\w-]+)', ALL_SCRIPTS))
     on_page = set(re.findall(r'\bid="([\w-]+)"', PAGE))
-    referenced = set(re.findall(r'byId\("([\w-]+)"\)', "".join(SCRIPTS.values())))
+    referenced = set(re.findall(r'byId\("([\w-]+)"\)', ALL_SCRIPTS))
     assert len(referenced) > 30
     assert referenced <= on_page | created
     # IDs are also unique, and labels refer to existing ones.
@@ -54,19 +61,19 @@ def test_referenced_element_ids_exist() -> None:
             assert set(value.split()) <= on_page | created, value
 
 
-def test_imports_resolve_and_every_file_is_used() -> None:
-    imported = {
-        item for text in SCRIPTS.values() for item in re.findall(r'from "\./([^"]+)"', text)
-    }
+def test_every_file_is_imported_or_loaded_by_the_page() -> None:
+    imported = set(re.findall(r'from "\./([^"]+)"', ALL_SCRIPTS))
     loaded = set(re.findall(r'"assets/([^"]+)"', PAGE))
     assert imported | loaded == set(FILES) - {"index.html"}
+
+
+def test_every_imported_name_is_exported() -> None:
     exports = {
         name: set(re.findall(r"^export (?:const|function|class) (\w+)", text, re.MULTILINE))
         for name, text in SCRIPTS.items()
     }
-    for text in SCRIPTS.values():
-        for names, module in re.findall(r'import \{([^}]+)\} from "\./([^"]+)"', text):
-            assert {item.strip() for item in names.split(",") if item.strip()} <= exports[module]
+    for names, module in re.findall(r'import \{([^}]+)\} from "\./([^"]+)"', ALL_SCRIPTS):
+        assert set(names.replace(",", " ").split()) <= exports[module]
 
 
 @pytest.mark.parametrize(
@@ -93,10 +100,9 @@ def test_no_inline_or_external_resources() -> None:
 
 
 def test_only_get_requests_are_sent() -> None:
-    text = "".join(SCRIPTS.values())
     # There is a single call of fetch(), and its method defaults to GET.
-    assert text.count("fetch(") == 1
-    assert "method:" not in text
+    assert ALL_SCRIPTS.count("fetch(") == 1
+    assert "method:" not in ALL_SCRIPTS
 
 
 def test_design_page_lists_every_script() -> None:
@@ -104,10 +110,9 @@ def test_design_page_lists_every_script() -> None:
 
 
 def test_every_colour_has_a_dark_variant() -> None:
-    light, dark = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[:2]
-    names = set(re.findall(r"--([\w-]+):", light))
-    assert names == set(re.findall(r"--([\w-]+):", dark))
-    # The styles and the map use only colours that are defined.
+    names = set(re.findall(r"--([\w-]+):", LIGHT_STYLE))
+    assert names == set(re.findall(r"--([\w-]+):", DARK_STYLE))
+    # The styles and the canvas of map.js use only colours that are defined.
     assert set(re.findall(r"var\(--([\w-]+)\)", STYLE)) <= names
     assert set(re.findall(r'\bcssColour\("([\w-]+)"\)', SCRIPTS["map.js"])) <= names
 
@@ -119,7 +124,7 @@ def _luminance(colour: str) -> float:
     return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]
 
 
-@pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
+@pytest.mark.parametrize("scheme", [LIGHT_STYLE, DARK_STYLE], ids=["light", "dark"])
 @pytest.mark.parametrize(
     ("foreground", "background"),
     [
@@ -134,9 +139,9 @@ def _luminance(colour: str) -> float:
         ("lost", "lost-ground"),
     ],
 )
-def test_text_contrast_is_sufficient(scheme: int, foreground: str, background: str) -> None:
-    block = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[scheme]
-    colours = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", block))
+def test_text_contrast_is_sufficient(scheme: str, foreground: str, background: str) -> None:
+    """The parameters name CSS variables: a colour of text, and a background that it appears on."""
+    colours = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", scheme))
     lighter, darker = sorted(
         (_luminance(colours[foreground]), _luminance(colours[background])), reverse=True
     )

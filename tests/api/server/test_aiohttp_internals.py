@@ -9,7 +9,7 @@ import ast
 import importlib
 import inspect
 import pkgutil
-from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import aiohttp
@@ -20,15 +20,18 @@ from packaging.specifiers import SpecifierSet
 import coordinator.api
 from coordinator.api.server.aiohttp_internals import HANDLER_NAMES, TESTED_RELEASES, FastConnection
 from coordinator.logs.fields import parse_record
-from tests.api.client import api_client, wait_until_ready
-from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.client import ready_node_and_client
 from tests.api.raw_http import count_fast_path_requests
 from tests.supply.lock import project_requirements
 
-MODULES = [
-    importlib.import_module(module_info.name)
-    for module_info in pkgutil.walk_packages(coordinator.api.__path__, "coordinator.api.")
-]
+UNTESTED_RELEASE = "3.99.0"
+
+
+def classes_of_the_api_package() -> Iterator[type]:
+    for info in pkgutil.walk_packages(coordinator.api.__path__, "coordinator.api."):
+        for _, cls in inspect.getmembers(importlib.import_module(info.name), inspect.isclass):
+            if cls.__module__ == info.name:
+                yield cls
 
 
 def inherited_private_names(cls: type) -> set[str]:
@@ -51,46 +54,40 @@ def private_names(cls: type) -> set[str]:
 
 def test_only_fast_connection_uses_private_names_and_handler_names_lists_them():
     # Ruff's SLF001 covers access from outside a subclass.
-    used = {
-        cls: names
-        for module in MODULES
-        for _, cls in inspect.getmembers(module, inspect.isclass)
-        if cls.__module__ == module.__name__ and (names := inherited_private_names(cls))
-    }
+    used = {}
+    for cls in classes_of_the_api_package():
+        names = inherited_private_names(cls)
+        if names:
+            used[cls] = names
     assert used == {FastConnection: set(HANDLER_NAMES)}
 
 
 def test_the_server_extra_allows_updates_and_the_lock_file_has_a_tested_release():
-    allowed = SpecifierSet(
-        ",".join(str(r.specifier) for r in project_requirements() if r.name == "aiohttp")
-    )
-    releases = [*TESTED_RELEASES, "3.99.0"]
-    # The requirement excludes the release before the tested ones, and the next major version.
-    assert list(allowed.filter(["3.14.3", *releases, "4.0.0"])) == releases
+    specifiers = [str(item.specifier) for item in project_requirements() if item.name == "aiohttp"]
+    allowed = SpecifierSet(",".join(specifiers))
+    for release in (*TESTED_RELEASES, UNTESTED_RELEASE):
+        assert release in allowed
+    assert "3.14.3" not in allowed  # the release before the tested ones
+    assert "4.0.0" not in allowed
     lock = (Path(__file__).parents[3] / "configs/requirements.lock").read_text()
     assert any(f"aiohttp=={release} " in lock for release in TESTED_RELEASES)
 
 
-async def serve_an_executor(monkeypatch) -> Counter[str]:
-    """Run a node through a join and a lookup.
-
-    Return how many requests the fast path accepted (True) and declined (False). The result is empty
-    if the fast path is off.
-    """
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
+async def new_node_uses_the_fast_path(monkeypatch) -> bool:
+    """Check that a new node serves a join and a lookup. Return whether it used the fast path."""
+    async with ready_node_and_client() as (node, api):
         fast_path_counts = count_fast_path_requests(node, monkeypatch)
-        await wait_until_ready(api)
         ns_path = await api.create_namespace()
         await api.join(ns_path, "e1")
         assert (await api.look_up_owner(ns_path, "7"))["executor"] == "e1"
         assert (await api.get(f"{ns_path}/shards/7/owner")).status == 200
-        assert (await api.get("/v1/cluster")).body["has_fast_path"] is bool(
-            fast_path_counts["accepted"]
-        )
-    return fast_path_counts
+        is_used = fast_path_counts["accepted"] > 0
+        assert is_used or not fast_path_counts  # when off, it does not even see requests
+        assert (await api.get("/v1/cluster")).body["has_fast_path"] is is_used
+    return is_used
 
 
-def warnings_in(caplog) -> list[dict]:
+def unsupported_aiohttp_warnings(caplog) -> list[dict]:
     events = [parse_record(record) for record in caplog.records if record.levelname == "WARNING"]
     return [event.fields for event in events if event.event == "aiohttp_unsupported"]
 
@@ -98,16 +95,16 @@ def warnings_in(caplog) -> list[dict]:
 async def test_a_tested_release_uses_the_fast_path_unless_the_option_turns_it_off(
     monkeypatch, caplog, pytestconfig
 ):
-    fast_path_counts = await serve_an_executor(monkeypatch)
-    assert bool(fast_path_counts["accepted"]) is not pytestconfig.getoption("--public-aiohttp")
-    assert warnings_in(caplog) == []
+    is_turned_off = pytestconfig.getoption("--public-aiohttp")
+    assert await new_node_uses_the_fast_path(monkeypatch) == (not is_turned_off)
+    assert unsupported_aiohttp_warnings(caplog) == []
 
 
 @pytest.mark.fast_path
 async def test_a_missing_name_turns_the_fast_path_off_with_one_warning(monkeypatch, caplog):
     monkeypatch.delattr(BaseProtocol, "_pause_reading_for_buffer")
-    assert not await serve_an_executor(monkeypatch)
-    (warning,) = warnings_in(caplog)
+    assert not await new_node_uses_the_fast_path(monkeypatch)
+    (warning,) = unsupported_aiohttp_warnings(caplog)
     assert warning["missing"] == "_pause_reading_for_buffer"
     assert warning["installed"] == aiohttp.__version__
     assert warning["supported"] == ",".join(TESTED_RELEASES)
@@ -115,7 +112,7 @@ async def test_a_missing_name_turns_the_fast_path_off_with_one_warning(monkeypat
 
 @pytest.mark.fast_path
 async def test_an_untested_release_turns_the_fast_path_off_with_one_warning(monkeypatch, caplog):
-    monkeypatch.setattr(aiohttp, "__version__", "3.99.0")
-    assert not await serve_an_executor(monkeypatch)
-    (warning,) = warnings_in(caplog)
-    assert (warning["installed"], warning["missing"]) == ("3.99.0", "none")
+    monkeypatch.setattr(aiohttp, "__version__", UNTESTED_RELEASE)
+    assert not await new_node_uses_the_fast_path(monkeypatch)
+    (warning,) = unsupported_aiohttp_warnings(caplog)
+    assert (warning["installed"], warning["missing"]) == (UNTESTED_RELEASE, "none")

@@ -1,20 +1,18 @@
 """Long polls on the fast path behave like those on the ordinary path.
 
-`fast_path_counts` counts the requests that the fast path accepted (True) and declined (False). The
-fast path accepts only a `Host` header that the ordinary path has already checked. `encode_get(path,
-id)` builds a request with that request ID, and `wait_for_polls(api, n)` waits until the node has
-exactly n open polls.
+`fast_path_counts` counts the requests that the fast path accepted and declined. `via_ordinary_path`
+changes a URL so that it is declined. The fast path accepts only a `Host` header that the ordinary
+path has already checked.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
-namespace. `comparable_parts` reduces a response to its status, body and stable headers.
-`read_ids_of_ok_responses` reads responses from a raw connection, asserts that each is a 200, and
-returns their request IDs.
+namespace.
 """
 
 import asyncio
 import gc
 from collections import Counter
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from aiohttp import web
@@ -40,28 +38,47 @@ from tests.api.raw_http import (
     via_ordinary_path,
 )
 from tests.api.tokens_file import write_tokens_file
+from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-async def prepare_polls(api: ApiClient) -> tuple[str, str, str]:
-    """Create a namespace and an executor. Return its path and both poll URLs with cursors."""
+class PollUrls(NamedTuple):
+    """A namespace with the executor e1, and URLs that poll for changes from now on."""
+
+    ns_path: str
+    assignments: str
+    routing: str
+
+
+async def create_poll_urls(api: ApiClient) -> PollUrls:
     ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1")
-    assignments_url = f"{ns_path}/executors/e1/assignments?incarnation=e1-a"
-    cursor = (await api.get(assignments_url)).body["cursor"]
-    routing_cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
-    return ns_path, f"{assignments_url}&after={cursor}", f"{ns_path}/routing?after={routing_cursor}"
+    await api.join(ns_path, "e1", incarnation="e1-a")
+    assignments = f"{ns_path}/executors/e1/assignments?incarnation=e1-a"
+    assignments += f"&after={(await api.get(assignments)).body['cursor']}"
+    routing = f"{ns_path}/routing"
+    routing += f"?after={(await api.get(routing)).body['cursor']}"
+    return PollUrls(ns_path, assignments, routing)
 
 
-@pytest.mark.parametrize("which", ["assignments", "routing"])
+def known_host(node: Node) -> str:
+    """Return the Host header that an `ApiClient` sends, which the node has already accepted."""
+    host, port = node.settings.api_address
+    return f"{host}:{port}"
+
+
+@pytest.mark.parametrize(
+    ("topic", "route"),
+    [
+        ("assignments", "/v1/namespaces/{namespace}/executors/{executor}/assignments"),
+        ("routing", "/v1/namespaces/{namespace}/routing"),
+    ],
+)
 async def test_both_paths_send_the_same_304(
-    api: ApiClient, node: Node, fast_path_counts: Counter[str], which: str
+    api: ApiClient, node: Node, fast_path_counts: Counter[str], topic: str, route: str
 ):
-    _, assignments_url, routing_url = await prepare_polls(api)
-    path = f"{assignments_url if which == 'assignments' else routing_url}&wait=50ms"
-    route = "/v1/namespaces/{namespace}/"
-    route += "routing" if which == "routing" else "executors/{executor}/assignments"
+    urls = await create_poll_urls(api)
+    path = f"{getattr(urls, topic)}&wait=50ms"
     response_counts = node.store.stats.responses
     before = response_counts[route, 304]
     fast_path_counts.clear()
@@ -80,19 +97,19 @@ async def test_both_paths_send_the_same_304(
 async def test_change_ends_the_poll_with_a_full_response(
     api: ApiClient, node: Node, fast_path_counts: Counter[str]
 ):
-    ns_path, assignments_url, routing_url = await prepare_polls(api)
+    urls = await create_poll_urls(api)
     fast_path_counts.clear()
     polls = [
         asyncio.ensure_future(api.get(f"{path}&wait=60s"))
-        for path in (assignments_url, routing_url)
+        for path in (urls.assignments, urls.routing)
     ]
     await wait_for_polls(api, count=2)
     assert fast_path_counts == {"accepted": 2}
-    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    await api.post(f"{urls.ns_path}/shards", {"keys": ["a"]})
     assignments, routing = await asyncio.gather(*polls)
     assert [assignment["key"] for assignment in assignments.body["assignments"]] == ["a"]
     assert routing.status == 200
-    assert routing.body["cursor"] != routing_url.partition("after=")[2]
+    assert routing.body["cursor"] != urls.routing.partition("after=")[2]
     assert node.app[APP_CONTEXT].polls.count == 0
 
 
@@ -111,25 +128,25 @@ async def test_change_ends_the_poll_with_a_full_response(
 async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
     api: ApiClient, fast_path_counts: Counter[str], query: str
 ):
-    _, _, routing_url = await prepare_polls(api)
+    urls = await create_poll_urls(api)
     fast_path_counts.clear()
-    response = await api.get(routing_url + query)
+    response = await api.get(urls.routing + query)
     assert fast_path_counts == {"declined": 1}
     assert (response.status, response.reason) in {(304, None), (422, "invalid")}
-    ordinary = await api.get(via_ordinary_path(routing_url + query))
+    ordinary = await api.get(via_ordinary_path(urls.routing + query))
     assert (response.status, response.reason) == (ordinary.status, ordinary.reason)
 
 
 async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
     api: ApiClient, fast_path_counts: Counter[str]
 ):
-    ns_path, assignments_url, _ = await prepare_polls(api)
-    await api.heartbeat(ns_path, "e1", incarnation="e1-b", joining=True)
+    urls = await create_poll_urls(api)
+    await api.heartbeat(urls.ns_path, "e1", incarnation="e1-b", joining=True)
     fast_path_counts.clear()
-    assert (await api.get(f"{assignments_url}&wait=50ms")).reason == "incarnation_closed"
-    unknown = assignments_url.replace("e1-a", "e1-c")
+    assert (await api.get(f"{urls.assignments}&wait=50ms")).reason == "incarnation_closed"
+    unknown = urls.assignments.replace("e1-a", "e1-c")
     assert (await api.get(f"{unknown}&wait=50ms")).reason == "executor_not_found"
-    nameless = assignments_url.replace("incarnation=e1-a&", "")
+    nameless = urls.assignments.replace("incarnation=e1-a&", "")
     assert (await api.get(f"{nameless}&wait=50ms")).reason == "invalid"
     assert fast_path_counts == {"declined": 3}
 
@@ -137,31 +154,37 @@ async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(
 async def test_fast_path_bug_is_logged_and_falls_back(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
-    ns_path, _, _ = await prepare_polls(api)
-    await api.look_up_owner(ns_path, "7")
+    urls = await create_poll_urls(api)
+    await api.look_up_owner(urls.ns_path, "7")
 
     def broken(*_: object) -> bytes:
         raise RuntimeError("a defect")
 
-    cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
+    cursor = (await api.get(f"{urls.ns_path}/routing")).body["cursor"]
     for name in ("_render_ok", "_render_not_modified"):
         monkeypatch.setattr(node.app[FAST_PATH], name, broken)
-    assert (await api.get(f"{ns_path}/routing?after={cursor}&wait=50ms")).status == 304
-    assert (await api.get(f"{ns_path}/shards/7/owner", **{"X-Request-Id": "mine"})).status == 200
-    # `express_failed` is the log event for a fast path bug. Only the second request had this ID.
-    records = [item for item in caplog.records if "express_failed" in item.getMessage()]
-    assert ["request_id=mine" in item.getMessage() for item in records] == [False, True]
-    assert all(item.exc_info for item in records)
+    assert (await api.get(f"{urls.ns_path}/routing?after={cursor}&wait=50ms")).status == 304
+    assert (
+        await api.get(f"{urls.ns_path}/shards/7/owner", **{"X-Request-Id": "mine"})
+    ).status == 200
+    # `express_failed` is the log event for a fast path bug.
+    poll_failure, lookup_failure = (
+        record for record in caplog.records if "express_failed" in record.getMessage()
+    )
+    assert "request_id=mine" not in poll_failure.getMessage()
+    assert "request_id=mine" in lookup_failure.getMessage()
+    assert poll_failure.exc_info
+    assert lookup_failure.exc_info
     assert node.app[APP_CONTEXT].polls.count == 0
 
 
-async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
-    _, assignments_url, routing_url = await prepare_polls(api)
+async def test_a_disconnect_ends_the_poll(api: ApiClient, node: Node):
+    urls = await create_poll_urls(api)
     async with raw_connection(node) as (_, writer):
-        writer.write(encode_get(f"{assignments_url}&wait=60s", request_id="a"))
+        writer.write(encode_get(f"{urls.assignments}&wait=60s", request_id="a"))
         await wait_for_polls(api, count=1)
     await wait_for_polls(api, count=0)
-    poll = asyncio.ensure_future(api.get(f"{routing_url}&wait=60s"))
+    poll = asyncio.ensure_future(api.get(f"{urls.routing}&wait=60s"))
     await wait_for_polls(api, count=1)
     poll.cancel()
     await wait_for_polls(api, count=0)
@@ -170,28 +193,28 @@ async def test_disconnect_frees_the_slot(api: ApiClient, node: Node):
 async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
     api: ApiClient, node: Node, fast_path_counts: Counter[str]
 ):
-    ns_path, _, routing_url = await prepare_polls(api)
-    await api.get(f"{ns_path}/routing", Host="127.0.0.1")  # the fast path needs a known Host
+    urls = await create_poll_urls(api)
+    await api.get(f"{urls.ns_path}/routing", Host="127.0.0.1")  # the fast path needs a known Host
     fast_path_counts.clear()
     async with raw_connection(node) as (reader, writer):
-        # A request behind an open poll moves that poll to the ordinary path, and is answered
+        # A request behind an open poll moves that poll to the ordinary path, and gets its response
         # second.
-        writer.write(encode_get(f"{routing_url}&wait=60s", request_id="a"))
+        writer.write(encode_get(f"{urls.routing}&wait=60s", request_id="a"))
         await wait_for_polls(api, count=1)
         assert fast_path_counts == {"accepted": 1}
-        writer.write(encode_get(f"{ns_path}/routing", request_id="b"))
+        writer.write(encode_get(f"{urls.ns_path}/routing", request_id="b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await wait_for_polls(api, count=1)  # now on the ordinary path
-        await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+        await api.post(f"{urls.ns_path}/shards", {"keys": ["a"]})
         assert await read_ids_of_ok_responses(reader, count=2) == ["a", "b"]
 
         # A disconnect frees the poll even if another request is queued behind it.
-        await api.look_up_owner(ns_path, "a")  # or its assignment would end the next poll
-        cursor = (await api.get(f"{ns_path}/routing")).body["cursor"]
-        writer.write(encode_get(f"{ns_path}/routing?after={cursor}&wait=60s", request_id="c"))
+        await api.look_up_owner(urls.ns_path, "a")  # or its assignment would end the next poll
+        cursor = (await api.get(f"{urls.ns_path}/routing")).body["cursor"]
+        writer.write(encode_get(f"{urls.ns_path}/routing?after={cursor}&wait=60s", request_id="c"))
         await wait_for_polls(api, count=1)
-        writer.write(encode_get(f"{ns_path}/routing", request_id="d"))
+        writer.write(encode_get(f"{urls.ns_path}/routing", request_id="d"))
         await writer.drain()
     await wait_for_polls(api, count=0)
 
@@ -201,35 +224,27 @@ async def test_a_poll_may_wait_for_longer_than_a_connection_may_be_idle(
 ):
     monkeypatch.setattr(connection, "KEEPALIVE_S", 0.15)
     async with ready_node_and_client() as (node, api):
-        _, _, routing_url = await prepare_polls(api)
+        urls = await create_poll_urls(api)
         fast_path_counts = count_fast_path_requests(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
             writer.write(
-                encode_get(f"{routing_url}&wait=1s", request_id="a").replace(
-                    b"127.0.0.1", host_of(node)
-                )
+                encode_get(f"{urls.routing}&wait=500ms", request_id="a", host=known_host(node))
             )
             assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 304 ")
             assert fast_path_counts == {"accepted": 1}
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(PATIENCE_S):
                 assert await reader.read() == b"", "the connection closes once it is idle"
 
 
-def host_of(node: Node) -> bytes:
-    """Return the Host header that an `ApiClient` sends, which the node has already accepted."""
-    host, port = node.settings.api_address
-    return f"{host}:{port}".encode()
-
-
-async def test_waiter_limit_is_enforced(monkeypatch: pytest.MonkeyPatch):
+async def test_the_limit_on_open_polls_is_enforced(monkeypatch: pytest.MonkeyPatch):
     limits = "[limits]\nwatch_waiters = 1"
     async with ready_node_and_client(extra_toml=limits) as (node, api):
-        _, assignments_url, routing_url = await prepare_polls(api)
+        urls = await create_poll_urls(api)
         fast_path_counts = count_fast_path_requests(node, monkeypatch)
-        poll = asyncio.ensure_future(api.get(f"{assignments_url}&wait=60s"))
+        poll = asyncio.ensure_future(api.get(f"{urls.assignments}&wait=60s"))
         await wait_for_polls(api, count=1)
         assert fast_path_counts == {"accepted": 1}
-        assert (await api.get(f"{routing_url}&wait=60s")).reason == "too_many_waiters"
+        assert (await api.get(f"{urls.routing}&wait=60s")).reason == "too_many_waiters"
         poll.cancel()
         await wait_for_polls(api, count=0)
 
@@ -244,36 +259,35 @@ async def test_revoked_token_gets_401_when_the_poll_ends(
     ):
         api.session.headers.update(tokens.bearer("boss"))
         await wait_until_ready(api)
-        ns_path, _, routing_url = await prepare_polls(api)
+        urls = await create_poll_urls(api)
         fast_path_counts = count_fast_path_requests(node, monkeypatch)
         poll_that_times_out = asyncio.ensure_future(
-            api.get(f"{routing_url}&wait=2s", **tokens.bearer("router"))
+            api.get(f"{urls.routing}&wait=2s", **tokens.bearer("router"))
         )
         poll_for_change = asyncio.ensure_future(
-            api.get(f"{routing_url}&wait=60s", **tokens.bearer("router"))
+            api.get(f"{urls.routing}&wait=60s", **tokens.bearer("router"))
         )
         await wait_for_polls(api, count=2)
         assert fast_path_counts == {"accepted": 2}
         tokens.revoke("router")
         node.reload()
         assert (await poll_that_times_out).status == 401
-        await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+        await api.post(f"{urls.ns_path}/shards", {"keys": ["a"]})
         assert (await poll_for_change).status == 401
 
 
 async def test_shutdown_ends_polls_with_503():
     async with ready_node_and_client() as (node, api):
-        _, assignments_url, routing_url = await prepare_polls(api)
+        urls = await create_poll_urls(api)
         polls = [
             asyncio.ensure_future(api.get(f"{path}&wait=60s"))
-            for path in (assignments_url, routing_url)
+            for path in (urls.assignments, urls.routing)
         ]
         await wait_for_polls(api, count=2)
         await node.stop()
         responses = await asyncio.gather(*polls)
-        assert {(response.status, response.reason) for response in responses} == {
-            (503, "shutting_down")
-        }
+        for response in responses:
+            assert (response.status, response.reason) == (503, "shutting_down")
 
 
 @pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
@@ -281,12 +295,12 @@ async def test_shutdown_ends_polls_with_503():
 async def test_both_paths_send_the_same_changes(
     api: ApiClient, fast_path_counts: Counter[str], accept: str, coding: str
 ):
-    ns_path, assignments_url, routing_url = await prepare_polls(api)
+    urls = await create_poll_urls(api)
     keys = [f"shard-{number}" for number in range(100)]
-    await api.post(f"{ns_path}/shards", {"keys": keys})
-    await api.look_up_owner(ns_path, keys[-1])
+    await api.post(f"{urls.ns_path}/shards", {"keys": keys})
+    await api.look_up_owner(urls.ns_path, keys[-1])
     headers = {"Accept": accept, "Accept-Encoding": coding}
-    for path in (assignments_url, routing_url):
+    for path in (urls.assignments, urls.routing):
         fast_path_counts.clear()
         fast = await api.get(f"{path}&wait=5s", **headers)
         ordinary = await api.get(via_ordinary_path(f"{path}&wait=5s"), **headers)
@@ -298,17 +312,17 @@ async def test_both_paths_send_the_same_changes(
 async def test_pending_requests_are_freed_without_garbage_collection(
     api: ApiClient, fast_path_counts: Counter[str]
 ):
-    ns_path, _, routing_url = await prepare_polls(api)
+    urls = await create_poll_urls(api)
     fast_path_counts.clear()
     gc.collect()
     gc.disable()
     try:
-        await api.heartbeat(ns_path, "e1")
-        await api.get(f"{routing_url}&wait=10ms")
+        await api.heartbeat(urls.ns_path, "e1")
+        await api.get(f"{urls.routing}&wait=10ms")
         assert fast_path_counts == {"accepted": 2}
         # A `PendingRequest` is the fast path's record of a waiting request. With the collector
         # off, one that was part of a reference cycle would still exist.
-        assert not [item for item in gc.get_objects(0) if type(item) is PendingRequest]
+        assert not [item for item in gc.get_objects(generation=0) if type(item) is PendingRequest]
     finally:
         gc.enable()
 
@@ -321,27 +335,25 @@ async def test_idle_connection_does_not_keep_its_last_response(api: ApiClient):
     ]
 
 
-async def test_all_routers_are_answered_before_any_polls_again(
+async def test_every_waiting_router_gets_a_response_before_any_gets_a_second(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     """Polls are woken in batches, here of one. A router that polls again must not overtake them."""
     monkeypatch.setattr("coordinator.store.watches.WOKEN_MAX", 1)
-    ns_path, _, routing_url = await prepare_polls(api)
+    urls = await create_poll_urls(api)
     order: list[str] = []
 
-    async def router(*, polls_again: bool) -> None:
+    async def run_router(*request_ids: str) -> None:
+        """Send one poll after the other, all with the same old cursor."""
+        url = f"{urls.routing}&wait=60s"
         async with raw_connection(node) as (reader, writer):
-            for name in ("first", "again") if polls_again else ("first",):
-                writer.write(
-                    encode_get(f"{routing_url}&wait=60s", request_id=name).replace(
-                        b"127.0.0.1", host_of(node)
-                    )
-                )
+            for request_id in request_ids:
+                writer.write(encode_get(url, request_id=request_id, host=known_host(node)))
                 order.extend(await read_ids_of_ok_responses(reader, count=1))
 
     # One router disconnects after its first response. The other five poll again.
-    routers = asyncio.gather(*[router(polls_again=number > 0) for number in range(6)])
+    routers = asyncio.gather(run_router("first"), *(run_router("first", "again") for _ in range(5)))
     await wait_for_polls(api, count=6)
-    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    await api.post(f"{urls.ns_path}/shards", {"keys": ["a"]})
     await routers
     assert order == ["first"] * 6 + ["again"] * 5

@@ -15,7 +15,8 @@ from coordinator.api.server.throttle import HANDSHAKE_GRACE_S, HANDSHAKES_MAX, H
 def full_queue() -> HandshakeQueue[str]:
     """A queue whose slots are all taken, by handshakes that started 10 ms apart from time 0."""
     queue: HandshakeQueue[str] = HandshakeQueue()
-    assert all(queue.admit(f"running-{number}", number / 100) for number in range(HANDSHAKES_MAX))
+    for number in range(HANDSHAKES_MAX):
+        assert queue.admit(f"running-{number}", now=number / 100)
     return queue
 
 
@@ -46,7 +47,7 @@ def test_slow_handshake_is_overdue_only_while_others_wait(full_queue: HandshakeQ
     assert full_queue.overdue(now=9.0) == [], "no handshake is waiting for its slot"
     assert not full_queue.admit("waits", now=0.5)
     assert full_queue.overdue_at == pytest.approx(HANDSHAKE_GRACE_S)
-    assert full_queue.overdue(HANDSHAKE_GRACE_S - 0.01) == []
+    assert full_queue.overdue(now=HANDSHAKE_GRACE_S - 0.01) == []
     assert full_queue.overdue(now=9.0) == ["running-0"], "one is aborted per queued handshake"
     full_queue.remove("running-0")
     assert full_queue.next(now=9.0) == "waits"
@@ -58,4 +59,6 @@ def test_removed_handshakes_leave_no_state(full_queue: HandshakeQueue[str]):
     for number in range(HANDSHAKES_MAX):
         full_queue.remove(f"running-{number}")
     full_queue.remove("waits")
-    assert (len(full_queue), full_queue.next(now=1.0), full_queue.overdue_at) == (0, None, None)
+    assert len(full_queue) == 0
+    assert full_queue.next(now=1.0) is None
+    assert full_queue.overdue_at is None

@@ -7,8 +7,9 @@ aiohttp's plain parser, and compares the results.
 
 import asyncio
 import random
+import re
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from aiohttp import web
@@ -32,70 +33,86 @@ def post_request(body: bytes, length: bytes = b"", token: bytes = b"a") -> bytes
     return header % (length, token) + body
 
 
-def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[list[object], int]:
-    """Return what was parsed from the reads, and how many requests skipped the parser.
+class ParseResult(NamedTuple):
+    requests: list[tuple[str, list[str], bytes]]
+    """The path, the Authorization headers and the body of each request."""
+    failed_read: int | None
+    """The index of the read at which the parser raised an error."""
 
-    The list has the index of the read that failed, if any, and then each request's path,
-    authorization headers and body.
-    """
+
+def parse_reads(reads: list[bytes], *, is_intercepted: bool) -> tuple[ParseResult, int]:
+    """Return what was parsed from the reads, and how many requests skipped aiohttp's parser."""
     seen: list[tuple[Any, Payload]] = []
 
     def take_if_complete(message: Any, payload: Payload) -> bool:
+        """Stand in for the fast path, which takes requests out of the parser's result."""
         if payload.is_eof():
             seen.append((message, payload))
         return payload.is_eof()
 
+    # This handler only supplies aiohttp's parser. Its server never gets a request.
     handler = web.RequestHandler(web.Server(asyncio.sleep), loop=asyncio.get_running_loop())
     parser = (
         InterceptingParser(handler._parser, take_if_complete) if is_intercepted else handler._parser
     )
-    parsed: list[object] = []
+    failed_read = None
     for number, data in enumerate(reads):
         try:
-            seen.extend(parser.feed_data(data)[0])
+            messages, _is_upgraded, _rest = parser.feed_data(data)
+            seen.extend(messages)
         except HttpProcessingError:
-            parsed.append(number)
+            failed_read = number
             break
     handler.force_close()
-    parsed += [
+    requests = [
         (message.path, message.headers.getall("Authorization", []), payload.read_nowait())
         for message, payload in seen
     ]
-    return parsed, sum(isinstance(payload, RepeatedRequest) for _, payload in seen)
+    cache_hits = sum(isinstance(payload, RepeatedRequest) for _, payload in seen)
+    return ParseResult(requests, failed_read), cache_hits
 
 
 @pytest.mark.parametrize(
     ("reads", "cache_hits"),
     [
-        ([post_request(b"1"), post_request(b"2" * 10), post_request(b"3" * 100)], 2),
-        ([post_request(b"1"), post_request(b"2", token=b"b"), post_request(b"3", token=b"b")], 1),
-        ([post_request(b"1") + b"GET /other HTTP/1.1\r\nX: ", post_request(b"2")], 0),
-        (
+        pytest.param(
+            [post_request(b"1"), post_request(b"2" * 10), post_request(b"3" * 100)],
+            2,
+            id="only the length differs",
+        ),
+        pytest.param(
+            [post_request(b"1"), post_request(b"2", token=b"b"), post_request(b"3", token=b"b")],
+            1,
+            id="another token",
+        ),
+        pytest.param(
+            [post_request(b"1") + b"GET /other HTTP/1.1\r\nX: ", post_request(b"2")],
+            0,
+            id="request text inside an unfinished header",
+        ),
+        pytest.param(
             [
                 post_request(b"1"),
                 post_request(b"", length=b"%d" % len(post_request(b"2"))),
                 post_request(b"2"),
             ],
             0,
+            id="request text inside a body",
         ),
-        ([post_request(b"1"), post_request(b"2") + post_request(b"3")], 0),
-        ([post_request(b"1"), post_request(b"")], 0),
-        ([post_request(b"1"), post_request(b"2", length=b"+1")], 0),
-        ([post_request(b"1"), post_request(b"2", length=b"1\r\nTransfer-Encoding: chunked")], 0),
-        ([post_request(b"1"), post_request(b"2" * READ_BYTES_MAX)], 0),
-        ([post_request(b"1", token=b"a" * HEADER_BYTES_MAX)] * 2, 0),
-    ],
-    ids=[
-        "only the length differs",
-        "another token",
-        "request text inside an unfinished header",
-        "request text inside a body",
-        "two requests in one read",
-        "no body",
-        "signed length",
-        "header smuggled into the length",
-        "large body",
-        "large header",
+        pytest.param(
+            [post_request(b"1"), post_request(b"2") + post_request(b"3")],
+            0,
+            id="two requests in one read",
+        ),
+        pytest.param([post_request(b"1"), post_request(b"")], 0, id="no body"),
+        pytest.param([post_request(b"1"), post_request(b"2", length=b"+1")], 0, id="signed length"),
+        pytest.param(
+            [post_request(b"1"), post_request(b"2", length=b"1\r\nTransfer-Encoding: chunked")],
+            0,
+            id="header smuggled into the length",
+        ),
+        pytest.param([post_request(b"1"), post_request(b"2" * READ_BYTES_MAX)], 0, id="large body"),
+        pytest.param([post_request(b"1", token=b"a" * HEADER_BYTES_MAX)] * 2, 0, id="large header"),
     ],
 )
 async def test_only_an_exact_repetition_skips_the_parser(reads: list[bytes], cache_hits: int):
@@ -103,17 +120,24 @@ async def test_only_an_exact_repetition_skips_the_parser(reads: list[bytes], cac
     assert parse_reads(reads, is_intercepted=True) == (expected, cache_hits)
 
 
-async def test_split_and_nested_requests_match_the_parser():
-    rng, cache_hits = random.Random(1), 0
+def random_reads(rng: random.Random) -> list[bytes]:
+    """Return eight requests, cut into reads. Some bodies look like requests or headers."""
     bodies = [b"1", b"22" * 9, b"\r\n\r\n", post_request(b"inner"), b"\r\nAuthorization: a\r\n\r\n"]
+    true_length, false_lengths = b"", [b"1", b"018", b"75"]
+    lengths = rng.choices([true_length, *false_lengths], weights=[30, 1, 1, 1], k=8)
+    stream = b"".join(post_request(rng.choice(bodies), length) for length in lengths)
+    # Cut seven times where a request seems to begin, and twice anywhere.
+    starts = [match.start() for match in re.finditer(b"POST", stream)]
+    cuts = {0, len(stream), *rng.sample(starts, 7), *rng.sample(range(len(stream)), 2)}
+    return [stream[first:last] for first, last in pairwise(sorted(cuts))]
+
+
+async def test_split_and_nested_requests_match_the_parser():
+    rng, total_cache_hits = random.Random(1), 0
     for _ in range(2_000):
-        # Eight requests, a few with a false length. Most reads begin at the start of a request.
-        lengths = rng.choices([b"", b"1", b"018", b"75"], weights=[30, 1, 1, 1], k=8)
-        stream = b"".join(post_request(rng.choice(bodies), length) for length in lengths)
-        starts = [at for at in range(len(stream)) if stream.startswith(b"POST", at)]
-        cuts = {0, len(stream), *rng.sample(starts, 7), *rng.sample(range(len(stream)), 2)}
-        reads = [stream[first:last] for first, last in pairwise(sorted(cuts))]
-        parsed, count = parse_reads(reads, is_intercepted=True)
-        assert parsed == parse_reads(reads, is_intercepted=False)[0], reads
-        cache_hits += count
-    assert cache_hits > 500  # the random streams did exercise the cache
+        reads = random_reads(rng)
+        expected, _ = parse_reads(reads, is_intercepted=False)
+        parsed, cache_hits = parse_reads(reads, is_intercepted=True)
+        assert parsed == expected, reads
+        total_cache_hits += cache_hits
+    assert total_cache_hits > 500  # the random streams did exercise the cache

@@ -1,7 +1,7 @@
 """`Listener`, which accepts, limits and closes the API's TCP connections.
 
-The tests serve a trivial aiohttp application on loopback. A *caller* is a client socket, a *turn*
-is one iteration of the event loop, and a *slot* is the listener's record of one connection.
+The tests serve a trivial aiohttp application on loopback. A *turn* is one iteration of the event
+loop, and a *slot* is the listener's record of one connection.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import gc
 import resource
 import socket
 import ssl
+import time
 
 import pytest
 import uvloop
@@ -19,10 +20,10 @@ from coordinator.api.server import acceptor
 from coordinator.api.server.acceptor import ACCEPTS_PER_TURN
 from coordinator.api.server.listener import Listener
 from coordinator.config.settings import LimitSettings
-from tests.ports import free_ports
-from tests.waiting import until
+from tests.ports import free_port
+from tests.waiting import PATIENCE_S, until
 
-CALLERS = 8 * ACCEPTS_PER_TURN
+CLIENT_COUNT = 8 * ACCEPTS_PER_TURN
 
 
 @contextlib.asynccontextmanager
@@ -34,7 +35,7 @@ async def run_listener(limits: LimitSettings | None = None):
 
     app = web.Application()
     app.router.add_get("/", respond)
-    (port,) = free_ports(1)
+    port = free_port()
     listener = Listener(app, limits or LimitSettings())
     await listener.start("127.0.0.1", port)
     try:
@@ -44,27 +45,27 @@ async def run_listener(limits: LimitSettings | None = None):
 
 
 def test_many_connections_are_accepted_in_few_loop_iterations():
-    async def turns_until_all_are_answered():
+    async def count_turns_until_all_have_a_response():
         async with run_listener() as port:
-            callers = [socket.create_connection(("127.0.0.1", port)) for _ in range(CALLERS)]
-            waiting = set(callers)
+            clients = [socket.create_connection(("127.0.0.1", port)) for _ in range(CLIENT_COUNT)]
+            waiting = set(clients)
             turns = 0
-            for caller in callers:
-                caller.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-                caller.setblocking(False)
+            for client in clients:
+                client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+                client.setblocking(False)
             while waiting:
                 turns += 1
                 await asyncio.sleep(0)
-                for caller in list(waiting):
+                for client in list(waiting):
                     with contextlib.suppress(BlockingIOError):
-                        assert caller.recv(1000).startswith(b"HTTP/1.1 200 ")
-                        waiting.discard(caller)
-            for caller in callers:
-                caller.close()
+                        assert client.recv(1000).startswith(b"HTTP/1.1 200 ")
+                        waiting.discard(client)
+            for client in clients:
+                client.close()
             return turns
 
-    # Accepting one connection per turn, as uvloop does, would take at least `CALLERS` turns.
-    assert uvloop.run(turns_until_all_are_answered()) < CALLERS / 2
+    # Accepting one connection per turn, as uvloop does, would take at least `CLIENT_COUNT` turns.
+    assert uvloop.run(count_turns_until_all_have_a_response()) < CLIENT_COUNT / 2
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
@@ -75,22 +76,21 @@ def test_partial_header_does_not_count_as_a_request(run):
     """
 
     async def scenario():
-        limits = LimitSettings(header_timeout_s=0.3, connections=CALLERS)
+        limits = LimitSettings(header_timeout_s=0.3, connections=CLIENT_COUNT)
         async with run_listener(limits) as port:
-            callers = [socket.create_connection(("127.0.0.1", port)) for _ in range(CALLERS)]
-            for caller in callers:
-                caller.sendall(b"GET / HT")
+            clients = [socket.create_connection(("127.0.0.1", port)) for _ in range(CLIENT_COUNT)]
+            for client in clients:
+                client.sendall(b"GET / HT")
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            async with asyncio.timeout(20):
-                assert (await reader.readline()).startswith(b"HTTP/1.1 200 "), (
-                    "one connection was evicted"
-                )
-                for caller in callers:
-                    caller_reader, caller_writer = await asyncio.open_connection(sock=caller)
+            async with asyncio.timeout(PATIENCE_S):
+                # One of the others is evicted to make room for this connection.
+                assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
+                for client in clients:
+                    client_reader, client_writer = await asyncio.open_connection(sock=client)
                     with contextlib.suppress(ConnectionResetError):
-                        assert await caller_reader.read() == b"", "closed without a response"
-                    caller_writer.close()
+                        assert await client_reader.read() == b"", "closed without a response"
+                    client_writer.close()
             writer.close()
 
     run(scenario())
@@ -116,8 +116,6 @@ def test_accepting_pauses_while_descriptors_are_exhausted(
 
     async def scenario():
         async with run_listener() as port:
-            (free,) = free_ports(1)
-            assert free
             waiting = socket.socket()
             waiting.setblocking(False)
 
@@ -127,18 +125,19 @@ def test_accepting_pauses_while_descriptors_are_exhausted(
             try:
                 with contextlib.suppress(BlockingIOError):
                     waiting.connect(("127.0.0.1", port))
-                await until(lambda: "accept_failed" in caplog.text)
-                await asyncio.sleep(0.2)
+                started_at = time.monotonic()
+                await until(lambda: caplog.text.count("accept_failed") >= 4)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
             # With the limit restored, the waiting connection is accepted and served.
             reader, writer = await asyncio.open_connection(sock=waiting)
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(PATIENCE_S):
                 assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
             writer.close()
-        assert 2 <= len(caplog.records) <= 6, "about one attempt per 0.05 s pause, for 0.2 s"
+        # It logs each failed attempt, and pauses after it instead of spinning.
+        assert len(caplog.records) <= 2 + (time.monotonic() - started_at) / acceptor.PAUSE_S
 
     uvloop.run(scenario())
 
@@ -156,33 +155,31 @@ def test_an_address_that_cannot_be_bound_is_named():
     uvloop.run(bind_twice())
 
 
-BOTH_LOOPS = pytest.mark.parametrize(
+@pytest.mark.parametrize(
     "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
-
-
-@BOTH_LOOPS
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5])
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 def test_connection_can_be_aborted_at_every_stage(new_loop, turns, has_tls):
     """`turns` varies the stage: queued, before the TLS handshake, during it, or serving."""
 
     async def abort_connection():
-        (port,) = free_ports(1)
+        port = free_port()
         listener = Listener(web.Application(), LimitSettings())
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if has_tls else None
         await listener.start("127.0.0.1", port, tls)
-        caller = socket.create_connection(("127.0.0.1", port))
-        caller.setblocking(False)
+        client = socket.create_connection(("127.0.0.1", port))
+        client.setblocking(False)
         await until(lambda: listener.count == 1)
         for _ in range(turns):
             await asyncio.sleep(0)
         (slot,) = listener._slots
+        # These two calls are how the listener itself aborts a connection.
         slot.abort()
         listener.on_closed(slot)
         assert listener.count == 0
-        assert await asyncio.wait_for(receive(caller), 20) == b""
-        caller.close()
+        assert await asyncio.wait_for(receive_or_empty_on_reset(client), PATIENCE_S) == b""
+        client.close()
         await listener.stop()
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
@@ -190,8 +187,8 @@ def test_connection_can_be_aborted_at_every_stage(new_loop, turns, has_tls):
     gc.collect()  # a leaked socket warns, which fails the test
 
 
-async def receive(caller: socket.socket) -> bytes:
+async def receive_or_empty_on_reset(client: socket.socket) -> bytes:
     try:
-        return await asyncio.get_running_loop().sock_recv(caller, 1000)
+        return await asyncio.get_running_loop().sock_recv(client, 1000)
     except ConnectionResetError:
         return b""
