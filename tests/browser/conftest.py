@@ -1,12 +1,14 @@
 """Browser fixtures. Tests are skipped without Chromium or Playwright (the `browser` extra)."""
 
 import shutil
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import pytest_asyncio
+
+from tests.browser.page import OpenTab, SaveScreenshot, Tab
 
 CHROMIUM_ARGUMENTS = [
     "--no-sandbox",  # required as root; only our own page is loaded
@@ -15,7 +17,6 @@ CHROMIUM_ARGUMENTS = [
     "--disable-component-update",
     "--disable-sync",
 ]
-Screenshot = Callable[[Any, str], Coroutine[Any, Any, None]]
 
 
 @pytest.fixture(scope="session")
@@ -39,32 +40,14 @@ async def browser(chromium_path: str) -> AsyncIterator[Any]:
         await chromium.close()
 
 
-class Window:
-    """A page and its console errors and warnings."""
-
-    def __init__(self, page: Any) -> None:
-        self.page = page
-        self.errors: list[str] = []
-        page.on("console", self._record)
-        page.on("pageerror", lambda error: self.errors.append(str(error)))
-
-    def _record(self, message: Any) -> None:
-        # A busy machine can cause an election in any test, and the page then retries.
-        if message.type in {"error", "warning"} and "status of 503" not in message.text:
-            self.errors.append(message.text)
-
-    def errors_except(self, *expected: str) -> list[str]:
-        return [error for error in self.errors if not any(part in error for part in expected)]
-
-
 @pytest_asyncio.fixture(loop_scope="session")
-async def window(browser: Any) -> AsyncIterator[Callable[..., Coroutine[Any, Any, Window]]]:
-    """Yield a function that opens a URL in a new browser context and returns its `Window`."""
+async def open_tab(browser: Any) -> AsyncIterator[OpenTab]:
+    """Yield a function that opens a URL in a new browser context and returns its `Tab`."""
     contexts = []
 
-    async def open_window(
+    async def open_in_new_context(
         url: str, *, dark: bool = False, width: int = 1360, height: int = 1000, **options: Any
-    ) -> Window:
+    ) -> Tab:
         context = await browser.new_context(
             viewport={"width": width, "height": height},
             color_scheme="dark" if dark else "light",
@@ -72,32 +55,32 @@ async def window(browser: Any) -> AsyncIterator[Callable[..., Coroutine[Any, Any
             **options,
         )
         contexts.append(context)
-        window = Window(await context.new_page())
-        window.page.set_default_timeout(60_000)
-        await window.page.goto(url)
-        return window
+        tab = Tab(await context.new_page())
+        tab.page.set_default_timeout(60_000)
+        await tab.page.goto(url)
+        return tab
 
-    yield open_window
+    yield open_in_new_context
     for context in contexts:
         await context.close()
 
 
 @pytest.fixture
-def screenshot(request: pytest.FixtureRequest) -> Screenshot:
+def save_screenshot(request: pytest.FixtureRequest) -> SaveScreenshot:
     """Save a screenshot if `--screenshots` names a folder."""
     folder = request.config.getoption("--screenshots")
     if folder:
         Path(folder).mkdir(parents=True, exist_ok=True)
 
-    async def take(page: Any, name: str) -> None:
+    async def save(page: Any, name: str) -> None:
         if folder:
             await page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
 
-    return take
+    return save
 
 
 @pytest.fixture
-def axe(request: pytest.FixtureRequest) -> str:
+def axe_source(request: pytest.FixtureRequest) -> str:
     """The source of axe-core, the accessibility checker, from the path given by `--axe`."""
     path = request.config.getoption("--axe")
     if not path:

@@ -5,27 +5,48 @@ from typing import Any
 
 import pytest
 
-from tests.browser.conftest import Window
 from tests.waiting import until
 
-MARKS = [
+TIMEOUT_S = 60.0
+"""Generous, because the browser and the nodes share the CPU."""
+BROWSER_MARKS = [
     pytest.mark.slow,
     pytest.mark.browser,
     pytest.mark.timeout(300),
     pytest.mark.asyncio(loop_scope="session"),
 ]
 
-OpenPage = Callable[..., Coroutine[Any, Any, Window]]
+
+class Tab:
+    """A browser tab: its Playwright `page`, and the errors and warnings of its console."""
+
+    def __init__(self, page: Any) -> None:
+        self.page = page
+        self.errors: list[str] = []
+        page.on("console", self._record)
+        page.on("pageerror", lambda error: self.errors.append(str(error)))
+
+    def _record(self, message: Any) -> None:
+        # A busy machine can cause an election in any test, and the page then retries.
+        if message.type in {"error", "warning"} and "status of 503" not in message.text:
+            self.errors.append(message.text)
+
+    def errors_except(self, *expected: str) -> list[str]:
+        return [error for error in self.errors if not any(part in error for part in expected)]
 
 
-async def text(window: Window, selector: str) -> str:
-    result: str = await window.page.inner_text(selector)
+OpenTab = Callable[..., Coroutine[Any, Any, Tab]]
+SaveScreenshot = Callable[[Any, str], Coroutine[Any, Any, None]]
+
+
+async def read_text(tab: Tab, selector: str) -> str:
+    result: str = await tab.page.inner_text(selector)
     return result
 
 
-async def table(window: Window, body: str) -> dict[str, dict[str, str]]:
+async def read_table(tab: Tab, body: str) -> dict[str, dict[str, str]]:
     """The visible cells of the table whose `<tbody>` has the id `body`: [first cell][heading]."""
-    rows = await window.page.evaluate(
+    rows = await tab.page.evaluate(
         "id => [...document.getElementById(id).parentElement.rows].map(row => [...row.cells]"
         ".filter(cell => !cell.hidden).map(cell => cell.innerText.trim()))",
         body,
@@ -33,29 +54,29 @@ async def table(window: Window, body: str) -> dict[str, dict[str, str]]:
     return {row[0]: dict(zip(rows[0], row, strict=True)) for row in rows[1:]}
 
 
-async def overflowing(window: Window) -> list[str]:
+async def find_overflowing_elements(tab: Tab) -> list[str]:
     """The first 120 characters of HTML of each part of the page that is wider than its box."""
-    result: list[str] = await window.page.locator("html, .card, .scroll, dialog").evaluate_all(
+    result: list[str] = await tab.page.locator("html, .card, .scroll, dialog").evaluate_all(
         "all => all.filter(one => one.scrollWidth > one.clientWidth)"
         ".map(one => one.outerHTML.slice(0, 120))"
     )
     return result
 
 
-async def wait_until_live(window: Window) -> None:
+async def wait_until_live(tab: Tab) -> None:
     """Wait until the page is connected to a node and lists executors."""
-    await window.page.wait_for_selector("#status.live")
-    await wait_for_script(window, "document.querySelectorAll('#executors tr').length > 0")
+    await tab.page.wait_for_selector("#status.live")
+    await wait_for_script(tab, "document.querySelectorAll('#executors tr').length > 0")
 
 
-async def wait_for_script(window: Window, script: str, value: Any = None) -> None:
+async def wait_for_script(tab: Tab, script: str, value: Any = None) -> None:
     """Wait until a script returns true. The page's CSP blocks `wait_for_function`."""
-    await until(lambda: window.page.evaluate(script, value), 60.0)
+    await until(lambda: tab.page.evaluate(script, value), TIMEOUT_S)
 
 
-async def serious_violations(window: Window) -> list[tuple[str, list[str]]]:
+async def find_accessibility_violations(tab: Tab) -> list[tuple[str, list[str]]]:
     """Run axe-core, which must be loaded, and return each rule with some offending elements."""
-    result = await window.page.evaluate("axe.run()")
+    result = await tab.page.evaluate("axe.run()")
     return [
         (item["id"], [node["html"] for node in item["nodes"]][:3])
         for item in result["violations"]

@@ -1,6 +1,8 @@
 """The dashboard works in Chromium behind the example nginx configuration.
 
-That proxy serves three nodes under the path prefix `/shards`, with TLS and tokens.
+That proxy serves three nodes under the path prefix `/shards`, with TLS and tokens. One certificate
+serves the proxy and the nodes, and is its own CA. `open_tab(url)` opens a browser tab, whose `page`
+is Playwright's and whose `errors` come from its console.
 """
 
 import os
@@ -15,12 +17,12 @@ import pytest
 from shard_coordinator import Operator
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
-from tests.browser.page import MARKS, OpenPage, text
+from tests.browser.page import BROWSER_MARKS, TIMEOUT_S, OpenTab, read_text
 from tests.ports import free_port
 from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
 
-pytestmark = MARKS
+pytestmark = BROWSER_MARKS
 
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin") or ""
 
@@ -31,40 +33,40 @@ def _is_listening(port: int) -> bool:
 
 
 @pytest.mark.skipif(not NGINX, reason="nginx is not installed")
-async def test_every_request_stays_below_the_prefix(window: OpenPage, tmp_path: Path):
-    ca, keys = make_certificate(tmp_path), write_tokens_file(tmp_path, admin={"role": "operator"})
+async def test_every_request_stays_below_the_prefix(open_tab: OpenTab, tmp_path: Path):
+    ca, tokens = make_certificate(tmp_path), write_tokens_file(tmp_path, admin={"role": "operator"})
     settings = cluster_settings(
         count=3,
-        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{keys.settings_toml}api_ca = "{ca}"\n'
+        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{tokens.settings_toml}api_ca = "{ca}"\n'
         f'api_certificate = "{ca}"\napi_key = "{tmp_path}/proxy.pem.key"\n'
         "[namespaces.jobs]\nkind = 'open'\n",
     )
     port = free_port()
     address = f"127.0.0.1:{port}"
     url = f"https://{address}/shards"
-    tab = await window("about:blank", ignore_https_errors=True)
+    tab = await open_tab("about:blank", ignore_https_errors=True)
 
     async with running_nodes(*settings) as nodes:
-        await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), 60.0)
+        await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), TIMEOUT_S)
         arguments = configure_proxy("nginx", tmp_path, address, settings)
         with subprocess.Popen([NGINX, *arguments]) as nginx:  # noqa: ASYNC220 - returns at once
             try:
                 requested: list[str] = []
                 tab.page.on("request", lambda request: requested.append(request.url))
-                await until(lambda: _is_listening(port), 60.0)
+                await until(lambda: _is_listening(port), TIMEOUT_S)
                 await tab.page.goto(url)
-                await tab.page.fill("#token", keys["admin"])
+                await tab.page.fill("#token", tokens["admin"])
                 await tab.page.press("#token", "Enter")
                 await tab.page.wait_for_selector("#status.live")
                 async with Operator(
-                    url, token=keys["admin"], tls=ssl.create_default_context(cafile=ca)
+                    url, token=tokens["admin"], tls=ssl.create_default_context(cafile=ca)
                 ) as operator:
                     await operator.declare_shards("jobs", ["a/b c"])
                 await tab.page.wait_for_selector("#tile-shards:text-is('1')")
                 await tab.page.fill("#find-key", "a/b c")
                 await tab.page.press("#find-key", "Enter")
                 await tab.page.wait_for_selector("#detail[open] .facts")
-                assert await text(tab, "#detail-title") == "Shard a/b c"
+                assert await read_text(tab, "#detail-title") == "Shard a/b c"
                 assert await tab.page.is_hidden("#banner")
                 assert [request for request in requested if not request.startswith(url)] == []
                 assert tab.errors_except("401") == []

@@ -1,14 +1,13 @@
 """How the dashboard lays out and draws a namespace in Chromium, on one real node.
 
 The tests cover labels, utilisation bars, colours, sorting, narrow screens and right-to-left keys.
-`#map` is the canvas with one column per executor. `LOADS` gives each executor's shards and their
-loads; with a capacity of 2, the utilisation of `e1` is 0.7 / 2 = 0.35.
+`#map` is the canvas with one column per executor. `LOADS` gives each executor's shards, which are
+pinned to it, and their loads. With a capacity of 2, the utilisation of `e1` is 0.7 / 2 = 0.35.
+`high_mark` is the policy's highest acceptable utilisation.
 
-`create_namespace_with_pinned_loads` creates a namespace with each shard pinned to its executor, and
-returns its API path. `window(url)` opens a browser tab, `table(tab, id)` reads a table as {first
-cell: {heading: text}}, and `overflowing(tab)` lists the elements that are wider than their box.
-`axe` is the source of an accessibility checker. `high_mark` is the policy's highest acceptable
-utilisation.
+`open_tab(url)` opens a browser tab, whose `page` is Playwright's and whose `errors` come from its
+console. `read_table(tab, id)` returns a table as `{first cell: {heading: text}}`. `axe_source` is
+the script of the accessibility checker axe-core.
 """
 
 from collections.abc import AsyncIterator
@@ -17,22 +16,26 @@ import pytest
 import pytest_asyncio
 
 from shard_coordinator import Operator
-from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.client import (
+    ApiClient,
+    namespace_name,
+    ready_node_and_client,
+)
 from tests.api.namespaces import create_namespace_with_pinned_loads
-from tests.api.nodes import cluster_settings, running_nodes
-from tests.browser.conftest import Screenshot, Window
 from tests.browser.page import (
-    MARKS,
-    OpenPage,
-    overflowing,
-    serious_violations,
-    table,
-    text,
+    BROWSER_MARKS,
+    OpenTab,
+    SaveScreenshot,
+    Tab,
+    find_accessibility_violations,
+    find_overflowing_elements,
+    read_table,
+    read_text,
     wait_for_script,
     wait_until_live,
 )
 
-pytestmark = MARKS
+pytestmark = BROWSER_MARKS
 
 HEBREW, ARABIC = "שלום עולם", "مرحبا"
 BIDI_OVERRIDE_KEY = "a\N{POP DIRECTIONAL ISOLATE}\N{RIGHT-TO-LEFT OVERRIDE}bcd"
@@ -48,35 +51,34 @@ LOADS = {
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def api() -> AsyncIterator[ApiClient]:
-    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as caller:
-        await wait_until_ready(caller)
-        yield caller
+    async with ready_node_and_client() as (_, client):
+        yield client
 
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def url(api: ApiClient) -> str:
     """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
-    name = (await create_namespace_with_pinned_loads(api, LOADS, capacity=2.0)).rpartition("/")[2]
+    name = namespace_name(await create_namespace_with_pinned_loads(api, LOADS, capacity=2.0))
     async with Operator(api.base_url) as operator:
         await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
     return f"{api.base_url}/#ns={name}"
 
 
-async def open_dashboard(window: OpenPage, url: str, **options) -> Window:
-    tab = await window(url, **options)
+async def open_dashboard(open_tab: OpenTab, url: str, **options) -> Tab:
+    tab = await open_tab(url, **options)
     await wait_until_live(tab)
     await wait_for_script(tab, "document.querySelectorAll('#capacity tr').length > 0")
     return tab
 
 
-async def bar_widths(tab: Window) -> list[str]:
+async def read_bar_widths(tab: Tab) -> list[str]:
     return await tab.page.locator("#executors .bar:visible > span").evaluate_all(
         "bars => bars.map(bar => bar.style.width)"
     )
 
 
-async def test_column_labels_are_centered(window: OpenPage, url: str):
-    tab = await open_dashboard(window, url)
+async def test_column_labels_are_centered(open_tab: OpenTab, url: str):
+    tab = await open_dashboard(open_tab, url)
     names = tab.page.locator("#map-names li")
     assert await names.all_text_contents() == [
         "e1 0.350",
@@ -92,12 +94,12 @@ async def test_column_labels_are_centered(window: OpenPage, url: str):
             width == 360,
         )
         canvas = await tab.page.locator("#map").bounding_box()
-        step = canvas["width"] / len(LOADS)
+        column_width = canvas["width"] / len(LOADS)
         for index, name in enumerate(await names.all()):
             box = await name.bounding_box()
-            assert box["width"] <= step
+            assert box["width"] <= column_width
             middle = box["x"] + box["width"] / 2 - canvas["x"]
-            assert middle == pytest.approx((index + 0.5) * step, abs=3)
+            assert middle == pytest.approx((index + 0.5) * column_width, abs=3)
 
 
 @pytest.mark.parametrize(
@@ -112,18 +114,17 @@ async def test_column_labels_are_centered(window: OpenPage, url: str):
     ids=["capacity", "above the high mark", "overloaded", "only a high mark", "no capacity"],
 )
 async def test_bars_are_scaled_to_capacity(
-    window: OpenPage, api: ApiClient, *, capacity, high_mark, loads, widths, warnings
+    open_tab: OpenTab, api: ApiClient, *, capacity, high_mark, loads, widths, warnings
 ):
     """A full bar is the capacity, or else `high_mark`. Without either, there are no bars.
 
     `warnings` counts the bars that are marked for exceeding `high_mark` or the capacity.
     """
     shards = {f"e{number}": {f"k{number}": load} for number, load in enumerate(loads)}
-    name = (
-        await create_namespace_with_pinned_loads(api, shards, capacity, high_mark=high_mark)
-    ).rpartition("/")[2]
-    tab = await open_dashboard(window, f"{api.base_url}/#ns={name}")
-    assert await bar_widths(tab) == widths
+    ns_path = await create_namespace_with_pinned_loads(api, shards, capacity, high_mark=high_mark)
+    name = namespace_name(ns_path)
+    tab = await open_dashboard(open_tab, f"{api.base_url}/#ns={name}")
+    assert await read_bar_widths(tab) == widths
     assert await tab.page.locator("#executors .meter.bad").count() == warnings
 
 
@@ -134,9 +135,9 @@ LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 async def test_a_drained_executor_has_its_own_colour_and_a_label(
-    window: OpenPage, url: str, screenshot: Screenshot, *, dark: bool
+    open_tab: OpenTab, url: str, save_screenshot: SaveScreenshot, *, dark: bool
 ):
-    tab = await open_dashboard(window, url, dark=dark)
+    tab = await open_dashboard(open_tab, url, dark=dark)
     colours = dict(
         await tab.page.locator(".badge").evaluate_all(
             "all => all.map(one => [one.textContent, getComputedStyle(one).color])"
@@ -148,52 +149,53 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
     expected = [int(part) for part in drained.removeprefix("rgb(").rstrip(")").split(",")]
     drawn = await tab.page.locator("#map").evaluate(LAST_COLUMN_COLOUR)
     assert drawn == pytest.approx(expected, abs=8)  # the tint's transparency rounds the colour
-    await screenshot(tab.page, f"views-{'dark' if dark else 'light'}")
+    await save_screenshot(tab.page, f"views-{'dark' if dark else 'light'}")
     await tab.page.focus("#map")
     # Move to the last column, that of the drained executor.
     for _ in LOADS:
         await tab.page.keyboard.press("ArrowRight")
-    assert await text(tab, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
+    assert await read_text(tab, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
     await tab.page.keyboard.press("Enter")
-    assert await text(tab, "#detail-title") == "Executor old"
+    assert await read_text(tab, "#detail-title") == "Executor old"
 
 
-async def test_heaviest_shards_are_sortable(window: OpenPage, url: str):
-    tab = await open_dashboard(window, url)
-    rows = await table(tab, "heaviest")
+async def test_heaviest_shards_are_sortable(open_tab: OpenTab, url: str):
+    tab = await open_dashboard(open_tab, url)
+    rows = await read_table(tab, "heaviest")
     by_load = ["k10", ARABIC, LONG_KEY, "k9", BIDI_OVERRIDE_KEY, HEBREW]
     assert list(rows) == by_load
     # 71 % is the shard's share of its executor's load: 0.5 of 0.7.
     assert list(rows["k10"].values()) == ["k10", "e1", "0.500", "71 %", "pinned"]
 
-    async def sort(heading: str) -> tuple[str, list[str]]:
+    async def sort_by(heading: str) -> tuple[str, list[str]]:
+        """Press a column's heading. Return the direction and the order of the keys."""
         await tab.page.press(f"#heaviest-card th button:text-is('{heading}')", "Enter")
-        assert await text(tab, "th[aria-sort]") == heading
+        assert await read_text(tab, "th[aria-sort]") == heading
         order = await tab.page.get_attribute("th[aria-sort]", "aria-sort")
-        return order, list(await table(tab, "heaviest"))
+        return order, list(await read_table(tab, "heaviest"))
 
-    assert await sort("Load") == ("ascending", by_load[::-1])
+    assert await sort_by("Load") == ("ascending", by_load[::-1])
     by_share = [LONG_KEY, ARABIC, "k10", BIDI_OVERRIDE_KEY, "k9", HEBREW]
-    assert await sort("Share of executor") == ("descending", by_share)
+    assert await sort_by("Share of executor") == ("descending", by_share)
     by_key = [BIDI_OVERRIDE_KEY, "k9", "k10", LONG_KEY, HEBREW, ARABIC]
-    assert await sort("Shard") == ("ascending", by_key)
+    assert await sort_by("Shard") == ("ascending", by_key)
     # The order survives a refresh.
     for _ in range(2):  # the second request follows the rendering of the first
         await tab.page.wait_for_event("response", lambda response: "placement" in response.url)
-    assert list(await table(tab, "heaviest")) == by_key
+    assert list(await read_table(tab, "heaviest")) == by_key
     await tab.page.click("#heaviest tr:last-child button")
     await tab.page.wait_for_selector("#detail[open] .facts")
-    assert await text(tab, "#detail-title") == f"Shard {ARABIC}"
+    assert await read_text(tab, "#detail-title") == f"Shard {ARABIC}"
     assert tab.errors == []
 
 
-async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: OpenPage, url: str):
+async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(open_tab: OpenTab, url: str):
     async def respond_without_heaviest(route):
         body = await (await route.fetch()).json()
         del body["heaviest"]
         await route.fulfill(json=body)
 
-    tab = await window("about:blank")
+    tab = await open_tab("about:blank")
     await tab.page.route("**/balance/placement", respond_without_heaviest)
     await tab.page.goto(url)
     await wait_until_live(tab)
@@ -204,27 +206,27 @@ async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(window: Ope
 
 @pytest.mark.parametrize("width", [320, 390, 768, 900, 1360])
 async def test_no_value_needs_sideways_scrolling(
-    window: OpenPage, url: str, screenshot: Screenshot, width: int
+    open_tab: OpenTab, url: str, save_screenshot: SaveScreenshot, width: int
 ):
-    tab = await open_dashboard(window, url, width=width)
+    tab = await open_dashboard(open_tab, url, width=width)
     await tab.page.click("#chart-table summary")
     await tab.page.wait_for_selector("#chart-rows tr")
-    assert await overflowing(tab) == []
+    assert await find_overflowing_elements(tab) == []
     if width < 860:  # narrow tables label each cell instead of each column
         label = await tab.page.locator("#executors .meter").first.evaluate(
             "cell => getComputedStyle(cell, '::before').content"
         )
         assert "Utilisation" in label
-    await screenshot(tab.page, f"views-{width}")
+    await save_screenshot(tab.page, f"views-{width}")
     await tab.page.click("#heaviest button:has-text('tenant/')")
     await tab.page.wait_for_selector("#detail[open] .facts")
-    assert await overflowing(tab) == []
+    assert await find_overflowing_elements(tab) == []
 
 
-async def test_narrow_page_is_accessible(window: OpenPage, url: str, axe: str):
-    tab = await open_dashboard(window, url, width=390, bypass_csp=True)
-    await tab.page.evaluate(axe)
-    assert await serious_violations(tab) == []
+async def test_narrow_page_is_accessible(open_tab: OpenTab, url: str, axe_source: str):
+    tab = await open_dashboard(open_tab, url, width=390, bypass_csp=True)
+    await tab.page.evaluate(axe_source)
+    assert await find_accessibility_violations(tab) == []
 
 
 FIND_REORDERED_TEXT = """() => {
@@ -245,13 +247,17 @@ FIND_REORDERED_TEXT = """() => {
   }
   return found;
 }"""  # noqa: E501
-"""Finds text in which an ASCII character or a key's first letter is left of an earlier one."""
+"""Returns the text of each element that a right-to-left key has reordered.
+
+It examines the elements with characters beyond the left-to-right scripts. On one line, each ASCII
+character and the first letter of `HEBREW` or `ARABIC` must not be left of the previous one.
+"""
 
 
 async def test_right_to_left_keys_do_not_reorder_their_surroundings(
-    window: OpenPage, api: ApiClient, url: str, screenshot: Screenshot
+    open_tab: OpenTab, api: ApiClient, url: str, save_screenshot: SaveScreenshot
 ):
-    tab = await open_dashboard(window, url)
+    tab = await open_dashboard(open_tab, url)
     name = url.rpartition("=")[2]
     async with Operator(api.base_url) as operator:
         await operator.pause_balance(name, reason=f"{HEBREW}: 3 - 4")
@@ -260,17 +266,17 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
     # Select the shard with the Hebrew key in the column of `e1`.
     for key in ("ArrowRight", "ArrowUp", "ArrowUp"):
         await tab.page.keyboard.press(key)
-    assert HEBREW in await text(tab, "#map-readout")
+    assert HEBREW in await read_text(tab, "#map-readout")
     assert await tab.page.evaluate(FIND_REORDERED_TEXT) == []
     for key in (BIDI_OVERRIDE_KEY, f"{ARABIC}/1/2", HEBREW):
         await tab.page.keyboard.press("Escape")
         await tab.page.fill("#find-key", key)
         await tab.page.press("#find-key", "Enter")
         await tab.page.wait_for_selector("#detail[open] :is(.facts, [role=alert])")
-        assert await text(tab, "#detail-title") == f"Shard {key}"
+        assert await read_text(tab, "#detail-title") == f"Shard {key}"
         assert await tab.page.evaluate(FIND_REORDERED_TEXT) == []
-    assert f"shard inspect '{HEBREW}'" in await text(tab, "#detail .command code")
-    await screenshot(tab.page, "right-to-left")
+    assert f"shard inspect '{HEBREW}'" in await read_text(tab, "#detail .command code")
+    await save_screenshot(tab.page, "right-to-left")
     # The invisible override character is shown as its code.
     displayed = await tab.page.locator("#heaviest bdi[data-code]").last.evaluate(
         "control => getComputedStyle(control, '::before').content"
