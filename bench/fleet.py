@@ -3,8 +3,9 @@
 A scenario (see tests/fleet) disturbs a fleet of executors, for example by adding or killing some.
 Each runs once per seed, with shard loads drawn from a data file. The table shows:
 
-- the seconds from the last disturbance until the fleet is level: every shard runs, and the hottest
-  executor's load is at most 1.25 times a lower bound on what any placement could achieve;
+- the seconds from the last disturbance until the fleet is balanced ("level"): every shard runs, and
+  the hottest executor's load is at most 1.25 times a lower bound on what any placement could
+  achieve;
 - the number of shard moves;
 - the time without an owner, summed over all shards.
 
@@ -22,14 +23,16 @@ from typing import Final
 
 from bench.cli import Result, make_parser, print_result
 from bench.samples import Samples
-from tests.fleet.harness import Case, run
-from tests.fleet.loads import FILES as LOAD_FILES
+from tests.fleet.harness import RunParameters, run_scenario
+from tests.fleet.loads import LOAD_FILES
 from tests.fleet.mixed import mixed
-from tests.fleet.scenarios import RECOVERY
-from tests.fleet.stability import STABILITY
+from tests.fleet.scenarios import RECOVERY_SCENARIOS
+from tests.fleet.stability import STABILITY_SCENARIOS
 from tests.rig.results import print_progress
 
-SCENARIOS: Final = {scenario.__name__: scenario for scenario in (*RECOVERY, *STABILITY, mixed)}
+SCENARIOS: Final = {
+    scenario.__name__: scenario for scenario in (*RECOVERY_SCENARIOS, *STABILITY_SCENARIOS, mixed)
+}
 
 
 def measure(args: argparse.Namespace) -> Result:
@@ -37,25 +40,28 @@ def measure(args: argparse.Namespace) -> Result:
     samples, failures = Samples(), []
     for name, seed in itertools.product(args.names or SCENARIOS, args.seeds):
         load_file = args.loads or list(LOAD_FILES)[seed % len(LOAD_FILES)]
-        case = Case(seed=seed, size=args.size, loads=load_file)
-        result = run(SCENARIOS[name], case, print_progress if args.trace else None)
+        parameters = RunParameters(seed=seed, size=args.size, load_file=load_file)
+        result = run_scenario(
+            SCENARIOS[name], parameters, trace=print_progress if args.trace else None
+        )
         print_progress(f"{name}, seed {seed}: {result}")
-        # A fleet that never became level is shown as taking infinitely long.
-        level_s = math.inf if result.level_s is None else round(result.level_s)
-        samples.add(f"`{name}`", "Seconds until level", level_s)
-        samples.add(f"`{name}`", "Moves", result.moves)
-        samples.add(f"`{name}`", "Shard-seconds without an owner", round(result.unowned_s))
-        failures += [f"{name}, seed {seed}: {requirement}" for requirement in result.unmet]
+        # A fleet that never became balanced is shown as taking infinitely long.
+        seconds = math.inf if result.balanced_after_s is None else round(result.balanced_after_s)
+        row = f"`{name}`"
+        samples.add(row, "Seconds until level", seconds)
+        samples.add(row, "Moves", result.move_count)
+        samples.add(row, "Shard-seconds without an owner", round(result.downtime_s))
+        failures += [f"{name}, seed {seed}: {unmet}" for unmet in result.unmet_requirements]
     return Result({"fleet": samples.to_table(heading="Scenario")}, failures)
 
 
 def parse_seeds(text: str) -> range:
     """Parse one seed, such as `3`, or an inclusive range, such as `0-9`."""
-    match = re.fullmatch(r"(\d+)(?:-(\d+))?", text)
-    seeds = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
-    if not seeds:
-        raise argparse.ArgumentTypeError(f"expected a seed or a range such as 0-9, got {text!r}")
-    return seeds
+    if match := re.fullmatch(r"(?P<first>\d+)(-(?P<last>\d+))?", text):
+        first, last = int(match["first"]), int(match["last"] or match["first"])
+        if first <= last:
+            return range(first, last + 1)
+    raise argparse.ArgumentTypeError(f"expected a seed or a range such as 0-9, got {text!r}")
 
 
 def main(argv: Sequence[str]) -> int:

@@ -1,330 +1,320 @@
 """Runs a scenario on a `LocalCluster` in virtual time, with the default policy.
 
-A scenario is a coroutine that acts on a `Fleet` of simulated executor processes and states
-requirements. Requirements are judged by what the executors observe. One that fails is added to
-`Result.unmet` and does not raise. Loads are fractions of one executor's capacity.
+A scenario is a coroutine that disturbs a `SimulatedFleet` of executor processes, marks those
+events, and states requirements with deadlines. A requirement that fails does not raise; it is
+listed in the result.
+
+The `ledger` counts the starts, stops and moves that the executors see. The `monitor` samples their
+loads every second, and considers the fleet *balanced* if every shard runs and the hottest executor
+is close to the best possible. Loads are fractions of one executor's capacity.
 """
 
 import asyncio
 import itertools
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator.testing import LocalCluster
-from tests.fleet.loads import HEAVIEST, best_possible, draw
-from tests.fleet.process import NAMESPACE, Ledger, Process, Workload
+from tests.fleet.ledger import Ledger
+from tests.fleet.loads import SHARD_LOAD_MAX, draw_loads
+from tests.fleet.monitor import HANDOFF_S, ROUNDING, BalanceMonitor
+from tests.fleet.process import NAMESPACE, ExecutorProcess, Workload
 
-LEVEL: Final = 1.25
-"""A fleet is *level* if every shard runs and the highest executor load is within this factor of
-`best_possible`."""
-SAMPLE_S: Final = 1.0
-HANDOFF_S: Final = 2.0
-"""A level fleet stays level while a shard is between two executors for at most this long."""
+SAMPLE_INTERVAL_S: Final = 1.0
 WARM_UP_S: Final = 180.0
-QUIET_S: Final = 960.0
+AT_REST_MINUTES: Final = 16
 """A fleet is at rest after this long without a move: more than a moved shard's cooldown."""
 SHARDS_PER_EXECUTOR: Final = 25
-_ROUNDING: Final = 1e-9
+
+Scenario = Callable[["SimulatedFleet"], Awaitable[None]]
+Trace = Callable[[str], object]
+"""Receives a line for each event, and for each change of the executors' loads."""
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
-    """The parameters of one run."""
+class RunParameters:
+    """What varies between runs of one scenario."""
 
     seed: int = 0
     size: int | None = None
-    """Executors; None for the scenario's own number. Shards and load scale with it."""
-    loads: str = "flights"
-    """The data file that shard loads are drawn from: a key of `loads.FILES`."""
-    patience_s: float = 0.0
-    """How long to wait beyond a missed deadline, to measure the time to level."""
+    """The number of executors; None for the scenario's own. Shards and load scale with it."""
+    load_file: str = "flights"
+    """The data file that shard loads are drawn from: a key of `loads.LOAD_FILES`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class ScenarioResult:
     """Figures from the scenario's first event on; parks and double owners include the warm-up."""
 
-    level_s: float | None
-    """From the last event until the fleet became level and stayed so; None if it did not."""
-    moves: int
-    unowned_s: float
-    peak_share: float
-    """The highest load that an executor reached by receiving shards, divided by `best_possible`."""
+    balanced_after_s: float | None
+    """From the last event until the fleet became balanced and stayed so; None if it did not."""
+    move_count: int
+    downtime_s: float
+    """The time for which shards did not run, summed over all shards."""
+    peak_imbalance: float
+    """The highest load that an executor reached by receiving shards, over the best possible."""
     peak_load: float
-    failed_starts: int
-    parks: int
-    double_owners: int
-    unmet: tuple[str, ...]
+    failed_start_count: int
+    park_count: int
+    double_owner_count: int
+    unmet_requirements: tuple[str, ...]
 
 
-class Fleet:
+class SimulatedFleet:
     """What a scenario can do to a fleet, and require of it."""
 
     def __init__(
-        self, cluster: LocalCluster, case: Case, trace: Callable[[str], object] | None
+        self, cluster: LocalCluster, parameters: RunParameters, trace: Trace | None
     ) -> None:
         self.cluster: Final = cluster
-        self.case: Final = case
+        self.parameters: Final = parameters
         self.operator: Final = cluster.operator()
-        self.rng: Final = random.Random(case.seed)
+        self.rng: Final = random.Random(parameters.seed)
         self.workload: Final = Workload()
         self.ledger: Final = Ledger()
-        self.parked: Final[list[str]] = []
-        self.peak_shares: Final[dict[str, float]] = {}
-        self.peak_load = 0.0
-        self.first_event: Final = asyncio.Event()
+        self.monitor: Final = BalanceMonitor(self.workload, self.ledger)
+        self.parked_shards: Final[list[str]] = []
         self._trace: Final = trace
-        self._last_trace_line = ""
-        self._processes: list[Process] = []
-        self._tasks: list[asyncio.Task[None]] = []
-        self._names: Final = (f"e{number}" for number in itertools.count())
-        self._unmet: list[str] = []
-        self._event_at = 0.0
-        self._level_since: float | None = None
-        self._hottest_to_best = 0.0
-        self._last_starts_and_load: dict[Process, tuple[int, float]] = {}
+        self._last_traced_loads = ""
+        self._processes: list[ExecutorProcess] = []
+        self._unused_names: Final = (f"e{number}" for number in itertools.count())
+        self._unmet_requirements: list[str] = []
+        self._has_had_event = False
+        self._last_event_at = 0.0
+
+    def requested_size(self, default: int) -> int:
+        """Return the number of executors that this run should use."""
+        return self.parameters.size or default
 
     @property
-    def working(self) -> list[Process]:
-        return [process for process in self._processes if process.is_working]
+    def live_executors(self) -> list[ExecutorProcess]:
+        """The processes that are neither paused nor dead."""
+        return [process for process in self._processes if process.is_live]
 
     @property
-    def serving(self) -> list[Process]:
-        """The processes that should share the load."""
-        failing = self.workload.failing_executors
+    def serving_executors(self) -> list[ExecutorProcess]:
+        """The live processes that should share the load: not leaving, drained or made to fail."""
         return [
             process
-            for process in self.working
-            if not process.is_retiring and process.name not in failing
+            for process in self.live_executors
+            if not process.is_retiring and process.name not in self.workload.failing_executors
         ]
 
     # Actions
 
-    async def declare(self, count: int, total: float, heaviest: float = HEAVIEST) -> list[str]:
-        """Add shards with this total demand; equal ones if the executors report no load."""
-        demand = self.workload.demand
+    async def declare_shards(
+        self, count: int, total_load: float, shard_load_max: float = SHARD_LOAD_MAX
+    ) -> list[str]:
+        """Add shards and return their keys. Their loads are equal if executors report none."""
+        demand = self.workload.demand_by_shard
         keys = [f"s{len(demand) + index}" for index in range(count)]
-        if self.workload.reporting == "none":
-            loads = [total / count] * count
+        if self.workload.load_reporting == "none":
+            loads = [total_load / count] * count
         else:
-            loads = draw(self.case.loads, count, total, self.rng, heaviest)
+            loads = draw_loads(
+                self.parameters.load_file, count, total_load, self.rng, shard_load_max
+            )
         demand.update(zip(keys, loads, strict=True))
         for key in keys:
-            self.ledger.down(key, self.cluster.now())
+            self.ledger.record_down(key, self.cluster.now())
         await self.operator.declare_shards(NAMESPACE, keys)
         return keys
 
-    def launch(self, name: str | None = None, version: str = "") -> Process:
-        process = Process(
+    def launch_executor(self, name: str | None = None, version: str = "") -> ExecutorProcess:
+        """Start a process, by default under a new name. An empty `version` declares none."""
+        process = ExecutorProcess(
             self.cluster,
             self.workload,
             self.ledger,
-            name=name or next(self._names),
+            name=name or next(self._unused_names),
             version=version,
             seed=self.rng.getrandbits(48),
         )
         self._processes.append(process)
         return process
 
-    def join(self, count: int, version: str = "") -> list[Process]:
-        """Launch this many executors under new names."""
-        return [self.launch(version=version) for _ in range(count)]
+    def launch_executors(self, count: int, version: str = "") -> list[ExecutorProcess]:
+        """Start this many processes under new names."""
+        return [self.launch_executor(version=version) for _ in range(count)]
 
-    async def warm_up(
+    async def start_and_warm_up(
         self,
-        executors: int,
+        executor_count: int,
         *,
-        used: float = 0.45,
-        shards: int | None = None,
+        utilisation: float = 0.45,
+        shard_count: int | None = None,
         version: str = "",
-        seconds: float = WARM_UP_S,
+        warm_up_s: float = WARM_UP_S,
     ) -> None:
-        """Start a fleet at this fraction of its capacity, and let it run."""
-        await self.declare(shards or SHARDS_PER_EXECUTOR * executors, used * executors)
-        self.join(executors, version)
-        await asyncio.sleep(seconds)
+        """Declare the shards, start the executors, and let them run."""
+        shard_count = shard_count or SHARDS_PER_EXECUTOR * executor_count
+        await self.declare_shards(shard_count, total_load=utilisation * executor_count)
+        self.launch_executors(executor_count, version)
+        await asyncio.sleep(warm_up_s)
 
-    async def come_to_rest(self) -> None:
-        """Wait until no shard has stopped for `QUIET_S`, for at most two hours."""
-        quiet_s = 0.0
+    async def wait_until_at_rest(self) -> None:
+        """Wait until no shard has stopped for `AT_REST_MINUTES`, for at most two hours."""
+        minutes_without_stops = 0
         for _ in range(120):
-            stops = self.ledger.stops
+            stops_before = self.ledger.stop_count
             await asyncio.sleep(60)
-            quiet_s = quiet_s + 60 if stops == self.ledger.stops else 0.0
-            if quiet_s >= QUIET_S:
+            has_stops = self.ledger.stop_count != stops_before
+            minutes_without_stops = 0 if has_stops else minutes_without_stops + 1
+            if minutes_without_stops >= AT_REST_MINUTES:
                 return
-        self._unmet.append("shards still move after 2 h of constant load")
+        self._unmet_requirements.append("shards still move after 2 h of constant load")
 
-    async def restart(self, process: Process, version: str = "") -> None:
+    async def restart(self, process: ExecutorProcess, version: str = "") -> None:
         """Stop a process in an orderly way, then start one under the same name."""
         process.terminate()
         await process.task
         await asyncio.sleep(self.rng.uniform(2, 5))
-        self.launch(process.name, version)
+        self.launch_executor(process.name, version)
 
-    async def replace(self, process: Process, version: str = "") -> None:
+    async def replace(self, process: ExecutorProcess, version: str = "") -> None:
         """Start a process under a new name, then stop this one in an orderly way."""
-        self.launch(version=version)
+        self.launch_executor(version=version)
         await asyncio.sleep(self.rng.uniform(2, 5))
         process.terminate()
         await process.task
 
-    async def crash(self, process: Process) -> Process:
-        """Kill a process; its supervisor starts the next one 2 s later."""
+    async def crash_and_restart(self, process: ExecutorProcess) -> ExecutorProcess:
+        """Kill a process. Like a supervisor, start and return the next one 2 s later."""
         process.kill()
         await asyncio.sleep(2)
-        return self.launch(process.name, process.version)
+        return self.launch_executor(process.name, process.version)
 
-    async def drain(self, process: Process) -> None:
+    async def drain(self, process: ExecutorProcess) -> None:
         try:
             await self.operator.drain_executor(NAMESPACE, process.name, reason="maintenance")
         except errors.Conflict as error:
-            self._unmet.append(f"the drain was refused: {error}")
+            self._unmet_requirements.append(f"the drain was refused: {error}")
         else:
             process.is_retiring = True
 
-    def spawn(self, work: Coroutine[None, None, None]) -> None:
-        """Run this until the scenario ends. An error in it fails the run."""
-        self._tasks.append(asyncio.create_task(work))
-
-    def event(self, description: str) -> None:
+    def mark_event(self, description: str) -> None:
         """Mark an event of the scenario. Deadlines count from the last, figures from the first."""
         self._log(f"== {description}")
-        self._event_at, self._level_since = self.cluster.now(), None
-        if not self.first_event.is_set():
-            self.first_event.set()
-            self.ledger.reset(self._event_at)
-            self.peak_shares.clear()
-            self.peak_load = 0.0
+        self._last_event_at = self.cluster.now()
+        self.monitor.balanced_since = None
+        if not self._has_had_event:
+            self._has_had_event = True
+            self.ledger.reset(self._last_event_at)
+            self.monitor.reset_peaks()
+
+    async def sleep_until(self, after_event_s: float) -> None:
+        """Sleep until this long after the last event."""
+        await asyncio.sleep(self._last_event_at + after_event_s - self.cluster.now())
 
     # Requirements
 
-    def require(self, is_met: object, otherwise: str) -> None:
+    def require(self, is_met: object, failure_message: str) -> None:
         if not is_met:
-            self._log(f"UNMET {otherwise}")
-            self._unmet.append(otherwise)
+            self._log(f"UNMET {failure_message}")
+            self._unmet_requirements.append(failure_message)
 
-    def at_most(self, limit: float, value: float, description: str) -> None:
-        """Require that `value` does not exceed `limit`."""
-        self.require(value <= limit + _ROUNDING, f"{description}: {value:.4g}, allowed {limit:g}")
+    def require_at_most(self, description: str, value: float, limit: float) -> None:
+        self.require(value <= limit + ROUNDING, f"{description}: {value:.4g}, allowed {limit:g}")
 
-    async def wait(self, seconds: float) -> None:
-        """Sleep until this long after the last event."""
-        await asyncio.sleep(self._event_at + seconds - self.cluster.now())
+    async def require_all_running(self, after_event_s: float) -> None:
+        """Sleep until the deadline. Every healthy shard must then run, or be in a brief handoff."""
+        await self.sleep_until(after_event_s)
+        down_count = self.monitor.count_down_shards(self.cluster.now(), for_at_least_s=HANDOFF_S)
+        self.require(down_count == 0, f"{down_count} shards are down after {after_event_s:g} s")
 
-    async def running_within(self, seconds: float) -> None:
-        """At the deadline every healthy shard runs, or began a handoff just before it."""
-        await self.wait(seconds)
-        down = self._count_down_shards(HANDOFF_S)
-        self.require(not down, f"{down} shards are down after {seconds:g} s")
-
-    async def level_within(self, seconds: float, *, stays_s: float = 30.0) -> None:
-        """The fleet is level at the deadline and for `stays_s` after it."""
-        await self.wait(seconds)
-        since = self._level_since
+    async def require_balanced(self, after_event_s: float, *, and_for_s: float = 30.0) -> None:
+        """Sleep until the deadline and `and_for_s` more. The fleet must be balanced in between."""
+        await self.sleep_until(after_event_s)
+        balanced_since = self.monitor.balanced_since
         self.require(
-            since is not None,
-            f"not level after {seconds:g} s: {self._hottest_to_best:.2f} times the best possible,"
-            f" {self._count_down_shards()} shards down",
+            balanced_since is not None,
+            f"not balanced after {after_event_s:g} s: {self.monitor.imbalance:.2f} times the best"
+            f" possible, {self.monitor.count_down_shards(self.cluster.now())} shards down",
         )
-        await asyncio.sleep(stays_s)
-        self.require(since in (None, self._level_since), f"did not stay level after {seconds:g} s")
-        give_up_at = self._event_at + seconds + self.case.patience_s
-        while self._level_since is None and self.cluster.now() < give_up_at:  # noqa: ASYNC110
-            await asyncio.sleep(max(stays_s, SAMPLE_S))
+        await asyncio.sleep(and_for_s)
+        if balanced_since is not None:  # else the failure is already recorded
+            has_stayed = self.monitor.balanced_since == balanced_since
+            self.require(has_stayed, f"did not stay balanced after {after_event_s:g} s")
 
-    # Measuring
+    # Running a scenario
 
-    async def play(self, scenario: "Scenario") -> Result:
+    async def play(self, scenario: Scenario) -> ScenarioResult:
+        """Run the scenario. An exception in an executor or a background task fails the run."""
         # LocalCluster's own namespace has a policy that turns the balancer off.
         await self.operator.delete_namespace(self.cluster.namespace)
         await self.operator.create_namespace(NAMESPACE)
-        self.spawn(self._work_and_sample())
-        self.spawn(self._watch_events())
+        background_tasks = [
+            asyncio.create_task(self._report_work_and_sample()),
+            asyncio.create_task(self._watch_coordinator_events()),
+        ]
         try:
             await scenario(self)
+            self.require_at_most("double owners", self.ledger.double_owner_count, limit=0)
             return self._result()
         finally:
             for process in self._processes:
                 process.kill()
-            for task in self._tasks:
+            for task in background_tasks:
                 task.cancel()
-            tasks = [*self._tasks, *(process.task for process in self._processes)]
+            tasks = [*background_tasks, *(process.task for process in self._processes)]
             for outcome in await asyncio.gather(*tasks, return_exceptions=True):
                 if isinstance(outcome, Exception):
                     raise outcome
 
-    def _result(self) -> Result:
-        ledger, since = self.ledger, self._level_since
-        self.at_most(0, ledger.double_owners, "double owners")
-        return Result(
-            level_s=None if since is None else since - self._event_at,
-            moves=ledger.moves.total(),
-            unowned_s=ledger.unowned_s(self.cluster.now()),
-            peak_share=max(self.peak_shares.values(), default=0.0),
-            peak_load=self.peak_load,
-            failed_starts=len(ledger.failed_starts),
-            parks=len(self.parked),
-            double_owners=ledger.double_owners,
-            unmet=tuple(self._unmet),
+    def _result(self) -> ScenarioResult:
+        ledger, balanced_since = self.ledger, self.monitor.balanced_since
+        return ScenarioResult(
+            balanced_after_s=None
+            if balanced_since is None
+            else balanced_since - self._last_event_at,
+            move_count=ledger.moves_by_shard.total(),
+            downtime_s=ledger.downtime_s(self.cluster.now()),
+            peak_imbalance=max(self.monitor.peak_imbalance_by_executor.values(), default=0.0),
+            peak_load=self.monitor.peak_load,
+            failed_start_count=len(ledger.failed_starts),
+            park_count=len(self.parked_shards),
+            double_owner_count=ledger.double_owner_count,
+            unmet_requirements=tuple(self._unmet_requirements),
         )
 
-    def _count_down_shards(self, for_s: float = 0.0) -> int:
-        """Count the shards that have not run for at least `for_s`, except those made to fail."""
-        before, poison = self.cluster.now() - for_s, self.workload.failing_shards
-        return sum(at <= before and key not in poison for key, at in self.ledger.down_since.items())
-
-    async def _work_and_sample(self) -> None:
-        await asyncio.sleep(SAMPLE_S / 2)  # between the whole seconds at which scenarios act
+    async def _report_work_and_sample(self) -> None:
+        # Sample between the whole seconds at which scenarios act.
+        await asyncio.sleep(SAMPLE_INTERVAL_S / 2)
         while True:
-            for process in self.working:
-                process.work(SAMPLE_S)
-            self._sample()
-            await asyncio.sleep(SAMPLE_S)
+            for process in self.live_executors:
+                process.report_work(SAMPLE_INTERVAL_S)
+            self.monitor.sample(self.cluster.now(), self.live_executors, self.serving_executors)
+            if self._trace is not None:
+                self._trace_loads_if_changed()
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
 
-    def _sample(self) -> None:
-        """Update whether the fleet is level and its peak loads, and trace any change."""
-        now, demand, serving = self.cluster.now(), self.workload.demand.values(), self.serving
-        loads = {process: process.load for process in self.working}
-        hottest = max(loads.values(), default=0.0)
-        self.peak_load = max(self.peak_load, hottest)
-        self._hottest_to_best = hottest and hottest / best_possible(demand, max(1, len(serving)))
-        if self._hottest_to_best > LEVEL + _ROUNDING or self._count_down_shards(HANDOFF_S):
-            self._level_since = None
-        elif self._level_since is None and not self._count_down_shards():
-            self._level_since = now
-        for process, load in loads.items():
-            starts_before, load_before = self._last_starts_and_load.get(process, (0, 0.0))
-            self._last_starts_and_load[process] = (process.starts, load)
-            if process.starts > starts_before and load > load_before:
-                # An executor that joined after these shards were assigned could not take them.
-                available = sum(other.joined_at <= now - HANDOFF_S for other in serving)
-                share = load / best_possible(demand, available or len(loads))
-                self.peak_shares[process.name] = max(share, self.peak_shares.get(process.name, 0))
-        if self._trace is not None:
-            cells = (
-                f"{process.name}={load:.0%}/{len(process.running)}"
-                for process, load in loads.items()
-            )
-            line = (
-                f"x{self._hottest_to_best:.2f} down={self._count_down_shards()} {' '.join(cells)}"
-            )
-            if line != self._last_trace_line:
-                self._last_trace_line = line
-                self._log(line)
+    def _trace_loads_if_changed(self) -> None:
+        """Trace the imbalance, the shards down, and each executor's load and number of shards."""
+        down_count = self.monitor.count_down_shards(self.cluster.now())
+        executors = " ".join(
+            f"{process.name}={process.load:.0%}/{len(process.running_shards)}"
+            for process in self.live_executors
+        )
+        line = f"x{self.monitor.imbalance:.2f} down={down_count} {executors}"
+        if line != self._last_traced_loads:
+            self._last_traced_loads = line
+            self._log(line)
 
-    async def _watch_events(self) -> None:
+    async def _watch_coordinator_events(self) -> None:
+        """Collect the parked shards. With a trace, also log every other kind of event."""
         kinds = ("shard_parked",) if self._trace is None else ()
         async for page in self.operator.watch_events(NAMESPACE, kinds=kinds):
             for event in page.events:
                 if event.kind == "shard_parked":
-                    self.parked.extend([event.shard or ""] * event.count)
+                    self.parked_shards.extend([event.shard or ""] * event.count)
                 names = ("shard", "executor", "target", "cause", "reason", "detail")
-                fields = [f"{name}={value}" for name in names if (value := getattr(event, name))]
+                fields = [
+                    f"{name}={getattr(event, name)}" for name in names if getattr(event, name)
+                ]
                 self._log(f"   {event.kind} x{event.count} {' '.join(fields)}")
 
     def _log(self, line: str) -> None:
@@ -332,27 +322,26 @@ class Fleet:
             self._trace(f"{self.cluster.now():8.1f} {line}")
 
 
-Scenario = Callable[[Fleet], Awaitable[None]]
-
-
-class _Loop(asyncio.SelectorEventLoop):
+class _LoopStartingAtZero(asyncio.SelectorEventLoop):
     def time(self) -> float:
-        """Virtual time starts here, so that a seed rounds the same way in every run."""
+        """Virtual time starts from this value, so that times round the same way in every run."""
         return 0.0
 
 
-def run(scenario: Scenario, case: Case, trace: Callable[[str], object] | None = None) -> Result:
+def run_scenario(
+    scenario: Scenario, parameters: RunParameters, trace: Trace | None = None
+) -> ScenarioResult:
     """Play a scenario on an event loop of its own."""
 
-    async def main() -> Result:
-        async with LocalCluster(seed=case.seed, time_limit_s=86_400 + case.patience_s) as cluster:
-            return await Fleet(cluster, case, trace).play(scenario)
+    async def main() -> ScenarioResult:
+        async with LocalCluster(seed=parameters.seed, time_limit_s=86_400) as cluster:
+            return await SimulatedFleet(cluster, parameters, trace).play(scenario)
 
     kit_log = logging.getLogger("client")
-    level = kit_log.level
+    log_level = kit_log.level
     kit_log.setLevel(logging.CRITICAL)  # it logs every injected fault
     try:
-        with asyncio.Runner(loop_factory=_Loop) as runner:
+        with asyncio.Runner(loop_factory=_LoopStartingAtZero) as runner:
             return runner.run(main())
     finally:
-        kit_log.setLevel(level)
+        kit_log.setLevel(log_level)

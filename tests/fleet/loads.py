@@ -1,4 +1,4 @@
-"""Shard loads drawn from the data files, and the best that any placement can do with them."""
+"""Draws shard loads from the data files, and bounds how well any placement can balance them."""
 
 import random
 from collections.abc import Iterable
@@ -9,46 +9,52 @@ from typing import Final
 from tests.rig.load_snapshots import read_snapshot
 
 DATA: Final = Path(__file__).parents[2] / "bench" / "data"
-FILES: Final = {
+LOAD_FILES: Final = {
     "flights": "flights_routes_week.csv.gz",
     "mergify": "mergify_like.csv",
     "npm": "npm_packages_2000.csv.gz",
 }
-HEAVIEST: Final = 0.3
-"""The largest load of one shard, as a fraction of an executor's capacity. With a much heavier
-shard, almost any placement would be close to `best_possible`."""
+SHARD_LOAD_MAX: Final = 0.3
+"""The largest load of one shard, as a fraction of an executor's capacity. A much heavier shard
+would alone decide the hottest executor's load, so almost any placement would be near the best."""
 
 
-def draw(
-    file: str, count: int, total: float, rng: random.Random, heaviest: float = HEAVIEST
+def draw_loads(
+    load_file: str,
+    count: int,
+    total_load: float,
+    rng: random.Random,
+    shard_load_max: float = SHARD_LOAD_MAX,
 ) -> list[float]:
-    """One load from each of `count` quantiles of a file, shuffled and scaled to sum to `total`.
+    """Return `count` loads in random order, distributed like a file's and scaled to `total_load`.
 
-    The file's largest entries are left out until no scaled load exceeds `heaviest`.
+    `load_file` is a key of `LOAD_FILES`. Its sorted loads are divided into `count` equal ranges,
+    and one is drawn from each. The largest are left out until no result exceeds `shard_load_max`.
     """
-    pool = _ascending(file)
+    file_loads = _read_sorted_loads(load_file)
     quantiles = [(index + rng.random()) / count for index in range(count)]
     rng.shuffle(quantiles)
-    for size in range(len(pool), 0, -1):
-        loads = [pool[int(quantile * size)] for quantile in quantiles]
-        scale = total / sum(loads)
-        if max(loads) * scale <= heaviest:
+    for usable_count in range(len(file_loads), 0, -1):
+        loads = [file_loads[int(quantile * usable_count)] for quantile in quantiles]
+        scale = total_load / sum(loads)
+        if max(loads) * scale <= shard_load_max:
             return [load * scale for load in loads]
-    raise ValueError(f"{count} shards of at most {heaviest:g} cannot sum to {total:g}")
+    raise ValueError(f"{count} shards of at most {shard_load_max:g} cannot sum to {total_load:g}")
 
 
-def best_possible(loads: Iterable[float], executors: int) -> float:
-    """A lower bound on the hottest executor's load, whatever the placement.
-
-    The largest of the mean, the heaviest shard and the pigeonhole bound: of the k * executors + 1
-    heaviest shards, some executor runs k + 1.
-    """
-    ordered = sorted(loads, reverse=True)
-    group_ends = range(0, len(ordered), executors)
-    pigeonhole_bounds = (sum(ordered[end - k : end + 1]) for k, end in enumerate(group_ends))
-    return max([sum(ordered) / executors, *pigeonhole_bounds])
+def hottest_load_bound(loads: Iterable[float], executor_count: int) -> float:
+    """Return a lower bound on the hottest executor's load, whatever the placement."""
+    heaviest_first = sorted(loads, reverse=True)
+    bound = sum(heaviest_first) / executor_count
+    # With n executors, some executor runs the heaviest shard, two of the n + 1 heaviest, three of
+    # the 2n + 1 heaviest, and so on. At best those are the lightest shards of that group.
+    group_sizes = range(1, len(heaviest_first) + 1, executor_count)
+    for shards_together, group_size in enumerate(group_sizes, start=1):
+        bound = max(bound, sum(heaviest_first[group_size - shards_together : group_size]))
+    return bound
 
 
 @cache
-def _ascending(file: str) -> list[float]:
-    return sorted(load for load in read_snapshot(DATA / FILES[file]).loads.values() if load > 0.0)
+def _read_sorted_loads(load_file: str) -> list[float]:
+    loads = read_snapshot(DATA / LOAD_FILES[load_file]).loads.values()
+    return sorted(load for load in loads if load > 0.0)

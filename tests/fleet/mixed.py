@@ -1,101 +1,109 @@
-"""A seeded mix of scale-outs, losses, deploys, dependency outages and load shifts.
+"""A scenario with a seeded mix of scale-outs, losses, deploys, database outages and load shifts.
 
-This is a scenario for harness.py. `fleet.serving` lists the simulated executors that should carry
-load, and `workload.demand` has each shard's load as a fraction of one executor's capacity.
-Executors report it with the kit's `set_load` or `add_load`, or not at all. A fleet is *level* if
-every shard runs and the highest load is close to the best possible. An empty `version` means that
-the executors declare none.
+It runs in virtual time on simulated executors. Five minutes after the last event, the fleet must be
+balanced: every shard runs, and the highest load is close to the best possible.
+
+A shard's demand is its load as a fraction of one executor's capacity. Serving executors are those
+that should carry load. An empty `version` means that the executors declare none.
 """
 
 import asyncio
 import math
 from typing import Final
 
-from tests.fleet.harness import Fleet
-from tests.fleet.process import Reporting
+from tests.fleet.harness import SimulatedFleet
+from tests.fleet.process import LoadReporting
 
-USED_MAX: Final = 0.8
+UTILISATION_MAX: Final = 0.8
 """No event leaves more demand than this fraction of the capacity, so every shard has room."""
-_REPORTING: Final[tuple[Reporting, ...]] = ("set_load", "add_load", "none")
+_LOAD_REPORTING_CHOICES: Final[tuple[LoadReporting, ...]] = ("set_load", "add_load", "none")
+"""Executors report loads with one of the kit's two methods, or not at all."""
 
 
-async def mixed(fleet: Fleet) -> None:
-    """Two to four random events on 3 or 4 executors; level 5 min after the last."""
+async def mixed(fleet: SimulatedFleet) -> None:
+    """Two to four random events on 3 or 4 executors; balanced 5 min after the last."""
     rng, workload = fleet.rng, fleet.workload
-    size = fleet.case.size or rng.randint(3, 4)
-    (workload.reporting,) = rng.choices(_REPORTING, (2, 2, 1))
-    await fleet.warm_up(
-        size,
-        used=rng.uniform(0.3, 0.65),
-        shards=size * rng.randint(8, 12),
+    size = fleet.parameters.size or rng.randint(3, 4)
+    (workload.load_reporting,) = rng.choices(_LOAD_REPORTING_CHOICES, weights=(2, 2, 1))
+    await fleet.start_and_warm_up(
+        executor_count=size,
+        utilisation=rng.uniform(0.3, 0.65),
+        shard_count=size * rng.randint(8, 12),
         version=rng.choice(("", "1")),
-        seconds=rng.uniform(20, 60),
+        warm_up_s=rng.uniform(20, 60),
     )
-    events = [_scale_out, _loss, _deploy, _outage]
-    if workload.reporting != "none":
-        events.append(_load_shift)
+    events = [_scale_out, _kill_executors, _deploy, _database_outage]
+    if workload.load_reporting != "none":
+        events.append(_shift_load)
     for _ in range(rng.randint(2, 4)):
         await asyncio.sleep(rng.uniform(1, 40))
-        await rng.choice(events)(fleet)
-    fleet.event("the last event is over")
-    await fleet.level_within(300, stays_s=5)
+        cause_event = rng.choice(events)
+        await cause_event(fleet)
+    fleet.mark_event("the last event is over")
+    await fleet.require_balanced(after_event_s=300, and_for_s=5)
 
 
-async def _scale_out(fleet: Fleet) -> None:
+async def _scale_out(fleet: SimulatedFleet) -> None:
     count = fleet.rng.randint(1, 3)
-    fleet.event(f"{count} join")
-    fleet.join(count, fleet.serving[0].version)
+    fleet.mark_event(f"{count} join")
+    fleet.launch_executors(count, fleet.serving_executors[0].version)
 
 
-async def _loss(fleet: Fleet) -> None:
-    rng, serving = fleet.rng, fleet.serving
-    lost = rng.sample(serving, rng.choice((1, rng.randint(1, len(serving)))))
-    fleet.event(f"killed: {' '.join(process.name for process in lost)}")
+async def _kill_executors(fleet: SimulatedFleet) -> None:
+    rng, serving = fleet.rng, fleet.serving_executors
+    # In at least half of the cases, only one is killed.
+    lost_count = rng.choice((1, rng.randint(1, len(serving))))
+    lost = rng.sample(serving, lost_count)
+    fleet.mark_event(f"killed: {' '.join(process.name for process in lost)}")
     for process in lost:
         process.kill()
     # Replace a random number of them, but at least enough to carry the demand.
-    needed = max(2, math.ceil(sum(fleet.workload.demand.values()) / USED_MAX))
-    replaced = lost[: max(needed - len(fleet.serving), rng.randint(0, len(lost)))]
+    total_demand = sum(fleet.workload.demand_by_shard.values())
+    needed_count = max(2, math.ceil(total_demand / UTILISATION_MAX))
+    missing_count = needed_count - len(fleet.serving_executors)
+    replaced = lost[: max(missing_count, rng.randint(0, len(lost)))]
     if replaced:
         await asyncio.sleep(rng.uniform(2, 30))
-        fleet.event(f"{len(replaced)} replacements join")
+        fleet.mark_event(f"{len(replaced)} replacements join")
         keeps_names = rng.random() < 0.5
         for process in replaced:
-            fleet.launch(process.name if keeps_names else None, process.version)
+            fleet.launch_executor(process.name if keeps_names else None, process.version)
 
 
-async def _deploy(fleet: Fleet) -> None:
-    old = fleet.serving[0].version
-    version = old and str(int(old) + 1)
-    step = fleet.rng.choice((fleet.restart, fleet.replace))
-    fleet.event(f"deploy by {step.__name__}, version {version or 'not given'}")
-    for process in fleet.serving:
+async def _deploy(fleet: SimulatedFleet) -> None:
+    old_version = fleet.serving_executors[0].version
+    version = str(int(old_version) + 1) if old_version else ""
+    deploy_step = fleet.rng.choice((fleet.restart, fleet.replace))
+    fleet.mark_event(f"deploy by {deploy_step.__name__}, version {version or 'not given'}")
+    for process in fleet.serving_executors:
         await asyncio.sleep(fleet.rng.uniform(1, 10))
-        await step(process, version)
+        await deploy_step(process, version)
 
 
-async def _outage(fleet: Fleet) -> None:
-    """Starts fail, during another event that causes starts."""
-    fleet.event("the database goes down")
+async def _database_outage(fleet: SimulatedFleet) -> None:
+    """Make every start fail, during another event that causes starts."""
+    fleet.mark_event("the database goes down")
     fleet.workload.is_database_down = True
-    await fleet.rng.choice((_scale_out, _loss, _deploy))(fleet)
+    cause_starts = fleet.rng.choice((_scale_out, _kill_executors, _deploy))
+    await cause_starts(fleet)
     await asyncio.sleep(fleet.rng.uniform(10, 120))
-    fleet.event("the database is back")
+    fleet.mark_event("the database is back")
     fleet.workload.is_database_down = False
 
 
-async def _load_shift(fleet: Fleet) -> None:
-    rng, demand = fleet.rng, fleet.workload.demand
+async def _shift_load(fleet: SimulatedFleet) -> None:
+    """Make one shard heavy, or multiply the load of a quarter of the shards."""
+    rng, demand = fleet.rng, fleet.workload.demand_by_shard
     if rng.random() < 0.5:
         key = rng.choice(list(demand))
         demand[key] = rng.uniform(0.3, 0.7)
-        fleet.event(f"{key} goes to {demand[key]:.2f}")
+        fleet.mark_event(f"{key} goes to {demand[key]:.2f}")
     else:
         factor = rng.choice((0.25, 2.0, 3.0))
         for key in rng.sample(list(demand), len(demand) // 4):
             demand[key] = min(0.7, demand[key] * factor)
-        fleet.event(f"a quarter of the shards go to {factor:g} times their load")
-    # Scale all loads down if the total now exceeds USED_MAX of the capacity.
-    scale = min(1.0, USED_MAX * len(fleet.serving) / sum(demand.values()))
+        fleet.mark_event(f"a quarter of the shards go to {factor:g} times their load")
+    # Scale all loads down if the total now exceeds UTILISATION_MAX of the capacity.
+    scale = min(1.0, UTILISATION_MAX * len(fleet.serving_executors) / sum(demand.values()))
     for key in demand:
         demand[key] *= scale

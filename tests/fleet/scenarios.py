@@ -1,335 +1,374 @@
 """Scenarios from which a fleet with default settings must recover without an operator.
 
-Docstrings give each scenario at its default size. Unless stated, there are 8 executors at 45 % of
-capacity and 200 shards. Deadlines are seconds since the last `fleet.event`. A fleet is *level* if
-every shard runs and the highest load is close to the best possible. An executor's *peak share* is
-its highest load divided by the best possible. See harness.py for both.
+They run in virtual time. Each docstring describes its scenario at the default size, which a run can
+override. Unless stated, there are 8 executors at 45 % of their capacity, with 25 shards each. Loads
+are fractions of one executor's capacity.
 
-Loads are fractions of one executor's capacity, and `fleet.case.size` overrides the number of
-executors. `fleet.at_most(limit, value, description)` and `fleet.require` state requirements.
-
-`warm_up` starts a fleet and lets it run, `declare(count, total)` adds shards with that total load,
-and `join(n)` starts n executors. `fleet.serving` lists those that should carry load. `fleet.ledger`
-has the starts, stops and failures that the executors saw since the first event. `running_within`
-requires that every healthy shard runs at the deadline, and `level_within` that the fleet is level
-then and for `stays_s` afterwards.
+Deadlines count from the last `mark_event`. The counts in `fleet.ledger` and the peaks in
+`fleet.monitor` count from the first. An executor's *imbalance* is its load divided by the best
+possible load of the hottest executor. A fleet is *balanced* if every shard runs and no imbalance
+exceeds `IMBALANCE_MAX`, which is 1.25. Serving executors are those that should carry load.
 """
 
 import asyncio
 from typing import Final
 
-from tests.fleet.harness import LEVEL, SHARDS_PER_EXECUTOR, WARM_UP_S, Fleet, Scenario
+from tests.fleet.harness import SHARDS_PER_EXECUTOR, WARM_UP_S, Scenario, SimulatedFleet
+from tests.fleet.monitor import IMBALANCE_MAX
 from tests.fleet.process import NAMESPACE
 
-LEASES_OVER_S: Final = 12.0
+LEASE_EXPIRY_S: Final = 12.0
 """Long enough for the default lease of 10 s to expire."""
-DRAIN_IN_FLIGHT: Final = 64
+DRAIN_HANDOFFS_MAX: Final = 64
 """The default policy's limit on concurrent handoffs of a drain."""
 
 
-async def _one_starts_early(fleet: Fleet, shards_each: int) -> None:
-    size = fleet.case.size or 8
-    await fleet.declare(count=shards_each * size, total=0.45 * size)
-    fleet.join(1)
+async def _start_one_executor_early(fleet: SimulatedFleet, shards_each: int) -> None:
+    size = fleet.requested_size(default=8)
+    await fleet.declare_shards(count=shards_each * size, total_load=0.45 * size)
+    fleet.launch_executor()
     await asyncio.sleep(20)
-    fleet.event(f"{size - 1} executors join")
-    fleet.join(size - 1)
+    fleet.mark_event(f"{size - 1} executors join")
+    fleet.launch_executors(size - 1)
 
 
-async def no_loads(fleet: Fleet) -> None:
+async def no_loads(fleet: SimulatedFleet) -> None:
     """No loads are reported; one executor starts 20 s before the others."""
-    fleet.workload.reporting = "none"
-    await _one_starts_early(fleet, SHARDS_PER_EXECUTOR)
-    await fleet.level_within(120, stays_s=1)
-    fewest = min(len(process.running) for process in fleet.serving)
-    fleet.require(fewest * LEVEL >= SHARDS_PER_EXECUTOR, f"an executor has only {fewest} shards")
+    fleet.workload.load_reporting = "none"
+    await _start_one_executor_early(fleet, shards_each=SHARDS_PER_EXECUTOR)
+    await fleet.require_balanced(after_event_s=120, and_for_s=1)
+    fewest = min(len(process.running_shards) for process in fleet.serving_executors)
+    fewest_allowed = SHARDS_PER_EXECUTOR / IMBALANCE_MAX
+    fleet.require(fewest >= fewest_allowed, f"an executor has only {fewest} shards")
 
 
-async def idle_shards(fleet: Fleet) -> None:
-    """add_load() per job, 6 % of the shards never get one; 4 executors become 8."""
-    size = fleet.case.size or 8
-    fleet.workload.reporting = "add_load"
-    keys = await fleet.declare(count=SHARDS_PER_EXECUTOR * size, total=0.45 * (size // 2))
+async def idle_shards(fleet: SimulatedFleet) -> None:
+    """6 % of the shards never get work, and so never report a load; 4 executors become 8."""
+    size = fleet.requested_size(default=8)
+    fleet.workload.load_reporting = "add_load"
+    keys = await fleet.declare_shards(
+        count=SHARDS_PER_EXECUTOR * size, total_load=0.45 * (size // 2)
+    )
     for key in fleet.rng.sample(keys, round(0.06 * len(keys))):
-        fleet.workload.demand[key] = 0.0
-    fleet.join(size // 2)
+        fleet.workload.demand_by_shard[key] = 0.0
+    fleet.launch_executors(size // 2)
     await asyncio.sleep(WARM_UP_S)
-    fleet.event("scale-out")
-    fleet.join(size - size // 2)
-    await fleet.level_within(120)
+    fleet.mark_event("scale-out")
+    fleet.launch_executors(size - size // 2)
+    await fleet.require_balanced(after_event_s=120)
 
 
-async def mostly_idle(fleet: Fleet) -> None:
+async def mostly_idle(fleet: SimulatedFleet) -> None:
     """90 % of the shards never get work; 4 executors become 8, and shard counts even out too."""
-    size = fleet.case.size or 8
-    fleet.workload.reporting = "add_load"
+    size = fleet.requested_size(default=8)
+    fleet.workload.load_reporting = "add_load"
     count = SHARDS_PER_EXECUTOR * size
-    await fleet.declare(count=count // 10, total=0.45 * (size // 2))
-    await fleet.declare(count=count - count // 10, total=0.0)
-    fleet.join(size // 2)
+    await fleet.declare_shards(count=count // 10, total_load=0.45 * (size // 2))
+    await fleet.declare_shards(count=count - count // 10, total_load=0.0)
+    fleet.launch_executors(size // 2)
     await asyncio.sleep(WARM_UP_S)
-    fleet.event("scale-out")
-    fleet.join(size - size // 2)
-    await fleet.level_within(120, stays_s=0)
-    counts = [len(process.running) for process in fleet.serving]
-    fleet.at_most(0.2 * SHARDS_PER_EXECUTOR, max(counts) - min(counts), "difference in shards")
+    fleet.mark_event("scale-out")
+    fleet.launch_executors(size - size // 2)
+    await fleet.require_balanced(after_event_s=120, and_for_s=0)
+    counts = [len(process.running_shards) for process in fleet.serving_executors]
+    fleet.require_at_most(
+        "difference in shards", max(counts) - min(counts), limit=0.2 * SHARDS_PER_EXECUTOR
+    )
 
 
-async def early_start(fleet: Fleet) -> None:
+async def early_start(fleet: SimulatedFleet) -> None:
     """One executor starts 20 s before the others."""
-    await _one_starts_early(fleet, SHARDS_PER_EXECUTOR)
-    await fleet.level_within(120)
+    await _start_one_executor_early(fleet, shards_each=SHARDS_PER_EXECUTOR)
+    await fleet.require_balanced(after_event_s=120)
 
 
-async def early_start_large(fleet: Fleet) -> None:
+async def early_start_large(fleet: SimulatedFleet) -> None:
     """One executor starts 20 s before the others, with 2,000 shards."""
-    await _one_starts_early(fleet, shards_each=250)
-    await fleet.level_within(180)
+    await _start_one_executor_early(fleet, shards_each=250)
+    await fleet.require_balanced(after_event_s=180)
 
 
-async def scale_out(fleet: Fleet) -> None:
+async def scale_out(fleet: SimulatedFleet) -> None:
     """4 executors at 90 % become 8."""
-    size = fleet.case.size or 8
-    await fleet.warm_up(size // 2, used=0.9, shards=SHARDS_PER_EXECUTOR * size)
-    fleet.event("scale-out")
-    fleet.join(size - size // 2)
-    await fleet.level_within(120)
+    size = fleet.requested_size(default=8)
+    await fleet.start_and_warm_up(
+        executor_count=size // 2, utilisation=0.9, shard_count=SHARDS_PER_EXECUTOR * size
+    )
+    fleet.mark_event("scale-out")
+    fleet.launch_executors(size - size // 2)
+    await fleet.require_balanced(after_event_s=120)
 
 
-async def scale_out_election(fleet: Fleet) -> None:
+async def scale_out_election(fleet: SimulatedFleet) -> None:
     """4 executors become 8, starts take 3 s, and the leader changes after the first moves."""
-    size = fleet.case.size or 8
-    await fleet.warm_up(size // 2, used=0.9, shards=2 * SHARDS_PER_EXECUTOR * size)
-    fleet.workload.start_s = 3.0
-    fleet.event("scale-out")
-    joined = fleet.join(size - size // 2)
-    for _ in range(60):
-        if all(process.running for process in joined):
+    size = fleet.requested_size(default=8)
+    await fleet.start_and_warm_up(
+        executor_count=size // 2, utilisation=0.9, shard_count=2 * SHARDS_PER_EXECUTOR * size
+    )
+    fleet.workload.shard_start_s = 3.0
+    fleet.mark_event("scale-out")
+    joined = fleet.launch_executors(size - size // 2)
+    for _ in range(60):  # wait up to 15 s until each new executor has a shard
+        if all(process.running_shards for process in joined):
             break
         await asyncio.sleep(0.25)
     await fleet.cluster.elect()
-    await fleet.level_within(120, stays_s=0)
+    await fleet.require_balanced(after_event_s=120, and_for_s=0)
 
 
-async def hot_shard(fleet: Fleet) -> None:
+async def hot_shard(fleet: SimulatedFleet) -> None:
     """After an hour at 65 %, one shard goes from 0.07 to 0.7 and saturates its executor."""
-    size = fleet.case.size or 8
-    await fleet.declare(count=SHARDS_PER_EXECUTOR * size - 1, total=0.65 * size - 0.07)
-    (key,) = await fleet.declare(count=1, total=0.07)
-    fleet.join(size)
+    size = fleet.requested_size(default=8)
+    await fleet.declare_shards(count=SHARDS_PER_EXECUTOR * size - 1, total_load=0.65 * size - 0.07)
+    (key,) = await fleet.declare_shards(count=1, total_load=0.07)
+    fleet.launch_executors(size)
     await asyncio.sleep(3600)
-    fleet.event(f"{key} goes to 0.7")
-    fleet.workload.demand[key] = 0.7
-    await fleet.wait(180)
-    fleet.at_most(1, max(process.load for process in fleet.working), "highest load after 180 s")
-    await fleet.level_within(300)
+    fleet.mark_event(f"{key} goes to 0.7")
+    fleet.workload.demand_by_shard[key] = 0.7
+    await fleet.sleep_until(after_event_s=180)
+    fleet.require_at_most(
+        "highest load after 180 s", max(process.load for process in fleet.live_executors), limit=1
+    )
+    await fleet.require_balanced(after_event_s=300)
 
 
-async def all_replaced(fleet: Fleet) -> None:
+async def all_replaced(fleet: SimulatedFleet) -> None:
     """All executors are killed; as many new names join once the leases are over."""
-    size = fleet.case.size or 8
-    await fleet.warm_up(size)
-    fleet.event("all are killed")
-    for process in fleet.serving:
+    size = fleet.requested_size(default=8)
+    await fleet.start_and_warm_up(executor_count=size)
+    fleet.mark_event("all are killed")
+    for process in fleet.serving_executors:
         process.kill()
-    await asyncio.sleep(LEASES_OVER_S)
-    fleet.event("replacements join")
-    fleet.join(size)
-    await fleet.running_within(15)
-    await fleet.level_within(300)
+    await asyncio.sleep(LEASE_EXPIRY_S)
+    fleet.mark_event("replacements join")
+    fleet.launch_executors(size)
+    await fleet.require_all_running(after_event_s=15)
+    await fleet.require_balanced(after_event_s=300)
 
 
-async def half_killed(fleet: Fleet) -> None:
+async def half_killed(fleet: SimulatedFleet) -> None:
     """3 of 6 executors are killed and not replaced."""
-    size = fleet.case.size or 6
-    await fleet.warm_up(size)
-    fleet.event("half are killed")
-    for process in fleet.rng.sample(fleet.serving, size // 2):
+    size = fleet.requested_size(default=6)
+    await fleet.start_and_warm_up(executor_count=size)
+    fleet.mark_event("half are killed")
+    for process in fleet.rng.sample(fleet.serving_executors, size // 2):
         process.kill()
-    await fleet.running_within(90)
-    await fleet.level_within(300)
+    await fleet.require_all_running(after_event_s=90)
+    await fleet.require_balanced(after_event_s=300)
 
 
-async def database_down(fleet: Fleet) -> None:
+async def database_down(fleet: SimulatedFleet) -> None:
     """Every start fails for 2 min while 4 executors become 8."""
-    size, ledger = fleet.case.size or 8, fleet.ledger
-    await fleet.warm_up(size // 2, used=0.9, shards=SHARDS_PER_EXECUTOR * size)
-    fleet.event("the database goes down; scale-out")
+    size, ledger = fleet.requested_size(default=8), fleet.ledger
+    await fleet.start_and_warm_up(
+        executor_count=size // 2, utilisation=0.9, shard_count=SHARDS_PER_EXECUTOR * size
+    )
+    fleet.mark_event("the database goes down; scale-out")
     fleet.workload.is_database_down = True
-    joined = fleet.join(size - size // 2)
+    joined = fleet.launch_executors(size - size // 2)
     await asyncio.sleep(60)
-    failures_minute_1, stops_minute_1 = len(ledger.failed_starts), ledger.stops
+    failures_minute_1, stops_minute_1 = len(ledger.failed_starts), ledger.stop_count
     await asyncio.sleep(60)
     failures_minute_2 = len(ledger.failed_starts) - failures_minute_1
     # The leader must back off: fewer attempts, and at most one more shard per new executor.
-    fleet.at_most(
-        0.75 * failures_minute_1,
-        failures_minute_2,
+    fleet.require_at_most(
         f"failed starts in minute 2, after {failures_minute_1} in minute 1",
+        failures_minute_2,
+        limit=0.75 * failures_minute_1,
     )
-    fleet.at_most(len(joined), ledger.stops - stops_minute_1, "healthy shards stopped in minute 2")
-    fleet.event("the database is back")
+    fleet.require_at_most(
+        "healthy shards stopped in minute 2", ledger.stop_count - stops_minute_1, limit=len(joined)
+    )
+    fleet.mark_event("the database is back")
     fleet.workload.is_database_down = False
-    await fleet.running_within(60)
-    await fleet.level_within(300)
-    fleet.at_most(0, len(fleet.parked), "healthy shards parked")
+    await fleet.require_all_running(after_event_s=60)
+    await fleet.require_balanced(after_event_s=300)
+    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
 
 
-async def kills_and_pauses(fleet: Fleet) -> None:
+async def kills_and_pauses(fleet: SimulatedFleet) -> None:
     """Five random kills and pauses in 3 min, with 5 executors and 40 shards."""
-    size = fleet.case.size or 5
-    await fleet.warm_up(size, shards=8 * size)
+    size = fleet.requested_size(default=5)
+    await fleet.start_and_warm_up(executor_count=size, shard_count=8 * size)
     for _ in range(5):
-        process = fleet.rng.choice(fleet.serving)
+        process = fleet.rng.choice(fleet.serving_executors)
         if fleet.rng.random() < 0.5:
-            fleet.event(f"{process.name} crashes")
-            await fleet.crash(process)
+            fleet.mark_event(f"{process.name} crashes")
+            await fleet.crash_and_restart(process)
         else:
-            fleet.event(f"{process.name} is paused")
+            fleet.mark_event(f"{process.name} is paused")
             process.pause()
             await asyncio.sleep(fleet.rng.uniform(12, 20))
             process.resume()
-        await fleet.wait(fleet.rng.uniform(25, 45))
-    await fleet.level_within(300)
-    fleet.at_most(0, len(fleet.parked), "healthy shards parked")
+        await fleet.sleep_until(after_event_s=fleet.rng.uniform(25, 45))
+    await fleet.require_balanced(after_event_s=300)
+    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
 
 
-async def join_then_leave(fleet: Fleet) -> None:
-    """At 70 %, 3 executors leave 10 s after 3 joined."""
-    size = fleet.case.size or 8
-    await fleet.warm_up(size, used=0.7)
-    leaving = fleet.rng.sample(fleet.serving, round(size * 3 / 8))
-    fleet.event(f"{len(leaving)} join")
-    fleet.join(len(leaving))
+async def join_then_leave(fleet: SimulatedFleet) -> None:
+    """At 70 % utilisation, 3 executors leave 10 s after 3 joined."""
+    size = fleet.requested_size(default=8)
+    await fleet.start_and_warm_up(executor_count=size, utilisation=0.7)
+    leaving = fleet.rng.sample(fleet.serving_executors, round(size * 3 / 8))
+    fleet.mark_event(f"{len(leaving)} join")
+    fleet.launch_executors(len(leaving))
     await asyncio.sleep(10)
-    fleet.event(f"{len(leaving)} leave")
+    fleet.mark_event(f"{len(leaving)} leave")
     for process in leaving:
         process.terminate()
-    await fleet.level_within(120)
-    fleet.at_most(1, fleet.peak_load, "peak load")
+    await fleet.require_balanced(after_event_s=120)
+    fleet.require_at_most("peak load", fleet.monitor.peak_load, limit=1)
 
 
-async def rolling_restart(fleet: Fleet) -> None:
-    """3 executors with 60 shards restart in turn, without version or back_within_s."""
-    size = fleet.case.size or 3
-    await fleet.warm_up(size, shards=20 * size)
-    for process in fleet.serving:
+async def rolling_restart(fleet: SimulatedFleet) -> None:
+    """3 executors with 60 shards restart in turn, without a new version or a reservation."""
+    size = fleet.requested_size(default=3)
+    await fleet.start_and_warm_up(executor_count=size, shard_count=20 * size)
+    for process in fleet.serving_executors:
         await asyncio.sleep(fleet.rng.uniform(3, 15))
-        fleet.event(f"{process.name} restarts")
+        fleet.mark_event(f"{process.name} restarts")
         await fleet.restart(process)
-    fleet.event("the restart is complete")
-    await fleet.level_within(120)
-    fleet.at_most(LEVEL, max(fleet.peak_shares.values()), "peak share")
+    fleet.mark_event("the restart is complete")
+    await fleet.require_balanced(after_event_s=120)
+    fleet.require_at_most(
+        "peak imbalance",
+        max(fleet.monitor.peak_imbalance_by_executor.values()),
+        limit=IMBALANCE_MAX,
+    )
 
 
-async def rolling_restart_no_loads(fleet: Fleet) -> None:
+async def rolling_restart_no_loads(fleet: SimulatedFleet) -> None:
     """The rolling restart with executors that report no loads."""
-    fleet.workload.reporting = "none"
+    fleet.workload.load_reporting = "none"
     await rolling_restart(fleet)
 
 
-async def canary(fleet: Fleet) -> None:
+async def canary(fleet: SimulatedFleet) -> None:
     """One canary of a new version; 2 min later one executor dies and one is drained."""
-    await fleet.warm_up(fleet.case.size or 8, version="1")
-    victim, drained = fleet.rng.sample(fleet.serving, 2)
-    fleet.event("a canary joins")
-    name = fleet.launch(version="2").name
+    await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=8), version="1")
+    victim, drained = fleet.rng.sample(fleet.serving_executors, 2)
+    fleet.mark_event("a canary joins")
+    canary_name = fleet.launch_executor(version="2").name
     await asyncio.sleep(120)
-    fleet.event(f"{victim.name} dies, {drained.name} is drained")
+    fleet.mark_event(f"{victim.name} dies, {drained.name} is drained")
     victim.kill()
     await fleet.drain(drained)
-    await fleet.running_within(180)
-    fleet.at_most(LEVEL, fleet.peak_shares.get(name, 0.0), "the canary's peak share")
+    await fleet.require_all_running(after_event_s=180)
+    fleet.require_at_most(
+        "the canary's peak imbalance",
+        fleet.monitor.peak_imbalance_by_executor.get(canary_name, 0.0),
+        limit=IMBALANCE_MAX,
+    )
 
 
-async def new_shards(fleet: Fleet) -> None:
+async def new_shards(fleet: SimulatedFleet) -> None:
     """1,000 new shards are added to 2,000 while one executor is empty."""
-    size = fleet.case.size or 8
-    cold = fleet.launch().name
+    size = fleet.requested_size(default=8)
+    empty_executor = fleet.launch_executor().name
     await asyncio.sleep(1)
-    await fleet.operator.cordon_executor(NAMESPACE, cold)  # or the balancer fills it
+    # The cordon keeps the balancer from filling it.
+    await fleet.operator.cordon_executor(NAMESPACE, empty_executor)
     # Loads are unknown at placement, so heavier shards could overload an executor by chance alone.
-    heaviest = 0.05
-    await fleet.declare(count=250 * size, total=0.45 * size, heaviest=heaviest)
-    fleet.join(size - 1)
+    shard_load_max = 0.05
+    await fleet.declare_shards(
+        count=250 * size, total_load=0.45 * size, shard_load_max=shard_load_max
+    )
+    fleet.launch_executors(size - 1)
     await asyncio.sleep(90)
-    fleet.event("new shards are declared")
-    await fleet.operator.uncordon_executor(NAMESPACE, cold)
-    await fleet.declare(count=125 * size, total=0.225 * size, heaviest=heaviest)
-    await fleet.level_within(300)
-    fleet.at_most(1, fleet.peak_load, "peak load")
+    fleet.mark_event("new shards are declared")
+    await fleet.operator.uncordon_executor(NAMESPACE, empty_executor)
+    await fleet.declare_shards(
+        count=125 * size, total_load=0.225 * size, shard_load_max=shard_load_max
+    )
+    await fleet.require_balanced(after_event_s=300)
+    fleet.require_at_most("peak load", fleet.monitor.peak_load, limit=1)
 
 
-async def failing_executor(fleet: Fleet) -> None:
+async def failing_executor(fleet: SimulatedFleet) -> None:
     """An executor joins that fails every start, for 20 min."""
-    await fleet.warm_up((fleet.case.size or 8) - 1)
-    fleet.event("a broken executor joins")
-    fleet.workload.failing_executors.add(fleet.launch().name)
-    await fleet.wait(120)
-    early = set(fleet.ledger.failed_starts)
-    await fleet.running_within(1200)
-    fleet.at_most(10, len(fleet.ledger.failed_starts), "failed starts")
-    demand = fleet.workload.demand
-    # Later attempts are probes, which must risk only shards of at most the mean load.
-    probes = [demand[key] for key, _ in fleet.ledger.failed_starts - early]
-    fleet.require(probes, "the executor was never probed after the first 2 min")
-    fleet.at_most(sum(demand.values()) / len(demand), max(probes, default=0), "heaviest probe")
-    fleet.at_most(0, len(fleet.parked), "healthy shards parked")
+    await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=8) - 1)
+    fleet.mark_event("a broken executor joins")
+    fleet.workload.failing_executors.add(fleet.launch_executor().name)
+    await fleet.sleep_until(after_event_s=120)
+    early_failures = set(fleet.ledger.failed_starts)
+    await fleet.require_all_running(after_event_s=1200)
+    fleet.require_at_most("failed starts", len(fleet.ledger.failed_starts), limit=10)
+    demand = fleet.workload.demand_by_shard
+    # Later attempts are start probes, which may only risk shards of at most the mean load.
+    later_failures = fleet.ledger.failed_starts - early_failures
+    probe_loads = [demand[failure.key] for failure in later_failures]
+    mean_shard_load = sum(demand.values()) / len(demand)
+    fleet.require(probe_loads, "the executor was never probed after the first 2 min")
+    fleet.require_at_most("heaviest probe", max(probe_loads, default=0), limit=mean_shard_load)
+    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
 
 
-async def crashing_executor(fleet: Fleet) -> None:
+async def crashing_executor(fleet: SimulatedFleet) -> None:
     """An executor crashes every minute for 20 min."""
-    await fleet.warm_up(fleet.case.size or 8)
-    process = fleet.rng.choice(fleet.serving)
-    starts_per_life = []
+    await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=8))
+    process = fleet.rng.choice(fleet.serving_executors)
+    starts_by_restart = []
     for _ in range(20):
-        fleet.event(f"{process.name} crashes")
-        process = await fleet.crash(process)
-        await fleet.wait(60)
-        starts_per_life.append(process.starts)
-    fleet.at_most(10, sum(starts_per_life[2:]), "shards given to it after its third crash")
-    await fleet.running_within(60)
-    fleet.at_most(0, len(fleet.parked), "healthy shards parked")
+        fleet.mark_event(f"{process.name} crashes")
+        process = await fleet.crash_and_restart(process)
+        await fleet.sleep_until(after_event_s=60)
+        starts_by_restart.append(process.start_count)
+    fleet.require_at_most(
+        "shards given to it after its third crash", sum(starts_by_restart[2:]), limit=10
+    )
+    await fleet.require_all_running(after_event_s=60)
+    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
 
 
-async def slow_drain(fleet: Fleet) -> None:
+async def slow_drain(fleet: SimulatedFleet) -> None:
     """One of 4 executors is drained of about 251 shards whose starts take 20 s."""
-    size = fleet.case.size or 4
-    await fleet.warm_up(size, shards=251 * size)
-    process = max(fleet.serving, key=lambda process: len(process.running))
-    fleet.workload.start_s = 20.0
-    fleet.event(f"{process.name} is drained of {len(process.running)} shards")
+    size = fleet.requested_size(default=4)
+    # The drain then takes four batches of `DRAIN_HANDOFFS_MAX` handoffs.
+    await fleet.start_and_warm_up(executor_count=size, shard_count=251 * size)
+    process = max(fleet.serving_executors, key=lambda process: len(process.running_shards))
+    fleet.workload.shard_start_s = 20.0
+    fleet.mark_event(f"{process.name} is drained of {len(process.running_shards)} shards")
     await fleet.drain(process)
-    await fleet.running_within(400)
-    fleet.at_most(DRAIN_IN_FLIGHT, fleet.ledger.peak_down, "shards down at once")
-    fleet.at_most(0, len(process.running), "shards left on the drained executor")
+    await fleet.require_all_running(after_event_s=400)
+    fleet.require_at_most(
+        "shards down at once", fleet.ledger.most_shards_down, limit=DRAIN_HANDOFFS_MAX
+    )
+    fleet.require_at_most(
+        "shards left on the drained executor", len(process.running_shards), limit=0
+    )
 
 
-async def undeclared_capacity(fleet: Fleet, unit: float = 40.0) -> None:
+async def undeclared_capacity(
+    fleet: SimulatedFleet, full_load_requests_per_s: float = 40.0
+) -> None:
     """Loads are in requests/s and no capacity is declared; one executor is drained."""
     workload = fleet.workload
-    workload.reporting, workload.unit, workload.declares_capacity = "add_load", unit, False
-    await fleet.warm_up(fleet.case.size or 8)
+    workload.load_reporting = "add_load"
+    workload.reported_full_load = full_load_requests_per_s
+    workload.declares_capacity = False
+    await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=8))
     # Without a declared capacity, no view may show a utilisation or claim a capacity.
-    views = await fleet.operator.executors(NAMESPACE)
-    reported = sum(view.utilisation is not None for view in views)
-    reported += sum(
-        executor.has_capacity for executor in (await fleet.operator.balance(NAMESPACE)).executors
-    )
-    fleet.at_most(0, reported, "utilisations shown")
-    process = fleet.rng.choice(fleet.serving)
-    fleet.event(f"{process.name} is drained")
+    executor_views = await fleet.operator.executors(NAMESPACE)
+    with_utilisation = [view for view in executor_views if view.utilisation is not None]
+    fleet.require_at_most("utilisations shown", len(with_utilisation), limit=0)
+    balance_view = await fleet.operator.balance(NAMESPACE)
+    with_capacity = [view for view in balance_view.executors if view.has_capacity]
+    fleet.require_at_most("capacities shown", len(with_capacity), limit=0)
+    process = fleet.rng.choice(fleet.serving_executors)
+    fleet.mark_event(f"{process.name} is drained")
     await fleet.drain(process)
-    await fleet.level_within(120)
-    fleet.at_most(0, len(process.running), "shards left on the drained executor")
+    await fleet.require_balanced(after_event_s=120)
+    fleet.require_at_most(
+        "shards left on the drained executor", len(process.running_shards), limit=0
+    )
 
 
-async def undeclared_capacity_low(fleet: Fleet) -> None:
-    """The same at 0.9 requests/s per executor, which looks like 90 % of the default capacity."""
-    await undeclared_capacity(fleet, unit=2.0)
+async def undeclared_capacity_low(fleet: SimulatedFleet) -> None:
+    """As undeclared_capacity, at 0.9 requests/s each, which looks like 90 % of a capacity of 1."""
+    await undeclared_capacity(fleet, full_load_requests_per_s=2.0)
 
 
-RECOVERY: Final[tuple[Scenario, ...]] = (
+RECOVERY_SCENARIOS: Final[tuple[Scenario, ...]] = (
     no_loads,
     idle_shards,
     mostly_idle,

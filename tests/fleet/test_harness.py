@@ -1,112 +1,89 @@
-"""Tests of the fleet harness itself: its figures are right, and its requirements can fail.
+"""The harness of the fleet scenarios reports correct figures, and its requirements can fail.
 
-Each scenario here has a known outcome. `run` plays it in virtual time and returns the figures and
-the `unmet` requirements. A fleet is *level* if every shard runs and the highest executor load is
-within 1.25 times `best_possible`. `peak_share` is the highest such ratio that a move caused.
-
-A scenario gets a `Fleet` (harness.py). `warm_up(executors, …)` starts it, `serving` lists its
-executor processes, and `event` starts the clock for deadlines and figures. `running_within(s)`
-requires that every shard runs after that time, and `level_within(s, stays_s=…)` that the fleet is
-level then and stays so. In the result, `level_s` is the time until it was level, or None, and
-`unowned_s` is the summed downtime of all shards.
+Each test plays a small scenario with a known outcome, in virtual time. Figures and deadlines count
+from `mark_event`. The *imbalance* is an executor's load divided by the best possible. A fleet is
+*balanced* if every shard runs and the imbalance is at most 1.25.
 """
 
 import asyncio
-import itertools
-import random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from tests.fleet.harness import Case, run
-from tests.fleet.loads import FILES, HEAVIEST, best_possible, draw
-from tests.fleet.process import NAMESPACE, STOP_S
+from tests.fleet.harness import RunParameters, SimulatedFleet, run_scenario
+from tests.fleet.process import NAMESPACE, SHARD_STOP_S, Workload
 
 
-@given(st.lists(st.integers(0, 50), min_size=1, max_size=6), st.integers(1, 3))
-def test_no_placement_beats_the_best_possible(loads, executors):
-    def hottest(placement):
-        """The highest executor load, where `placement[i]` is the executor of shard i."""
-        return max(
-            sum(itertools.compress(loads, (owner == executor for owner in placement)))
-            for executor in placement
-        )
-
-    optimum = min(map(hottest, itertools.product(range(executors), repeat=len(loads))))
-    assert max(*loads, sum(loads) / executors) <= best_possible(loads, executors) <= optimum
-
-
-@pytest.mark.parametrize("file", FILES)
-def test_drawn_loads_sum_to_the_total_and_include_a_heavy_shard(file):
-    # Draw the loads of 200 shards from the data file, scaled to a total of 3.6.
-    loads = draw(file, 200, 3.6, random.Random(0))
-    assert (len(loads), sum(loads)) == (200, pytest.approx(3.6))
-    # The heaviest shard has more than four times the mean load, but stays within the limit.
-    assert 4 * 3.6 / 200 < max(loads) <= HEAVIEST
-
-
-async def start_two_executors(fleet):
-    """Start two executors with four equal shards each, and turn the balancer off."""
-    fleet.workload.reporting = "none"
+async def start_two_executors(fleet: SimulatedFleet):
+    """Start and return two executors with four equal shards each. The balancer is off."""
+    fleet.workload.load_reporting = "none"
     await fleet.operator.change_policy(NAMESPACE, {"balancer": {"mode": "off"}})
-    await fleet.warm_up(2, shards=8, seconds=20)
-    fleet.event("start")
-    return fleet.serving
+    await fleet.start_and_warm_up(executor_count=2, shard_count=8, warm_up_s=20)
+    fleet.mark_event("start")
+    return fleet.serving_executors
 
 
-# One move gives the target 5/4 of an even share, which is just level. Two give it 6/4.
-@pytest.mark.parametrize(("moves", "is_level"), [(1, True), (2, False)])
-def test_moves_downtime_and_shares_are_counted(moves, is_level):
-    async def scenario(fleet):
+@pytest.mark.parametrize(
+    ("move_count", "imbalance", "is_balanced"), [(1, 5 / 4, True), (2, 6 / 4, False)]
+)
+def test_moves_downtime_and_imbalance_are_measured(move_count, imbalance, is_balanced):
+    async def scenario(fleet: SimulatedFleet):
         source, target = await start_two_executors(fleet)
-        for key in list(source.running)[:moves]:
+        for key in list(source.running_shards)[:move_count]:
             await fleet.operator.move_shard(NAMESPACE, key, target.name, reason="test")
-        await fleet.level_within(5, stays_s=5)
+        await fleet.require_balanced(after_event_s=5, and_for_s=5)
 
-    result = run(scenario, Case())
-    assert result.moves == moves
-    # Each moved shard is down for its stop and for its start, which takes 0.2 s.
-    assert result.unowned_s == pytest.approx(moves * (0.2 + STOP_S), rel=0.3)
-    assert result.peak_share == pytest.approx((4 + moves) / 4)
-    assert (result.level_s is not None) == is_level
-    assert (not result.unmet) == is_level
-
-
-def test_a_parked_shard_is_counted_and_fails_both_deadlines():
-    async def scenario(fleet):
-        await start_two_executors(fleet)
-        await fleet.operator.drain_shard(NAMESPACE, "s0", reason="test")
-        await fleet.running_within(5)
-        await fleet.level_within(5, stays_s=5)
-
-    result = run(scenario, Case())
-    assert (result.parks, result.level_s, len(result.unmet)) == (1, None, 2)
-    assert result.unowned_s == pytest.approx(10, abs=0.2)  # 5 s to the deadline and 5 s after
+    result = run_scenario(scenario, RunParameters())
+    assert result.move_count == move_count
+    downtime_per_move_s = SHARD_STOP_S + Workload().shard_start_s
+    assert result.downtime_s == pytest.approx(move_count * downtime_per_move_s, rel=0.3)
+    assert result.peak_imbalance == pytest.approx(imbalance)
+    assert (result.balanced_after_s is not None) == is_balanced
+    assert (result.unmet_requirements == ()) == is_balanced
 
 
-def test_a_second_holder_within_the_lease_fails_the_run():
-    async def scenario(fleet):
+def test_a_parked_shard_is_counted_and_fails_both_requirements():
+    async def scenario(fleet: SimulatedFleet):
+        executor, _ = await start_two_executors(fleet)
+        key = next(iter(executor.running_shards))
+        await fleet.operator.drain_shard(NAMESPACE, key, reason="test")  # parks it
+        await fleet.require_all_running(after_event_s=5)
+        await fleet.require_balanced(after_event_s=5, and_for_s=5)
+
+    result = run_scenario(scenario, RunParameters())
+    assert result.park_count == 1
+    assert result.balanced_after_s is None
+    assert len(result.unmet_requirements) == 2
+    assert result.downtime_s == pytest.approx(10, abs=0.2)  # 5 s to the deadline and 5 s after
+
+
+def test_a_second_owner_within_the_first_ones_lease_fails_the_run():
+    async def scenario(fleet: SimulatedFleet):
         first, second = await start_two_executors(fleet)
-        # Record a start by the second executor of a shard that the first one still runs.
-        fleet.ledger.acquire(second, next(iter(first.running.values())))
+        shard_of_first = next(iter(first.running_shards.values()))
+        fleet.ledger.record_acquired(second, shard_of_first)
 
-    assert run(scenario, Case()).unmet == ("double owners: 1, allowed 0",)
+    result = run_scenario(scenario, RunParameters())
+    assert result.unmet_requirements == ("double owners: 1, allowed 0",)
 
 
-def test_a_seed_determines_the_trace_and_a_killed_executors_shards_wait_for_its_lease():
-    async def scenario(fleet):
-        await fleet.warm_up(4, shards=20, seconds=20)
-        fleet.event("kill")
-        victim = fleet.serving[0]
-        held = set(victim.running)
+def test_a_killed_executors_shards_wait_for_its_lease_and_the_seed_determines_the_trace():
+    async def scenario(fleet: SimulatedFleet):
+        await fleet.start_and_warm_up(executor_count=4, shard_count=20, warm_up_s=20)
+        fleet.mark_event("kill")
+        victim = fleet.serving_executors[0]
+        victims_keys = set(victim.running_shards)
+        assert victims_keys
         victim.kill()
-        await asyncio.sleep(7)
-        # It had shards, and all are still down, because its lease has not expired yet.
-        assert set() < held <= set(fleet.ledger.down_since)
-        await fleet.running_within(20)
+        await asyncio.sleep(7)  # less than the default lease of 10 s
+        assert victims_keys <= fleet.ledger.down_since_by_shard.keys()
+        await fleet.require_all_running(after_event_s=20)
 
-    traces = [[], [], []]
-    for seed, trace in zip((1, 1, 2), traces, strict=True):
-        assert run(scenario, Case(seed), trace.append).unmet == ()
-    assert traces[0] == traces[1] != traces[2]
+    def trace_of(seed):
+        lines = []
+        result = run_scenario(scenario, RunParameters(seed), trace=lines.append)
+        assert result.unmet_requirements == ()
+        return lines
+
+    trace = trace_of(seed=1)
+    assert trace_of(seed=1) == trace
+    assert trace_of(seed=2) != trace

@@ -5,7 +5,6 @@ which logs its starts and stops to a file.
 """
 
 import asyncio
-import contextlib
 import random
 import signal
 import sys
@@ -14,63 +13,85 @@ import msgspec
 import pytest
 
 from shard_coordinator import Operator
-from tests.rig.nodes import Nodes
+from tests.rig.nodes import running_nodes
 from tests.rig.processes import Processes
 from tests.system.worker import WorkerSettings
 from tests.waiting import until
 
 NAMESPACE = "work"
-NAMES = [f"e{number}" for number in range(5)]
-SHARDS = 40
+EXECUTOR_NAMES = [f"e{number}" for number in range(5)]
+SHARD_COUNT = 40
+FAULTS = ["kill", "kill", "kill", "pause", "pause"]
+FAULT_S = 15
+"""Longer than the default lease."""
+BETWEEN_FAULTS_S = 21
+"""With this, the five faults take three minutes."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
 
 
-def running_shards(log):
-    """The shards whose last complete log line, "TIME EVENT KEY", is a start."""
-    lines = [line.split() for line in log.read_text().split("\n")[:-1]]
-    last = {key: event for _, event, key in lines if event in {"start", "stop"}}
-    return [int(key) for key, event in last.items() if event == "start"]
+def running_shards(events_file):
+    """Return the shards that were started and not stopped since. Lines are `TIME EVENT KEY`."""
+    *complete_lines, _unfinished = events_file.read_text().split("\n")
+    running = set()
+    for line in complete_lines:
+        _, event, key = line.split()
+        if event == "start":
+            running.add(int(key))
+        elif event == "stop":
+            running.discard(int(key))
+    return running
 
 
 @pytest.mark.parametrize("seed", [0, 1])
 async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, seed):
-    rng, logs = random.Random(seed), {name: tmp_path / f"{name}.events" for name in NAMES}
-    async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
-        nodes = Nodes(tmp_path, processes)
-        stack.push_async_callback(nodes.close_connections)
-        operator = await stack.enter_async_context(Operator(nodes.urls))
+    rng = random.Random(seed)
+    events_files = {name: tmp_path / f"{name}.events" for name in EXECUTOR_NAMES}
+    async with (
+        running_nodes(tmp_path) as nodes,
+        Processes(tmp_path) as executors,
+        Operator(nodes.urls) as operator,
+    ):
 
-        async def start(name):
-            logs[name].write_text("")
-            store = str(tmp_path / f"{name}.db")  # a paused process may hold its lock
-            task = WorkerSettings(name, nodes.urls, NAMESPACE, store, str(logs[name]), pause_s=2.0)
-            body = msgspec.json.encode(task).decode()
-            await processes.start(name, [sys.executable, "-m", "tests.system.worker", body])
+        async def start_executor(name):
+            events_files[name].write_text("")
+            settings = WorkerSettings(
+                name,
+                nodes.urls,
+                NAMESPACE,
+                # Each has its own SQLite file, since a paused process may hold the file's lock.
+                store=str(tmp_path / f"{name}.db"),
+                events_file=str(events_files[name]),
+                pause_s=2.0,  # between a shard's writes to that file
+            )
+            settings_json = msgspec.json.encode(settings).decode()
+            await executors.start(
+                name, [sys.executable, "-m", "tests.system.worker", settings_json]
+            )
 
         def each_shard_runs_once():
-            return sorted(key for log in logs.values() for key in running_shards(log)) == [
-                *range(SHARDS)
-            ]
+            keys = []
+            for events_file in events_files.values():
+                keys += running_shards(events_file)
+            return sorted(keys) == list(range(SHARD_COUNT))
 
-        await nodes.start_all()
-        await operator.create_namespace(NAMESPACE, kind="fixed", shard_count=SHARDS)
-        for name in NAMES:
-            await start(name)
-        await until(each_shard_runs_once, 90)
+        await operator.create_namespace(NAMESPACE, kind="fixed", shard_count=SHARD_COUNT)
+        for name in EXECUTOR_NAMES:
+            await start_executor(name)
+        await until(each_shard_runs_once, within_s=90)
 
-        # Each fault lasts 15 s, longer than the lease, and is followed by 21 s of rest: 5 * 36 s.
-        for fault in rng.sample(["kill"] * 3 + ["pause"] * 2, 5):
-            name = rng.choice([name for name in NAMES if running_shards(logs[name])])
+        for fault in rng.sample(FAULTS, len(FAULTS)):
+            with_shards = [name for name in EXECUTOR_NAMES if running_shards(events_files[name])]
+            name = rng.choice(with_shards)
             if fault == "kill":
-                await processes.kill(name)
-                await asyncio.sleep(15)
-                await start(name)
+                await executors.kill(name)
+                await asyncio.sleep(FAULT_S)
+                await start_executor(name)
             else:
-                processes.send_signal(name, signal.SIGSTOP)
-                await asyncio.sleep(15)
-                processes.send_signal(name, signal.SIGCONT)
-            await asyncio.sleep(21)
+                executors.send_signal(name, signal.SIGSTOP)
+                await asyncio.sleep(FAULT_S)
+                executors.send_signal(name, signal.SIGCONT)
+            await asyncio.sleep(BETWEEN_FAULTS_S)
 
         assert (await operator.events(NAMESPACE, kinds=["shard_parked"])).events == []
-        await until(each_shard_runs_once, 60)
+        await until(each_shard_runs_once, within_s=60)

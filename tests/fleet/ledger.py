@@ -1,0 +1,73 @@
+"""Records shard starts and stops as the simulated executors see them.
+
+Nothing here comes from the coordinator, so the figures do not depend on what it believes. A shard
+is *down* while no executor does its work.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from shard_coordinator import Shard
+
+
+class FailedStart(NamedTuple):
+    """An assignment whose start failed. The kit's own retries keep the epoch, and so count once."""
+
+    key: str
+    epoch: int
+
+
+class Ledger:
+    """A `process` is any object that identifies one run of an executor."""
+
+    def __init__(self) -> None:
+        self.moves_by_shard: Counter[str] = Counter()
+        """A move is a completed start in another process than the shard's previous one."""
+        self.failed_starts: set[FailedStart] = set()
+        self.stop_count = 0
+        self.double_owner_count = 0
+        self.down_since_by_shard: dict[str, float] = {}
+        self.most_shards_down = 0
+        """The largest number of shards that were down at the same time."""
+        self._holders_by_shard: defaultdict[str, dict[Hashable, Shard]] = defaultdict(dict)
+        """The processes that have begun to start a shard and not finished stopping it."""
+        self._ended_downtime_s = 0.0
+        self._last_process_by_shard: dict[str, Hashable] = {}
+
+    def reset(self, now: float) -> None:
+        """Count from now. Double owners are never forgotten."""
+        self.moves_by_shard.clear()
+        self.failed_starts.clear()
+        self.stop_count = 0
+        self.down_since_by_shard = dict.fromkeys(self.down_since_by_shard, now)
+        self.most_shards_down = len(self.down_since_by_shard)
+        self._ended_downtime_s = 0.0
+
+    def record_acquired(self, process: Hashable, shard: Shard) -> None:
+        """Record that a start begins. It is a double owner if another holder still has a lease."""
+        holders = self._holders_by_shard[shard.key]
+        if any(held.lease_left_s > 0.0 for held in holders.values()):
+            self.double_owner_count += 1
+        holders[process] = shard
+
+    def record_released(self, process: Hashable, key: str) -> None:
+        """Record that the process has finished stopping the shard, or has failed to start it."""
+        del self._holders_by_shard[key][process]
+
+    def record_up(self, process: Hashable, key: str, now: float) -> None:
+        """Record that the shard runs in this process from now on."""
+        self._ended_downtime_s += now - self.down_since_by_shard.pop(key, now)
+        if self._last_process_by_shard.get(key, process) is not process:
+            self.moves_by_shard[key] += 1
+        self._last_process_by_shard[key] = process
+
+    def record_down(self, key: str, now: float) -> None:
+        """Record that no process runs the shard from now on."""
+        self.down_since_by_shard.setdefault(key, now)
+        self.most_shards_down = max(self.most_shards_down, len(self.down_since_by_shard))
+
+    def downtime_s(self, now: float) -> float:
+        """Return the time for which shards have been down, summed over all shards."""
+        ongoing_s = sum(now - since for since in self.down_since_by_shard.values())
+        return self._ended_downtime_s + ongoing_s
