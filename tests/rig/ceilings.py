@@ -1,11 +1,8 @@
 """Runs the planner under a memory ceiling until no shard moves.
 
 The shards are first placed within the ceiling as if their loads were unknown. Balancing passes then
-move them, with each plan applied at once.
-
-`place` and `plan_pass` are the product's placement and balancing. They learn of the ceiling through
-`Limits`, which has each executor's `Usage` (its shards, memory and ceiling) and each shard's
-memory.
+move them, with each plan applied at once. The planner learns of the ceiling through `Limits`, which
+has each shard's memory and each executor's `Usage`: its ceiling, shard count and memory.
 """
 
 from collections.abc import Mapping
@@ -28,27 +25,32 @@ CEILING_RATIO: Final = 1.25
 """Each executor's memory ceiling, as a multiple of the mean memory per executor."""
 PASSES_MAX: Final = 500
 
+# The load differences at which balancing starts and stops. The preset "tight" balances as evenly as
+# it can, however many moves that takes.
+_START_GAP, _STOP_GAP = LEVELS["tight"] or (0.0, 0.0)
+_OPTIONS: Final = PlanOptions(start_gap=_START_GAP, stop_gap=_STOP_GAP, budget=32, per_executor=4)
+
 
 @dataclass(frozen=True, slots=True)
 class CeilingCase:
     """Shards with a load and a memory size, and the executors to put them on."""
 
     loads: dict[str, float]
+    """By shard key."""
     memory: dict[str, int]
+    """By shard key."""
     executors: tuple[str, ...]
     ceiling: int
+    """The most memory that each executor may be given."""
 
     @classmethod
     def with_derived_ceiling(
         cls, loads: dict[str, float], memory: dict[str, int], executors: int
     ) -> "CeilingCase":
         """Name the executors and derive their ceiling."""
-        return cls(
-            loads,
-            memory,
-            tuple(f"e{number}" for number in range(executors)),
-            floor(CEILING_RATIO * sum(memory.values()) / executors),
-        )
+        names = tuple(f"e{number}" for number in range(executors))
+        ceiling = floor(CEILING_RATIO * sum(memory.values()) / executors)
+        return cls(loads, memory, names, ceiling)
 
     def hottest_to_mean(self, owners: Mapping[str, str]) -> float:
         """Return the highest executor load divided by the mean."""
@@ -58,36 +60,35 @@ class CeilingCase:
         return max(totals.values()) * len(totals) / fsum(totals.values())
 
 
-def balance(case: CeilingCase) -> tuple[dict[str, str], int]:
-    """Return the planner's final owners and its number of moves. Raises if it breaks a ceiling."""
+def balance_under_ceiling(case: CeilingCase) -> dict[str, str]:
+    """Return each shard's final owner. Raises ValueError if the planner exceeds the ceiling."""
     executors = [PlanExecutor(name) for name in case.executors]
     unused_executor = Usage(max_memory=case.ceiling)
-    limits = Limits(dict.fromkeys(case.executors, unused_executor), case.memory)
-    unmeasured = [PlanShard(key, 0.0) for key in case.loads]
-    first = place(unmeasured, executors, {}, {}, room=Room(limits))
-    if first.unplaced:
-        raise ValueError(f"{len(first.unplaced)} shards fit nowhere")
-    owners = {choice.key: choice.target for choice in first.placed}
-    # The load gaps at which balancing starts and stops. "tight" balances as evenly as it can,
-    # however many moves that takes.
-    start_gap, stop_gap = LEVELS["tight"] or (0.0, 0.0)
-    options = PlanOptions(start_gap=start_gap, stop_gap=stop_gap, budget=32, per_executor=4)
-    moves = 0
+    limits = Limits(usage=dict.fromkeys(case.executors, unused_executor), memory=case.memory)
+    unmeasured = [PlanShard(key, load=0.0) for key in case.loads]
+    placements = place(unmeasured, executors, loads={}, counts={}, room=Room(limits))
+    if placements.unplaced:
+        raise ValueError(f"{len(placements.unplaced)} shards fit nowhere")
+    owners = {placement.key: placement.target for placement in placements.placed}
+
     for _ in range(PASSES_MAX):
-        held: dict[str, list[PlanShard]] = {name: [] for name in case.executors}
-        for key, name in owners.items():
-            held[name].append(PlanShard(key, case.loads[key]))
-        memory_used = {name: sum(case.memory[shard.key] for shard in held[name]) for name in held}
-        usage = {name: unused_executor.plus(len(held[name]), memory_used[name]) for name in held}
-        holdings = replace(Holdings.of(held), limits=replace(limits, usage=usage))
-        plan = plan_pass(executors, holdings, options)
+        shards: dict[str, list[PlanShard]] = {name: [] for name in case.executors}
+        memory_used = dict.fromkeys(case.executors, 0)
+        for key, owner in owners.items():
+            shards[owner].append(PlanShard(key, case.loads[key]))
+            memory_used[owner] += case.memory[key]
+        usage = {
+            name: unused_executor.plus(shards=len(shards[name]), memory=memory_used[name])
+            for name in case.executors
+        }
+        holdings = replace(Holdings.of(shards), limits=replace(limits, usage=usage))
+        moves = plan_pass(executors, holdings, _OPTIONS).moves
         # A moving shard uses memory at both ends, so the source's use is not reduced in this pass.
-        for move in plan.moves:
+        for move in moves:
             owners[move.key] = move.target
             memory_used[move.target] += case.memory[move.key]
         if max(memory_used.values()) > case.ceiling:
             raise ValueError("an executor exceeds the memory ceiling")
-        if not plan.moves:
-            return owners, moves
-        moves += len(plan.moves)
+        if not moves:
+            return owners
     raise ValueError(f"shards still move after {PASSES_MAX} passes")

@@ -1,21 +1,15 @@
-"""Fleet builders and Hypothesis strategies for the planner tests.
+"""Builds the planner's input for tests, and applies its plans.
 
-The planner is a pure function from executors and their shards to a `Plan` of moves. Fine tuning is
-its routine mode, as opposed to urgent plans. `options` are fields of `PlanOptions`.
-
-An open executor may receive shards, and a source may give them up. A shard's `hold` is a reason why
-it may not move, and `banned` names the executors that it may not move to.
+The planner is a pure function from executors and their shards to a `Plan` of moves. *Fine tuning*
+is its routine balancing, as opposed to the urgent plans that relieve an overload. The `options` of
+the functions here are fields of `PlanOptions`.
 """
 
-import csv
-import gzip
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import fsum
 from pathlib import Path
 from typing import Any
-
-from hypothesis import strategies as st
 
 from coordinator.core.planner import (
     Holdings,
@@ -25,162 +19,140 @@ from coordinator.core.planner import (
     PlanExecutor,
     PlanOptions,
     PlanShard,
-    ShardHold,
     best_possible,
     hash_place,
+    rebalance,
     run_to_completion,
 )
 from coordinator.core.planner.idle import plan_idle_moves
-from coordinator.core.planner.rebalance import plan_tuning
+from tests.rig.load_snapshots import read_snapshot
 
-SNAPSHOTS = Path(__file__).parents[3] / "bench" / "data"
-
-Shards = dict[str, list[PlanShard]]
+DATA = Path(__file__).parents[3] / "bench" / "data"
 
 
 @dataclass(frozen=True)
 class Fleet:
-    """Executors and their shards."""
+    """Executors, and the shards of each by executor name. Methods return changed copies."""
 
     executors: tuple[PlanExecutor, ...]
-    shards: Shards
+    shards: dict[str, list[PlanShard]]
+
+    @property
+    def holdings(self) -> Holdings:
+        """The shards in the form that the planner takes."""
+        return Holdings.of(self.shards)
 
     @property
     def loads(self) -> dict[str, float]:
-        return {spec.name: load_of(self.shards, spec.name) for spec in self.executors}
+        """The total load by executor name."""
+        return {
+            executor.name: _total_load(self.shards[executor.name]) for executor in self.executors
+        }
+
+    @property
+    def utilisations(self) -> list[float]:
+        loads = self.loads
+        return [loads[executor.name] / executor.capacity for executor in self.executors]
+
+    def with_executors_changed(self, *names: str, **changes: Any) -> "Fleet":
+        """Change fields of the named executors."""
+        executors = [
+            replace(executor, **changes) if executor.name in names else executor
+            for executor in self.executors
+        ]
+        return Fleet(tuple(executors), self.shards)
+
+    def with_shards_changed(self, *keys: str, **changes: Any) -> "Fleet":
+        """Change fields of the shards with these keys."""
+        shards = {}
+        for name, owned in self.shards.items():
+            shards[name] = [
+                replace(shard, **changes) if shard.key in keys else shard for shard in owned
+            ]
+        return Fleet(self.executors, shards)
+
+    def with_all_shards_changed(self, *, on: str, **changes: Any) -> "Fleet":
+        """Change fields of all shards on one executor."""
+        return self.with_shards_changed(*(shard.key for shard in self.shards[on]), **changes)
+
+    def after_moves(self, moves: Sequence[Move]) -> "Fleet":
+        shards = {name: list(owned) for name, owned in self.shards.items()}
+        for move in moves:
+            shard = next(shard for shard in shards[move.source] if shard.key == move.key)
+            shards[move.source].remove(shard)
+            shards[move.target].append(shard)
+        return Fleet(self.executors, shards)
+
+
+def _total_load(shards: Sequence[PlanShard]) -> float:
+    return fsum(shard.load for shard in shards)
+
+
+def fleet_with_shards(**shards: list[PlanShard]) -> Fleet:
+    """Build one open executor of capacity 1 for each keyword."""
+    return Fleet(tuple(PlanExecutor(name) for name in shards), shards)
+
+
+def fleet_with_loads(**loads: Sequence[float]) -> Fleet:
+    """`fleet_with_loads(a=[3, 2], b=[])` gives executor a the shards a0 and a1, and b none."""
+    shards = {}
+    for name, shard_loads in loads.items():
+        shards[name] = [
+            PlanShard(f"{name}{index}", float(load)) for index, load in enumerate(shard_loads)
+        ]
+    return fleet_with_shards(**shards)
+
+
+def read_loads(file_name: str) -> dict[str, float]:
+    """Read the shard loads, by key, from a file in bench/data."""
+    return dict(read_snapshot(DATA / file_name).loads)
+
+
+def hashed_fleet(loads: Mapping[str, float], executor_count: int) -> Fleet:
+    """Place each shard by the hash of its key modulo the executor count."""
+    shards: dict[str, list[PlanShard]] = {f"e{index:02d}": [] for index in range(executor_count)}
+    for key, name in hash_place(loads, list(shards)).items():
+        shards[name].append(PlanShard(key, loads[key]))
+    return fleet_with_shards(**shards)
 
 
 def plan_fine_tuning(
     executors: Sequence[PlanExecutor], shards: Mapping[str, Sequence[PlanShard]], **options: Any
 ) -> Plan:
-    """Plan fine tuning."""
-    return run_to_completion(plan_tuning(executors, Holdings.of(shards), PlanOptions(**options)))
+    """Plan one pass of fine tuning. The options must include both gaps and the budget."""
+    slices = rebalance.plan_tuning(executors, Holdings.of(shards), PlanOptions(**options))
+    return run_to_completion(slices)
 
 
-def level_idle(
-    executors: Sequence[PlanExecutor], shards: Mapping[str, Sequence[PlanShard]], **options: Any
-) -> tuple[Move, ...]:
+def plan_tuning(fleet: Fleet, **options: Any) -> Plan:
+    """Plan fine tuning. By default, it closes load gaps of 10 % with up to 100 moves."""
+    defaults = {"start_gap": 0.1, "stop_gap": 0.1, "budget": 100}
+    return plan_fine_tuning(fleet.executors, fleet.shards, **(defaults | options))
+
+
+def plan_idle_levelling(fleet: Fleet, **options: Any) -> tuple[Move, ...]:
     """Plan moves of idle shards, which have almost no load, to even out shard counts."""
-    return run_to_completion(
-        plan_idle_moves(executors, Holdings.of(shards), PlanOptions(start_gap=0.0, **options))
-    )
+    defaults = {"start_gap": 0.0, "stop_gap": 0.1, "budget": 1000}
+    slices = plan_idle_moves(fleet.executors, fleet.holdings, PlanOptions(**(defaults | options)))
+    return run_to_completion(slices)
 
 
-def waterfill(loads: Mapping[str, float], executors: int) -> ImbalanceBound:
+def bound_for_equal_executors(loads: Mapping[str, float], executor_count: int) -> ImbalanceBound:
     """The best possible balance of these shard loads on this many executors of capacity 1."""
-    return best_possible(loads, [1.0] * executors)
+    return best_possible(loads, capacities=[1.0] * executor_count)
 
 
-def load_of(shards: Mapping[str, Sequence[PlanShard]], executor: str) -> float:
-    return fsum(shard.load for shard in shards.get(executor, ()))
+def keys_sources_and_targets(plan: Plan) -> list[tuple[str, str, str]]:
+    return [(move.key, move.source, move.target) for move in plan.moves]
 
 
-def fleet_with_loads(**loads: Sequence[float]) -> Fleet:
-    """Build open executors of capacity 1 from the loads of their shards.
-
-    `fleet_with_loads(a=[3, 2], b=[])` gives executor a the shards `a0` and `a1`, and b none.
-    """
-    return Fleet(
-        tuple(PlanExecutor(executor) for executor in loads),
-        {
-            executor: [
-                PlanShard(f"{executor}{at}", float(load)) for at, load in enumerate(shard_loads)
-            ]
-            for executor, shard_loads in loads.items()
-        },
-    )
-
-
-def apply_moves(shards: Shards, moves: Sequence[Move], *, with_cooldown: bool = False) -> Shards:
-    """Return the shards after the moves. With `with_cooldown`, moved ones may not move again."""
-    after = {executor: list(listed) for executor, listed in shards.items()}
-    for move in moves:
-        shard = next(shard for shard in after[move.source] if shard.key == move.key)
-        after[move.source].remove(shard)
-        hold = ShardHold.COOLDOWN if with_cooldown else shard.hold
-        after.setdefault(move.target, []).append(replace(shard, hold=hold))
-    return after
-
-
-def potential(shards: Shards, executors: Sequence[PlanExecutor]) -> float:
-    """The measure of imbalance that fine tuning lowers.
-
-    It is the sum over executors of (load - fair load)^2 / capacity.
-    """
-    level = fsum(load_of(shards, executor.name) for executor in executors) / fsum(
-        s.capacity for s in executors
-    )
-    return fsum(
-        (load_of(shards, executor.name) - level * executor.capacity) ** 2 / executor.capacity
-        for executor in executors
-    )
-
-
-def utilisations(shards: Shards, executors: Sequence[PlanExecutor]) -> list[float]:
-    return [load_of(shards, executor.name) / executor.capacity for executor in executors]
-
-
-def steps_of(moves: Sequence[Move]) -> list[list[Move]]:
-    """Group moves into steps: a single move, or the two moves of a swap."""
+def group_into_steps(moves: Sequence[Move]) -> list[list[Move]]:
+    """A step is a single move, or the two consecutive moves of a swap."""
     steps: list[list[Move]] = []
     for move in moves:
-        last = steps[-1] if steps else []
-        if move.swap_with is not None and len(last) == 1 and last[0].key == move.swap_with:
-            last.append(move)
+        previous_step = steps[-1] if steps else []
+        if len(previous_step) == 1 and previous_step[0].key == move.swap_with:
+            previous_step.append(move)
         else:
             steps.append([move])
     return steps
-
-
-def snapshot(name: str) -> dict[str, float]:
-    """Read the shard loads, by key, from a file in bench/data."""
-    path = SNAPSHOTS / name
-    with gzip.open(path, "rt") if name.endswith(".gz") else path.open() as lines:
-        return {row["key"]: float(row["load"]) for row in csv.DictReader(lines)}
-
-
-def hashed(loads: Mapping[str, float], executors: int) -> Fleet:
-    """A fleet in which each shard is placed by the hash of its key modulo the executor count."""
-    names = [f"e{at:02d}" for at in range(executors)]
-    shards: Shards = {name: [] for name in names}
-    for key, executor in hash_place(loads, names).items():
-        shards[executor].append(PlanShard(key, loads[key]))
-    return Fleet(tuple(PlanExecutor(name) for name in names), shards)
-
-
-_LOADS = st.one_of(
-    st.just(0.0),
-    st.integers(1, 9).map(float),  # many ties
-    st.floats(1e-3, 1e3),
-)
-
-
-_NAMES = st.lists(st.sampled_from("abcdefg"), min_size=1, max_size=6, unique=True)
-# The capacity, is_open, is_source and in_flight of a `PlanExecutor`. Repeats make a value likelier.
-_EXECUTOR = st.tuples(
-    st.sampled_from([1.0, 1.0, 1.0, 0.5, 2.0, 3.7]),
-    st.sampled_from([True] * 5 + [False]),
-    st.sampled_from([True] * 7 + [False]),
-    st.sampled_from([0, 0, 0, 1, 3]),
-)
-# The load, hold and banned executors of a `PlanShard`.
-_SHARD = st.tuples(
-    _LOADS,
-    st.sampled_from([None] * 6 + list(ShardHold)),
-    st.sampled_from([frozenset(), frozenset(), frozenset("a"), frozenset("bc")]),
-)
-_EXECUTORS_AND_SHARDS = st.lists(
-    st.tuples(_EXECUTOR, st.lists(_SHARD, max_size=9)), min_size=6, max_size=6
-)
-
-
-@st.composite
-def fleets(draw: st.DrawFn) -> Fleet:
-    """Arbitrary fleets: mixed capacities, closed executors, bans, holds, ties and idle shards."""
-    names = draw(_NAMES)
-    executors: list[PlanExecutor] = []
-    shards: Shards = {}
-    for name, (spec, drawn) in zip(names, draw(_EXECUTORS_AND_SHARDS), strict=False):
-        executors.append(PlanExecutor(name, *spec))
-        shards[name] = [PlanShard(f"{name}{at}", *shard) for at, shard in enumerate(drawn)]
-    return Fleet(tuple(executors), shards)

@@ -1,0 +1,87 @@
+"""The planner evens out shard counts by moving idle shards, which have almost no load.
+
+An executor gives up idle shards while it has more than 1.25 times the mean count, plus one.
+`fleet_with_loads(a=[0.0, 0.0], b=[1.0])` gives executor a two idle shards, and b one loaded shard.
+"""
+
+import pytest
+
+from coordinator.core.planner import (
+    MoveReason,
+    RampAllowance,
+    ShardHold,
+)
+from tests.core.planner.fleets import (
+    Fleet,
+    fleet_with_loads,
+    plan_idle_levelling,
+)
+
+SIXTY_IDLE_ON_A = fleet_with_loads(a=[0.0] * 60, b=[1.0], c=[1.0])
+
+
+def shard_counts_after_plan(fleet: Fleet, **options: object) -> dict[str, int]:
+    """Plan and apply the moves of idle shards. `options` are fields of `PlanOptions`."""
+    moves = plan_idle_levelling(fleet, **options)
+    assert all(move.reason is MoveReason.LEVEL_IDLE for move in moves)
+    return {name: len(owned) for name, owned in fleet.after_moves(moves).shards.items()}
+
+
+def test_an_executor_gives_up_only_its_excess_of_idle_shards() -> None:
+    counts = shard_counts_after_plan(SIXTY_IDLE_ON_A)
+    assert counts["a"] == max(counts.values()) == 26  # 1.25 * 62 / 3 + 1 = 26.8
+
+
+@pytest.mark.parametrize(("a", "b", "c"), [(5, 3, 3), (4, 4, 4), (3, 1, 1), (1, 0, 0)])
+def test_nearly_even_counts_are_left_alone(a: int, b: int, c: int) -> None:
+    fleet = fleet_with_loads(a=[0.0] * a, b=[0.0] * b, c=[0.0] * c)
+    assert shard_counts_after_plan(fleet) == {"a": a, "b": b, "c": c}
+
+
+def test_loaded_shards_are_not_moved_to_even_out_counts() -> None:
+    assert plan_idle_levelling(fleet_with_loads(a=[1.0] * 50, b=[50.0])) == ()
+
+
+def test_held_and_banned_idle_shards_stay() -> None:
+    fleet = fleet_with_loads(a=[0.0] * 20, b=[])
+    assert plan_idle_levelling(fleet.with_all_shards_changed(on="a", hold=ShardHold.PINNED)) == ()
+    assert plan_idle_levelling(fleet.with_all_shards_changed(on="a", banned=frozenset({"b"}))) == ()
+
+
+def test_an_executor_that_may_not_give_up_shards_keeps_its_idle_ones() -> None:
+    fleet = fleet_with_loads(a=[0.0] * 20, b=[]).with_executors_changed("a", is_source=False)
+    assert plan_idle_levelling(fleet) == ()
+
+
+def test_the_budget_limits_the_number_of_moves() -> None:
+    assert shard_counts_after_plan(SIXTY_IDLE_ON_A, budget=3)["a"] == 60 - 3
+
+
+def test_the_limit_on_concurrent_handoffs_per_executor_applies_to_sources_and_targets() -> None:
+    assert shard_counts_after_plan(SIXTY_IDLE_ON_A, per_executor=3)["a"] == 60 - 3
+    with_busy_targets = SIXTY_IDLE_ON_A.with_executors_changed("b", "c", in_flight=1)
+    assert plan_idle_levelling(with_busy_targets, per_executor=1) == ()
+
+
+def test_an_executor_in_its_ramp_up_receives_no_more_than_its_allowance() -> None:
+    ramps = {"b": RampAllowance(count=3), "c": RampAllowance(count=2)}
+    assert shard_counts_after_plan(SIXTY_IDLE_ON_A, ramps=ramps) == {
+        "a": 55,
+        "b": 1 + 3,
+        "c": 1 + 2,
+    }
+
+
+def test_no_move_raises_the_highest_load() -> None:
+    # b and c are the hottest executors, so even these tiny loads would raise the maximum.
+    assert plan_idle_levelling(fleet_with_loads(a=[1e-5] * 60, b=[1.0], c=[1.0])) == ()
+
+
+def test_nothing_moves_without_an_open_executor() -> None:
+    fleet = fleet_with_loads(a=[0.0]).with_executors_changed("a", is_open=False)
+    assert plan_idle_levelling(fleet) == ()
+
+
+def test_an_executor_with_four_times_the_capacity_may_have_four_times_the_shards() -> None:
+    fleet = fleet_with_loads(a=[0.0] * 20, b=[0.0] * 5).with_executors_changed("a", capacity=4.0)
+    assert plan_idle_levelling(fleet) == ()
