@@ -46,7 +46,7 @@ def test_a_late_joiner_gains_a_quarter_of_its_share_per_window() -> None:
         world.tick()
         windows_begun = int((world.now - joined_at) // BUDGET_WINDOW_S) + 1
         assert projected_load(world, "e4") <= fair_share * min(1.0, windows_begun / 4)
-    assert projected_load(world, "e4") >= 11  # about three quarters of it
+    assert projected_load(world, "e4") >= 11  # about three quarters of its fair share
     world.run_for(seconds=60)
     assert world.shard_count_gap <= 1
 

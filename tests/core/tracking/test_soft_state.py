@@ -1,7 +1,7 @@
 """A namespace's soft state follows its policy and is freed with it.
 
-The `Controller` keeps one `SoftState` per namespace. `state_with(executors, shards)` builds a
-replicated state with one namespace.
+The `Controller` keeps one `SoftState` per namespace. `state_with` builds a replicated state with
+one namespace.
 """
 
 from itertools import pairwise
