@@ -20,29 +20,32 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
-from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import print_progress
+from tests.system.cluster import NodeProcesses
+from tests.waiting import until
 
 HERE: Final = Path(__file__).parent
 CASES: Final = 20_000
-ROUND_S: Final = 3_600.0
+ROUND_TIMEOUT_S: Final = 3_600.0
 """A round takes some minutes; several times that on a busy machine."""
-AGREE_S: Final = 30.0
-FAULT: Final = re.compile(r"Traceback|request_failed|CRITICAL|node_failed")
+EQUAL_REPLICAS_TIMEOUT_S: Final = 30.0
+ERROR_LINE: Final = re.compile(r"Traceback|request_failed|CRITICAL|node_failed")
 """Log output that no request should cause."""
+SERVER_ERROR_CODE: Final = "ST101"
+"""The failure code of schemathesis for a 5xx response."""
 SHOWN_MAX: Final = 40
 
 
 async def run_schemathesis(
-    processes: Processes, node: str, nodes: Nodes, *, seed: int, examples: int, folder: Path
+    processes: Processes, node: str, nodes: NodeProcesses, *, seed: int, examples: int, folder: Path
 ) -> dict[str, Any]:
     """Run schemathesis once against one node and return its counts and findings."""
     report = folder / f"{node}-{seed}.json"
-    os.environ["FUZZ_API_REPORT"] = str(report)
+    os.environ["FUZZ_API_REPORT"] = str(report)  # hooks.py writes it
     os.environ["SCHEMATHESIS_HOOKS"] = "tests.fuzz_api.hooks"
     name = f"schemathesis-{node}"
-    started = await processes.start(
+    process = await processes.start(
         name,
         [
             *(sys.executable, "-m", "schemathesis.cli", "--config-file"),
@@ -52,8 +55,8 @@ async def run_schemathesis(
             *("--request-timeout", "30", "--continue-on-failure", "--no-color"),
         ],
     )
-    async with asyncio.timeout(ROUND_S):
-        await started.wait()
+    async with asyncio.timeout(ROUND_TIMEOUT_S):
+        await process.wait()
     await processes.close_stdin_and_wait(name, 5.0)
     if not report.exists():
         raise RuntimeError(f"schemathesis gave no report, see {folder / (name + '.log')}")
@@ -61,27 +64,20 @@ async def run_schemathesis(
     return result
 
 
-async def wait_for_equal_replicas(nodes: Nodes) -> bool:
-    """Return whether all nodes converge to byte-identical state."""
-    ends_at = time.monotonic() + AGREE_S
-    while time.monotonic() < ends_at:
-        views = await asyncio.gather(
-            *[nodes.cluster_view(name, "?digest=true") for name in nodes.names]
-        )
-        states = {(view.applied_index, view.digest) for view in views if view is not None}
-        if len(states) == 1 and None not in views:
-            return True
-        await asyncio.sleep(0.2)
-    return False
+async def replicas_become_equal(nodes: NodeProcesses) -> bool:
+    try:
+        return bool(await until(nodes.replicas_are_equal, EQUAL_REPLICAS_TIMEOUT_S))
+    except TimeoutError:
+        return False
 
 
-def faults_in(folder: Path, names: list[str]) -> list[str]:
-    """Return the node log lines that match `FAULT`."""
+def logged_errors(folder: Path, names: list[str]) -> list[str]:
+    """Return the node log lines that match `ERROR_LINE`."""
     return [
         f"{name}: {line}"
         for name in names
         for line in (folder / f"{name}.log").read_text(errors="replace").splitlines()
-        if FAULT.search(line)
+        if ERROR_LINE.search(line)
     ]
 
 
@@ -89,9 +85,9 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Run rounds until enough cases are sent, and return the summary."""
     started_at = time.monotonic()
     counts: Counter[str] = Counter()
-    unexpected: list[dict[str, Any]] = []
+    findings: list[dict[str, Any]] = []
     async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes, has_tokens=True)
+        nodes = NodeProcesses(folder, processes, has_tokens=True)
         await nodes.start_all()
         seed = arguments.seed
         while counts["cases"] < arguments.cases:
@@ -111,29 +107,29 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
             seed += len(nodes.names)
             for report in reports:
                 counts.update(report["counts"])
-                unexpected += report["unexpected"]
-            print_progress(f"{counts['cases']} cases, {len(unexpected)} findings")
+                findings += report["findings"]
+            print_progress(f"{counts['cases']} cases, {len(findings)} findings")
             await nodes.wait_until_ready(nodes.names)
-        await nodes.create_namespace_with_retries("after-all")
-        is_agreed = await wait_for_equal_replicas(nodes)
+        await nodes.create_namespace_with_retries("after-fuzzing")  # writes still commit
+        are_replicas_equal = await replicas_become_equal(nodes)
         await nodes.close_connections()
     return {
         "cases": counts["cases"],
         "seeds": [arguments.seed, seed - 1],
         "undocumented_5xx": sum(
-            1 for failure in unexpected if failure["code"] in {"ST101", "network"}
+            1 for failure in findings if failure["code"] in {SERVER_ERROR_CODE, "network"}
         ),
-        "disagreements": len(unexpected),
-        "beyond_any_schema": counts["beyond_any_schema"],
+        "disagreements": len(findings),
+        "rejected_by_rules_outside_the_schema": counts["rejected_by_rules_outside_the_schema"],
         "statuses": {
             key.removeprefix("status_"): number
             for key, number in sorted(counts.items())
             if key.startswith("status_")
         },
-        "log_faults": faults_in(folder, nodes.names)[:SHOWN_MAX],
-        "replicas_agree": is_agreed,
+        "log_errors": logged_errors(folder, nodes.names)[:SHOWN_MAX],
+        "replicas_agree": are_replicas_equal,
         "seconds": round(time.monotonic() - started_at, 1),
-        "findings": unexpected[:SHOWN_MAX],
+        "findings": findings[:SHOWN_MAX],
     }
 
 
@@ -146,7 +142,7 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="keep logs in this directory")
     arguments = parser.parse_args()
     if importlib.util.find_spec("schemathesis") is None:
-        sys.stderr.write("pip install 'shard-coordinator[fuzz]'\n")
+        sys.stderr.write("schemathesis is missing; run pip install '.[fuzz]' in the checkout\n")
         return 2
     with tempfile.TemporaryDirectory() as scratch:
         folder = arguments.keep or Path(scratch)
@@ -156,7 +152,7 @@ def main() -> int:
         print(json.dumps(summary))
     else:
         print(json.dumps(summary, indent=2))
-    is_good = not summary["disagreements"] and not summary["log_faults"]
+    is_good = not summary["disagreements"] and not summary["log_errors"]
     return 0 if is_good and summary["replicas_agree"] else 1
 
 

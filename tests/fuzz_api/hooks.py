@@ -18,8 +18,8 @@ import schemathesis
 
 # Failure codes of schemathesis.
 REFUSED_THOUGH_VALID: Final = "ST202"
-LET_IN_WITHOUT_AUTH: Final = "ST401"
-WAIT: Final = "0.05"
+AUTHENTICATION_IGNORED: Final = "ST401"
+LONG_POLL_WAIT: Final = "0.05"
 """Keeps long polls from using up the run."""
 UNEXPRESSIBLE_REJECTIONS: Final = (
     r"^key: must be 1 to 256 bytes",  # a schema counts characters
@@ -43,7 +43,7 @@ UNEXPRESSIBLE_REJECTIONS: Final = (
 """Error details of correct rejections that a schema cannot express."""
 
 counts: Counter[str] = Counter()
-unexpected: list[dict[str, Any]] = []
+findings: list[dict[str, Any]] = []
 
 
 @schemathesis.deserializer("application/msgpack")
@@ -59,7 +59,7 @@ def to_msgpack(_context: Any, value: Any) -> bytes:
 @schemathesis.hook
 def map_query(_context: Any, query: dict[str, Any] | None) -> dict[str, Any] | None:
     if query and re.fullmatch(r"[0-9.]+(ms|s|m)?", str(query.get("wait", ""))):
-        query["wait"] = WAIT
+        query["wait"] = LONG_POLL_WAIT
     return query
 
 
@@ -73,7 +73,7 @@ def after_call(_context: Any, _case: Any, response: Any) -> None:
 def after_network_error(_context: Any, case: Any, _request: Any) -> None:
     counts["cases"] += 1
     counts["network_errors"] += 1
-    unexpected.append({"code": "network", "at": f"{case.method} {case.formatted_path}"})
+    findings.append({"code": "network", "request": f"{case.method} {case.formatted_path}"})
 
 
 @schemathesis.hook
@@ -87,21 +87,21 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
             problem = None
         if isinstance(problem, Mapping):
             detail = str(problem.get("detail", ""))
-    if failure.code == LET_IN_WITHOUT_AUTH and "got `429" in failure.message:
+    if failure.code == AUTHENTICATION_IGNORED and "got `429" in failure.message:
         counts["too_many_failures"] += 1  # repeated bad tokens are throttled before authentication
         return False
     is_refused = failure.code == REFUSED_THOUGH_VALID and response.status_code in {412, 422}
     if is_refused and any(re.search(pattern, detail) for pattern in UNEXPRESSIBLE_REJECTIONS):
-        counts["beyond_any_schema"] += 1
+        counts["rejected_by_rules_outside_the_schema"] += 1
         return False
-    unexpected.append(
+    findings.append(
         {
             "code": failure.code,
-            "at": f"{case.method} {case.operation.path}",
-            "what": failure.message[:500],
+            "request": f"{case.method} {case.operation.path}",
+            "message": failure.message[:500],
             "status": getattr(response, "status_code", None),
             "detail": detail[:300],
-            "repeat": case.as_curl_command()[:1000],
+            "curl": case.as_curl_command()[:1000],
         }
     )
     return True
@@ -111,4 +111,4 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
 def report() -> None:
     path = os.environ.get("FUZZ_API_REPORT")
     if path:
-        Path(path).write_text(json.dumps({"counts": counts, "unexpected": unexpected}))
+        Path(path).write_text(json.dumps({"counts": counts, "findings": findings}))

@@ -12,16 +12,16 @@ import time
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.hostile.machine import Machine
-from tests.hostile.world import World
+from tests.hostile.machine import RequestMachine
+from tests.hostile.threaded_cluster import ThreadedCluster
 
 STEPS = 30
 
 
-def play(sequences: int, first_seed: int, *, steps: int = STEPS) -> None:
+def run_sequences(sequences: int, first_seed: int, *, steps: int = STEPS) -> None:
     """Run the sequences. A failing step raises, and Hypothesis prints the steps before it."""
     run_state_machine_as_test(
-        seed(first_seed)(Machine),
+        seed(first_seed)(RequestMachine),
         settings=settings(
             max_examples=sequences,
             stateful_step_count=steps,
@@ -34,7 +34,7 @@ def play(sequences: int, first_seed: int, *, steps: int = STEPS) -> None:
     )
 
 
-def _progress(sequences: int) -> None:
+def _print_progress(sequences: int) -> None:
     if sequences % 100 == 0:
         sys.stderr.write(f"{sequences} sequences\n")
 
@@ -49,16 +49,16 @@ def main() -> int:
     arguments = parser.parse_args()
     started_at = time.monotonic()
     failed = ""
-    with World() as world:
-        Machine.world, Machine.on_progress = world, _progress
+    with ThreadedCluster() as cluster:
+        RequestMachine.cluster, RequestMachine.on_progress = cluster, _print_progress
         try:
-            play(arguments.sequences, arguments.seed)
-        except AssertionError as fault:
-            failed = "\n".join([str(fault), *getattr(fault, "__notes__", ())])
+            run_sequences(arguments.sequences, arguments.seed)
+        except AssertionError as error:
+            failed = "\n".join([str(error), *getattr(error, "__notes__", ())])
     summary = {
-        "sequences": Machine.counts.pop("sequences", 0),
-        "requests": Machine.counts.pop("requests", 0),
-        "answers": dict(Machine.counts.most_common()),
+        "sequences": RequestMachine.counts.pop("sequences", 0),
+        "requests": RequestMachine.counts.pop("requests", 0),
+        "responses": dict(RequestMachine.counts.most_common()),
         "seed": arguments.seed,
         "seconds": round(time.monotonic() - started_at, 1),
         "failed": failed,

@@ -5,6 +5,7 @@ increasing epochs. Where the coordinator is free to choose, as in placement, it 
 """
 
 from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 
 @dataclass
@@ -14,15 +15,22 @@ class ExecutorProcess:
     incarnation: str
     sequence: int = 1
     held: dict[str, int] = field(default_factory=dict)
+    """The epoch of each shard that it runs."""
     term: int = 0
+    """The Raft term of the leader that acknowledged its last heartbeat."""
+
+
+class Ownership(NamedTuple):
+    executor: str
+    epoch: int
 
 
 @dataclass
-class Table:
+class RoutingTable:
     """A routing table as a reader keeps it: a snapshot, then deltas."""
 
     cursor: str = ""
-    owners: dict[str, tuple[str, int]] = field(default_factory=dict)
+    owners: dict[str, Ownership] = field(default_factory=dict)
     moving: dict[str, str] = field(default_factory=dict)
     parked: frozenset[str] = frozenset()
 
@@ -30,19 +38,18 @@ class Table:
     def revision(self) -> int:
         return int(self.cursor.rpartition(":")[2] or 0)
 
-    def updated_by(self, body: dict[str, object]) -> "Table":
+    def updated_by(self, body: dict[str, Any]) -> "RoutingTable":
         """Return this table with a routing response applied."""
-        owners: dict[str, tuple[str, int]] = {
-            key: (owner, epoch) for key, (owner, epoch) in body["owners"].items()
-        }
+        owners = {key: Ownership(*pair) for key, pair in body["owners"].items()}
         cursor, moving = str(body["cursor"]), dict(body["moving"])
         parked = frozenset(body["parked"])
         if body["kind"] == "snapshot":
-            return Table(cursor, owners, moving, parked)
+            return RoutingTable(cursor, owners, moving, parked)
+        # A delta replaces everything that was known about the shards that it mentions.
         mentioned = owners.keys() | parked | set(body["removed"])
-        kept_owners = {key: at for key, at in self.owners.items() if key not in mentioned}
+        kept_owners = {key: owner for key, owner in self.owners.items() if key not in mentioned}
         kept_moving = {key: target for key, target in self.moving.items() if key not in mentioned}
-        return Table(
+        return RoutingTable(
             cursor, kept_owners | owners, kept_moving | moving, (self.parked - mentioned) | parked
         )
 
@@ -53,7 +60,7 @@ class Model:
 
     alive: dict[str, ExecutorProcess] = field(default_factory=dict)
     closed: dict[tuple[str, str], str] = field(default_factory=dict)
-    """Closed incarnations, with the cause reported to them."""
+    """The cause that closed each incarnation, by executor name and incarnation."""
     cordoned: set[str] = field(default_factory=set)
     drained: set[str] = field(default_factory=set)
     keys: set[str] = field(default_factory=set)
@@ -61,19 +68,24 @@ class Model:
     """Retired shards, which disappear once their owners have stopped them."""
     parked: set[str] = field(default_factory=set)
     pins: dict[str, str] = field(default_factory=dict)
-    epochs: dict[str, tuple[str, int]] = field(default_factory=dict)
+    """The executor of each pinned shard."""
+    epochs: dict[str, Ownership] = field(default_factory=dict)
     """The last observed owner and epoch of every key ever seen."""
 
     @property
-    def open(self) -> set[str]:
+    def open_executors(self) -> set[str]:
         """Executors that may be given shards."""
         return set(self.alive) - self.cordoned - self.drained
 
-    def end(self, name: str, cause: str) -> None:
+    @property
+    def keys_pinned_to_closed_executors(self) -> set[str]:
+        return {key for key, name in self.pins.items() if name not in self.open_executors}
+
+    def close_incarnation(self, name: str, cause: str) -> None:
         """Close the incarnation of a running executor."""
         self.closed[name, self.alive.pop(name).incarnation] = cause
 
-    def check(self, table: Table) -> None:
+    def check_and_record(self, table: RoutingTable) -> None:
         """Check a table against all invariants and record its epochs."""
         for key, (owner, epoch) in table.owners.items():
             assert key in self.keys, f"{key!r} was never declared"
@@ -84,11 +96,11 @@ class Model:
                 assert epoch >= old_epoch, f"the epoch of {key!r} fell from {old_epoch} to {epoch}"
                 if owner != old_owner:
                     assert epoch > old_epoch, f"{key!r} changed hands under one epoch {epoch}"
-            self.epochs[key] = (owner, epoch)
+            self.epochs[key] = Ownership(owner, epoch)
         epochs = [epoch for _, epoch in table.owners.values()]
         assert len(epochs) == len(set(epochs)), "one epoch was given twice"
         assert table.parked <= self.parked, "a key is parked without a park request"
         assert not table.parked & table.owners.keys()
         for key, target in table.moving.items():
             assert target in self.alive
-            assert table.owners[key][0] != target
+            assert table.owners[key].executor != target

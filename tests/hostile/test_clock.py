@@ -1,12 +1,8 @@
 """A wall clock that runs backwards affects only displayed timestamps.
 
 One real node runs with such a clock. Epochs and event IDs must still increase, and heartbeats,
-operator actions and queries must still succeed.
-
-`api` is an HTTP client of that node. `api.create_namespace()` creates an open namespace and returns
-its path, `api.join` sends an executor's first heartbeat, and `api.look_up_owner` looks up a shard,
-which creates and assigns it. `api.acknowledge_releases` acknowledges the stops that were asked of
-an executor.
+operator actions and queries must still succeed. Looking up a shard's owner creates and assigns the
+shard.
 """
 
 from coordinator.runtime.clock import SystemClock
@@ -38,12 +34,14 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
         await api.join(ns_path, "e2")
         epochs = [(await api.look_up_owner(ns_path, key))["epoch"] for key in "abcd"]
         assert epochs == sorted(set(epochs))  # strictly increasing
+
         for sequence in range(2, 6):
             assert (await api.heartbeat(ns_path, "e1", sequence)).status == 200
         for verb in ("drain", "undrain", "cordon", "uncordon"):
             response = await api.post(f"{ns_path}/executors/e1/{verb}", {"reason": "odd"})
             assert response.status in {200, 202}, response.raw
         await api.acknowledge_releases(ns_path, "e1")
+
         for path in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):
             assert (await api.get(ns_path + path)).status == 200, path
         ids = [event["id"] for event in (await api.get(f"{ns_path}/events")).body["events"]]

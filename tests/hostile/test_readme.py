@@ -19,6 +19,8 @@ def test_cited_files_exist():
 
 def test_cited_test_names_exist():
     text = (HERE / "README.md").read_text()
-    known = "\n".join(path.read_text() for path in HERE.parent.rglob("test_*.py"))
-    for part in re.findall(r"`…(\w+?)…?`", text):
-        assert part.strip("_") in known, part
+    fragments = re.findall(r"`…(\w+?)…?`", text)
+    assert len(fragments) > 10  # the pattern still finds the citations
+    sources = "\n".join(path.read_text() for path in HERE.parent.rglob("test_*.py"))
+    test_names = "\n".join(re.findall(r"def (test_\w+)", sources))
+    assert [fragment for fragment in fragments if fragment.strip("_") not in test_names] == []

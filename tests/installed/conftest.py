@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.installed.debian import make
+from tests.installed.debian import build_debian
 
 
 @pytest.fixture(scope="session")
 def debian(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Changes to it persist, so the image tests must run before the systemd tests."""
-    return make(tmp_path_factory.mktemp("debian"))
+    return build_debian(tmp_path_factory.mktemp("debian"))

@@ -25,7 +25,7 @@ INSTALL_WITHIN_S = 600.0
 BOOT_WITHIN_S = 60.0
 
 
-def missing() -> str:
+def missing_prerequisites() -> str:
     """Describe the missing prerequisites, or return "" if there are none."""
     if os.geteuid() != 0:
         return "only root can enter another system"
@@ -42,18 +42,18 @@ def run(*command: str | Path, within_s: float = INSTALL_WITHIN_S, **options: obj
     return str(result.stdout)
 
 
-def make(folder: Path) -> Path:
+def build_debian(folder: Path) -> Path:
     """Build a fresh system with a clone of this repository in /src."""
     system = folder / "debian"
     run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, system)
-    own = Path("/usr/local/share/ca-certificates")  # the mirror may use a locally trusted CA
-    shutil.copytree(own, system / own.relative_to("/"), dirs_exist_ok=True)
+    local_cas = Path("/usr/local/share/ca-certificates")  # the mirror may use a locally trusted CA
+    shutil.copytree(local_cas, system / local_cas.relative_to("/"), dirs_exist_ok=True)
     run("chroot", system, "update-ca-certificates")
     run("git", "clone", "--quiet", ROOT, system / "src")
     return system
 
 
-def steps(heading: str) -> str:
+def guide_commands(heading: str) -> str:
     """The first block of commands under a heading of the guide."""
     _, separator, section = GUIDE.partition(f"\n## {heading}\n")
     assert separator, heading
@@ -70,36 +70,38 @@ def wait_for(condition: Callable[[], bool], within_s: float = BOOT_WITHIN_S) -> 
         time.sleep(0.2)
 
 
-class Machine:
+class BootedDebian:
     """Runs commands in a booted Debian container, whose systemd has the process ID `init`."""
 
     def __init__(self, init: int) -> None:
         self._init = init
 
     def execute(self, script: str, within_s: float = BOOT_WITHIN_S) -> str:
-        return run(*self._inside(), "bash", "-ec", script, within_s=within_s).strip()
+        return run(*self._nsenter_prefix(), "bash", "-ec", script, within_s=within_s).strip()
 
-    def status(self, script: str) -> int:
+    def exit_status(self, script: str) -> int:
         """The exit status of a command that may fail."""
         return subprocess.run(
-            [*self._inside(), "bash", "-c", script],
+            [*self._nsenter_prefix(), "bash", "-c", script],
             capture_output=True, check=False, timeout=BOOT_WITHIN_S,
         ).returncode  # fmt: skip
 
-    def unit(self, name: str) -> str:
+    def unit_property(self, name: str) -> str:
         """Return a property of the systemd unit."""
         return self.execute(f"systemctl show --property={name} --value shard-coordinator")
 
-    def until(self, name: str, value: str, within_s: float = BOOT_WITHIN_S) -> None:
+    def wait_for_unit_property(
+        self, name: str, value: str, within_s: float = BOOT_WITHIN_S
+    ) -> None:
         """Wait until a property of the systemd unit has this value."""
-        wait_for(lambda: self.unit(name) == value, within_s)
+        wait_for(lambda: self.unit_property(name) == value, within_s)
 
-    def _inside(self) -> list[str]:
+    def _nsenter_prefix(self) -> list[str]:
         return ["nsenter", f"--target={self._init}", "-m", "-n", "-p", "-u", "-i", "-r"]
 
 
 @contextmanager
-def booted(system: Path) -> Iterator[Machine]:
+def booted(system: Path) -> Iterator[BootedDebian]:
     """Boot the system in a container with a private network."""
     container = subprocess.Popen(
         [shutil.which("systemd-nspawn") or "", "--quiet", f"--directory={system}",
@@ -107,9 +109,9 @@ def booted(system: Path) -> Iterator[Machine]:
         stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
     )  # fmt: skip
     try:
-        machine = Machine(_init_of(container.pid))
+        machine = BootedDebian(_wait_for_systemd_pid(container.pid))
         up = "systemctl is-system-running | grep --extended-regexp 'running|degraded'"
-        wait_for(lambda: machine.status(up) == 0)
+        wait_for(lambda: machine.exit_status(up) == 0)
         yield machine
     finally:
         container.terminate()
@@ -120,22 +122,21 @@ def booted(system: Path) -> Iterator[Machine]:
             container.wait()
 
 
-def _init_of(container: int) -> int:
+def _wait_for_systemd_pid(container: int) -> int:
     """Wait for the container's systemd to start, and return its process ID."""
-    pids: list[int] = []
 
-    def is_there() -> bool:
+    def systemd_pids() -> list[int]:
         children = Path(f"/proc/{container}/task/{container}/children").read_text().split()
-        pids.extend(int(child) for child in children if _name(child) == "systemd")
-        return bool(pids)
+        return [int(child) for child in children if _process_name(child) == "systemd"]
 
-    wait_for(is_there)
-    return pids[0]
+    wait_for(lambda: bool(systemd_pids()))
+    return systemd_pids()[0]
 
 
-def _name(pid: str) -> str:
+def _process_name(pid: str) -> str:
     return Path(f"/proc/{pid}/comm").read_text().strip()
 
 
-# Skips a test unless this machine has the prerequisites.
-needed = pytest.mark.skipif(bool(missing()), reason=missing())
+needs_root_and_tools = pytest.mark.skipif(
+    bool(missing_prerequisites()), reason=missing_prerequisites()
+)

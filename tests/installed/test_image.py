@@ -1,8 +1,7 @@
 """Builds the container image as docs/deployment.md says, and runs a node in it.
 
 A local Debian with Python (the `debian` fixture) replaces the python:slim base, so no container
-registry is needed. `steps(heading)` returns the guide's commands, and the `needed` mark skips the
-tests without root or the tools.
+registry is needed.
 """
 
 import os
@@ -13,17 +12,24 @@ from pathlib import Path
 
 import pytest
 
-from tests.installed.debian import INSTALL_WITHIN_S, ROOT, needed, run, steps, wait_for
+from tests.installed.debian import (
+    INSTALL_WITHIN_S,
+    ROOT,
+    guide_commands,
+    needs_root_and_tools,
+    run,
+    wait_for,
+)
 from tests.rig.processes import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needed]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needs_root_and_tools]
 
-BASE = "docker.io/library/python:3.13-slim"
+BASE_IMAGE = "docker.io/library/python:3.13-slim"
 SETTINGS = "/etc/shard-coordinator/node.toml"
 UNPRIVILEGED_UID = 10001
 
 
-class Images:
+class Buildah:
     """Runs buildah with private storage and chroot isolation. Needs no daemon."""
 
     def __init__(self, folder: Path) -> None:
@@ -38,53 +44,62 @@ class Images:
 
 
 @pytest.fixture(scope="module")
-def images(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Images]:
+def buildah(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Buildah]:
     """An image store in which the local Debian has the name of the base image."""
     folder = tmp_path_factory.mktemp("image")
     (debian / "usr/local/bin/python").symlink_to("/usr/bin/python3")
-    images = Images(folder)
-    base = images.execute("from", "scratch")
-    images.execute("add", "--quiet", base, debian, "/")
-    images.execute("config", "--env=PIP_CERT=/etc/ssl/certs/ca-certificates.crt", base)
-    images.execute("commit", "--quiet", "--rm", base, BASE)
-    yield images
-    images.execute("rm", "--all")
+    buildah = Buildah(folder)
+    # Copy the Debian folder into an empty container, and save that as an image.
+    base = buildah.execute("from", "scratch")
+    buildah.execute("add", "--quiet", base, debian, "/")
+    buildah.execute("config", "--env=PIP_CERT=/etc/ssl/certs/ca-certificates.crt", base)
+    buildah.execute("commit", "--quiet", "--rm", base, BASE_IMAGE)
+    yield buildah
+    buildah.execute("rm", "--all")
 
 
 @pytest.fixture(scope="module")
-def node(images: Images, tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], int]:
+def image(buildah: Buildah) -> str:
+    """Run the guide's `podman build` with buildah, which takes the same arguments."""
+    program, command, *arguments = guide_commands("In a container").splitlines()[0].split()
+    assert (program, command) == ("podman", "build")
+    buildah.execute("build", "--pull=never", *arguments)
+    tag = arguments[arguments.index("-t") + 1]
+    return f"localhost/{tag}"
+
+
+@pytest.fixture
+def command_and_port(
+    buildah: Buildah, image: str, tmp_path_factory: pytest.TempPathFactory
+) -> tuple[list[str], int]:
     """Return the command that runs the server in a container, and its API port."""
-    # Run the guide's `podman build` with buildah, which takes the same arguments.
-    build = steps("In a container").splitlines()[0].split()
-    assert build[:2] == ["podman", "build"]
-    images.execute("build", "--pull=never", *build[2:])
-    image = build[build.index("-t") + 1]
     api, raft = free_ports(2)
     settings = tmp_path_factory.mktemp("settings") / "node.toml"
     text = (ROOT / "configs" / "single-node.toml").read_text()
     settings.write_text(text.replace("7070", str(api)).replace("7071", str(raft)))
     settings.parent.chmod(0o755)
     settings.chmod(0o644)
-    container = images.execute("from", "--pull=never", f"localhost/{image}")
+    container = buildah.execute("from", "--pull=never", image)
     volume = f"--volume={settings}:{SETTINGS}:ro"
-    return [*images.command("run"), volume, container, "--", "shard-coordinator"], api
+    return [*buildah.command("run"), volume, container, "--", "shard-coordinator"], api
 
 
-def find_node(parent: int) -> int | None:
+def find_node_pid(parent: int) -> int | None:
     """Return the PID of the Python process that is the closest descendant of `parent`."""
     command = ["pgrep", "--list-full", f"--parent={parent}"]
     children = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     for line in children.splitlines():
         pid, program, *_ = line.split()
-        if node_pid := int(pid) if "bin/python" in program else find_node(int(pid)):
+        node_pid = int(pid) if "bin/python" in program else find_node_pid(int(pid))
+        if node_pid:
             return node_pid
     return None
 
 
 def test_node_runs_in_the_image_as_an_unprivileged_user(
-    node: tuple[list[str], int], tmp_path: Path
+    command_and_port: tuple[list[str], int], tmp_path: Path
 ) -> None:
-    program, api = node
+    program, api = command_and_port
     ping = [*program, "--config", SETTINGS, "--ping"]
     # `--ping`, the health check, fails until the node runs.
     assert subprocess.run(ping, capture_output=True, check=False).returncode != 0
@@ -95,10 +110,13 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
         ready = ["curl", "--silent", "--fail", f"http://127.0.0.1:{api}/readyz"]
         wait_for(lambda: subprocess.run(ready, capture_output=True, check=False).returncode == 0)
         run(*ping)
-        assert int(run("ps", "-o", "uid=", "-p", str(find_node(serving.pid)))) == UNPRIVILEGED_UID
+        assert (
+            int(run("ps", "-o", "uid=", "-p", str(find_node_pid(serving.pid)))) == UNPRIVILEGED_UID
+        )
     finally:
         # Signal only the node. Signalling buildah's wrapper would kill it without a clean stop.
-        if pid := find_node(serving.pid):
+        pid = find_node_pid(serving.pid)
+        if pid:
             os.kill(pid, signal.SIGTERM)
         else:
             serving.terminate()
@@ -106,8 +124,6 @@ def test_node_runs_in_the_image_as_an_unprivileged_user(
     assert "node_stopped" in log.read_text()
 
 
-@pytest.mark.usefixtures("node")
-def test_image_defines_a_health_check(images: Images) -> None:
-    build = steps("In a container").splitlines()[0].split()
-    output = images.execute("inspect", f"localhost/{build[build.index('-t') + 1]}")
+def test_image_defines_a_health_check(buildah: Buildah, image: str) -> None:
+    output = buildah.execute("inspect", image)
     assert "--ping" in output.partition('"Healthcheck"')[2]

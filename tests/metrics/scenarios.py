@@ -16,23 +16,22 @@ ORDERS_SELECTOR: Final = '{namespace="orders"}'
 
 @dataclass(frozen=True)
 class Scenario:
-    """Series that make an alert fire after exactly `minutes`."""
+    """Series that make an alert fire at an exact time."""
 
-    minutes: int
+    fires_after_minutes: int
     """The rule's `for` duration, plus the time needed to compute a rate."""
-    series: dict[str, float]
-    """Constant value by series."""
-    growing: dict[str, float] = field(default_factory=dict)
-    """Increase per minute by series."""
+    constant: dict[str, float] = field(default_factory=dict)
+    """The value of each series that does not change."""
+    increase_per_minute: dict[str, float] = field(default_factory=dict)
     labels: dict[str, str] = field(default_factory=dict)
     """The labels that the firing alert must have, besides its name and severity."""
 
 
-def histogram(name: str, at_s: float, labels: str = "") -> dict[str, float]:
-    """Bucket increases for observations that all take `at_s` seconds."""
+def histogram(name: str, duration_s: float, labels: str = "") -> dict[str, float]:
+    """Bucket increases per minute for one observation a second, each of `duration_s` seconds."""
     bounds_s = (0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
     lines = {
-        f'{P}{name}_bucket{{{labels}le="{bound_s}"}}': 60.0 if at_s <= bound_s else 0.0
+        f'{P}{name}_bucket{{{labels}le="{bound_s}"}}': 60.0 if duration_s <= bound_s else 0.0
         for bound_s in bounds_s
     }
     return {**lines, f'{P}{name}_bucket{{{labels}le="+Inf"}}': 60.0}
@@ -44,17 +43,17 @@ N1_SELECTOR: Final = '{instance="n1"}'
 
 SCENARIOS: Final = {
     "NoLeader": Scenario(
-        minutes=1,
-        series={f"{P}raft_is_leader{N1_SELECTOR}": 0, f'{P}raft_is_leader{{instance="n2"}}': 0},
+        fires_after_minutes=1,
+        constant={f"{P}raft_is_leader{N1_SELECTOR}": 0, f'{P}raft_is_leader{{instance="n2"}}': 0},
     ),
     "NodeDown": Scenario(
-        minutes=2,
-        series={'up{job="shard-coordinator",instance="n1"}': 0},
+        fires_after_minutes=2,
+        constant={'up{job="shard-coordinator",instance="n1"}': 0},
         labels={"job": "shard-coordinator", **N1_LABELS},
     ),
     "QuorumAtRisk": Scenario(
-        minutes=10,
-        series={
+        fires_after_minutes=10,
+        constant={
             f"{P}raft_has_quorum{N1_SELECTOR}": 1,
             f'{P}raft_has_quorum{{instance="n2"}}': 1,
             f"{P}raft_members{N1_SELECTOR}": 3,
@@ -62,166 +61,178 @@ SCENARIOS: Final = {
         },
     ),
     "LeaderFlapping": Scenario(
-        minutes=7, series={}, growing={f"{P}raft_leader_changes_total{N1_SELECTOR}": 0.5}
+        fires_after_minutes=7,
+        increase_per_minute={f"{P}raft_leader_changes_total{N1_SELECTOR}": 0.5},
     ),
     "PeerUnlinked": Scenario(
-        minutes=5,
-        series={f"{P}raft_peers_connected{N1_SELECTOR}": 1, f"{P}raft_members{N1_SELECTOR}": 3},
+        fires_after_minutes=5,
+        constant={f"{P}raft_peers_connected{N1_SELECTOR}": 1, f"{P}raft_members{N1_SELECTOR}": 3},
         labels=N1_LABELS,
     ),
     "NodeBehind": Scenario(
-        minutes=1, series={f"{P}raft_leader_contact_seconds{N1_SELECTOR}": 11}, labels=N1_LABELS
+        fires_after_minutes=1,
+        constant={f"{P}raft_leader_contact_seconds{N1_SELECTOR}": 11},
+        labels=N1_LABELS,
     ),
     "Quarantined": Scenario(
-        minutes=2, series={f"{P}raft_is_quarantined{N1_SELECTOR}": 1}, labels=N1_LABELS
+        fires_after_minutes=2,
+        constant={f"{P}raft_is_quarantined{N1_SELECTOR}": 1},
+        labels=N1_LABELS,
     ),
     "DiskFault": Scenario(
-        minutes=1, series={f"{P}raft_disk_fault{N1_SELECTOR}": 1}, labels=N1_LABELS
+        fires_after_minutes=1, constant={f"{P}raft_disk_fault{N1_SELECTOR}": 1}, labels=N1_LABELS
     ),
     "Diverged": Scenario(
-        minutes=1, series={f"{P}state_has_diverged{N1_SELECTOR}": 1}, labels=N1_LABELS
+        fires_after_minutes=1, constant={f"{P}state_has_diverged{N1_SELECTOR}": 1}, labels=N1_LABELS
     ),
     "CertificateEnds": Scenario(
-        minutes=10,
-        series={f"{P}raft_certificate_left_seconds{N1_SELECTOR}": 6.9 * 86_400},
+        fires_after_minutes=10,
+        constant={f"{P}raft_certificate_left_seconds{N1_SELECTOR}": 6.9 * 86_400},
         labels=N1_LABELS,
     ),
     "LoopLate": Scenario(
-        minutes=6,
-        series={},
-        growing=histogram("loop_lag_seconds", at_s=0.25, labels='instance="n1",'),
+        fires_after_minutes=6,
+        increase_per_minute=histogram("loop_lag_seconds", duration_s=0.25, labels='instance="n1",'),
         labels=N1_LABELS,
     ),
     "CommitsSlow": Scenario(
-        minutes=6,
-        series={},
-        growing=histogram("raft_commit_seconds", at_s=1.0, labels='instance="n1",'),
+        fires_after_minutes=6,
+        increase_per_minute=histogram(
+            "raft_commit_seconds", duration_s=1.0, labels='instance="n1",'
+        ),
         labels=N1_LABELS,
     ),
     "NearLimit": Scenario(
-        minutes=5,
-        series={
+        fires_after_minutes=5,
+        constant={
             f"{P}watch_waiters{N1_SELECTOR}": 8_001,
             f"{P}watch_waiters_max{N1_SELECTOR}": 10_000,
         },
         labels=N1_LABELS,
     ),
     "RequestsFailing": Scenario(
-        minutes=6,
-        series={},
-        growing={
+        fires_after_minutes=6,
+        increase_per_minute={
             f'{P}http_requests_total{{instance="n1",route="/leader",code="200"}}': 97,
             f'{P}http_requests_total{{instance="n1",route="/leader",code="503"}}': 3,
         },
         labels=N1_LABELS,
     ),
     "HeartbeatsRefused": Scenario(
-        minutes=6,
-        series={},
-        growing={
+        fires_after_minutes=6,
+        increase_per_minute={
             f'{P}heartbeats_total{{outcome="ok"}}': 90,
             f'{P}heartbeats_total{{outcome="incarnation_closed"}}': 10,
         },
     ),
     "TurnedAway": Scenario(
-        minutes=15,
-        series={},
-        growing={f'{P}http_turned_away_total{{reason="rate"}}': 31},
+        fires_after_minutes=15,
+        increase_per_minute={f'{P}http_turned_away_total{{reason="rate"}}': 31},
         labels={"reason": "rate"},
     ),
     "ErrorsLogged": Scenario(
-        minutes=1,
-        series={},
-        growing={f'{P}log_lines_total{{instance="n1",level="error"}}': 1},
+        fires_after_minutes=1,
+        increase_per_minute={f'{P}log_lines_total{{instance="n1",level="error"}}': 1},
         labels=N1_LABELS,
     ),
     "VersionsMixed": Scenario(
-        minutes=120,
-        series={f'{P}build_info{{version="0.1.0"}}': 1, f'{P}build_info{{version="0.2.0"}}': 1},
+        fires_after_minutes=120,
+        constant={f'{P}build_info{{version="0.1.0"}}': 1, f'{P}build_info{{version="0.2.0"}}': 1},
     ),
-    "SeriesLeftOut": Scenario(minutes=15, series={f"{P}namespaces_unlisted{N1_SELECTOR}": 3}),
+    "SeriesLeftOut": Scenario(
+        fires_after_minutes=15, constant={f"{P}namespaces_unlisted{N1_SELECTOR}": 3}
+    ),
     "DoubleOwned": Scenario(
-        minutes=0, series={f"{P}shards_double_owned{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=0,
+        constant={f"{P}shards_double_owned{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "StopFailed": Scenario(
-        minutes=1,
-        series={},
-        growing={f"{P}stops_failed_total{ORDERS_SELECTOR}": 1},
+        fires_after_minutes=1,
+        increase_per_minute={f"{P}stops_failed_total{ORDERS_SELECTOR}": 1},
         labels=ORDERS_LABELS,
     ),
     "HeldAstray": Scenario(
-        minutes=2, series={f"{P}shards_held_astray{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=2,
+        constant={f"{P}shards_held_astray{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "Unassigned": Scenario(
-        minutes=2,
-        series={
+        fires_after_minutes=2,
+        constant={
             f"{P}shards_unassigned{ORDERS_SELECTOR}": 5,
             f"{P}shards_reserved{ORDERS_SELECTOR}": 4,
         },
         labels=ORDERS_LABELS,
     ),
     "MassFailure": Scenario(
-        minutes=0, series={f"{P}mass_failure{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=0,
+        constant={f"{P}mass_failure{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "ExecutorsLost": Scenario(
-        minutes=3,
-        series={},
-        growing={f"{P}lease_expirations_total{ORDERS_SELECTOR}": 1},
+        fires_after_minutes=3,
+        increase_per_minute={f"{P}lease_expirations_total{ORDERS_SELECTOR}": 1},
         labels=ORDERS_LABELS,
     ),
     "HeartbeatsLate": Scenario(
-        minutes=2, series={f"{P}lease_left_min_ratio{ORDERS_SELECTOR}": 0.39}, labels=ORDERS_LABELS
+        fires_after_minutes=2,
+        constant={f"{P}lease_left_min_ratio{ORDERS_SELECTOR}": 0.39},
+        labels=ORDERS_LABELS,
     ),
     "HandoffStuck": Scenario(
-        minutes=3,
-        series={},
-        growing={f"{P}handoff_oldest_seconds{ORDERS_SELECTOR}": 60},
+        fires_after_minutes=3,
+        increase_per_minute={f"{P}handoff_oldest_seconds{ORDERS_SELECTOR}": 60},
         labels=ORDERS_LABELS,
     ),
     "Poison": Scenario(
-        minutes=0, series={f"{P}shards_parked_for_poison{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=0,
+        constant={f"{P}shards_parked_for_poison{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "DrainLeftOver": Scenario(
-        minutes=24 * 60, series={f"{P}drains{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=24 * 60,
+        constant={f"{P}drains{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "StartsFailing": Scenario(
-        minutes=5,
-        series={f'{P}hold{{namespace="orders",kind="starts_failing"}}': 1},
+        fires_after_minutes=5,
+        constant={f'{P}hold{{namespace="orders",kind="starts_failing"}}': 1},
         labels=ORDERS_LABELS,
     ),
     "ExecutorBackedOff": Scenario(
-        minutes=10,
-        series={f'{P}hold{{namespace="orders",kind="backed_off"}}': 1},
+        fires_after_minutes=10,
+        constant={f'{P}hold{{namespace="orders",kind="backed_off"}}': 1},
         labels=ORDERS_LABELS,
     ),
     "ShardsWaiting": Scenario(
-        minutes=2,
-        series={f'{P}shards_waiting{{namespace="orders",reason="pool"}}': 3},
+        fires_after_minutes=2,
+        constant={f'{P}shards_waiting{{namespace="orders",reason="pool"}}': 3},
         labels=ORDERS_LABELS | {"reason": "pool"},
     ),
     "ShardsMisplaced": Scenario(
-        minutes=15,
-        series={f'{P}hold{{namespace="orders",kind="misplaced"}}': 1},
+        fires_after_minutes=15,
+        constant={f'{P}hold{{namespace="orders",kind="misplaced"}}': 1},
         labels=ORDERS_LABELS,
     ),
     "BalanceSkipped": Scenario(
-        minutes=15,
-        series={f'{P}hold{{namespace="orders",kind="skipped"}}': 1},
+        fires_after_minutes=15,
+        constant={f'{P}hold{{namespace="orders",kind="skipped"}}': 1},
         labels=ORDERS_LABELS,
     ),
     "BlockedByFloor": Scenario(
-        minutes=15,
-        series={f'{P}balance_blocked{{namespace="orders",reason="floor"}}': 1},
+        fires_after_minutes=15,
+        constant={f'{P}balance_blocked{{namespace="orders",reason="floor"}}': 1},
         labels=ORDERS_LABELS,
     ),
     "Blocked": Scenario(
-        minutes=30,
-        series={f'{P}balance_blocked{{namespace="orders",reason="pinned"}}': 1},
+        fires_after_minutes=30,
+        constant={f'{P}balance_blocked{{namespace="orders",reason="pinned"}}': 1},
         labels={**ORDERS_LABELS, "reason": "pinned"},
     ),
     "CapacityShort": Scenario(
-        minutes=15,
-        series={
+        fires_after_minutes=15,
+        constant={
             f"{P}executors_needed{ORDERS_SELECTOR}": 9,
             f'{P}executors{{namespace="orders",state="active",instance="n1"}}': 8,
             f'{P}executors{{namespace="orders",state="active",instance="n2"}}': 8,
@@ -230,23 +241,28 @@ SCENARIOS: Final = {
         labels=ORDERS_LABELS,
     ),
     "ExecutorsSaturated": Scenario(
-        minutes=15, series={f"{P}executors_saturated{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=15,
+        constant={f"{P}executors_saturated{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "Uneven": Scenario(
-        minutes=120,
-        series={
+        fires_after_minutes=120,
+        constant={
             f"{P}fleet_spread_gap_ratio{ORDERS_SELECTOR}": 0.31,
             f"{P}balance_paused{ORDERS_SELECTOR}": 0,
         },
         labels=ORDERS_LABELS,
     ),
     "PauseLeftOver": Scenario(
-        minutes=8 * 60, series={f"{P}balance_paused{ORDERS_SELECTOR}": 1}, labels=ORDERS_LABELS
+        fires_after_minutes=8 * 60,
+        constant={f"{P}balance_paused{ORDERS_SELECTOR}": 1},
+        labels=ORDERS_LABELS,
     ),
     "PlanOverrun": Scenario(
-        minutes=16,
-        series={},
-        growing=histogram("plan_seconds", at_s=10.0, labels='namespace="orders",'),
+        fires_after_minutes=16,
+        increase_per_minute=histogram(
+            "plan_seconds", duration_s=10.0, labels='namespace="orders",'
+        ),
         labels=ORDERS_LABELS,
     ),
 }

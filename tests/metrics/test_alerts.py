@@ -6,7 +6,6 @@ rules` evaluates them. In its notation, "1x9" is the value 1 followed by nine mo
 """
 
 import re
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,11 @@ from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.holds import HoldKind
 from coordinator.metrics.definitions import PREFIX
 from tests.metrics.configs import ALERT_PREFIX, ALERTS_FILE, CONFIGS, RULES, RUNBOOK, served_names
-from tests.metrics.promtool import PROMTOOL, assert_rule_tests_pass, needs_promtool
+from tests.metrics.promtool import (
+    assert_promtool_succeeds,
+    assert_rule_tests_pass,
+    needs_promtool,
+)
 from tests.metrics.scenarios import SCENARIOS, Scenario
 
 
@@ -69,28 +72,26 @@ def test_every_alert_has_a_scenario() -> None:
 
 @needs_promtool
 def test_promtool_accepts_the_rules_and_configuration() -> None:
-    for arguments in (
-        ["rules", str(ALERTS_FILE)],
-        ["config", str(CONFIGS / "prometheus" / "prometheus.yml")],
-    ):
-        result = subprocess.run(
-            [PROMTOOL, "check", *arguments], capture_output=True, text=True, check=False
-        )
-        assert result.returncode == 0, result.stdout + result.stderr
+    assert_promtool_succeeds("check", "rules", ALERTS_FILE)
+    assert_promtool_succeeds("check", "config", CONFIGS / "prometheus" / "prometheus.yml")
 
 
 def step_minutes(scenario: Scenario) -> int:
     """Minutes between evaluations. Long scenarios use larger steps to keep promtool fast."""
-    return 1 if scenario.minutes < 60 else 10
+    return 1 if scenario.fires_after_minutes < 60 else 10
 
 
 def input_series(scenario: Scenario) -> list[dict[str, str]]:
     """The scenario's series in promtool's notation, lasting beyond the time of the alert."""
     step = step_minutes(scenario)
-    times = scenario.minutes // step + 2
-    constant = [{"series": name, "values": f"{v}x{times}"} for name, v in scenario.series.items()]
+    repeats = scenario.fires_after_minutes // step + 2
+    constant = [
+        {"series": name, "values": f"{value}x{repeats}"}
+        for name, value in scenario.constant.items()
+    ]
     growing = [
-        {"series": name, "values": f"0+{v * step}x{times}"} for name, v in scenario.growing.items()
+        {"series": name, "values": f"0+{value * step}x{repeats}"}
+        for name, value in scenario.increase_per_minute.items()
     ]
     return constant + growing
 
@@ -106,9 +107,12 @@ def expectations(alert: str, scenario: Scenario) -> list[dict[str, Any]]:
     text = ",".join(f'{key}="{value}"' for key, value in labels.items())
     fires = {"labels": f"ALERTS{{{text}}}", "value": 1}
     query = f'ALERTS{{alertname="{ALERT_PREFIX}{alert}",alertstate="firing"}}'
-    at, step = scenario.minutes, step_minutes(scenario)
-    quiet = [{"expr": query, "eval_time": f"{at - step}m", "exp_samples": []}] if at else []
-    return [*quiet, {"expr": query, "eval_time": f"{at}m", "exp_samples": [fires]}]
+    firing_minute = scenario.fires_after_minutes
+    checks = [{"expr": query, "eval_time": f"{firing_minute}m", "exp_samples": [fires]}]
+    if firing_minute > 0:
+        quiet_minute = firing_minute - step_minutes(scenario)
+        checks.append({"expr": query, "eval_time": f"{quiet_minute}m", "exp_samples": []})
+    return checks
 
 
 @needs_promtool
@@ -143,23 +147,22 @@ def test_no_rule_aggregates_over_clusters() -> None:
 def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> None:
     # A target that is down but is not a coordinator node must raise no alert.
     series = {f'up{{{label}="healthy",instance="another-program"}}': "0x9"}
-    for name, up, is_leader in [
+    for cluster, up, is_leader in [
         ("healthy", "1x9", "1x9"),
         ("leaderless", "1x9", "0x9"),
         ("down", "1 0x8", "1 stale"),
     ]:
-        labels = f'{{{label}="{name}",instance="n1"}}'
+        labels = f'{{{label}="{cluster}",instance="n1"}}'
         series[f"up{labels}"] = up
-        series[f"{PREFIX}raft_is_leader{labels}"] = series[f"{PREFIX}build_info{labels}"] = (
-            is_leader
-        )
+        series[f"{PREFIX}raft_is_leader{labels}"] = is_leader
+        series[f"{PREFIX}build_info{labels}"] = is_leader
     firing = [("NoLeader", "leaderless"), ("NoLeader", "down"), ("NodeDown", "down")]
     expected = {
         "expr": f'count by (alertname, {label}) (ALERTS{{alertstate="firing"}})',
         "eval_time": "9m",
         "exp_samples": [
-            {"labels": f'{{alertname="{ALERT_PREFIX}{alert}",{label}="{name}"}}', "value": 1}
-            for alert, name in firing
+            {"labels": f'{{alertname="{ALERT_PREFIX}{alert}",{label}="{cluster}"}}', "value": 1}
+            for alert, cluster in firing
         ],
     }
     inputs = [{"series": name, "values": values} for name, values in series.items()]

@@ -5,16 +5,15 @@ which only the leader exports. The query takes the maximum over all nodes and th
 docs/placement.md shows it, and a variant for one pool.
 """
 
-import json
 import re
-import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 import yaml
 
 from tests.metrics.configs import CONFIGS, served_names
-from tests.metrics.promtool import PROMTOOL, needs_promtool
+from tests.metrics.promtool import assert_rule_tests_pass, needs_promtool
 
 SPEC = yaml.safe_load((CONFIGS / "kubernetes" / "scaled-object.yaml").read_text())["spec"]
 (TRIGGER,) = SPEC["triggers"]
@@ -23,18 +22,28 @@ QUERY, POOL_QUERY = re.findall(r"^max\(.*", MANUAL, re.MULTILINE)
 HPA_TOLERANCE = 0.1
 """Kubernetes does not scale while the metric is within this fraction of its target."""
 
-# By case: the samples of node 1 and node 2, 15 s apart, and the query's results at minutes 1 to 4,
-# where None is an empty result. In promtool's notation, "7x3" is a 7 and three more, "_x3" is three
-# missing samples, and "stale" ends a series.
-CASES: dict[str, tuple[str, str, list[int | None]]] = {
-    "one leader": ("7x20", "_x20", [7, 7, 7, 7]),
-    "two leaders at once": ("7x20", "_x3 7x16", [7, 7, 7, 7]),
-    "election": ("7x3 stale", "_x10 7x10", [7, 7, 7, 7]),
-    "new leader without loads": ("7x3 stale", "_x6 1x2 7x11", [7, 7, 7, 7]),
-    "growth": ("7x6 9x13", "_x20", [7, 9, 9, 9]),
-    "decline": ("7x5 4x14", "_x20", [7, 7, 7, 4]),
-    "no leader for minutes": ("7x3 stale", "_x20", [7, 7, None, None]),
-    "never exported": ("_x20", "_x20", [None, None, None, None]),
+
+class Case(NamedTuple):
+    """Two nodes' samples, 15 s apart, and the query's results at minutes 1 to 4.
+
+    In promtool's notation, "7x3" is a 7 and three more, "_x3" is three missing samples, and "stale"
+    ends a series. A result of None is an empty one.
+    """
+
+    n1: str
+    n2: str
+    results: list[int | None]
+
+
+CASES = {
+    "one leader": Case(n1="7x20", n2="_x20", results=[7, 7, 7, 7]),
+    "two leaders at once": Case(n1="7x20", n2="_x3 7x16", results=[7, 7, 7, 7]),
+    "election": Case(n1="7x3 stale", n2="_x10 7x10", results=[7, 7, 7, 7]),
+    "new leader without loads": Case(n1="7x3 stale", n2="_x6 1x2 7x11", results=[7, 7, 7, 7]),
+    "growth": Case(n1="7x6 9x13", n2="_x20", results=[7, 9, 9, 9]),
+    "decline": Case(n1="7x5 4x14", n2="_x20", results=[7, 7, 7, 4]),
+    "no leader for minutes": Case(n1="7x3 stale", n2="_x20", results=[7, 7, None, None]),
+    "never exported": Case(n1="_x20", n2="_x20", results=[None, None, None, None]),
 }
 
 
@@ -56,7 +65,7 @@ def test_the_manual_shows_the_query_of_the_example() -> None:
 
 @needs_promtool
 @pytest.mark.parametrize(
-    ("query", "metric", "labels", "others"),
+    ("query", "metric", "labels", "other_labels"),
     [
         (QUERY, "executors_needed", 'namespace="orders"', 'namespace="other"'),
         (
@@ -69,19 +78,19 @@ def test_the_manual_shows_the_query_of_the_example() -> None:
     ids=["namespace", "pool"],
 )
 def test_the_query_gives_the_expected_result_in_every_case(
-    tmp_path: Path, query: str, metric: str, labels: str, others: str
+    tmp_path: Path, query: str, metric: str, labels: str, other_labels: str
 ) -> None:
     name = f"shard_coordinator_{metric}"
     assert name in served_names()
     tests = [
         {
-            "name": case,
+            "name": title,
             "interval": "15s",
             "input_series": [
-                {"series": f'{name}{{instance="n1",{labels}}}', "values": first},
-                {"series": f'{name}{{instance="n2",{labels}}}', "values": second},
+                {"series": f'{name}{{instance="n1",{labels}}}', "values": case.n1},
+                {"series": f'{name}{{instance="n2",{labels}}}', "values": case.n2},
                 # A series of another namespace or pool, which the query must ignore.
-                {"series": f'{name}{{instance="n1",{others}}}', "values": "99x20"},
+                {"series": f'{name}{{instance="n1",{other_labels}}}', "values": "99x20"},
             ],
             "promql_expr_test": [
                 {
@@ -89,14 +98,9 @@ def test_the_query_gives_the_expected_result_in_every_case(
                     "eval_time": f"{minute}m",
                     "exp_samples": [] if value is None else [{"labels": "{}", "value": value}],
                 }
-                for minute, value in enumerate(results, 1)
+                for minute, value in enumerate(case.results, start=1)
             ],
         }
-        for case, (first, second, results) in CASES.items()
+        for title, case in CASES.items()
     ]
-    path = tmp_path / "tests.yml"
-    path.write_text(json.dumps({"tests": tests}))
-    result = subprocess.run(
-        [PROMTOOL, "test", "rules", path], capture_output=True, text=True, check=False
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_rule_tests_pass(tmp_path, {"tests": tests})

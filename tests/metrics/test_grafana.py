@@ -1,20 +1,20 @@
-"""The layout and PromQL queries of the Grafana dashboard in configs/grafana.
-
-Tests marked `promtool` need Prometheus's command-line tool, and are skipped without it.
-"""
+"""The layout and PromQL queries of the Grafana dashboard in configs/grafana."""
 
 import json
 import re
-import subprocess
 from pathlib import Path
 from typing import Any
 
 from coordinator.metrics.definitions import METRICS, PREFIX
 from tests.metrics.configs import CONFIGS, RUNBOOK
-from tests.metrics.promtool import PROMTOOL, needs_promtool
+from tests.metrics.promtool import (
+    assert_promtool_succeeds,
+    assert_rule_tests_pass,
+    needs_promtool,
+)
 
-TEXT = (CONFIGS / "grafana" / "shard-coordinator.json").read_text()
-DASHBOARD: dict[str, Any] = json.loads(TEXT)
+DASHBOARD_JSON = (CONFIGS / "grafana" / "shard-coordinator.json").read_text()
+DASHBOARD: dict[str, Any] = json.loads(DASHBOARD_JSON)
 PANELS: list[dict[str, Any]] = DASHBOARD["panels"]
 QUERIES = [target["expr"] for panel in PANELS for target in panel.get("targets", [])]
 COLUMNS = 24
@@ -42,8 +42,9 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
             assert target["datasource"]["uid"] == "${datasource}"
     names = {variable["name"] for variable in DASHBOARD["templating"]["list"]}
     # Every $variable is defined by the dashboard or built into Grafana.
-    assert set(re.findall(r"\$\{?(\w+)", TEXT)) <= names | {"__rate_interval", "__all"}
+    assert set(re.findall(r"\$\{?(\w+)", DASHBOARD_JSON)) <= names | {"__rate_interval", "__all"}
     for query in QUERIES:
+        # Each metric name in the query, with the label matchers in braces that follow it.
         for name, matchers in re.findall(rf"{PREFIX}(\w+)(\{{[^}}]*\}})?", query):
             assert 'job="$job",cluster=~"$cluster"' in matchers, query
             base = re.sub(r"_(total|bucket)$", "", name)
@@ -53,7 +54,7 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
 
 
 def test_every_metric_has_a_panel_unless_it_is_listed_as_an_exception() -> None:
-    missing = {name for name in METRICS if PREFIX + name not in TEXT}
+    missing = {name for name in METRICS if PREFIX + name not in DASHBOARD_JSON}
     # These serve only alerts and ad hoc queries.
     assert missing <= {
         "build_info", "raft_members", "raft_certificate_left_seconds", "raft_peers_connected",
@@ -78,10 +79,7 @@ def test_promtool_accepts_every_query(tmp_path: Path) -> None:
     ]
     path = tmp_path / "queries.yml"
     path.write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
-    result = subprocess.run(
-        [PROMTOOL, "check", "rules", str(path)], capture_output=True, text=True, check=False
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_promtool_succeeds("check", "rules", path)
 
 
 def test_panels_named_in_the_runbook_exist() -> None:
@@ -104,6 +102,4 @@ def test_replication_lag_has_a_value_per_node(tmp_path: Path) -> None:
         "exp_samples": [{"labels": '{instance="n2"}', "value": 3}],
     }
     case = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
-    path = tmp_path / "lag.yml"
-    path.write_text(json.dumps({"tests": [case]}))
-    subprocess.run([PROMTOOL, "test", "rules", str(path)], check=True)
+    assert_rule_tests_pass(tmp_path, {"tests": [case]})

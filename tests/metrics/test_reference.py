@@ -18,14 +18,15 @@ SCOPES = {"": "", "leader only": ", leader only", "leader only, resets each term
 the scope to the ending of that table's title."""
 
 
-def section(title: str, table: Definitions, suffix: str = "") -> str:
+def render_tables(title: str, metrics: Definitions, suffix: str = "") -> str:
     """Render these metrics as Markdown tables, one per scope. `suffix` is added to each name."""
     rows: dict[str, list[str]] = {}
-    for name, (text, labels) in table.items():
+    for name, (text, labels) in metrics.items():
         description, _, scope = text.rpartition("; ")
         if scope not in SCOPES:
             description, scope = text, ""
-        series = f"{name}{suffix}{{{','.join(labels)}}}".removesuffix("{}")
+        label_list = "{" + ",".join(labels) + "}" if labels else ""
+        series = name + suffix + label_list
         rows.setdefault(title + SCOPES[scope], []).append(f"| `{series}` | {description} |")
     return "\n\n".join(
         "\n".join([f"## {heading}\n", "| Series | Description |", "|---|---|", *lines])
@@ -33,11 +34,11 @@ def section(title: str, table: Definitions, suffix: str = "") -> str:
     )
 
 
-def tables() -> str:
+def render_reference() -> str:
     parts = (
-        section("Gauges", {**GAUGES, **OTHERS}),
-        section("Counters", COUNTERS, "_total"),
-        section("Histograms", HISTOGRAMS),
+        render_tables("Gauges", {**GAUGES, **OTHERS}),
+        render_tables("Counters", COUNTERS, "_total"),
+        render_tables("Histograms", HISTOGRAMS),
     )
     return "\n\n".join(parts) + "\n"
 
@@ -45,9 +46,9 @@ def tables() -> str:
 def test_page_lists_every_metric() -> None:
     preface, heading, listed = PAGE.read_text().partition("## Gauges")
     if os.environ.get("REWRITE"):
-        PAGE.write_text(preface + tables())
+        PAGE.write_text(preface + render_reference())
     else:
-        assert heading + listed == tables(), "run `make rewrite`"
+        assert heading + listed == render_reference(), "run `make rewrite`"
 
 
 def test_page_states_the_series_limits() -> None:

@@ -7,7 +7,13 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.planted.runner import BUGS, InconclusiveError, catching_test, copy_tree, require_passing
+from tests.planted.runner import (
+    BUGS,
+    InconclusiveError,
+    copy_tree,
+    plant_and_find_failing_test,
+    require_checks_pass,
+)
 
 
 def main(arguments: list[str]) -> int:
@@ -21,13 +27,13 @@ def main(arguments: list[str]) -> int:
         tree = Path(folder)
         copy_tree(tree)
         try:
-            require_passing(tree, [BUGS[name] for name in names])
+            require_checks_pass(tree, [BUGS[name] for name in names])
         except InconclusiveError as error:
             print(f"The checks must pass before a bug is planted: {error}")
             return 1
         for name in names:
             try:
-                test = catching_test(tree, BUGS[name])
+                test = plant_and_find_failing_test(tree, BUGS[name])
             except InconclusiveError as error:
                 result = f"INCONCLUSIVE: {error}"
             else:

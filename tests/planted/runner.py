@@ -54,10 +54,10 @@ def copy_tree(tree: Path) -> None:
     shutil.copy(ROOT / "pyproject.toml", tree)
 
 
-def require_passing(tree: Path, bugs: Iterable[Bug]) -> None:
+def require_checks_pass(tree: Path, bugs: Iterable[Bug]) -> None:
     """Raise InconclusiveError unless the checks of these bugs pass in the unchanged tree."""
     checks = sorted({bug.check for bug in bugs})
-    report = _run(tree, checks)
+    report = _run_checks(tree, checks)
     if report["failed"]:
         raise InconclusiveError(f"{report['failed'][0]} fails without a bug")
     for check in checks:
@@ -65,28 +65,28 @@ def require_passing(tree: Path, bugs: Iterable[Bug]) -> None:
             raise InconclusiveError(f"{check} did not run; is it marked `slow`?")
 
 
-def catching_test(tree: Path, bug: Bug) -> str | None:
+def plant_and_find_failing_test(tree: Path, bug: Bug) -> str | None:
     """Return the test whose assertion fails with the bug, or None if the bug survives."""
     path = tree / bug.file
     source = path.read_text()
-    _write(path, bug.planted_in(source))
+    _write_source(path, bug.planted_in(source))
     try:
-        report = _run(tree, [bug.check])
+        report = _run_checks(tree, [bug.check])
     finally:
-        _write(path, source)
+        _write_source(path, source)
     if path.resolve() not in report["imported"]:
         raise InconclusiveError(f"{bug.check} does not import {bug.file}")
     return next(iter(report["failed"]), None)
 
 
-def _write(path: Path, source: str) -> None:
+def _write_source(path: Path, source: str) -> None:
     path.write_text(source)
     # Python would reuse the bytecode after an edit that keeps the size, within the same second.
     for cached in path.parent.glob(f"__pycache__/{path.stem}.*"):
         cached.unlink()
 
 
-def _run(tree: Path, checks: list[str]) -> dict:
+def _run_checks(tree: Path, checks: list[str]) -> dict:
     """Run tests until one fails. Raise InconclusiveError for any failure except an assertion's."""
     (tree / REPORT).unlink(missing_ok=True)
     options = ["-xq", "--tb=short", "-m", "not slow", "-p", "tests.planted.plugin"]
@@ -107,10 +107,11 @@ def _run(tree: Path, checks: list[str]) -> dict:
     has_ended = run.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
     if not has_ended or not (tree / REPORT).exists():
         raise InconclusiveError(
-            f"pytest broke off with status {run.returncode}\n{run.stdout[-2000:]}"
+            f"pytest aborted with status {run.returncode}\n{run.stdout[-2000:]}"
         )
     report = json.loads((tree / REPORT).read_text())
-    if report["errors"] or bool(run.returncode) != bool(report["failed"]):
+    status_matches_report = bool(run.returncode) == bool(report["failed"])
+    if report["errors"] or not status_matches_report:
         raise InconclusiveError(f"not a failed assertion: {report['errors']}\n{run.stdout[-2000:]}")
     report["imported"] = [Path(file).resolve() for file in report["imported"]]
     for file in report["imported"]:

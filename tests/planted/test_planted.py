@@ -12,7 +12,14 @@ from dataclasses import replace
 import pytest
 
 from tests.planted.__main__ import main
-from tests.planted.runner import BUGS, ROOT, Bug, InconclusiveError, catching_test, require_passing
+from tests.planted.runner import (
+    BUGS,
+    ROOT,
+    Bug,
+    InconclusiveError,
+    plant_and_find_failing_test,
+    require_checks_pass,
+)
 
 
 def marks_of(holder):
@@ -41,8 +48,9 @@ def test_a_bug_is_caught(name):
 
 # The runner, on a tree with one module and one test.
 
-# A bug that makes `double` triple its argument.
-DOUBLE = Bug("coordinator/sums.py", "n * 2", "n * 3", "tests/test_sums.py::test_double")
+TRIPLING_BUG = Bug(
+    file="coordinator/sums.py", old="n * 2", new="n * 3", check="tests/test_sums.py::test_double"
+)
 TESTS = """\
 import pytest
 
@@ -61,6 +69,7 @@ def test_broken(): assert False
 
 @pytest.fixture
 def tree(tmp_path, monkeypatch):
+    """A project with the module `coordinator.sums` and the tests above."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     files = {
         "pytest.ini": "",
@@ -78,14 +87,14 @@ def tree(tmp_path, monkeypatch):
 
 @pytest.mark.long
 def test_a_failed_assertion_is_a_catch_and_the_bug_is_removed_again(tree):
-    assert catching_test(tree, DOUBLE) == DOUBLE.check
-    require_passing(tree, [DOUBLE])
+    assert plant_and_find_failing_test(tree, TRIPLING_BUG) == TRIPLING_BUG.check
+    require_checks_pass(tree, [TRIPLING_BUG])
 
 
 @pytest.mark.long
 def test_a_survivor_fails_the_command(tree, monkeypatch, capsys):
     # n + n equals n * 2, so no test can catch this change.
-    monkeypatch.setattr("tests.planted.__main__.BUGS", {"same": replace(DOUBLE, new="n + n")})
+    monkeypatch.setattr("tests.planted.__main__.BUGS", {"same": replace(TRIPLING_BUG, new="n + n")})
     monkeypatch.setattr(
         "tests.planted.__main__.copy_tree", lambda to: shutil.copytree(tree, to, dirs_exist_ok=True)
     )
@@ -99,14 +108,14 @@ def test_a_survivor_fails_the_command(tree, monkeypatch, capsys):
     [
         ({"old": "import os", "new": "import missing"}, "ModuleNotFoundError"),
         ({"new": "n * None"}, "TypeError"),
-        ({"new": "os._exit(1)"}, "broke off"),
-        ({"file": "tests/test_sums.py", "old": "import pytest", "new": "assert 0"}, "broke off"),
+        ({"new": "os._exit(1)"}, "aborted"),
+        ({"file": "tests/test_sums.py", "old": "import pytest", "new": "assert 0"}, "aborted"),
         ({"check": "tests/test_sums.py::test_other"}, "does not import"),
     ],
 )
 def test_a_failure_other_than_a_test_assertion_is_inconclusive(tree, change, reason):
     with pytest.raises(InconclusiveError, match=reason):
-        catching_test(tree, replace(DOUBLE, **change))
+        plant_and_find_failing_test(tree, replace(TRIPLING_BUG, **change))
 
 
 @pytest.mark.long
@@ -114,11 +123,13 @@ def test_source_from_outside_the_copy_is_noticed(tree):
     (tree / "coordinator/__init__.py").write_text(f"__path__ = [{str(ROOT / 'coordinator')!r}]")
     (tree / "tests/test_sums.py").write_text("import coordinator.core\ndef test_double(): pass")
     with pytest.raises(InconclusiveError, match="outside the copy"):
-        require_passing(tree, [DOUBLE])
+        require_checks_pass(tree, [TRIPLING_BUG])
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("test", "reason"), [("broken", "without a bug"), ("slow", "did not run")])
 def test_a_check_must_pass_without_the_bug(tree, test, reason):
     with pytest.raises(InconclusiveError, match=reason):
-        require_passing(tree, [DOUBLE, replace(DOUBLE, check=f"tests/test_sums.py::test_{test}")])
+        require_checks_pass(
+            tree, [TRIPLING_BUG, replace(TRIPLING_BUG, check=f"tests/test_sums.py::test_{test}")]
+        )

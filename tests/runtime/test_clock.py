@@ -9,11 +9,16 @@ import time
 from coordinator.runtime import clock
 
 
-def test_the_monotonic_clock_is_not_slewed(monkeypatch):
-    readings = {time.CLOCK_MONOTONIC: 10.83, time.CLOCK_MONOTONIC_RAW: 10.0}
+def test_the_monotonic_clock_is_the_raw_one(monkeypatch):
+    raw_s, adjusted_s = 10.0, 10.83
+
+    def fake_clock_gettime(clock_id):
+        return raw_s if clock_id == time.CLOCK_MONOTONIC_RAW else adjusted_s
+
     with monkeypatch.context() as patch:
-        patch.setattr(time, "clock_gettime", readings.__getitem__)
-        patch.setattr(time, "monotonic", lambda: 10.83)
-        # Run the module again, because it binds the clock function at import.
-        now = runpy.run_path(clock.__file__)["SystemClock"]().monotonic()
-    assert now == 10.0
+        patch.setattr(time, "clock_gettime", fake_clock_gettime)
+        patch.setattr(time, "monotonic", lambda: adjusted_s)
+        # The module binds its clock function on import, so execute a fresh copy under the patch.
+        module_globals = runpy.run_path(clock.__file__)
+        system_clock = module_globals["SystemClock"]()
+        assert system_clock.monotonic() == raw_s

@@ -3,6 +3,7 @@
 It reads the socket's address and the watchdog interval from the environment that it is given.
 """
 
+import re
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -12,15 +13,15 @@ import pytest
 
 from coordinator.runtime.systemd import STATUS_CHARACTERS_MAX, Notifier
 
+OWN_PID = 77
+
 
 @dataclass
-class Manager:
-    """A socket that stands in for systemd."""
-
+class FakeSystemd:
     address: str
     socket: socket.socket
 
-    def received(self) -> list[str]:
+    def take_messages(self) -> list[str]:
         messages: list[str] = []
         while True:
             try:
@@ -30,38 +31,38 @@ class Manager:
 
 
 @pytest.fixture(params=["file", "abstract"])
-def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Manager]:
+def systemd(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FakeSystemd]:
     path = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.setblocking(False)
-        listening.bind(path if request.param == "file" else f"\0{path}")
-        yield Manager(path if request.param == "file" else f"@{path}", listening)
+        if request.param == "file":
+            listening.bind(path)
+            yield FakeSystemd(path, listening)
+        else:  # an abstract address starts with a null byte, which systemd writes as "@"
+            listening.bind(f"\0{path}")
+            yield FakeSystemd(f"@{path}", listening)
 
 
-def test_each_notification_is_one_datagram_of_the_protocol(manager: Manager) -> None:
-    notifier = Notifier({"NOTIFY_SOCKET": manager.address})
+def test_each_notification_is_one_datagram_of_the_protocol(systemd: FakeSystemd) -> None:
+    notifier = Notifier({"NOTIFY_SOCKET": systemd.address})
     assert notifier.is_enabled
     notifier.ready()
     notifier.alive()
     notifier.reloading()
     notifier.stopping()
-    messages = manager.received()
-    assert messages[:2] == ["READY=1", "WATCHDOG=1"]
-    first, second = messages[2].split("\n")
-    assert first == "RELOADING=1"
-    assert second.startswith("MONOTONIC_USEC=")
-    assert int(second.partition("=")[2]) > 0
-    assert messages[3:] == ["STOPPING=1"]
+    ready, alive, reloading, stopping = systemd.take_messages()
+    assert (ready, alive, stopping) == ("READY=1", "WATCHDOG=1", "STOPPING=1")
+    assert re.fullmatch(r"RELOADING=1\nMONOTONIC_USEC=[1-9]\d*", reloading)
     notifier.close()
     notifier.ready()  # a message after close() reopens the socket
-    assert manager.received() == ["READY=1"]
+    assert systemd.take_messages() == ["READY=1"]
     notifier.close()
 
 
-def test_a_status_is_one_line_of_bounded_length(manager: Manager) -> None:
-    notifier = Notifier({"NOTIFY_SOCKET": manager.address})
+def test_a_status_is_one_line_of_bounded_length(systemd: FakeSystemd) -> None:
+    notifier = Notifier({"NOTIFY_SOCKET": systemd.address})
     notifier.status("n1: leader\nREADY=1\x00" + "x" * 1000)
-    (message,) = manager.received()
+    (message,) = systemd.take_messages()
     assert message.startswith("STATUS=n1: leader READY=1 x")
     assert "\n" not in message
     assert len(message) == len("STATUS=") + STATUS_CHARACTERS_MAX
@@ -89,15 +90,15 @@ def test_a_missing_socket_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptu
     ("variables", "seconds"),
     [
         ({"WATCHDOG_USEC": "10000000"}, 10.0),
-        ({"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": "77"}, 10.0),
-        ({"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": "78"}, None),
+        ({"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": str(OWN_PID)}, 10.0),
+        ({"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": str(OWN_PID + 1)}, None),
         ({"WATCHDOG_USEC": "0"}, None),
         ({"WATCHDOG_USEC": "soon"}, None),
         ({"WATCHDOG_USEC": "-5"}, None),
-        ({"WATCHDOG_PID": "77"}, None),
+        ({"WATCHDOG_PID": str(OWN_PID)}, None),
     ],
 )
 def test_the_watchdog_needs_a_valid_interval_and_must_not_name_another_process(
     variables: dict[str, str], seconds: float | None
 ) -> None:
-    assert Notifier(variables, pid=77).watchdog_s == seconds
+    assert Notifier(variables, pid=OWN_PID).watchdog_s == seconds

@@ -22,7 +22,7 @@ import tempfile
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordinator.demo.fleet import Fleet
 from coordinator.demo.ownership import epoch_faults, moves, overlaps
@@ -30,12 +30,13 @@ from coordinator.demo.workload import Workload, read_series
 from shard_coordinator import ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
 from tests.rig.elections import election_conflicts, leaders_by_term
-from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Measurement, print_measurements, print_progress
-from tests.soak.churn import KILLED, Churn
-from tests.soak.flatness import trend
+from tests.soak.churn import KILLED_NODE, Churn
+from tests.soak.flatness import fit_trend
 from tests.soak.samples import read_samples
+from tests.system.cluster import NodeProcesses
+from tests.waiting import until
 
 EXECUTORS: Final = 8
 SHARDS: Final = 120
@@ -50,29 +51,38 @@ FILL_OPERATIONS: Final = 400
 FILL_WRITERS: Final = 8
 WARM_UP_RATIO: Final = 1 / 3
 """The fraction of the run ignored while allocators and connections warm up."""
+
+
+class GrowthLimit(NamedTuple):
+    metric: str
+    """A field of the samples."""
+    unit: str
+    negligible_per_hour: float
+    leak_per_hour: float
+
+
 GROWTH_LIMITS: Final = (
-    ("memory_mb", "MB", 2.0, 10.0),
-    ("blocks", "blocks", 20_000.0, 100_000.0),
-    ("descriptors", "descriptors", 4.0, 60.0),
+    # A node's memory varies by 2 MB within a minute, and 10 MB per hour would be 7 GB per month.
+    GrowthLimit("memory_mb", "MB", negligible_per_hour=2.0, leak_per_hour=10.0),
+    # Blocks are Python allocations, averaging 100 bytes.
+    GrowthLimit("blocks", "blocks", negligible_per_hour=20_000.0, leak_per_hour=100_000.0),
+    GrowthLimit("descriptors", "descriptors", negligible_per_hour=4.0, leak_per_hour=60.0),
 )
-"""Rows of (metric, unit, negligible growth per hour, growth per hour that counts as a leak). A
-node's memory varies by 2 MB within a minute, and 10 MB per hour would be 7 GB per month. Blocks are
-Python allocations, averaging 100 bytes."""
 SETTLE_S: Final = 120.0
 JOIN_S: Final = 60.0
 
 
 @dataclass(slots=True)
-class Measurements:
-    """The measurements of one run."""
+class SoakResult:
+    """The figures and failed checks of one run, and the counts of completed and refused actions."""
 
     rows: list[Measurement] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
-    counts: dict[str, int] = field(default_factory=dict)
+    completed: dict[str, int] = field(default_factory=dict)
     refused: dict[str, int] = field(default_factory=dict)
 
 
-class SampledNodes(Nodes):
+class SampledNodes(NodeProcesses):
     """Nodes that record their resource use."""
 
     def samples_path(self, name: str) -> Path:
@@ -84,8 +94,6 @@ class SampledNodes(Nodes):
 
 
 class Soak:
-    """One run."""
-
     def __init__(self, folder: Path, processes: Processes, rng: random.Random) -> None:
         series = read_series()
         keys = sorted(series)
@@ -102,34 +110,38 @@ class Soak:
         )
         self._churn = Churn(self._fleet, keys, rng)
 
-    async def run(self, minutes: float) -> Measurements:
+    async def run(self, minutes: float) -> SoakResult:
         """Fill the buffers, run the churn, let the cluster settle and check the results."""
         fleet = self._fleet
         try:
             await fleet.start_nodes(POLICY)
             await fleet.start_executors(JOIN_S)
-            await fleet.place(JOIN_S)
+            await fleet.place(JOIN_S)  # declares the shards and waits for their owners
             await self._fill_buffers()
-            began = time.monotonic()
-            churning = asyncio.create_task(self._churn.run())
-            for minute in range(int(minutes)):
-                await asyncio.wait([churning], timeout=60.0)
-                if churning.done():
-                    break
-                print_progress(f"{minute + 1} of {minutes:g} minutes: {dict(self._churn.counts)}")
-            await asyncio.wait([churning], timeout=60.0 * (minutes % 1.0))
-            churning.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await churning
-            until = time.monotonic()
-            result = Measurements(
-                counts=dict(self._churn.counts), refused=dict(self._churn.refused)
+            began_at = time.monotonic()
+            await self._run_churn(minutes)
+            ended_at = time.monotonic()
+            result = SoakResult(
+                completed=dict(self._churn.completed), refused=dict(self._churn.refused)
             )
             await self._settle(result)
         finally:
             await fleet.close()
-        self._check(result, began, until)
+        self._check_records(result, began_at, ended_at)
         return result
+
+    async def _run_churn(self, minutes: float) -> None:
+        """Run the churn for this long, and print its progress every minute."""
+        churning = asyncio.create_task(self._churn.run())
+        for minute in range(int(minutes)):
+            await asyncio.wait([churning], timeout=60.0)
+            if churning.done():
+                break
+            print_progress(f"{minute + 1} of {minutes:g} minutes: {dict(self._churn.completed)}")
+        await asyncio.wait([churning], timeout=60.0 * (minutes % 1.0))
+        churning.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await churning
 
     async def _fill_buffers(self) -> None:
         """Send writes until every bounded buffer is full."""
@@ -137,14 +149,16 @@ class Soak:
         operator, namespace = self._fleet.operator, self._fleet.namespace
         names = sorted(self._fleet.executors)
 
-        async def action(name: str) -> None:
+        async def cordon_and_uncordon(name: str) -> None:
             for _ in range(FILL_OPERATIONS // FILL_WRITERS):
                 await operator.cordon_executor(namespace, name, reason="fill")
                 await operator.uncordon_executor(namespace, name, reason="fill")
 
-        await asyncio.gather(*[action(names[n % len(names)]) for n in range(FILL_WRITERS)])
+        await asyncio.gather(
+            *[cordon_and_uncordon(names[n % len(names)]) for n in range(FILL_WRITERS)]
+        )
 
-    async def _settle(self, result: Measurements) -> None:
+    async def _settle(self, result: SoakResult) -> None:
         """Restart stopped processes, then wait until every shard runs and the nodes agree."""
         fleet = self._fleet
         for name in self._nodes.names:
@@ -155,15 +169,16 @@ class Soak:
             if name not in fleet.processes.running:
                 await fleet.start_executor(name)
             with contextlib.suppress(ShardCoordinatorError):
-                await fleet.operator.undrain_executor(fleet.namespace, name, reason="calm")
+                await fleet.operator.undrain_executor(fleet.namespace, name, reason="settling")
         for key in list(fleet.keys):
             await self._repair(key)
         if not await fleet.until(self._all_shards_have_owners, SETTLE_S):
             missing = [key for key in fleet.keys if not fleet.owner_of(key)]
             result.failures.append(f"unassigned after the churn: {missing[:5]}")
-        digests = await self._digests()
-        if len(digests) != 1:
-            result.failures.append(f"the nodes hold different bytes: {digests}")
+        try:
+            await until(self._nodes.replicas_are_equal, SETTLE_S)
+        except TimeoutError:
+            result.failures.append("the nodes did not reach the same state")
 
     async def _repair(self, key: str) -> None:
         """Repair shards that an interrupted operation left parked, pinned or undeclared."""
@@ -171,60 +186,46 @@ class Soak:
         await operator.declare_shards(namespace, [key])
         for undo in (operator.undrain_shard, operator.unpin_shard):
             with contextlib.suppress(ShardCoordinatorError):
-                await undo(namespace, key, reason="calm")
+                await undo(namespace, key, reason="settling")
 
     def _all_shards_have_owners(self) -> bool:
         return all(self._fleet.owner_of(key) for key in self._fleet.keys)
 
-    async def _digests(self) -> set[str]:
-        """Return the state digests at one log index; several if nodes differ or never align."""
-        deadline = time.monotonic() + SETTLE_S
-        while time.monotonic() < deadline:
-            names = self._nodes.names
-            views = await asyncio.gather(
-                *[self._nodes.cluster_view(n, "?digest=true") for n in names]
-            )
-            seen = [one for one in views if one is not None and one.digest is not None]
-            if len(seen) == len(names) and len({one.applied_index for one in seen}) == 1:
-                return {one.digest or "" for one in seen}
-            await asyncio.sleep(0.2)
-        return {"no common log index", ""}  # two values, so that the caller reports a failure
-
-    def _check(self, result: Measurements, began: float, until: float) -> None:
-        """Check ownership and elections, and resource growth between `began` and `until`."""
+    def _check_records(self, result: SoakResult, began_at: float, ended_at: float) -> None:
+        """Check ownership and elections, and resource growth between `began_at` and `ended_at`."""
         tenures = self._fleet.tenures()  # the periods in which an executor ran a shard
-        result.failures += [f"two owners: {one}" for one in overlaps(tenures)]
+        result.failures += [f"two owners: {overlap}" for overlap in overlaps(tenures)]
         result.failures += [f"epochs: {pair}" for pair in epoch_faults(tenures)]
         result.failures += election_conflicts(self._folder, self._nodes.names)
-        since = began + (until - began) * WARM_UP_RATIO
+        since = began_at + (ended_at - began_at) * WARM_UP_RATIO
         for name in self._nodes.names:
-            if name != KILLED:
-                self._check_node(result, name, since, until)
+            if name != KILLED_NODE:
+                self._check_growth(result, name, since, ended_at)
         result.rows += [
-            Measurement("minutes", (until - began) / 60.0, "min"),
+            Measurement("minutes", (ended_at - began_at) / 60.0, "min"),
             Measurement("starts_of_shards", len(tenures), "starts"),
-            Measurement("moves", moves(tenures, 0.0, float("inf")), "moves"),
+            Measurement("moves", moves(tenures, since=0.0, until=float("inf")), "moves"),
             Measurement("leaders", len(leaders_by_term(self._folder, self._nodes.names)), "terms"),
         ]
 
-    def _check_node(self, result: Measurements, name: str, since: float, until: float) -> None:
+    def _check_growth(self, result: SoakResult, name: str, since: float, ended_at: float) -> None:
         recorded = read_samples(self._nodes.samples_path(name))
-        samples = [sample for sample in recorded if since <= sample.at <= until]
+        samples = [sample for sample in recorded if since <= sample.at <= ended_at]
         if not samples:
             result.failures.append(f"{name} recorded no samples")
         for metric, unit, negligible, leak in GROWTH_LIMITS:
-            line = trend([(sample.at, float(getattr(sample, metric))) for sample in samples])
+            growth = fit_trend([(sample.at, float(getattr(sample, metric))) for sample in samples])
             result.rows += [
-                Measurement(f"{name}_{metric}", line.mean, unit),
-                Measurement(f"{name}_{metric}_slope", line.per_hour, f"{unit}/h"),
-                Measurement(f"{name}_{metric}_slope_error", line.error_per_hour, f"{unit}/h"),
+                Measurement(f"{name}_{metric}", growth.mean, unit),
+                Measurement(f"{name}_{metric}_slope", growth.per_hour, f"{unit}/h"),
+                Measurement(f"{name}_{metric}_slope_error", growth.error_per_hour, f"{unit}/h"),
             ]
-            if not line.is_flat(negligible, leak):
-                span = f"{line.per_hour:.2f} +- {line.error_per_hour:.2f}"
+            if not growth.is_flat(negligible, leak):
+                span = f"{growth.per_hour:.2f} +- {growth.error_per_hour:.2f}"
                 result.failures.append(f"{name}: {metric} grows by {span} an hour")
 
 
-async def measure(folder: Path, minutes: float, seed: int) -> Measurements:
+async def measure(folder: Path, minutes: float, seed: int) -> SoakResult:
     async with Processes(folder) as processes:
         return await Soak(folder, processes, random.Random(seed)).run(minutes)
 
@@ -241,7 +242,7 @@ def main() -> int:
         folder = args.keep or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)
         result = asyncio.run(measure(folder, args.minutes, args.seed))
-    summary = {"done": result.counts, "refused": result.refused, "failures": result.failures}
+    summary = {"done": result.completed, "refused": result.refused, "failures": result.failures}
     print_measurements(result.rows, summary, as_json=False)
     return 1 if result.failures else 0
 

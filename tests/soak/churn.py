@@ -18,49 +18,49 @@ PAUSE_RANGE_S: Final = (0.3, 2.0)
 DOWNTIME_RANGE_S: Final = (0.5, 8.0)
 """Downtimes shorter and longer than a lease. An executor that restarts in time keeps its shards."""
 DRAIN_RANGE_S: Final = (1.0, 6.0)
-KILLED: Final = "n3"
+KILLED_NODE: Final = "n3"
 """The only node that is killed, so the other two are measured without a restart."""
 REASON: Final = "soak"
 
 
 class Churn:
-    """Runs actions until cancelled and tallies them in `counts`."""
+    """Runs actions until cancelled and counts the completed and the refused ones."""
 
     def __init__(self, fleet: Fleet, keys: Sequence[str], rng: random.Random) -> None:
         """`keys` lists all possible shards. Initially only the fleet's own exist."""
-        self.counts: Counter[str] = Counter()
+        self.completed: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self._fleet = fleet
         self._rng = rng
-        self._spare = [key for key in keys if key not in fleet.keys]
+        self._spare_keys = [key for key in keys if key not in fleet.keys]
         # Each action with its relative frequency.
-        self._acts: list[tuple[Callable[[], Awaitable[None]], int]] = [
-            (self._crash, 3),
-            (self._restart, 3),
+        self._actions: list[tuple[Callable[[], Awaitable[None]], int]] = [
+            (self._crash_executor, 3),
+            (self._restart_executor, 3),
             (self._drain, 2),
             (self._swap_shard, 5),
             (self._pin, 4),
             (self._move, 6),
             (self._park, 2),
-            (self._transfer, 2),
+            (self._transfer_leadership, 2),
             (self._kill_node, 1),
         ]
 
     async def run(self) -> None:
         """Run actions sequentially."""
-        acts, weights = zip(*self._acts, strict=True)
+        actions, weights = zip(*self._actions, strict=True)
         while True:
             await asyncio.sleep(self._rng.uniform(*PAUSE_RANGE_S))
-            (act,) = self._rng.choices(acts, weights)
-            name = act.__name__.removeprefix("_")
+            (action,) = self._rng.choices(actions, weights)
+            name = action.__name__.removeprefix("_")
             try:
-                await act()
+                await action()
             except ShardCoordinatorError as refusal:
                 # Rejected because another operation is in progress. An operator would retry.
                 self.refused[name] += 1
                 print_progress(f"{name}: {type(refusal).__name__}: {refusal}")
             else:
-                self.counts[name] += 1
+                self.completed[name] += 1
 
     @property
     def _namespace(self) -> str:
@@ -69,13 +69,13 @@ class Churn:
     def _random_executor(self) -> str:
         return self._rng.choice(sorted(self._fleet.executors))
 
-    async def _crash(self) -> None:
+    async def _crash_executor(self) -> None:
         name = self._random_executor()
         await self._fleet.processes.kill(name)
         await asyncio.sleep(self._rng.uniform(*DOWNTIME_RANGE_S))
         await self._fleet.start_executor(name)
 
-    async def _restart(self) -> None:
+    async def _restart_executor(self) -> None:
         name = self._random_executor()
         await self._fleet.processes.terminate(name)
         await self._fleet.start_executor(name)
@@ -88,10 +88,10 @@ class Churn:
 
     async def _swap_shard(self) -> None:
         """Retire one shard and declare another."""
-        at = self._rng.randrange(len(self._fleet.keys))
-        old, new = self._fleet.keys[at], self._spare.pop(0)
-        self._fleet.keys[at] = new
-        self._spare.append(old)
+        index = self._rng.randrange(len(self._fleet.keys))
+        old, new = self._fleet.keys[index], self._spare_keys.pop(0)
+        self._fleet.keys[index] = new
+        self._spare_keys.append(old)
         await self._fleet.operator.retire_shard(self._namespace, old)
         await self._fleet.operator.declare_shards(self._namespace, [new])
 
@@ -113,11 +113,11 @@ class Churn:
         await asyncio.sleep(self._rng.uniform(*PAUSE_RANGE_S))
         await operator.undrain_shard(self._namespace, key, reason=REASON)
 
-    async def _transfer(self) -> None:
+    async def _transfer_leadership(self) -> None:
         await self._fleet.operator.transfer_leadership()
 
     async def _kill_node(self) -> None:
-        await self._fleet.nodes.kill(KILLED)
+        await self._fleet.nodes.kill(KILLED_NODE)
         await asyncio.sleep(self._rng.uniform(*DOWNTIME_RANGE_S))
-        await self._fleet.nodes.start(KILLED)
-        await self._fleet.nodes.wait_until_ready([KILLED], 120.0)
+        await self._fleet.nodes.start(KILLED_NODE)
+        await self._fleet.nodes.wait_until_ready([KILLED_NODE], timeout_s=120.0)

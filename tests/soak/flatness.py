@@ -6,10 +6,12 @@ flat if the slope's 95 % confidence interval reaches down to negligible growth a
 leak threshold. The second condition stops a noisy metric from passing.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import groupby, pairwise
+from itertools import pairwise
 from math import sqrt
+from statistics import fmean, linear_regression, pvariance
 from typing import Final
 
 MINUTE_S: Final = 60.0
@@ -33,34 +35,40 @@ class Trend:
         return least <= negligible_per_hour and most < leak_per_hour
 
 
-def trend(points: Sequence[tuple[float, float]]) -> Trend:
+def fit_trend(points: Sequence[tuple[float, float]]) -> Trend:
     """Fit time-ordered (seconds, value) pairs. Fewer than four minutes count as flat."""
-    minutes = [
-        [figure for _, figure in group]
-        for _, group in groupby(points, key=lambda point: int(point[0] // MINUTE_S))
+    values = _means_per_minute(points)
+    mean = fmean(values) if values else 0.0
+    if len(values) < 4:
+        return Trend(mean, per_hour=0.0, error_per_hour=0.0)
+    hours = [minute / 60 for minute in range(len(values))]
+    slope, intercept = linear_regression(hours, values)
+    residuals = [
+        value - (intercept + slope * hour) for hour, value in zip(hours, values, strict=True)
     ]
-    ys = [sum(group) / len(group) for group in minutes]
-    xs = [at * MINUTE_S / 3600.0 for at in range(len(ys))]
-    mean = sum(ys) / len(ys) if ys else 0.0
-    if len(ys) < 4:
-        return Trend(mean, 0.0, 0.0)
-    x_mean = sum(xs) / len(xs)
-    x_variation = sum((a - x_mean) ** 2 for a in xs)
-    slope = sum((a - x_mean) * (b - mean) for a, b in zip(xs, ys, strict=True)) / x_variation
-    residuals = [b - mean - slope * (a - x_mean) for a, b in zip(xs, ys, strict=True)]
-    squares = sum(one**2 for one in residuals)
-    autocorrelation = _autocorrelation(residuals, squares)
-    error = sqrt(squares / (len(ys) - 2) / x_variation) * sqrt(
-        (1.0 + autocorrelation) / (1.0 - autocorrelation)
-    )
-    return Trend(mean, slope, _student_t(len(ys) - 2) * error)
+    # The standard error of a least-squares slope, widened for correlated residuals.
+    freedom = len(values) - 2
+    residual_variance = sum(residual**2 for residual in residuals) / freedom
+    standard_error = sqrt(residual_variance / (len(hours) * pvariance(hours)))
+    autocorrelation = _autocorrelation(residuals)
+    standard_error *= sqrt((1.0 + autocorrelation) / (1.0 - autocorrelation))
+    return Trend(mean, per_hour=slope, error_per_hour=_student_t(freedom) * standard_error)
 
 
-def _autocorrelation(residuals: Sequence[float], squares: float) -> float:
+def _means_per_minute(points: Sequence[tuple[float, float]]) -> list[float]:
+    by_minute = defaultdict(list)
+    for seconds, value in points:
+        by_minute[seconds // MINUTE_S].append(value)
+    return [fmean(values) for values in by_minute.values()]
+
+
+def _autocorrelation(residuals: Sequence[float]) -> float:
     """Return the lag-1 autocorrelation of the residuals, at least 0."""
-    if squares <= 0.0:
+    sum_of_squares = sum(residual**2 for residual in residuals)
+    if sum_of_squares <= 0.0:
         return 0.0
-    return min(AUTOCORRELATION_MAX, max(0.0, sum(a * b for a, b in pairwise(residuals)) / squares))
+    estimate = sum(earlier * later for earlier, later in pairwise(residuals)) / sum_of_squares
+    return min(AUTOCORRELATION_MAX, max(0.0, estimate))
 
 
 def _student_t(freedom: int) -> float:

@@ -22,7 +22,7 @@ from coordinator.node import Node
 from coordinator.process import StartOptions
 from tests.soak.samples import record_samples
 
-RING = 256
+BUFFER_ENTRIES = 256
 """Entries per buffer, filled by the initial writes and the first minutes of churn."""
 LOG_ENTRIES = 200
 """Log entries per snapshot, about one snapshot every two minutes. The log grows by 1 kB per entry
@@ -45,12 +45,12 @@ class SampledNode(Node):
 
 def shrink_buffers():
     """Shrink every replicated ring buffer. Call this before creating any state."""
-    events.EVENTS_MAX = RING
-    ownership_history.HISTORY_MAX = RING
-    namespace.CLOSED_MAX = RING  # ended incarnations
-    state_machine.ONCE_MAX = RING  # idempotency keys
+    events.EVENTS_MAX = BUFFER_ENTRIES
+    ownership_history.HISTORY_MAX = BUFFER_ENTRIES
+    namespace.CLOSED_MAX = BUFFER_ENTRIES  # ended incarnations
+    state_machine.ONCE_MAX = BUFFER_ENTRIES  # idempotency keys
     balance_series.PAST_MAX = 4  # points of the balance history
-    namespace.ChangeRing = partial(namespace.ChangeRing, names_max=RING)
+    namespace.ChangeRing = partial(namespace.ChangeRing, names_max=BUFFER_ENTRIES)
 
 
 if __name__ == "__main__":

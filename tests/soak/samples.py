@@ -21,10 +21,10 @@ class Sample(msgspec.Struct, frozen=True):
 
 
 def take_sample() -> Sample:
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
+    _total_pages, resident_pages, *_ = Path("/proc/self/statm").read_text().split()
     return Sample(
         at=time.monotonic(),
-        memory_mb=pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
+        memory_mb=int(resident_pages) * os.sysconf("SC_PAGE_SIZE") / 1e6,
         blocks=sys.getallocatedblocks(),
         descriptors=sum(1 for _ in Path("/proc/self/fd").iterdir()),
     )
@@ -40,5 +40,7 @@ async def record_samples(path: Path) -> None:
 
 def read_samples(path: Path) -> list[Sample]:
     """Return the samples so far, without a last line that is still being written."""
-    *lines, _ = path.read_bytes().split(b"\n") if path.exists() else [b""]
+    if not path.exists():
+        return []
+    *lines, _incomplete = path.read_bytes().split(b"\n")
     return [msgspec.json.decode(line, type=Sample) for line in lines]

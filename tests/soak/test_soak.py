@@ -1,8 +1,9 @@
 """The parts of the soak test that sample a node's resource use and detect a leak in it.
 
-`trend` fits a line to (second, value) points, and gives its slope `per_hour` with a 95 % confidence
-interval. `is_flat(negligible, leak)` holds if that interval reaches down to the negligible growth
-per hour and stays below the leak threshold. The series here imitate a node of 60 MB.
+`fit_trend` fits a line to (second, value) points, and gives its slope `per_hour` with a 95 %
+confidence interval. `is_flat(negligible, leak)` holds if that interval reaches down to the
+negligible growth per hour and stays below the leak threshold. The series here imitate a node of 60
+MB.
 """
 
 import random
@@ -12,7 +13,7 @@ import pytest
 
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
-from tests.soak.flatness import trend
+from tests.soak.flatness import fit_trend
 from tests.soak.samples import read_samples, take_sample
 from tests.waiting import until
 
@@ -38,24 +39,24 @@ async def test_a_sampled_node_records_samples(tmp_path):
 def test_noise_is_flat_and_a_leak_is_not():
     rng = random.Random(1)
     noise = [(second, 60.0 + rng.gauss(0.0, 0.5)) for second in range(1_200)]
-    assert trend(noise).is_flat(negligible_per_hour=2.0, leak_per_hour=10.0)
+    assert fit_trend(noise).is_flat(negligible_per_hour=2.0, leak_per_hour=10.0)
     # 10 MB per hour.
-    leak = [(second, figure + second * 10.0 / 3_600.0) for second, figure in noise]
-    assert trend(leak).per_hour == pytest.approx(10.0, abs=1.0)
-    assert not trend(leak).is_flat(negligible_per_hour=2.0, leak_per_hour=20.0)
+    leak = [(second, memory_mb + second * 10.0 / 3_600.0) for second, memory_mb in noise]
+    assert fit_trend(leak).per_hour == pytest.approx(10.0, abs=1.0)
+    assert not fit_trend(leak).is_flat(negligible_per_hour=2.0, leak_per_hour=20.0)
 
 
 def test_a_falling_series_counts_as_flat():
-    falling = trend([(second, -second) for second in range(1_200)])
+    falling = fit_trend([(second, -second) for second in range(1_200)])
     assert falling.is_flat(negligible_per_hour=0.0, leak_per_hour=1.0)
 
 
 def test_a_series_too_noisy_to_rule_out_a_leak_is_not_flat():
     rng = random.Random(2)
-    wild = [(60.0 * minute, 60.0 + rng.gauss(0.0, 20.0)) for minute in range(20)]
-    line = trend(wild)
-    assert line.per_hour - line.error_per_hour < 0.0  # zero growth is plausible too
-    assert not line.is_flat(negligible_per_hour=2.0, leak_per_hour=10.0)
+    noisy = [(60.0 * minute, 60.0 + rng.gauss(0.0, 20.0)) for minute in range(20)]
+    trend = fit_trend(noisy)
+    assert trend.per_hour - trend.error_per_hour < 0.0  # zero growth is plausible too
+    assert not trend.is_flat(negligible_per_hour=2.0, leak_per_hour=10.0)
 
 
 def test_the_confidence_interval_mostly_contains_the_true_slope_despite_autocorrelation():
@@ -66,14 +67,14 @@ def test_the_confidence_interval_mostly_contains_the_true_slope_despite_autocorr
             noise_level = 0.5 * noise_level + rng.gauss(0.0, 0.3)
             # The true slope is 5 MB per hour.
             points.append((60.0 * minute, 60.0 + 5.0 * minute / 60.0 + noise_level))
-        line = trend(points)
-        intervals_with_true_slope += abs(line.per_hour - 5.0) <= line.error_per_hour
+        trend = fit_trend(points)
+        intervals_with_true_slope += abs(trend.per_hour - 5.0) <= trend.error_per_hour
     # 85 % and not 95 %, because the autocorrelation is itself estimated from only twenty points.
     assert intervals_with_true_slope >= 170
 
 
 def test_a_series_too_short_for_a_fit_counts_as_flat():
-    assert trend([(second, float(second)) for second in range(100)]).is_flat(
+    assert fit_trend([(second, float(second)) for second in range(100)]).is_flat(
         negligible_per_hour=0.0, leak_per_hour=1.0
     )
-    assert trend([]).mean == 0.0
+    assert fit_trend([]).mean == 0.0

@@ -9,22 +9,22 @@ import argparse
 import sys
 
 from coordinator import __version__
-from tests.supply.bill import bill_of
-from tests.supply.lock import LOCK, lock_problems, project_requirements, read
+from tests.supply.bill import bill_of_materials
+from tests.supply.lock import LOCK, lock_problems, parse_lock, project_requirements
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.supply", description=__doc__)
-    parser.add_argument("what", choices=("check", "bill"))
-    action = parser.parse_args().what
-    pins = read(LOCK.read_text())
+    parser.add_argument("action", choices=("check", "bill"))
+    action = parser.parse_args().action
+    pins = parse_lock(LOCK.read_text())
     problems = lock_problems(pins, project_requirements())
     for line in problems:
         sys.stderr.write(f"{LOCK.name}: {line}\n")
     if problems:
         return 1
     if action == "bill":
-        sys.stdout.write(bill_of(pins, __version__))
+        sys.stdout.write(bill_of_materials(pins, __version__))
     return 0
 
 

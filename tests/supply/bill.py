@@ -14,7 +14,7 @@ SPEC: Final = "1.6"
 INDEX: Final = "https://pypi.org/simple"
 
 
-def bill_of(pins: Sequence[Pin], version: str) -> str:
+def bill_of_materials(pins: Sequence[Pin], version: str) -> str:
     """Return the JSON document for these pins and this version of the project."""
     project = f"pkg:pypi/{PROJECT}@{version}"
     refs = {PROJECT: project} | {pin.name: _purl(pin) for pin in pins}
@@ -57,7 +57,7 @@ def _component(pin: Pin) -> dict[str, Any]:
             {
                 "type": "distribution",
                 "url": f"{INDEX}/{pin.name}/",
-                "comment": "one SHA-256 a file that may be installed",
+                "comment": "one SHA-256 for each file that may be installed",
                 "hashes": [{"alg": "SHA-256", "content": digest} for digest in pin.hashes],
             }
         ],

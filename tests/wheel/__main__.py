@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 UV = (sys.executable, "-m", "uv")
 RESOLUTIONS = {"lowest": "lowest-direct", "highest": "highest"}
 COMMAND_TIMEOUT_S = 300
-UNSET = [name for name in os.environ if name.startswith(("PYTHON", "SHARD"))]
+IGNORED_VARIABLES = [name for name in os.environ if name.startswith(("PYTHON", "SHARD"))]
 """Variables that could point the installed programs at the checkout or at another cluster."""
 NODE_CONFIG = """
 [node]
@@ -52,7 +52,7 @@ def run(*argv: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
     """Run a command, and fail with its output unless it exits with `status`."""
     result = subprocess.run(
         argv,
-        env={name: value for name, value in os.environ.items() if name not in UNSET},
+        env={name: value for name, value in os.environ.items() if name not in IGNORED_VARIABLES},
         capture_output=True,
         text=True,
         timeout=COMMAND_TIMEOUT_S,
@@ -77,7 +77,7 @@ def requirements_of(wheel: Path, extras: tuple[str, ...]) -> list[Requirement]:
     ]
 
 
-def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
+def install_wheel(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
     """Install the wheel in a new virtual environment and return its `bin` folder."""
     venv = Path("-".join(extras) or "base").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
@@ -101,16 +101,16 @@ def install(wheel: Path, python: str, resolution: str, *extras: str) -> Path:
     return venv / "bin"
 
 
-def check_clients(full: Path, base: Path, url: str) -> None:
+def check_clients(full_bin: Path, base_bin: Path, url: str) -> None:
     """Run shardctl and a user's program against the node at `url`.
 
-    `full` is the `bin` folder of the install with extras, and `base` that of the one without.
+    `full_bin` is the `bin` folder of the install with extras, and `base_bin` that of the one without.
     """
-    shardctl = (full / "shardctl", "--endpoints", url, "--request-timeout", "60", "-n", "jobs")
+    shardctl = (full_bin / "shardctl", "--endpoints", url, "--request-timeout", "60", "-n", "jobs")
     run(*shardctl, "namespace", "create", "other")  # retries until the node is the leader
-    for scripts in (full, base):
-        run(scripts / "python", "service.py", url)
-    run(full / "python", "service.py")  # without an endpoint, it starts its own `LocalCluster`
+    for bin_dir in (full_bin, base_bin):
+        run(bin_dir / "python", "service.py", url)
+    run(full_bin / "python", "service.py")  # without an endpoint, it starts its own `LocalCluster`
     # shardctl shows the shard and the executor that service.py created.
     shards = json.loads(run(*shardctl, "-o", "json", "shard", "list").stdout)["shards"]
     assert [shard["key"] for shard in shards] == ["acme"], shards
@@ -118,32 +118,31 @@ def check_clients(full: Path, base: Path, url: str) -> None:
     assert "worker" in events, events
 
 
-def check_missing_extras_are_named(base: Path) -> None:
+def check_missing_extras_are_named(base_bin: Path) -> None:
     """Without extras, each program that needs one must fail and name it."""
-    for argv, status, extra in (
-        ([base / "shardctl", "--help"], 2, "[cli]"),
-        ([base / "shard-coordinator", "--help"], 2, "[server]"),
-        ([base / "python", "service.py"], 1, "[server]"),
-        (
-            ["env", "SHARDCTL_LOCAL_DIR=local", base / "python", "service.py", "local://"],
-            1,
-            "[server]",
-        ),
-    ):
-        error = run(*argv, status=status).stderr
-        assert extra in error.splitlines()[-1], error
+
+    def last_error_line(*argv: str | Path, status: int) -> str:
+        return run(*argv, status=status).stderr.splitlines()[-1]
+
+    service = (base_bin / "python", "service.py")
+    assert "[cli]" in last_error_line(base_bin / "shardctl", "--help", status=2)
+    assert "[server]" in last_error_line(base_bin / "shard-coordinator", "--help", status=2)
+    # `LocalCluster` and the endpoint `local://` both run a node.
+    assert "[server]" in last_error_line(*service, status=1)
+    local_service = ("env", "SHARDCTL_LOCAL_DIR=local", *service, "local://")
+    assert "[server]" in last_error_line(*local_service, status=1)
 
 
-async def check_node(full: Path, base: Path) -> None:
+async def check_node(full_bin: Path, base_bin: Path) -> None:
     """Run the installed node with its clients. It must log no error and stop cleanly."""
     raft, api = free_ports(2)
     config, log = Path("node.toml"), Path("node.log")
     await asyncio.to_thread(config.write_text, NODE_CONFIG.format(raft=raft, api=api))
     async with Processes(Path.cwd()) as processes:
-        argv = [str(full / "shard-coordinator"), "--config", str(config)]
-        await processes.start("node", argv, without=UNSET)
+        argv = [str(full_bin / "shard-coordinator"), "--config", str(config)]
+        await processes.start("node", argv, without=IGNORED_VARIABLES)
         try:
-            await asyncio.to_thread(check_clients, full, base, f"http://127.0.0.1:{api}")
+            await asyncio.to_thread(check_clients, full_bin, base_bin, f"http://127.0.0.1:{api}")
             assert await processes.terminate("node") == 0, "the node did not stop cleanly"
             for line in map(json.loads, (await asyncio.to_thread(log.read_text)).splitlines()):
                 assert line["level"] not in {"error", "critical"}, line
@@ -159,30 +158,30 @@ def install_url(url: str, python: str) -> Path:
     """Install from `url` as the README says, and return the environment's `bin` folder."""
     venv = Path("venv").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
-    run(*UV, "pip", "install", "--python", venv, "pytest", "httpx", *readme.requirements(url))
+    run(*UV, "pip", "install", "--python", venv, "pytest", "httpx", *readme.install_arguments(url))
     return venv / "bin"
 
 
-async def check_dev(scripts: Path) -> None:
+async def check_dev(bin_dir: Path) -> None:
     """Run a user's program against `shard-coordinator dev`, which needs two adjacent ports."""
     ports = free_ports(4)
     port = next(port for port in ports if port + 1 in ports)
     service = shutil.copy(Path(__file__).with_name("service.py"), ".")
-    argv = ["/usr/bin/env", f"XDG_STATE_HOME={Path.cwd()}", str(scripts / "shard-coordinator")]
+    argv = ["/usr/bin/env", f"XDG_STATE_HOME={Path.cwd()}", str(bin_dir / "shard-coordinator")]
     async with Processes() as processes:
-        await processes.start("dev", [*argv, "dev", "--port", str(port)], without=UNSET)
-        await asyncio.to_thread(run, scripts / "python", service, f"http://127.0.0.1:{port}")
+        await processes.start("dev", [*argv, "dev", "--port", str(port)], without=IGNORED_VARIABLES)
+        await asyncio.to_thread(run, bin_dir / "python", service, f"http://127.0.0.1:{port}")
         assert await processes.terminate("dev") == 0, "the node did not stop cleanly"
 
 
-def check_demo(scripts: Path) -> None:
-    result = run(scripts / "shard-coordinator", "demo", "--seconds", "40", "--json")
+def check_demo(bin_dir: Path) -> None:
+    result = run(bin_dir / "shard-coordinator", "demo", "--seconds", "40", "--json")
     summary = json.loads(result.stdout)
     assert (summary["faults"], summary["executors"]) == ([], 10), summary
     assert summary["spread_after"] < summary["spread_before"], summary
 
 
-def check_import_names(scripts: Path) -> None:
+def check_import_names(bin_dir: Path) -> None:
     """Check the kit's second import name, `client`.
 
     It must have the same types and pytest plugin, and yield to a user's own module or package of
@@ -191,11 +190,11 @@ def check_import_names(scripts: Path) -> None:
     here = Path(__file__).parent
     # The types are the same under both names.
     typed = shutil.copy(here / "both_names.py", ".")
-    run(sys.executable, "-m", "mypy", "--strict", "--python-executable", scripts / "python", typed)
+    run(sys.executable, "-m", "mypy", "--strict", "--python-executable", bin_dir / "python", typed)
     # The pytest plugin loads under the second name.
     shutil.copy(here.parent / "client" / "testing" / "user_tests.py", ".")
     run(
-        scripts / "pytest",
+        bin_dir / "pytest",
         "--disable-plugin-autoload",
         "-p",
         "client.testing.plugin",
@@ -207,9 +206,22 @@ def check_import_names(scripts: Path) -> None:
         own_client.write_text("IS_OWN = True\n")
         with contextlib.chdir(own_client.parts[0]):
             shutil.copy(here / "own_client.py", "test_own_client.py")
-            run(scripts / "pytest")
-            run(scripts / "python", "-m", "pytest")
-            run("env", "PYTHONPATH=.", scripts / "shardctl", "version")
+            run(bin_dir / "pytest")
+            run(bin_dir / "python", "-m", "pytest")
+            run("env", "PYTHONPATH=.", bin_dir / "shardctl", "version")
+
+
+def check_dependency_versions(wheel: Path, python: str, resolution: str, folder: Path) -> None:
+    """Install with the lowest or highest dependencies, with and without extras, and run a node."""
+    print(f"{run(python, '--version').stdout.strip()}, {resolution} versions", flush=True)
+    folder.mkdir()
+    shutil.copy(Path(__file__).with_name("service.py"), folder)
+    with contextlib.chdir(folder):
+        full_bin = install_wheel(wheel, python, resolution, "server", "cli")
+        base_bin = install_wheel(wheel, python, resolution)
+        asyncio.run(check_node(full_bin, base_bin))
+        check_missing_extras_are_named(base_bin)
+    print("  passed")
 
 
 def main() -> None:
@@ -227,16 +239,7 @@ def main() -> None:
         run(*UV, "build", "--wheel", "--python", python, "--out-dir", temporary, ROOT)
         (wheel,) = Path(temporary).glob("*.whl")
         for resolution in [options.resolution] if options.resolution else RESOLUTIONS:
-            print(f"{run(python, '--version').stdout.strip()}, {resolution} versions", flush=True)
-            folder = Path(temporary, resolution)
-            folder.mkdir()
-            shutil.copy(Path(__file__).with_name("service.py"), folder)
-            with contextlib.chdir(folder):
-                full = install(wheel, python, resolution, "server", "cli")
-                base = install(wheel, python, resolution)
-                asyncio.run(check_node(full, base))
-                check_missing_extras_are_named(base)
-            print("  passed")
+            check_dependency_versions(wheel, python, resolution, Path(temporary, resolution))
         sources = {"wheel": wheel.as_uri()}
         if (ROOT / ".git").exists():
             commit = run("git", "-C", ROOT, "rev-parse", "HEAD").stdout.strip()
@@ -246,11 +249,11 @@ def main() -> None:
         for source, url in sources.items():
             print(f"dev, demo and import names, installed from {source}", flush=True)
             with contextlib.chdir(tempfile.mkdtemp(dir=temporary)):
-                scripts = install_url(url, python)
-                readme.check_example(scripts)
-                asyncio.run(check_dev(scripts))
-                check_demo(scripts)
-                check_import_names(scripts)
+                bin_dir = install_url(url, python)
+                readme.check_example(bin_dir)
+                asyncio.run(check_dev(bin_dir))
+                check_demo(bin_dir)
+                check_import_names(bin_dir)
             print("  passed")
 
 

@@ -14,6 +14,7 @@ import sqlite3
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.ports import free_port
@@ -21,67 +22,103 @@ from tests.ports import free_port
 ROOT = Path(__file__).parents[2]
 WAIT_S = 90
 _EXAMPLE = (ROOT / "README.md").read_text().partition("## Example")[2].partition("\n## ")[0]
-INSTALL, SOURCE, RUN, TRY = re.findall(r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL)[:4]
+INSTALL_COMMAND, APP_SOURCE, SERVER_COMMAND, TRY_COMMANDS = re.findall(
+    r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL
+)[:4]
 
 
-def requirements(url: str) -> list[str]:
+def install_arguments(url: str) -> list[str]:
     """Return the arguments of the install command, with `url` in place of the clone."""
-    pip, install, project, *others = shlex.split(INSTALL)
+    pip, install, project, *others = shlex.split(INSTALL_COMMAND)
     assert (pip, install, project[0]) == ("pip", "install", ".")
-    return [f"shard-coordinator{project[1:]} @ {url}", *others]
+    extras = project.removeprefix(".")
+    return [f"shard-coordinator{extras} @ {url}", *others]
 
 
-def check_example(scripts: Path) -> None:
-    """Check that both requests reach one worker, and that Ctrl-C saves the count."""
-    port = free_port()
-    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
-        Path(folder, "app.py").write_text(SOURCE)
-        environ = {name: text for name, text in os.environ.items() if not name.startswith("SHARD")}
-        environ |= {"TMPDIR": folder, "XDG_STATE_HOME": folder, "UVICORN_PORT": str(port)}
-        environ |= {"PATH": f"{scripts}:{os.environ['PATH']}", "PYTHONPATH": ""}
+class Terminal:
+    """Runs the README's commands in one folder, with a free port in place of 8000."""
 
-        def shell(script: str) -> subprocess.CompletedProcess[str]:
-            argv = ["/bin/bash", "-euc", script.replace(":8000", f":{port}")]
-            options = {"capture_output": True, "text": True, "timeout": WAIT_S}
-            return subprocess.run(argv, cwd=folder, env=environ, check=False, **options)
+    def __init__(self, folder: str, bin_dir: Path) -> None:
+        self.folder = Path(folder)
+        self._port = free_port()
+        inherited = {
+            name: text for name, text in os.environ.items() if not name.startswith("SHARD")
+        }
+        self._environ = inherited | {
+            "TMPDIR": folder,
+            "XDG_STATE_HOME": folder,
+            "UVICORN_PORT": str(self._port),
+            "PATH": f"{bin_dir}:{os.environ['PATH']}",
+            "PYTHONPATH": "",
+        }
 
-        server = subprocess.Popen(
-            ["/usr/bin/env", *shlex.split(RUN)],
-            cwd=folder,
-            env=environ,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
+    def run(self, script: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            ["/bin/bash", "-euc", script.replace(":8000", f":{self._port}")],
+            cwd=self.folder,
+            env=self._environ,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=False,
         )
-        try:
-            deadline = time.monotonic() + WAIT_S
-            # Wait until the server responds.
-            while shell("curl -sf 127.0.0.1:8000/docs").returncode:
-                assert server.poll() is None
-                assert time.monotonic() < deadline
-                time.sleep(0.2)
-            result = shell(TRY)
-            assert result.returncode == 0, result.stderr
-            first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
-            assert first["count"] == 1
-            assert second == first | {"count": 2}  # the same name and worker
-            # shardctl's output follows the two JSON responses, and lists the key.
-            assert "acme" in result.stdout.rpartition("}")[2]
-            os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
-            assert server.wait(WAIT_S) == 0
-        except Exception as error:
-            log.seek(0)
-            error.add_note(log.read())
-            raise
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(server.pid, signal.SIGKILL)
-            server.wait()
-        with contextlib.closing(sqlite3.connect(Path(folder, "counts.db"))) as database:
-            assert database.execute("SELECT * FROM counts").fetchall() == [("acme", 2)]
-        # The manual's test of the same application passes too.
-        manual = (ROOT / "docs/web.md").read_text().partition("## Test")[2]
-        test = re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1]
-        Path(folder, "test_app.py").write_text(test)
-        result = shell("pytest test_app.py")
-        assert result.returncode == 0, result.stdout
+
+    @contextlib.contextmanager
+    def running_server(self) -> Iterator[subprocess.Popen[bytes]]:
+        """Yield the server once it responds. Its log is attached to any exception."""
+        with tempfile.TemporaryFile("w+") as log:
+            server = subprocess.Popen(
+                ["/usr/bin/env", *shlex.split(SERVER_COMMAND)],
+                cwd=self.folder,
+                env=self._environ,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+            try:
+                deadline = time.monotonic() + WAIT_S
+                while self.run("curl -sf 127.0.0.1:8000/docs").returncode != 0:
+                    assert server.poll() is None
+                    assert time.monotonic() < deadline
+                    time.sleep(0.2)
+                yield server
+            except Exception as error:
+                log.seek(0)
+                error.add_note(log.read())
+                raise
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(server.pid, signal.SIGKILL)
+                server.wait()
+
+
+def check_example(bin_dir: Path) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "app.py").write_text(APP_SOURCE)
+        terminal = Terminal(folder, bin_dir)
+        _check_one_worker_counts_and_ctrl_c_saves(terminal)
+        _check_the_manuals_test_passes(terminal)
+
+
+def _check_one_worker_counts_and_ctrl_c_saves(terminal: Terminal) -> None:
+    with terminal.running_server() as server:
+        # The commands request the counter "acme" twice, and then run shardctl.
+        result = terminal.run(TRY_COMMANDS)
+        assert result.returncode == 0, result.stderr
+        first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
+        assert first["count"] == 1
+        assert second == first | {"count": 2}  # the same name and worker
+        _, _, shardctl_output = result.stdout.rpartition("}")
+        assert "acme" in shardctl_output
+        os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
+        assert server.wait(WAIT_S) == 0
+    with contextlib.closing(sqlite3.connect(terminal.folder / "counts.db")) as database:
+        assert database.execute("SELECT * FROM counts").fetchall() == [("acme", 2)]
+
+
+def _check_the_manuals_test_passes(terminal: Terminal) -> None:
+    _, _, section = (ROOT / "docs/web.md").read_text().partition("## Test")
+    test_source = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
+    (terminal.folder / "test_app.py").write_text(test_source)
+    result = terminal.run("pytest test_app.py")
+    assert result.returncode == 0, result.stdout

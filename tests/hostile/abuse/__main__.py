@@ -21,12 +21,13 @@ import msgspec
 import uvloop
 
 from tests.hostile.abuse.attackers import AttackConfig
-from tests.hostile.abuse.honest import EXECUTORS, Fleet, HeartbeatLog
+from tests.hostile.abuse.executors import EXECUTORS, HeartbeatLog, HonestExecutors
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.rig.results import Measurement, percentile, print_measurements, print_progress
 
 QUIET_S: Final = 5.0
+"""How long heartbeats are measured before the attack, and again after it."""
 P99_MAX_MS: Final = 250.0
 MEMORY_MAX_MB: Final = 400.0
 """Allowed growth during the attack: about 40 KiB for each of 9,000 connections, plus the budget for
@@ -41,15 +42,18 @@ NAMESPACE: Final = "honest"
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """A node's state as observed from outside."""
+    """A process's resident memory and its number of open file descriptors."""
 
     rss_mb: float
     files: int
 
 
 def read_usage(pid: int) -> Usage:
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return Usage(pages * 4096 / (1 << 20), len(list(Path(f"/proc/{pid}/fd").iterdir())))
+    _total_pages, resident_pages, *_ = Path(f"/proc/{pid}/statm").read_text().split()
+    return Usage(
+        rss_mb=int(resident_pages) * os.sysconf("SC_PAGE_SIZE") / 1024**2,
+        files=len(list(Path(f"/proc/{pid}/fd").iterdir())),
+    )
 
 
 async def sample_usage(pid: int, usages: list[Usage]) -> None:
@@ -58,7 +62,7 @@ async def sample_usage(pid: int, usages: list[Usage]) -> None:
         await asyncio.sleep(0.2)
 
 
-async def waiters(nodes: Nodes, url: str) -> float:
+async def count_long_polls(nodes: Nodes, url: str) -> float:
     """Return the number of open long polls from the node's metrics."""
     _, output = await nodes.request("GET", f"{url}/metrics", timeout_s=RECOVERY_S)
     for line in output.decode().splitlines():
@@ -67,11 +71,11 @@ async def waiters(nodes: Nodes, url: str) -> float:
     return -1.0
 
 
-async def until(holds: Callable[[], Any], timeout_s: float) -> float | None:
+async def seconds_until(condition: Callable[[], Any], timeout_s: float) -> float | None:
     """Return the seconds until the condition holds, or None on timeout."""
     started_at = time.monotonic()
     while time.monotonic() - started_at < timeout_s:
-        if await holds():
+        if await condition():
             return time.monotonic() - started_at
         await asyncio.sleep(0.1)
     return None
@@ -84,38 +88,39 @@ async def measure(
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes, has_tls=arguments.tls, extra_settings=LIMITS)
         await nodes.start_all()
-        name = await nodes.wait_for_leader()
-        url, pid = nodes.api_urls[name], processes.running[name].pid
-        fleet = Fleet(url, NAMESPACE, nodes.tls)
+        leader = await nodes.wait_for_leader()
+        url, pid = nodes.api_urls[leader], processes.running[leader].pid
+        executors = HonestExecutors(url, NAMESPACE, nodes.tls)
         try:
-            await fleet.start()
-            fleet.log.take()
+            await executors.start()
+            executors.take_heartbeat_log()  # discard the heartbeats so far
             await asyncio.sleep(QUIET_S)
-            before, initial_usage = fleet.log.take(), read_usage(pid)
-            owners = await fleet.owners()
+            before, initial_usage = executors.take_heartbeat_log(), read_usage(pid)
+            owners = await executors.owners()
             print_progress("executors are running; starting the attack")
             usages: list[Usage] = []
             watching = asyncio.create_task(sample_usage(pid, usages))
-            outcomes = await attack(arguments, url, nodes.ca_file, processes, folder)
-            during = fleet.log.take()
+            outcomes = await run_attackers(arguments, url, nodes.ca_file, processes, folder)
+            during = executors.take_heartbeat_log()
             watching.cancel()
 
-            async def is_over() -> bool:
+            async def has_released_resources() -> bool:
                 # Each executor keeps one extra connection that it opened while responses were slow.
                 return (
                     read_usage(pid).files <= initial_usage.files + EXECUTORS
-                    and await waiters(nodes, url) <= 0
+                    and await count_long_polls(nodes, url) <= 0
                 )
 
-            recovered_s = await until(is_over, RECOVERY_S)
-            fleet.log.take()
+            recovered_s = await seconds_until(has_released_resources, RECOVERY_S)
+            executors.take_heartbeat_log()  # discard the heartbeats so far
             await asyncio.sleep(QUIET_S)
-            after, final_usage = fleet.log.take(), read_usage(pid)
-            lost, waiting = await fleet.lost(), await waiters(nodes, url)
-            has_same_owners = await fleet.owners() == owners
-            still_leads = await nodes.wait_for_leader() == name
+            after, final_usage = executors.take_heartbeat_log(), read_usage(pid)
+            lost = await executors.count_lost_executors()
+            waiting = await count_long_polls(nodes, url)
+            has_same_owners = await executors.owners() == owners
+            still_leads = await nodes.wait_for_leader() == leader
         finally:
-            await fleet.stop()
+            await executors.stop()
             await nodes.close_connections()
     peak = max(usages, key=lambda usage: usage.rss_mb)
     rows = [
@@ -132,22 +137,23 @@ async def measure(
         Measurement("recovery", -1.0 if recovered_s is None else recovered_s, "s"),
     ]
     memory_max_mb = MEMORY_TLS_MAX_MB if arguments.tls else MEMORY_MAX_MB
-    p99_ms = percentile(sorted(during.waited_s), 0.99) * 1e3
-    failed = [
-        *([f"p99 of heartbeats {p99_ms:.0f} ms"] if not p99_ms < P99_MAX_MS else []),
-        *([f"{lost} leases lost"] if lost else []),
-        *(during.failed[:5]),
-        *([] if has_same_owners else ["shards moved"]),
-        *([] if still_leads else ["the leader changed"]),
-        *([] if recovered_s is not None else ["connections or long polls leaked"]),
-        *([] if peak.rss_mb - initial_usage.rss_mb < memory_max_mb else ["too much memory"]),
-        *([] if outcomes.get("waiter_429") else ["long polls were not limited"]),
-        *_faults(folder, nodes.names),
-    ]
+    p99_ms = percentile(sorted(during.latencies_s), 0.99) * 1e3
+    # Each target, under the message that reports a miss.
+    targets = {
+        f"p99 of heartbeats {p99_ms:.0f} ms": p99_ms < P99_MAX_MS,
+        f"{lost} leases lost": lost == 0,
+        "shards moved": has_same_owners,
+        "the leader changed": still_leads,
+        "connections or long polls leaked": recovered_s is not None,
+        "too much memory": peak.rss_mb - initial_usage.rss_mb < memory_max_mb,
+        "long polls were not limited": outcomes.get("waiter_429", 0) > 0,
+    }
+    failed = [message for message, is_met in targets.items() if not is_met]
+    failed += during.errors[:5] + _logged_errors(folder, nodes.names)
     summary = {
         "heartbeat_p99_ms": round(p99_ms, 1),
-        "heartbeats": len(during.waited_s),
-        "heartbeats_failed": len(during.failed),
+        "heartbeats": len(during.latencies_s),
+        "heartbeats_failed": len(during.errors),
         "leases_lost": lost,
         "memory_grown_mb": round(peak.rss_mb - initial_usage.rss_mb, 1),
         "memory_bound_mb": memory_max_mb,
@@ -160,11 +166,11 @@ async def measure(
     return rows, summary
 
 
-async def attack(
+async def run_attackers(
     arguments: argparse.Namespace, url: str, ca: str, processes: Processes, folder: Path
 ) -> dict[str, int]:
     """Run all attackers at once and return their outcomes."""
-    attack = AttackConfig(
+    config = AttackConfig(
         port=int(url.rpartition(":")[2]),
         namespace=NAMESPACE,
         seconds=arguments.seconds,
@@ -176,7 +182,7 @@ async def attack(
         ca=ca,
     )
     path = folder / "attack.json"
-    path.write_bytes(msgspec.json.encode(attack))
+    path.write_bytes(msgspec.json.encode(config))
     argv = [sys.executable, "-m", "tests.hostile.abuse.attackers", str(path)]
     started = await processes.start("attackers", argv, has_output=True)
     assert started.stdout is not None
@@ -189,14 +195,14 @@ async def attack(
 
 def latency_rows(when: str, log: HeartbeatLog) -> list[Measurement]:
     """The median and 99th percentile of heartbeat latency in one phase of the run."""
-    ordered = sorted(log.waited_s)
+    ordered = sorted(log.latencies_s)
     return [
         Measurement(f"heartbeat_p{name}_{when}", percentile(ordered, share) * 1e3, "ms")
         for name, share in (("50", 0.5), ("99", 0.99))
     ]
 
 
-def _faults(folder: Path, names: list[str]) -> list[str]:
+def _logged_errors(folder: Path, names: list[str]) -> list[str]:
     return [
         line
         for name in names

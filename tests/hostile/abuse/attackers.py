@@ -23,13 +23,16 @@ from tests.rig.cpu import lower_priority
 
 NICENESS: Final = 10
 """Remote attackers would not take CPU from the node or the executors, so these run at low priority.
-The outcomes in `outcomes` show that they still get enough CPU."""
+The counted outcomes show that they still get enough CPU."""
 CHUNK: Final = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
 CHUNKS: Final = 32
 """2 MiB, against a limit of 64 KiB."""
 PAUSE_S: Final = 1.0
 RAMP_S: Final = 2.0
 """Each kind connects over this period, to avoid overflowing the kernel's SYN queue."""
+
+Attack = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]]
+"""Misbehaves on one connection, and returns the outcome: an HTTP status or "cut_off"."""
 
 
 class AttackConfig(msgspec.Struct, frozen=True):
@@ -42,7 +45,9 @@ class AttackConfig(msgspec.Struct, frozen=True):
     slow_bodies: int
     oversized: int
     waiters: int
+    """Clients that hold long polls."""
     unread: int
+    """Clients that never read their responses."""
     ca: str = ""
     """The CA file for the API's certificate; empty without TLS."""
 
@@ -50,29 +55,29 @@ class AttackConfig(msgspec.Struct, frozen=True):
 class Attackers:
     """Runs every kind of attacker until the deadline."""
 
-    def __init__(self, attack: AttackConfig) -> None:
-        self.attack = attack
+    def __init__(self, config: AttackConfig) -> None:
+        self.config = config
         self.outcomes: Counter[str] = Counter()
-        self._ends_at = time.monotonic() + attack.seconds
-        self._path = f"/v1/namespaces/{attack.namespace}"
-        self._host = f"{'localhost' if attack.ca else '127.0.0.1'}:{attack.port}"
-        self._tls = ssl.create_default_context(cafile=attack.ca) if attack.ca else None
+        self._ends_at = time.monotonic() + config.seconds
+        self._path = f"/v1/namespaces/{config.namespace}"
+        self._host = f"{'localhost' if config.ca else '127.0.0.1'}:{config.port}"
+        self._tls = ssl.create_default_context(cafile=config.ca) if config.ca else None
 
     async def run(self) -> None:
-        attack = self.attack
+        config = self.config
         await asyncio.gather(
-            self._many(attack.slow_headers, "127.0.1.1", self._slow_header),
-            self._many(attack.slow_bodies, "127.0.1.2", self._slow_body),
-            self._many(attack.oversized, "127.0.1.3", self._oversized),
-            self._many(attack.waiters, "127.0.1.4", self._waiter),
-            self._many(attack.unread, "127.0.1.5", self._unread),
+            self._run_kind(config.slow_headers, "127.0.1.1", self._slow_header),
+            self._run_kind(config.slow_bodies, "127.0.1.2", self._slow_body),
+            self._run_kind(config.oversized, "127.0.1.3", self._oversized),
+            self._run_kind(config.waiters, "127.0.1.4", self._waiter),
+            self._run_kind(config.unread, "127.0.1.5", self._unread),
         )
 
-    async def _many(
+    async def _run_kind(
         self,
         count: int,
         source: str,
-        attack: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
+        attack: Attack,
     ) -> None:
         """Run `count` attackers of one kind from the address `source`, and count the outcomes."""
 
@@ -81,10 +86,8 @@ class Attackers:
             while time.monotonic() < self._ends_at:
                 name = attack.__name__.strip("_")
                 try:
-                    async with asyncio.timeout_at(
-                        asyncio.get_running_loop().time() + self._left_s()
-                    ):
-                        outcome = await self._once(source, attack)
+                    async with asyncio.timeout(self._left_s()):
+                        outcome = await self._attack_once(source, attack)
                 except TimeoutError:
                     outcome = "until_the_end"
                 self.outcomes[f"{name}_{outcome}"] += 1
@@ -95,17 +98,17 @@ class Attackers:
     def _left_s(self) -> float:
         return max(0.0, self._ends_at - time.monotonic())
 
-    async def _once(
+    async def _attack_once(
         self,
         source: str,
-        attack: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[str]],
+        attack: Attack,
     ) -> str:
         """Attack over one new connection. Return the HTTP status, or "cut_off"."""
         writer = None
         try:
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1",
-                self.attack.port,
+                self.config.port,
                 local_addr=(source, 0),
                 ssl=self._tls,
                 server_hostname="localhost" if self._tls else None,
@@ -119,17 +122,17 @@ class Attackers:
 
     async def _slow_header(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
         writer.write(f"GET {self._path} HTTP/1.1\r\nHost: {self._host}\r\nA: ".encode())
-        return await self._dribble(reader, writer)
+        return await self._trickle(reader, writer)
 
     async def _slow_body(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
         writer.write(
             f"POST {self._path}/executors/evil/heartbeat HTTP/1.1\r\nHost: {self._host}\r\n"
             "Content-Type: application/json\r\nContent-Length: 1000000\r\n\r\n{".encode()
         )
-        return await self._dribble(reader, writer)
+        return await self._trickle(reader, writer)
 
     @staticmethod
-    async def _dribble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
+    async def _trickle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
         """Send single bytes slowly until the server responds."""
         while True:
             with contextlib.suppress(TimeoutError):

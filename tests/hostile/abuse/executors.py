@@ -18,23 +18,18 @@ REQUEST_TIMEOUT_S: Final = 5.0
 
 @dataclass(slots=True)
 class HeartbeatLog:
-    """Measurements since the last read."""
+    """The heartbeats of one phase of the run."""
 
-    waited_s: list[float] = field(default_factory=list)
-    failed: list[str] = field(default_factory=list)
-
-    def take(self) -> "HeartbeatLog":
-        log = HeartbeatLog(self.waited_s, self.failed)
-        self.waited_s, self.failed = [], []
-        return log
+    latencies_s: list[float] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
 
 
-class Fleet:
+class HonestExecutors:
     """Forty executors of one namespace, on the leader."""
 
     def __init__(self, url: str, namespace: str, tls: ssl.SSLContext | None) -> None:
-        self._at = f"{url}/v1/namespaces/{namespace}"
-        self.log = HeartbeatLog()
+        self._namespace_url = f"{url}/v1/namespaces/{namespace}"
+        self._log = HeartbeatLog()
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
             timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
@@ -45,7 +40,7 @@ class Fleet:
         """Create the namespace, register the executors and wait until every shard is owned."""
         policy = {"lease_ttl_s": LEASE_S, "heartbeat_interval_s": 2, "initial_hold_s": 0}
         body = {"kind": "fixed", "shard_count": SHARDS, "policy": policy}
-        async with self._session.put(self._at, json=body) as response:
+        async with self._session.put(self._namespace_url, json=body) as response:
             response.raise_for_status()
         for number in range(EXECUTORS):
             self._tasks.append(asyncio.create_task(self._send_heartbeats(number)))
@@ -55,14 +50,19 @@ class Fleet:
                 raise TimeoutError("not every shard was assigned")
             await asyncio.sleep(0.2)
 
+    def take_heartbeat_log(self) -> HeartbeatLog:
+        """Return the log so far, and start a new one."""
+        log, self._log = self._log, HeartbeatLog()
+        return log
+
     async def owners(self) -> dict[str, Any]:
         """Return the routing table, which is empty until assignment starts."""
-        async with self._session.get(f"{self._at}/routing") as response:
+        async with self._session.get(f"{self._namespace_url}/routing") as response:
             return dict((await response.json())["owners"]) if response.status == 200 else {}
 
-    async def lost(self) -> int:
+    async def count_lost_executors(self) -> int:
         """Return the number of expired leases reported by the coordinator."""
-        url = f"{self._at}/events?kind=executor_lost,executor_evicted&limit=1000"
+        url = f"{self._namespace_url}/events?kind=executor_lost,executor_evicted&limit=1000"
         async with self._session.get(url) as response:
             return len((await response.json())["events"])
 
@@ -80,16 +80,16 @@ class Fleet:
             }
             sent_at = time.monotonic()
             try:
-                url = f"{self._at}/executors/e{number}/heartbeat"
+                url = f"{self._namespace_url}/executors/e{number}/heartbeat"
                 async with self._session.post(url, json=body) as response:
                     content = await response.read()
                 if response.status == 200:
                     has_joined = True
                 else:
-                    self.log.failed.append(f"{response.status} {content[:200]!r}")
-            except (aiohttp.ClientError, TimeoutError, OSError) as fault:
-                self.log.failed.append(f"{type(fault).__name__} {fault}")
-            self.log.waited_s.append(time.monotonic() - sent_at)
+                    self._log.errors.append(f"{response.status} {content[:200]!r}")
+            except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                self._log.errors.append(f"{type(error).__name__} {error}")
+            self._log.latencies_s.append(time.monotonic() - sent_at)
             # Keep each executor's phase, or one stall would synchronize all later heartbeats.
             late_s = time.monotonic() - due
             due += HEARTBEAT_INTERVAL_S * (1 + max(0, int(late_s / HEARTBEAT_INTERVAL_S)))

@@ -1,4 +1,4 @@
-"""Raw TCP clients that control exactly what they send and read, and when."""
+"""The node's HTTP listener on its own, and TCP clients that control what they send and read."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from coordinator.config.settings import LimitSettings
 from tests.ports import free_ports
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
-PATIENCE_S = 20.0
+READ_TIMEOUT_S = 20.0
 
 
 class RawClient:
@@ -25,11 +25,11 @@ class RawClient:
 
     @classmethod
     async def connect(
-        cls, port: int, source: str = "127.0.0.1", read_bytes: int | None = None
+        cls, port: int, source: str = "127.0.0.1", receive_buffer_bytes: int | None = None
     ) -> Self:
         connection = socket.socket()
-        if read_bytes is not None:  # must precede connect, which negotiates the window
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, read_bytes)
+        if receive_buffer_bytes is not None:  # must precede connect, which negotiates the window
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer_bytes)
         connection.bind((source, 0))
         connection.setblocking(False)
         await asyncio.get_running_loop().sock_connect(connection, ("127.0.0.1", port))
@@ -38,9 +38,9 @@ class RawClient:
     async def send(self, data: bytes) -> None:
         await self._loop.sock_sendall(self._connection, data)
 
-    async def read(self, size: int = 1 << 16) -> bytes:
+    async def read(self, size: int = 65_536) -> bytes:
         """Return the received bytes, or b"" if the connection was closed or reset."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(READ_TIMEOUT_S):
             try:
                 return await self._loop.sock_recv(self._connection, size)
             except ConnectionError:
@@ -68,30 +68,47 @@ class RawClient:
         self._connection.close()
 
 
-@contextlib.asynccontextmanager
-async def raw_clients() -> AsyncIterator[list[RawClient]]:
-    """Yield a list of clients and close them on exit."""
-    callers: list[RawClient] = []
-    try:
-        yield callers
-    finally:
-        for caller in callers:
-            caller.close()
+class RawClients:
+    """Connects clients to one port. As a context manager, it closes them all on exit."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self._connected: list[RawClient] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close_all()
+
+    async def connect(
+        self, source: str = "127.0.0.1", receive_buffer_bytes: int | None = None
+    ) -> RawClient:
+        client = await RawClient.connect(self.port, source, receive_buffer_bytes)
+        self._connected.append(client)
+        return client
+
+    def close_all(self) -> None:
+        for client in self._connected:
+            client.close()
 
 
 @contextlib.asynccontextmanager
-async def listening(handler: Any = None, **limits: Any) -> AsyncIterator[tuple[Listener, int]]:
+async def running_listener(
+    handler: Any = None, **limits: Any
+) -> AsyncIterator[tuple[Listener, RawClients]]:
     """Run a listener with these limits that responds with `handler` or an empty 200."""
 
-    async def empty(_: web.Request) -> web.StreamResponse:
+    async def respond_ok(_: web.Request) -> web.StreamResponse:
         return web.Response()
 
     app = web.Application()
-    app.router.add_route("*", "/{any:.*}", handler or empty)
+    app.router.add_route("*", "/{any:.*}", handler or respond_ok)
     (port,) = free_ports(1)
     listener = Listener(app, LimitSettings(**limits))
     await listener.start("127.0.0.1", port)
     try:
-        yield listener, port
+        with RawClients(port) as clients:
+            yield listener, clients
     finally:
         await listener.stop()

@@ -19,26 +19,27 @@ from tests.claim_window import close_claim_window
 
 T = TypeVar("T")
 NODES = 3
+FIRST_NODE = 0
 REQUEST_TIMEOUT_S = 60.0
 RETRY_REASONS = {"no_leader", "outcome_unknown", "rate_limited", "recovering"}
 POLICY = {
     "initial_hold_s": 0,
     "lease_ttl_s": 600,
     "balancer": {"mode": "off"},
-    "poison_threshold": None,
+    "poison_threshold": None,  # never park a shard automatically
     "return_window_s": 0,
 }
 """Prevents background changes: no lease expires, and shards move only on request."""
 
 
-class World:
+class ThreadedCluster:
     """Sends requests to any node and validates each response against the OpenAPI document."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="nodes", daemon=True)
         self._context = contextlib.AsyncExitStack()
-        self._callers: list[ApiClient] = []
+        self._clients: list[ApiClient] = []
         self._nodes: list[Any] = []
         self._numbers = itertools.count(1)
 
@@ -58,9 +59,9 @@ class World:
             running_nodes(*cluster_settings(NODES))
         )
         for node in self._nodes:
-            self._callers.append(await self._context.enter_async_context(api_client(node)))
-        for caller in self._callers:
-            await wait_until_ready(caller)
+            self._clients.append(await self._context.enter_async_context(api_client(node)))
+        for client in self._clients:
+            await wait_until_ready(client)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(REQUEST_TIMEOUT_S)
@@ -85,23 +86,23 @@ class World:
         ends_at = time.monotonic() + REQUEST_TIMEOUT_S
         while True:
             response = self.run(
-                self._callers[node].request(method, path, body, data=data, headers=all_headers)
+                self._clients[node].request(method, path, body, data=data, headers=all_headers)
             )
             if response.reason not in RETRY_REASONS or time.monotonic() > ends_at:
                 return response
             time.sleep(0.05)
 
-    def namespace(self) -> str:
+    def create_namespace(self) -> str:
         """Create an open namespace with its claim window closed, and return its path."""
         name = f"m{next(self._numbers)}"
         path = f"/v1/namespaces/{name}"
-        response = self.request(0, "PUT", path, {"kind": "open", "policy": POLICY})
+        response = self.request(FIRST_NODE, "PUT", path, {"kind": "open", "policy": POLICY})
         assert response.status == 201, response.raw
         self.run(close_claim_window(self._nodes, name))
         return path
 
-    def forget(self, path: str) -> None:
+    def delete_namespace(self, path: str) -> None:
         """Delete the namespace at this path."""
         name = path.rpartition("/")[2]
-        response = self.request(0, "DELETE", f"{path}?confirm={name}&force=true")
+        response = self.request(FIRST_NODE, "DELETE", f"{path}?confirm={name}&force=true")
         assert response.status == 204, response.raw
