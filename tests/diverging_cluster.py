@@ -14,7 +14,7 @@ import shutil
 from msgspec.structs import replace
 
 from coordinator.config.settings import StorageSettings
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.store.codec import FORMATS
 from tests.api.client import api_client
 from tests.claim_window import close_claim_window
@@ -43,15 +43,14 @@ class DivergingCluster(MixedVersionCluster):
             await self.wait_until_ready(name)
         await self.transfer_leadership_to("n1")
         policy = {"initial_hold_s": 0, "lease_ttl_s": 300}
-        assert (
-            await self.request("n1", "PUT", JOBS, {"kind": "open", "policy": policy})
-        ).status == 201
+        response = await self.request("n1", "PUT", JOBS, {"kind": "open", "policy": policy})
+        assert response.status == 201
         await close_claim_window(self.nodes.values(), "jobs")
         async with api_client(self.nodes["n1"]) as caller:
             await caller.join(JOBS, "e1", "e2")
         await self.request("n1", "POST", f"{JOBS}/balance/pause", {})
 
-    def jobs_replica(self, name="n1"):
+    def jobs_replica(self, name):
         """Return a node's replica of the namespace "jobs"."""
         return self.nodes[name].store.state.namespaces["jobs"]
 
@@ -65,14 +64,14 @@ class DivergingCluster(MixedVersionCluster):
 
     async def import_pins(self, count):
         """Pin shards to e1 for an hour, and return when the pins expire."""
-        until_ms = self.jobs_replica().info.created_at_ms + HOUR_MS
+        until_ms = self.jobs_replica("n1").info.created_at_ms + HOUR_MS
         keys = [f"k{number}" for number in reversed(range(count))]
         # The shards run before they get the expiry, or their assignment would reorder the index.
         for fields in ({"pin": "e1"}, {"pin": "e1", "pin_until_ms": until_ms}):
             for start in range(0, count, 500):
                 body = {"shards": [{"key": key, **fields} for key in keys[start : start + 500]]}
                 assert (await self.request("n1", "POST", f"{JOBS}/import", body)).status == 200
-            await until(lambda: len(self.jobs_replica().owned("e1")) == count)
+            await until(lambda: len(self.jobs_replica("n1").owned("e1")) == count)
         return until_ms
 
     async def restart_from_snapshot(self, name, formats=FORMATS):
@@ -93,7 +92,7 @@ class DivergingCluster(MixedVersionCluster):
         for name in restarted:
             await self.restart_from_snapshot(name)
         await self.transfer_leadership_to("n1")
-        command = c.ExpireActions(namespace="jobs", at_ms=until_ms)
+        command = commands.ExpireActions(namespace="jobs", at_ms=until_ms)
         await self.nodes["n1"].consensus.propose(encode_entry(command))
 
     async def empty_and_restart(self, name):

@@ -9,7 +9,6 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ import pytest
 import yaml
 
 from coordinator import __version__
+from coordinator.__main__ import main as server_main
 from coordinator.api.routes import ROUTES
 from coordinator.config.settings import Settings, SettingsError, parse_settings
 
@@ -40,11 +40,12 @@ LABELS = STATEFUL_SET["template"]["metadata"]["labels"]
 PODS = [f"shard-coordinator-{number}" for number in range(STATEFUL_SET["replicas"])]
 
 
-def settings_of(pod: str) -> Settings:
+def pod_settings(pod: str) -> Settings:
     """The settings that a pod's node gets from its file and its environment."""
     environ = {"POD_NAME": pod, "POD_NAMESPACE": "shards"}
     for variable in CONTAINER["env"]:
         if "value" in variable:
+            # Kubernetes replaces $(NAME) with an earlier variable.
             environ[variable["name"]] = re.sub(
                 r"\$\((\w+)\)", lambda match: environ[match[1]], variable["value"]
             )
@@ -54,7 +55,7 @@ def settings_of(pod: str) -> Settings:
 
 @pytest.mark.parametrize("pod", PODS)
 def test_each_pods_settings_are_valid_and_enable_a_journal_tls_and_tokens(pod: str) -> None:
-    settings = settings_of(pod)
+    settings = pod_settings(pod)
     assert settings.node.name == pod
     assert set(settings.node.peers) == set(PODS)
     assert settings.storage.dir
@@ -74,15 +75,16 @@ def test_a_pod_without_tokens_would_not_start() -> None:
         "SHARD_COORDINATOR__API__ADVERTISED_URL": "https://a:7070",
         "SHARD_COORDINATOR__SECURITY__TOKENS_FILE": "",
     }
-    with pytest.raises(SettingsError):
+    with pytest.raises(SettingsError, match=r"lacks security\.tokens_file"):
         parse_settings(text, environ)
 
 
 def test_ports_are_the_same_in_settings_container_services_and_policy() -> None:
-    settings = settings_of(PODS[0])
+    settings = pod_settings(PODS[0])
+    _, api = settings.api_address
     raft = int(settings.node.raft_bind.rpartition(":")[2])
     ports = {port["name"]: port["containerPort"] for port in CONTAINER["ports"]}
-    assert ports == {"api": settings.api_address[1], "raft": raft}
+    assert ports == {"api": api, "raft": raft}
     for (kind, _), item in OBJECTS.items():
         if kind == "Service":
             for port in item["spec"]["ports"]:
@@ -90,7 +92,7 @@ def test_ports_are_the_same_in_settings_container_services_and_policy() -> None:
     rules = OBJECTS["NetworkPolicy", "shard-coordinator"]["spec"]["ingress"]
     # A rule with `from` admits only the listed sources. The API is open to all.
     is_restricted = {port["port"]: "from" in rule for rule in rules for port in rule["ports"]}
-    assert is_restricted == {raft: True, settings.api_address[1]: False}
+    assert is_restricted == {raft: True, api: False}
 
 
 def test_peer_names_resolve_before_pods_are_ready() -> None:
@@ -98,7 +100,7 @@ def test_peer_names_resolve_before_pods_are_ready() -> None:
     assert headless["clusterIP"] == "None"
     assert headless["publishNotReadyAddresses"] is True
     assert STATEFUL_SET["podManagementPolicy"] == "Parallel"
-    for pod, address in settings_of(PODS[0]).node.peers.items():
+    for pod, address in pod_settings(PODS[0]).node.peers.items():
         assert address == f"{pod}.{STATEFUL_SET['serviceName']}:7071"
 
 
@@ -130,7 +132,7 @@ def test_probes_use_the_right_endpoints() -> None:
 
 
 def test_every_referenced_file_is_mounted_and_the_journal_persists() -> None:
-    settings = settings_of(PODS[0])
+    settings = pod_settings(PODS[0])
     mounts = {mount["mountPath"]: mount["name"] for mount in CONTAINER["volumeMounts"]}
     volumes = {volume["name"] for volume in POD["volumes"]}
     volumes |= {template["metadata"]["name"] for template in STATEFUL_SET["volumeClaimTemplates"]}
@@ -165,15 +167,16 @@ def test_the_pod_is_unprivileged_has_no_cpu_limit_and_runs_this_version() -> Non
 # systemd.
 
 
-def unit() -> configparser.ConfigParser:
+def read_unit() -> configparser.ConfigParser:
     parser = configparser.ConfigParser(interpolation=None, strict=False)
+    # Keep the case of the keys.
     parser.optionxform = str  # type: ignore[assignment,method-assign]
     parser.read(UNIT)
     return parser
 
 
 def test_the_unit_matches_the_notifications_signals_and_exit_status_of_a_node() -> None:
-    service = unit()["Service"]
+    service = read_unit()["Service"]
     assert service["Type"] == "notify"
     assert service["NotifyAccess"] == "main"
     assert service["ExecReload"] == "/bin/sh -c 'kill -HUP ${MAINPID}'"
@@ -183,16 +186,19 @@ def test_the_unit_matches_the_notifications_signals_and_exit_status_of_a_node() 
     assert f"\nu {service['User']} " in user
 
 
-def options_in(text: str) -> Iterator[str]:
-    yield from re.findall(r"(?<![\w-])--[a-z-]+(?![\w-])", text)
+def options_in(text: str) -> set[str]:
+    """Return the long command-line options in the text."""
+    return set(re.findall(r"(?<![\w-])--[a-z-]+(?![\w-])", text))
 
 
-def test_the_units_command_line_is_valid() -> None:
-    result = subprocess.run(
-        [sys.executable, "-m", "coordinator", "--help"],
-        capture_output=True, text=True, check=True, cwd=ROOT,
-    ).stdout  # fmt: skip
-    assert set(options_in(unit()["Service"]["ExecStart"])) <= set(options_in(result))
+def test_the_units_command_line_is_valid(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--help"])
+    with pytest.raises(SystemExit):
+        server_main()
+    help_text = capsys.readouterr().out
+    used_options = options_in(read_unit()["Service"]["ExecStart"])
+    assert used_options
+    assert used_options <= options_in(help_text)
 
 
 SYSTEMD_ANALYZE = shutil.which("systemd-analyze") or ""
@@ -223,14 +229,14 @@ def test_the_containerfile_copies_existing_files_and_has_the_right_signal_ports_
             assert (ROOT / name).exists(), name
     assert "STOPSIGNAL SIGTERM" in CONTAINERFILE
     assert "EXPOSE 7070 7071" in CONTAINERFILE
-    assert set(options_in(CONTAINERFILE.partition("HEALTHCHECK")[2])) >= {"--ping"}
+    assert "--ping" in options_in(CONTAINERFILE.partition("HEALTHCHECK")[2])
     versions = re.findall(r"python:(\d+\.\d+)-slim", CONTAINERFILE)
     assert len(set(versions)) == 1  # all stages use the same Python
 
 
 def test_deployments_keep_a_journal_in_their_persistent_folder() -> None:
     production = parse_settings((CONFIGS / "production.toml").read_text(), {})
-    assert production.storage.dir == settings_of(PODS[0]).storage.dir
+    assert production.storage.dir == pod_settings(PODS[0]).storage.dir
     folder = Path(production.storage.dir).parent
     assert f"VOLUME {folder}\n" in CONTAINERFILE
     assert f"StateDirectory={folder.relative_to('/var/lib')}\n" in UNIT.read_text()
@@ -243,6 +249,6 @@ def test_pods_are_scraped_with_a_token_and_keep_their_labels() -> None:
     (endpoint,) = monitor["podMetricsEndpoints"]
     assert monitor["selector"]["matchLabels"].items() <= LABELS.items()
     assert endpoint["port"] in {port["name"] for port in CONTAINER["ports"]}
-    assert settings_of(PODS[0]).api_url.startswith(f"{endpoint['scheme']}://")
+    assert pod_settings(PODS[0]).api_url.startswith(f"{endpoint['scheme']}://")
     assert endpoint["authorization"]["credentials"]["key"] == "metrics.token"
     assert endpoint["honorLabels"]

@@ -18,7 +18,7 @@ import contextlib
 import pytest
 
 from coordinator.consensus import TransferFailed
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.rules import expiry
 from coordinator.leader import divergence
 from coordinator.store.codec import FORMATS, Formats
@@ -28,6 +28,7 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
+MOVES = 20
 UP_TO_FORMAT_2 = Formats(dict.fromkeys(ALL_COMMANDS, 1), field_format=2)
 
 
@@ -69,19 +70,22 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
     until_ms = await cluster.import_pins(pins)
     await cluster.restart_from_snapshot("n3", n3_formats)
     await cluster.transfer_leadership_to("n1")
-    store, jobs, moves = cluster.nodes["n1"].store, cluster.jobs_replica(), []
+    store = cluster.nodes["n1"].store
+    jobs = cluster.jobs_replica("n1")
+    moves = []
 
     def move_after_first_batch():
-        """Move 20 shards whose pins have just expired, while other pins have yet to."""
-        if not moves and 0 < len(jobs.pinned) < pins - 20:
-            for key in [key for key in jobs.shards if key not in jobs.pinned][-20:]:
-                move = c.MoveShard(namespace="jobs", key=key, target="e2", at_ms=until_ms)
+        """Move shards whose pins have just expired, while other pins have yet to."""
+        if not moves and 0 < len(jobs.pinned) < pins - MOVES:
+            unpinned = [key for key in jobs.shards if key not in jobs.pinned]
+            for key in unpinned[-MOVES:]:
+                move = commands.MoveShard(namespace="jobs", key=key, target="e2", at_ms=until_ms)
                 moves.append(asyncio.create_task(store.execute(move)))
 
     store.on_change(move_after_first_batch)
     set_wall_clock(monkeypatch, until_ms)
     await until(lambda: not any(cluster.jobs_replica(name).pinned for name in cluster.nodes))
-    assert [type(outcome) for outcome in await asyncio.gather(*moves)] == [c.Applied] * 20
+    assert [type(outcome) for outcome in await asyncio.gather(*moves)] == [commands.Applied] * MOVES
     await until(cluster.replicas_are_equal)
     assert store.state.format == expected_format
 
@@ -100,7 +104,7 @@ async def test_equal_nodes_raise_no_alarm_and_keep_their_format(cluster: Divergi
     nodes = (await cluster.request(leader, "GET", "/v1/cluster")).body["nodes"]
     assert [node["has_same_state"] for node in nodes if node["node"] != leader] == [True, True]
     # Comparisons continue after the cluster's ID changes.
-    await store.execute(c.RecoverCluster(cluster_id="next", epoch_base=1, at_ms=0))
+    await store.execute(commands.RecoverCluster(cluster_id="next", epoch_base=1, at_ms=0))
     await cluster.wait_for_equal_hashes()
     assert "state_diverged" not in caplog.text
 
@@ -126,7 +130,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(
     first_id = cluster.nodes["n1"].store.state.cluster_id
     await cluster.diverge_by_expiring_pins(restarted=["n3"])
     await until(lambda: cluster.comparison("n3").is_outvoted)
-    assert cluster.jobs_replica("n3").pinned.keys() != cluster.jobs_replica().pinned.keys()
+    assert cluster.jobs_replica("n3").pinned.keys() != cluster.jobs_replica("n1").pinned.keys()
 
     result = await cluster.run_cluster_check()
     assert result.status == 2  # critical
@@ -178,6 +182,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await cluster.request("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
     await cluster.nodes.pop("n2").stop()
     terms_led = cluster.nodes["n1"].store.stats.leaderships
+    # n1 serves no read from its own state.
     for path in ("/routing", "/shards/k1/owner", "/executors/e1/assignments?incarnation=e1-a", ""):
         assert await cluster.http_status("n1", JOBS + path) == 503
     await cluster.start_node("n3", FORMATS)

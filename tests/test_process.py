@@ -44,21 +44,17 @@ class NodeProcess:
 
     process: asyncio.subprocess.Process
     config: Path
-    ports: tuple[int, int]
+    raft_port: int
+    api_port: int
     notify_socket: socket.socket
     messages: list[str] = field(default_factory=list)
     log: bytearray = field(default_factory=bytearray)
 
-    @property
-    def api_port(self) -> int:
-        _, api = self.ports
-        return api
-
     def write_settings(self, level: str, extra: str = "") -> None:
-        raft, api = self.ports
-        self.config.write_text(SETTINGS.format(raft=raft, api=api, level=level) + extra)
+        text = SETTINGS.format(raft=self.raft_port, api=self.api_port, level=level)
+        self.config.write_text(text + extra)
 
-    def received(self, prefix: str) -> bool:
+    def has_notified(self, prefix: str) -> bool:
         """Read pending notifications, and return whether any so far starts with `prefix`."""
         while True:
             try:
@@ -66,12 +62,12 @@ class NodeProcess:
             except BlockingIOError:
                 return any(message.startswith(prefix) for message in self.messages)
 
-    def logged(self, event: str) -> bool:
+    def has_logged(self, event: str) -> bool:
         return event.encode() in self.log
 
 
 @asynccontextmanager
-async def running(
+async def running_node(
     tmp_path: Path, *options: str, log_format: str = "text"
 ) -> AsyncIterator[NodeProcess]:
     """Run a node process with a socket for its systemd notifications."""
@@ -93,10 +89,10 @@ async def running(
             },
             stderr=asyncio.subprocess.PIPE,
         )
-        node = NodeProcess(process, config, (raft, api), notify_socket)
+        node = NodeProcess(process, config, raft, api, notify_socket)
         reading = asyncio.ensure_future(_collect_log(node))
         try:
-            await until(lambda: node.received("READY=1"))
+            await until(lambda: node.has_notified("READY=1"))
             yield node
         finally:
             if process.returncode is None:
@@ -112,38 +108,38 @@ async def _collect_log(node: NodeProcess) -> None:
 
 
 async def test_a_node_notifies_ready_watchdog_reloading_and_stopping(tmp_path: Path) -> None:
-    async with running(tmp_path) as node:
+    async with running_node(tmp_path) as node:
         async with (
             aiohttp.ClientSession() as session,
             session.get(f"http://127.0.0.1:{node.api_port}/livez") as response,
         ):
             assert response.status == 200, "a ready node responds"
-        await until(lambda: node.received("WATCHDOG=1"))
-        await until(lambda: node.received("STATUS=n1: leader, leader n1, term"))
+        await until(lambda: node.has_notified("WATCHDOG=1"))
+        await until(lambda: node.has_notified("STATUS=n1: leader, leader n1, term"))
         node.messages.clear()
         node.process.send_signal(signal.SIGHUP)
-        await until(lambda: node.received("RELOADING=1") and node.received("READY=1"))
+        await until(lambda: node.has_notified("RELOADING=1") and node.has_notified("READY=1"))
         node.process.send_signal(signal.SIGTERM)
-        await until(lambda: node.received("STOPPING=1"))
+        await until(lambda: node.has_notified("STOPPING=1"))
         assert await node.process.wait() == 0
 
 
 async def test_a_reload_applies_the_log_level_and_refuses_an_invalid_file(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path) as node:
-        assert not node.logged("DEBUG")
+    async with running_node(tmp_path) as node:
+        assert not node.has_logged("DEBUG")
         # The log level changes at once. Limits change only with a restart.
-        node.write_settings("debug", "[limits]\nconnections = 7\n")
+        node.write_settings(level="debug", extra="[limits]\nconnections = 7\n")
         node.process.send_signal(signal.SIGHUP)
-        await until(lambda: node.logged("reloaded log_level=debug"))
-        await until(lambda: node.logged("reload_needs_restart sections=limits"))
-        node.write_settings("loud")  # not a log level
+        await until(lambda: node.has_logged("reloaded log_level=debug"))
+        await until(lambda: node.has_logged("reload_needs_restart sections=limits"))
+        node.write_settings(level="loud")  # not a log level
         node.process.send_signal(signal.SIGHUP)
-        await until(lambda: node.logged("reload_refused fault="))
-        assert node.logged("log.level")
+        await until(lambda: node.has_logged("reload_refused fault="))
+        assert node.has_logged("log.level")
         # A stop that arrives right after a reload still ends cleanly.
-        node.write_settings("error")
+        node.write_settings(level="error")
         node.process.send_signal(signal.SIGHUP)
         node.process.send_signal(signal.SIGTERM)
         assert await node.process.wait() == 0
@@ -151,10 +147,10 @@ async def test_a_reload_applies_the_log_level_and_refuses_an_invalid_file(
 
 async def test_json_log_lines_carry_request_ids_and_never_a_token(tmp_path: Path) -> None:
     secret = "shc_" + "s3cr3t" * 6
-    async with running(tmp_path, "--log-level", "debug", log_format="json") as node:
+    async with running_node(tmp_path, "--log-level", "debug", log_format="json") as node:
         base = f"http://127.0.0.1:{node.api_port}"
         async with aiohttp.ClientSession() as session:
-            await until(lambda: node.logged("leader_elected"))
+            await until(lambda: node.has_logged("leader_elected"))
             await session.put(f"{base}/v1/namespaces/orders", json={"kind": "open"})
             heartbeat = {
                 "incarnation": "i1",
@@ -177,7 +173,7 @@ async def test_json_log_lines_carry_request_ids_and_never_a_token(tmp_path: Path
         writer.write(f"GET /\x01 HTTP/1.1\r\nAuthorization: Bearer {secret}\x00\r\n\r\n".encode())
         assert b"400" in await reader.readline()
         writer.close()
-        await until(lambda: node.logged("executor_joined"))
+        await until(lambda: node.has_logged("executor_joined"))
         node.process.send_signal(signal.SIGTERM)
         assert await node.process.wait() == 0
     lines = [json.loads(line) for line in node.log.splitlines()]
@@ -191,9 +187,9 @@ async def test_json_log_lines_carry_request_ids_and_never_a_token(tmp_path: Path
 
 
 async def test_a_log_level_from_the_command_line_survives_a_reload(tmp_path: Path) -> None:
-    async with running(tmp_path, "--log-level", "debug") as node:
+    async with running_node(tmp_path, "--log-level", "debug") as node:
         node.process.send_signal(signal.SIGHUP)
-        await until(lambda: node.logged("reloaded log_level=debug"))
+        await until(lambda: node.has_logged("reloaded log_level=debug"))
 
 
 def test_changed_sections_names_the_settings_sections_that_differ() -> None:

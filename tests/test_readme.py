@@ -15,12 +15,14 @@ import sqlite3
 import sys
 import tomllib
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from shard_coordinator import Operator
-from tests.rig.nodes import Nodes
+from tests.rig.nodes import running_nodes
 from tests.rig.processes import Processes
+from tests.waiting import until
 from tests.wheel.readme import check_example
 
 ROOT = Path(__file__).parent.parent
@@ -28,26 +30,27 @@ README = (ROOT / "README.md").read_text()
 QUICKSTART = (ROOT / "docs/quickstart.md").read_text()
 
 
-def tour() -> str:
-    """The shell blocks between the tour's marks, as one script."""
+def tour_script() -> str:
+    """The shell blocks after the tour's mark, as one script."""
     text = QUICKSTART.split("<!-- tour:")[1]
     return "\n".join(re.findall(r"```bash\n(.*?)```", text, re.DOTALL))
 
 
+def first_bash_block(text: str) -> str:
+    return re.findall(r"```bash\n(.*?)```", text, re.DOTALL)[0]
+
+
 @pytest.fixture
 async def cluster(tmp_path):
-    async with Processes(tmp_path) as processes:
-        nodes = Nodes(tmp_path, processes)
-        await nodes.start_all()
+    async with running_nodes(tmp_path) as nodes:
         yield nodes
-        await nodes.close_connections()
 
 
 @pytest.mark.long
 async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node(cluster):
     for number, url in enumerate(cluster.urls):
         # Each node in turn serves the whole tour, leader or not.
-        text = tour().replace("/namespaces/tour", f"/namespaces/tour-{number}")
+        text = tour_script().replace("/namespaces/tour", f"/namespaces/tour-{number}")
         process = await asyncio.create_subprocess_exec(
             *("/bin/bash", "-euo", "pipefail", "-c", text),
             env={**os.environ, "API": url},
@@ -64,14 +67,20 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
         ]
         assert problems == []
         # The owner before and after the move.
-        assert [reply["executor"] for reply in responses if "address" in reply] == ["e1", "e2"]
+        assert [response["executor"] for response in responses if "address" in response] == [
+            "e1",
+            "e2",
+        ]
         # The routing table's update announces the move.
-        (delta,) = [reply for reply in responses if reply.get("kind") == "delta"]
+        (delta,) = [response for response in responses if response.get("kind") == "delta"]
         # The tour's shard has the key "orders".
         assert delta["moving"] == {"orders": "e2"}
-        # e1 is told to run the shard and then to release it. The drain tells e2 to release it.
+        # The assignments ask e1 to run the shard and to release it, and after the drain ask e2 to
+        # release it.
         states = [
-            reply["assignments"][0]["state"] for reply in responses if reply.get("assignments")
+            response["assignments"][0]["state"]
+            for response in responses
+            if response.get("assignments")
         ]
         assert states == ["run", "release", "release"]
         (drain,) = responses[-1]["drains"]
@@ -90,11 +99,12 @@ def test_the_readme_example_counts_in_one_worker_and_saves():
 async def test_the_quickstart_executors_run_and_a_drain_moves_a_shard(cluster, tmp_path):
     example = QUICKSTART.split("## Run executors")[1].split("\n## ")[0]
     example = example.replace("http://127.0.0.1:7070", cluster.urls[0])
+    # The page says to save each Python block as a named file.
     for name, source in re.findall(r"as `(\w+\.py)`:\s+```python\n(.*?)```", example, re.DOTALL):
         (tmp_path / name).write_text(source)
-    pages = (example, QUICKSTART.split("<!-- drain:")[1])
+    drain = QUICKSTART.split("<!-- drain:")[1]
     # The shell waits between the sections: a shard drained before its start is never stopped.
-    script = "read\n".join(re.search(r"```bash\n(.*?)```", page, re.DOTALL)[1] for page in pages)
+    script = first_bash_block(example) + "read\n" + first_bash_block(drain)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     shell = await asyncio.create_subprocess_exec(
         *("/bin/bash", "-euc", f"trap 'kill $(jobs -p)' ERR\n{script}"),
@@ -124,25 +134,33 @@ async def test_the_quickstart_executors_run_and_a_drain_moves_a_shard(cluster, t
     assert 0 <= output.find("a stops acme") < output.find("b starts acme"), output
 
 
-async def wait_for_log_rows(folder, condition, within_s=20):
-    """Return the (shard, event, epoch) rows that the example logs, once they meet the condition."""
-    async with asyncio.timeout(within_s):
-        while True:
-            with contextlib.closing(sqlite3.connect(folder / "jobs.db")) as database:
-                tables = database.execute("SELECT name FROM sqlite_schema").fetchall()
-                if ("log",) in tables:
-                    lines = database.execute("SELECT shard, what, epoch FROM log").fetchall()
-                    if condition(lines):
-                        return lines
-            await asyncio.sleep(0.05)
+class LogRow(NamedTuple):
+    """A row that the example executor writes to its database for each start and stop."""
+
+    shard: str
+    event: str
+    epoch: int
+
+
+async def wait_for_log_rows(folder, count) -> list[LogRow]:
+    def rows_if_complete():
+        with contextlib.closing(sqlite3.connect(folder / "jobs.db")) as database:
+            if ("log",) not in database.execute("SELECT name FROM sqlite_schema").fetchall():
+                return None
+            rows = [LogRow(*row) for row in database.execute("SELECT shard, what, epoch FROM log")]
+        return rows if len(rows) == count else None
+
+    return await until(rows_if_complete)
 
 
 @pytest.mark.long
 async def test_the_example_executor_regains_its_shards_after_a_crash_within_its_lease(
     cluster, tmp_path
 ):
+    shard_count = 6
     text = QUICKSTART.split("<!-- executor:")[1]
     (program,) = re.findall(r"```python\n(.*?)```", text.split("## ")[0], re.DOTALL)
+    # Point the program at the test's nodes and files.
     program = re.sub(r"NODES = .*", f"NODES = {cluster.urls!r}", program)
     for name in ("jobs.db", "locks"):
         program = program.replace(f'"{name}"', repr(str(tmp_path / name)))
@@ -151,22 +169,22 @@ async def test_the_example_executor_regains_its_shards_after_a_crash_within_its_
         # then outlasts the wait: the restart succeeds only through its lock file.
         policy = {"lease_ttl_s": 30.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.0}
         short = policy | {"lease_ttl_s": 1.0}
-        await operator.create_namespace("jobs", kind="fixed", shard_count=6, policy=short)
+        await operator.create_namespace("jobs", kind="fixed", shard_count=shard_count, policy=short)
         await processes.start("a", (sys.executable, "-c", program, "a"))
-        first_run = await wait_for_log_rows(tmp_path, lambda lines: len(lines) == 6)
+        first_run = await wait_for_log_rows(tmp_path, count=shard_count)
         await operator.change_policy("jobs", policy)
         await asyncio.sleep(1.0)  # let it renew with the long lease
         await processes.kill("a")
         await processes.start("a", (sys.executable, "-c", program, "a"))
-        both_runs = await wait_for_log_rows(tmp_path, lambda lines: len(lines) == 12)
+        both_runs = await wait_for_log_rows(tmp_path, count=2 * shard_count)
         assert await processes.terminate("a") == 0
-    # The log has six starts, six more at higher epochs after the crash, and then six stops.
-    epochs = {shard: epoch for shard, _, epoch in first_run}
-    assert len(epochs) == 6
-    assert all(event == "started on a" for _, event, _ in both_runs)
-    assert all(epoch > epochs[shard] for shard, _, epoch in both_runs[6:])
-    all_rows = await wait_for_log_rows(tmp_path, lambda lines: len(lines) == 18)
-    assert {event for _, event, _ in all_rows[12:]} == {"stopped on a"}
+    first_epochs = {row.shard: row.epoch for row in first_run}
+    assert len(first_epochs) == shard_count
+    assert {row.event for row in both_runs} == {"started on a"}
+    second_run = both_runs[shard_count:]
+    assert all(row.epoch > first_epochs[row.shard] for row in second_run)
+    all_rows = await wait_for_log_rows(tmp_path, count=3 * shard_count)
+    assert {row.event for row in all_rows[2 * shard_count :]} == {"stopped on a"}
 
 
 def test_every_make_target_that_the_readme_names_exists():

@@ -6,20 +6,20 @@ from pathlib import Path
 
 import pytest
 
+ROOT = Path(__file__).parents[1]
+TOKEN = re.compile(rb"shc_[A-Za-z0-9_-]{43}")
+PRIVATE_KEY = b"-----BEGIN " + b"PRIVATE KEY"  # split, so that this file does not match
+
+
+def contains_a_secret(path: Path) -> bool:
+    data = path.read_bytes()
+    return PRIVATE_KEY in data or TOKEN.search(data) is not None
+
 
 def test_no_secret_is_in_the_repository():
-    root = Path(__file__).parents[1]
-    tracked = subprocess.run(
-        ["/usr/bin/env", "git", "ls-files", "-z"], cwd=root, capture_output=True, check=False
-    ).stdout.split(b"\0")
-    if not any(tracked):
-        pytest.skip("this is no checkout")
-    token = re.compile(rb"shc_[A-Za-z0-9_-]{43}")
-    private = b"-----BEGIN " + b"PRIVATE KEY"  # split, so that this file does not match
-    offending = [
-        name.decode()
-        for name in tracked
-        if name and (path := root / name.decode()).is_file()
-        if private in (data := path.read_bytes()) or token.search(data)
-    ]
-    assert offending == []
+    command = ["/usr/bin/env", "git", "ls-files", "-z"]
+    listing = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+    if not listing:
+        pytest.skip("not a git checkout")
+    paths = [ROOT / name for name in listing.split("\0")]
+    assert [path for path in paths if path.is_file() and contains_a_secret(path)] == []

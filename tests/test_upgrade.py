@@ -19,6 +19,8 @@ from coordinator.store.store import StateMachine
 from tests.mixed_versions import ALL_COMMANDS, OLD_VERSION, MixedVersionCluster
 from tests.waiting import until
 
+NODES = ("n1", "n2", "n3")
+NAMESPACE = "/v1/namespaces/upgraded"
 NEW_VERSION = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {ResumeBalancer: FORMAT + 1})
 NEW_FORMAT_ENTRY = NEW_VERSION.encode(ResumeBalancer(namespace="ns"), FORMAT + 1)
 
@@ -39,38 +41,14 @@ async def cluster():
 async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     cluster: MixedVersionCluster, caplog
 ):
-    names = sorted(cluster.settings)
-    ns = "/v1/namespaces/upgraded"
-    assert (await cluster.request("n1", "PUT", ns, {"kind": "open"})).status == 201
-    assert (await cluster.request("n1", "POST", f"{ns}/balance/pause", {})).status == 200
-
-    # Upgrade one node at a time. Old commands keep working.
-    for upgraded_count, name in enumerate(names):
-        if upgraded_count > 0:
-            # Even an upgraded leader refuses the new command while an old node remains.
-            leader = await cluster.transfer_leadership_to(*names[:upgraded_count])
-            response = await cluster.request(leader, "POST", f"{ns}/balance/resume", {})
-            assert (response.status, response.reason) == (409, "conflict")
-            assert "Upgrade every node first" in response.body["detail"]
-            dry_run = await cluster.request(leader, "POST", f"{ns}/balance/resume?dry_run=true", {})
-            assert dry_run.status == 409
-        await cluster.restart_node(name, NEW_VERSION)
-        declared = {"keys": [f"while {name} was upgraded"]}
-        assert (await cluster.request(name, "POST", f"{ns}/shards", declared)).status == 201
-        # No entry has used the new format yet, so the cluster still runs on the old one.
-        assert cluster.nodes[name].consensus.status().format_in_force == FORMAT
-
-    # The format stays unusable while a node is down: it could return with any version.
-    leader = await cluster.transfer_leadership_to(*names)
-    follower = next(name for name in names if name != leader)
-    await cluster.stop_node(follower)
-    assert (await cluster.request(leader, "POST", f"{ns}/balance/resume", {})).status == 409
-    await cluster.start_node(follower, NEW_VERSION)
-    await cluster.wait_until_ready(follower)
+    assert (await cluster.request("n1", "PUT", NAMESPACE, {"kind": "open"})).status == 201
+    assert (await cluster.request("n1", "POST", f"{NAMESPACE}/balance/pause", {})).status == 200
+    await upgrade_one_node_at_a_time(cluster)
+    await check_a_stopped_node_holds_back_the_new_command(cluster)
 
     # With all three nodes upgraded and running, the command succeeds and raises the format.
-    leader = await cluster.transfer_leadership_to(*names)
-    assert (await cluster.request(leader, "POST", f"{ns}/balance/resume", {})).status == 200
+    leader = await cluster.transfer_leadership_to(*NODES)
+    assert (await cluster.request(leader, "POST", f"{NAMESPACE}/balance/resume", {})).status == 200
     current = (await cluster.request(leader, "GET", "/v1/cluster")).body
     assert current["format"] == FORMAT + 1
     # Each node reports the oldest and the newest format that it reads.
@@ -79,7 +57,42 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     # All nodes hold the same bytes, including those that caught up from a snapshot.
     await until(cluster.replicas_are_equal)
 
-    # From now on an old version is refused and logs why.
+    await check_an_old_version_is_refused(cluster, caplog)
+
+
+async def upgrade_one_node_at_a_time(cluster: MixedVersionCluster):
+    """Old commands keep working throughout, and the new one is refused."""
+    for upgraded_count, name in enumerate(NODES):
+        if upgraded_count > 0:
+            # Even an upgraded leader refuses the new command while an old node remains.
+            leader = await cluster.transfer_leadership_to(*NODES[:upgraded_count])
+            response = await cluster.request(leader, "POST", f"{NAMESPACE}/balance/resume", {})
+            assert (response.status, response.reason) == (409, "conflict")
+            assert "Upgrade every node first" in response.body["detail"]
+            dry_run = await cluster.request(
+                leader, "POST", f"{NAMESPACE}/balance/resume?dry_run=true", {}
+            )
+            assert dry_run.status == 409
+        await cluster.restart_node(name, NEW_VERSION)
+        declared = {"keys": [f"while {name} was upgraded"]}
+        assert (await cluster.request(name, "POST", f"{NAMESPACE}/shards", declared)).status == 201
+        # No entry has used the new format yet, so the cluster still runs on the old one.
+        assert cluster.nodes[name].consensus.status().format_in_force == FORMAT
+
+
+async def check_a_stopped_node_holds_back_the_new_command(cluster: MixedVersionCluster):
+    """A node that is down could return with any version."""
+    leader = await cluster.transfer_leadership_to(*NODES)
+    follower = next(name for name in NODES if name != leader)
+    await cluster.stop_node(follower)
+    assert (await cluster.request(leader, "POST", f"{NAMESPACE}/balance/resume", {})).status == 409
+    await cluster.start_node(follower, NEW_VERSION)
+    await cluster.wait_until_ready(follower)
+
+
+async def check_an_old_version_is_refused(cluster: MixedVersionCluster, caplog):
+    leader = await until(cluster.leader)
+    follower = next(name for name in NODES if name != leader)
     caplog.set_level(logging.WARNING)
     await cluster.stop_node(follower)
     await cluster.start_node(follower, OLD_VERSION)

@@ -2,11 +2,10 @@
 
 `--check`, start-up and reload must judge a file alike, and a refused reload must change nothing.
 Each test works in a folder written by `shard-coordinator init`: `n1/` has the node's files, `good/`
-an intact copy, and `other/` the files of an unrelated cluster. `api.*` and `api-ca.pem` secure the
-HTTP API, and `n1.*` and `ca.pem` the Raft port. A running node rereads changed files by itself.
+an intact copy, `clients/` the clients' tokens, and `other/` the files of an unrelated cluster.
+`api.*` and `api-ca.pem` secure the HTTP API, and `n1.*` and `ca.pem` the Raft port. A running node
+rereads changed files by itself.
 
-`write`, `copy`, `issue` and `edit_tokens` return a function that makes the change, so that tables
-can list them. A test that makes the change at once calls the result, as in `copy("api.key")()`.
 `shardctl cluster check` exits with 1 for a warning, and `--check` with 2 for an error.
 """
 
@@ -55,7 +54,7 @@ def clusters(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def cluster(clusters, tmp_path, monkeypatch):
+def _work_in_cluster_folder(clusters, tmp_path, monkeypatch):
     """Work in the folder of a one-node cluster. `other/` has the files of another cluster."""
     shutil.copytree(clusters / "own", tmp_path, dirs_exist_ok=True)
     shutil.copytree(clusters / "other/n1", tmp_path / "other")
@@ -63,63 +62,65 @@ def cluster(clusters, tmp_path, monkeypatch):
     monkeypatch.setattr(credentials, "CHECK_EVERY_S", 0.02)
     monkeypatch.setattr(pool, "RELOAD_INTERVAL_S", 0.02)
     api, raft = free_ports(2)
-    edit(CONFIG, ":7070", f":{api}")
-    edit(CONFIG, ":7071", f":{raft}")
+    replace_in_file(CONFIG, ":7070", f":{api}")
+    replace_in_file(CONFIG, ":7071", f":{raft}")
     shutil.copytree(NODE, "good")
 
 
-def edit(path, old, new):
+def replace_in_file(path, old, new):
     assert old in path.read_text()
     path.write_text(path.read_text().replace(old, new))
 
 
-def read(*parts):
+def read_text(*parts):
     return Path(*parts).read_text()
 
 
-def write(name, text):
-    return lambda: (NODE / name).write_text(text)
+def write_node_file(name, text):
+    (NODE / name).write_text(text)
 
 
-def copy(*names):
-    """Return a function that overwrites these files with those of the other cluster."""
-    return lambda: [shutil.copy(f"other/{name}", NODE) for name in names]
+def copy_from_other_cluster(*names):
+    for name in names:
+        shutil.copy(f"other/{name}", NODE)
 
 
-def issue(stem, name, usage, days):
-    """Return a function that reissues a certificate. With negative `days`, it has expired."""
-    ca = Path("ca/api-ca.pem" if stem == "api" else "ca/ca.pem")
-    return lambda: authority.issue(ca, NODE / f"{stem}.pem", [name], usage, days)
+def reissue_api_certificate(host, *, days, usage=authority.SERVER):
+    """With negative `days`, the certificate has expired."""
+    authority.issue(Path("ca/api-ca.pem"), NODE / "api.pem", [host], usage, days)
 
 
-def edit_tokens(addition):
-    """Return a function that adds this field to every entry of the tokens file."""
-    return lambda: edit(NODE / "tokens.toml", '" }', f'", {addition} }}')
+def reissue_raft_certificate(node_name, *, days):
+    authority.issue(Path("ca/ca.pem"), NODE / "n1.pem", [node_name], authority.PEER, days)
+
+
+def add_to_every_token(field):
+    replace_in_file(NODE / "tokens.toml", '" }', f'", {field} }}')
 
 
 def restore_good_files():
     shutil.copytree("good", NODE, dirs_exist_ok=True)
 
 
-def settings():
+def read_settings():
     return load_settings(CONFIG, {})
 
 
 @pytest.fixture
-def check(monkeypatch, capsys):
+def run_check_option(monkeypatch, capsys):
     """A function that runs `--check` and returns the exit status and stderr."""
 
-    def check():
+    def run_check_option():
         monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(CONFIG), "--check"])
         monkeypatch.setattr(program, "set_up_logs", lambda *_: None)
         with pytest.raises(SystemExit) as raised:
             program.main()
         return raised.value.code, capsys.readouterr().err
 
-    return check
+    return run_check_option
 
 
-async def cluster_check(node):
+async def run_cluster_check(node):
     access = ("--ca-file", "clients/api-ca.pem", "--token-file", "clients/operator.token")
     arguments = ("--endpoints", node.settings.api_url, *access, "cluster", "check")
     return await asyncio.to_thread(run_shardctl, *arguments)
@@ -127,7 +128,7 @@ async def cluster_check(node):
 
 @contextlib.asynccontextmanager
 async def running_leader():
-    async with running_nodes(settings()) as (node,):
+    async with running_nodes(read_settings()) as (node,):
         await until(lambda: node.leader.is_leading)
         yield node
 
@@ -139,70 +140,85 @@ def reported_faults(node):
 
 # Each table maps a case to a function that damages the files, and to the expected message. With
 # these files, a node does not start.
-UNUSABLE = {
-    "zero-byte tokens": (write("tokens.toml", ""), "tokens.toml: is empty"),
+PREVENT_START = {
+    "zero-byte tokens": (lambda: write_node_file("tokens.toml", ""), "tokens.toml: is empty"),
     "no tokens file": ((NODE / "tokens.toml").unlink, "tokens.toml cannot be read"),
-    "empty limit": (edit_tokens("namespaces = []"), "namespaces: is empty"),
-    "zero-byte API certificate": (write("api.pem", ""), "api.pem with"),
-    "foreign API key": (copy("api.key"), "key values mismatch"),
-    "zero-byte API CA": (write("api-ca.pem", ""), "must contain a CA"),
+    "empty limit": (lambda: add_to_every_token("namespaces = []"), "namespaces: is empty"),
+    "zero-byte API certificate": (lambda: write_node_file("api.pem", ""), "api.pem with"),
+    "foreign API key": (lambda: copy_from_other_cluster("api.key"), "key values mismatch"),
+    "zero-byte API CA": (lambda: write_node_file("api-ca.pem", ""), "must contain a CA"),
     "no Raft key": ((NODE / "n1.key").unlink, "n1.key: No such file"),
-    "zero-byte Raft CA": (write("ca.pem", ""), "must contain the CA"),
-    "foreign Raft certificate": (copy("n1.key", "n1.pem"), "failed verification"),
-    "expired Raft certificate": (issue("n1", "n1", authority.PEER, days=-1), "has expired"),
-    "Raft certificate of n2": (issue("n1", "n2", authority.PEER, days=1), "is for n2"),
+    "zero-byte Raft CA": (lambda: write_node_file("ca.pem", ""), "must contain the CA"),
+    "foreign Raft certificate": (
+        lambda: copy_from_other_cluster("n1.key", "n1.pem"),
+        "failed verification",
+    ),
+    "expired Raft certificate": (lambda: reissue_raft_certificate("n1", days=-1), "has expired"),
+    "Raft certificate of n2": (lambda: reissue_raft_certificate("n2", days=1), "is for n2"),
 }
 # With these, a node starts and votes but reports that it cannot serve clients.
-FAULTY = {
-    "no tokens": (write("tokens.toml", "[tokens]\n"), "has no unexpired entry"),
-    "expired tokens": (edit_tokens("expires_at = 2020-01-01T00:00:00Z"), "no unexpired entry"),
+PREVENT_SERVING = {
+    "no tokens": (lambda: write_node_file("tokens.toml", "[tokens]\n"), "has no unexpired entry"),
+    "expired tokens": (
+        lambda: add_to_every_token("expires_at = 2020-01-01T00:00:00Z"),
+        "no unexpired entry",
+    ),
     "expired API certificate": (
-        issue("api", "localhost", authority.SERVER, days=-1),
+        lambda: reissue_api_certificate("localhost", days=-1),
         "has expired",
     ),
     "wrong host": (
-        issue("api", "n2.example", authority.SERVER, days=1),
+        lambda: reissue_api_certificate("n2.example", days=1),
         "not valid for 'localhost'",
     ),
-    "client certificate": (issue("api", "localhost", "clientAuth", days=1), "certificate purpose"),
-    "foreign API certificate": (copy("api.key", "api.pem"), "must contain its CA"),
-    "foreign API CA": (copy("api-ca.pem"), "must contain its CA"),
+    "client certificate": (
+        lambda: reissue_api_certificate("localhost", days=1, usage="clientAuth"),
+        "certificate purpose",
+    ),
+    "foreign API certificate": (
+        lambda: copy_from_other_cluster("api.key", "api.pem"),
+        "must contain its CA",
+    ),
+    "foreign API CA": (lambda: copy_from_other_cluster("api-ca.pem"), "must contain its CA"),
 }
 # These are valid at a start, but a reload refuses to drop the CA in use in one step.
 CA_CHANGES = {
-    "API": (copy("api-ca.pem", "api.key", "api.pem"), "api-ca.pem lacks the CA"),
-    "Raft": (copy("ca.pem", "n1.key", "n1.pem"), "/ca.pem lacks the CA"),
+    "API": (
+        lambda: copy_from_other_cluster("api-ca.pem", "api.key", "api.pem"),
+        "api-ca.pem lacks the CA",
+    ),
+    "Raft": (lambda: copy_from_other_cluster("ca.pem", "n1.key", "n1.pem"), "/ca.pem lacks the CA"),
 }
 
 
-def cases(table):
-    return pytest.mark.parametrize(("corrupt", "message"), table.values(), ids=table)
+def for_each_case(table):
+    return pytest.mark.parametrize(("damage_files", "message"), table.values(), ids=table)
 
 
-@cases(UNUSABLE | FAULTY)
-def test_check_names_the_fault(check, corrupt, message):
-    assert check() == (0, "")
-    corrupt()
-    status, output = check()
+@for_each_case(PREVENT_START | PREVENT_SERVING)
+def test_check_names_the_fault(run_check_option, damage_files, message):
+    assert run_check_option() == (0, "")
+    damage_files()
+    status, output = run_check_option()
     assert status == 2
     assert message in output
 
 
-def test_check_reports_all_files_at_once(check):
+def test_check_reports_all_files_at_once(run_check_option):
     for name in ("n1.key", "api.key", "tokens.toml"):
         (NODE / name).unlink()
     Path("journal").write_text("")  # a file where storage.dir needs a folder
-    _, output = check()
+    _, output = run_check_option()
     lines = output.splitlines()
     for name in ("n1.key", "api.key", "tokens.toml", "storage.dir"):
         assert any(name in line for line in lines)
 
 
-@cases(UNUSABLE)
-async def test_a_node_does_not_start_with_an_unusable_file(corrupt, message):
-    corrupt()
+@for_each_case(PREVENT_START)
+async def test_a_node_does_not_start_with_an_unusable_file(damage_files, message):
+    damage_files()
     with pytest.raises(InvalidFilesError, match=message):
-        Node(settings())
+        Node(read_settings())
     # The node failed before it created its journal.
     assert not (NODE.parent / "journal").exists()
 
@@ -216,10 +232,12 @@ def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
     assert name in result.stderr
 
 
-@cases(FAULTY)
-async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(corrupt, message, caplog):
-    corrupt()
-    async with running_nodes(settings()) as (node,):
+@for_each_case(PREVENT_SERVING)
+async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(
+    damage_files, message, caplog
+):
+    damage_files()
+    async with running_nodes(read_settings()) as (node,):
         assert message in reported_faults(node)
         assert "credentials_unusable" in caplog.text
         restore_good_files()
@@ -229,38 +247,38 @@ async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(corrupt, 
 @pytest.mark.long
 async def test_a_refused_reload_keeps_serving_and_shows_in_cluster_check():
     async with running_leader() as node:
-        for name, (corrupt, message) in (UNUSABLE | FAULTY | CA_CHANGES).items():
-            corrupt()
+        for name, (damage_files, message) in (PREVENT_START | PREVENT_SERVING | CA_CHANGES).items():
+            damage_files()
             await until(lambda message=message: message in reported_faults(node))
-            result = await cluster_check(node)  # a new connection, with the old token and CA
+            result = await run_cluster_check(node)  # a new connection, with the old token and CA
             assert result.status == 1, name
             assert "n1: reload refused: " in result.out
             assert message in result.out
             restore_good_files()
             await until(lambda: not reported_faults(node))
-        assert (await cluster_check(node)).status == 0
+        assert (await run_cluster_check(node)).status == 0
 
 
 async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_the_new(caplog):
-    async with running_nodes(settings()) as (node,):
+    async with running_nodes(read_settings()) as (node,):
         for is_old_trusted in (True, False):
             caplog.clear()
-            copy("api.key", "api.pem", "n1.key", "n1.pem")()
+            copy_from_other_cluster("api.key", "api.pem", "n1.key", "n1.pem")
             for name in ("ca.pem", "api-ca.pem"):
-                old = read("good", name) if is_old_trusted else ""
-                write(name, old + read("other", name))()
+                old = read_text("good", name) if is_old_trusted else ""
+                write_node_file(name, old + read_text("other", name))
             with caplog.at_level("INFO"):
                 await until(lambda: caplog.text.count("certificates_read") >= 2)  # API and Raft
             await until(lambda: not reported_faults(node))
 
 
 async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_new_one_has_expired():
-    issue("api", "proxy.example", authority.SERVER, days=1)()
-    async with running_nodes(settings()) as (node,):
-        issue("api", "proxy.example", authority.SERVER, days=30)()
+    reissue_api_certificate("proxy.example", days=1)
+    async with running_nodes(read_settings()) as (node,):
+        reissue_api_certificate("proxy.example", days=30)
         # More than a day of validity shows that the 30-day certificate is in use.
         await until(lambda: node.store.stats.api_certificate_left_s() > DAY_S)
-        issue("api", "proxy.example", authority.SERVER, days=-1)()
+        reissue_api_certificate("proxy.example", days=-1)
         await until(
             lambda: "reload refused: n1/api.pem: certificate has expired" in reported_faults(node)
         )
@@ -268,22 +286,22 @@ async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_ne
 
 
 async def test_an_expired_certificate_can_be_replaced_together_with_its_ca():
-    issue("api", "localhost", authority.SERVER, days=-1)()
-    async with running_nodes(settings()) as (node,):
-        copy("api-ca.pem", "api.key", "api.pem")()
+    reissue_api_certificate("localhost", days=-1)
+    async with running_nodes(read_settings()) as (node,):
+        copy_from_other_cluster("api-ca.pem", "api.key", "api.pem")
         await until(lambda: not reported_faults(node))
 
 
 async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private_one(monkeypatch):
     """A reload refuses it, as clients of the system's CAs would fail. A start accepts it."""
     monkeypatch.setenv("SSL_CERT_FILE", "clients/api-ca.pem")
-    edit(CONFIG, 'api_ca = "n1/api-ca.pem"', "")
-    async with running_nodes(settings()) as (node,):
-        copy("api.key", "api.pem")()
+    replace_in_file(CONFIG, 'api_ca = "n1/api-ca.pem"', "")
+    async with running_nodes(read_settings()) as (node,):
+        copy_from_other_cluster("api.key", "api.pem")
         await until(
             lambda: "the system's CAs trust the certificate in use" in reported_faults(node)
         )
-    assert not validate(settings()).errors
+    assert not validate(read_settings()).errors
 
 
 async def test_refused_files_are_read_again_although_they_look_unchanged(monkeypatch):
@@ -292,9 +310,9 @@ async def test_refused_files_are_read_again_although_they_look_unchanged(monkeyp
         monkeypatch.setattr(module, "RETRY_REFUSED_S", 0.05)
         monkeypatch.setattr(module, "file_stamp", lambda _: None)
     monkeypatch.setattr(credentials, "stamps", lambda _: None)
-    async with running_nodes(settings()) as (node,):
+    async with running_nodes(read_settings()) as (node,):
         for name in ("tokens.toml", "api.pem", "n1.pem"):
-            write(name, "")()
+            write_node_file(name, "")
         node.reload()
         await until(lambda: reported_faults(node).count("reload refused") == 3)
         restore_good_files()
@@ -309,42 +327,44 @@ async def test_settings_that_would_not_start_are_refused_by_a_reload(monkeypatch
         "coordinator.process.set_up_logs", lambda level, *_: applied_levels.append(level)
     )
     async with running_leader() as node:
-        reloader = Reloader(node, StartOptions(settings=node.settings, load=settings), Notifier({}))
+        reloader = Reloader(
+            node, StartOptions(settings=node.settings, load=read_settings), Notifier({})
+        )
         for old, new, message in (
             ("[api]", "[apy]", "apy: unknown key"),
             ("n1/n1.key", "n1/n2.key", "n2.key: No such file"),
             ("https://localhost", "https://n1.example", "not valid for 'n1.example'"),
         ):
-            edit(CONFIG, old, new)
+            replace_in_file(CONFIG, old, new)
             await reloader.reload()
-            result = await cluster_check(node)
+            result = await run_cluster_check(node)
             assert (result.status, applied_levels) == (1, [])
             assert message in result.out
             restore_good_files()
         await reloader.reload()
-        assert ((await cluster_check(node)).status, applied_levels) == (0, ["info"])
+        assert ((await run_cluster_check(node)).status, applied_levels) == (0, ["info"])
 
 
 @pytest.mark.long
-async def test_check_compares_the_settings_with_the_journal_of_a_running_node(check):
+async def test_check_compares_the_settings_with_the_journal_of_a_running_node(run_check_option):
     async with running_leader():
-        assert check() == (0, "")
+        assert run_check_option() == (0, "")
         # A peer that the journal does not list as a member is only a warning.
-        edit(CONFIG, "peers = {", 'peers = { n2 = "localhost:1",')
-        status, output = check()
+        replace_in_file(CONFIG, "peers = {", 'peers = { n2 = "localhost:1",')
+        status, output = run_check_option()
         assert status == 0
         assert "warning: node.peers lists nodes that are not members: n2" in output
     # Another node name is an error, even with a certificate for that name.
-    edit(CONFIG, 'name = "n1"', 'name = "n2"')
-    issue("n1", "n2", authority.PEER, days=1)()
-    status, output = check()
+    replace_in_file(CONFIG, 'name = "n1"', 'name = "n2"')
+    reissue_raft_certificate("n2", days=1)
+    status, output = run_check_option()
     assert status == 2
     assert "belongs to node 'n1', not 'n2'" in output
 
 
 async def test_cluster_check_says_why_a_node_gave_no_status():
-    issue("api", "localhost", authority.SERVER, days=-1)()
-    async with running_nodes(settings()) as (node,):
+    reissue_api_certificate("localhost", days=-1)
+    async with running_nodes(read_settings()) as (node,):
         # A scripted node "a" responds, and lists the real n1 as its peer.
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
         async with scripted_server(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
@@ -356,15 +376,18 @@ async def test_cluster_check_says_why_a_node_gave_no_status():
 
 
 async def test_cluster_check_names_a_node_whose_tokens_file_differs():
-    async with running_nodes(settings()) as (node,):
+    async with running_nodes(read_settings()) as (node,):
         before = node.store.stats.tokens_id()
-        edit(NODE / "tokens.toml", "\nrouter =", "\n# router =")
+        replace_in_file(NODE / "tokens.toml", "\nrouter =", "\n# router =")
         await until(lambda: node.store.stats.tokens_id() != before)
         # `tokens_id` identifies the loaded tokens. "old" is a version that does not report one.
         ids = {"a": before, "b": node.store.stats.tokens_id(), "c": before, "old": None}
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_ports(1)[0]}"} for name in ids]
     # One scripted endpoint answers as each node in turn, like a load balancer.
-    views = [ok({"node": n, "leader": "a", "nodes": nodes, "tokens_id": ids[n]}) for n in ids]
+    views = [
+        ok({"node": name, "leader": "a", "nodes": nodes, "tokens_id": tokens_id})
+        for name, tokens_id in ids.items()
+    ]
     async with scripted_server(*views) as balancer:
         result = await asyncio.to_thread(
             run_shardctl, "--endpoints", balancer.url, "cluster", "check"
@@ -376,15 +399,15 @@ async def test_cluster_check_names_a_node_whose_tokens_file_differs():
 async def test_cluster_check_names_a_removed_token_that_is_still_used(caplog):
     access = {
         "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
-        "token": read("clients/executor.token").strip(),
+        "token": read_text("clients/executor.token").strip(),
     }
     async with running_leader() as node, Operator([node.settings.api_url], **access) as client:
-        edit(NODE / "tokens.toml", "\nexecutor =", "\n# executor =")
+        replace_in_file(NODE / "tokens.toml", "\nexecutor =", "\n# executor =")
         await until(lambda: "tokens_removed file=n1/tokens.toml labels=executor" in caplog.text)
         assert not reported_faults(node)
         with pytest.raises(errors.Unauthenticated):
             await client.cluster()
-        result = await cluster_check(node)
+        result = await run_cluster_check(node)
         assert result.status == 1
         assert "n1: rejects clients that still use 'executor', which was removed" in result.out
         restore_good_files()
@@ -402,7 +425,9 @@ async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatc
         await operator.create_namespace("before")
         # The file becomes empty, an unfilled template, a truncated token, and then a token of the
         # wrong role.
-        for number, text in enumerate(("", "<no value>", "shc_cut", read("clients/router.token"))):
-            write("token", text)()
+        for number, text in enumerate(
+            ("", "<no value>", "shc_cut", read_text("clients/router.token"))
+        ):
+            write_node_file("token", text)
             # The request succeeds only if the client still has the operator's token.
             assert (await operator.create_namespace(f"n{number}")).namespace == f"n{number}"

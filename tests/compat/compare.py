@@ -1,7 +1,7 @@
 """Compares data and interfaces recorded from a release with the current ones.
 
-`data_changes` and `interface_breaks` list the incompatible differences as text. Additions are
-compatible, so they are not listed.
+The functions list the incompatible differences as text. Additions are compatible, so they are not
+listed.
 """
 
 import msgspec
@@ -10,19 +10,20 @@ LOWER_BOUNDS = {"minimum", "exclusiveMinimum", "minLength", "minItems"}
 UPPER_BOUNDS = {"maximum", "exclusiveMaximum", "maxLength", "maxItems", "maxProperties"}
 
 
-def data_changes(old, new, path=""):
+def lost_or_changed_values(old, new, path=""):
     """List lost or changed values. Maps may gain keys; lists keep their length and order."""
     if old == new:
         return []
     if isinstance(old, dict) and isinstance(new, dict):
-        return [f"{path}/{key}: missing" for key in old if key not in new] + [
-            change
-            for key in old
-            if key in new
-            for change in data_changes(old[key], new[key], f"{path}/{key}")
-        ]
+        changes = []
+        for key in old:
+            if key in new:
+                changes += lost_or_changed_values(old[key], new[key], f"{path}/{key}")
+            else:
+                changes.append(f"{path}/{key}: missing")
+        return changes
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        return data_changes(dict(enumerate(old)), dict(enumerate(new)), path)
+        return lost_or_changed_values(dict(enumerate(old)), dict(enumerate(new)), path)
     return [f"{path}: was {old!r:.200}, is {new!r:.200}"]
 
 
@@ -44,26 +45,20 @@ def snapshot_tables(parts):
     return tables
 
 
-def interface_breaks(old, new, path=""):
+def breaking_changes(old, new, path=""):
     """List the changes that break a caller, given descriptions from `describe.py` or OpenAPI.
 
     Lists are compared as sets, and a new parameter must be optional.
     """
     if isinstance(old, list) and isinstance(new, list):
-        return [
-            f"{path}: lost {item!r}"
-            for item in old
-            # An item is lost if every new item is an incompatible version of it.
-            if item not in new and all(interface_breaks(item, other) for other in new)
-        ]
+        return [f"{path}: lost {item!r}" for item in old if not _has_compatible_item(new, item)]
     if not (isinstance(old, dict) and isinstance(new, dict)):
-        return data_changes(old, new, path)
+        return lost_or_changed_values(old, new, path)
     # A type became a union. That is compatible if one of its variants is.
     if "anyOf" in new and "anyOf" not in old:
         shared = {key: value for key, value in new.items() if key != "anyOf"}
-        return min(
-            (interface_breaks(old, shared | variant, path) for variant in new["anyOf"]), key=len
-        )
+        by_variant = [breaking_changes(old, shared | variant, path) for variant in new["anyOf"]]
+        return min(by_variant, key=len)
     breaks = [
         f"{path}/{key}: new and required"
         for key, value in new.items()
@@ -73,10 +68,14 @@ def interface_breaks(old, new, path=""):
         if _is_relaxed(key, value, new.get(key)):
             continue
         if key in new:
-            breaks += interface_breaks(value, new[key], f"{path}/{key}")
+            breaks += breaking_changes(value, new[key], f"{path}/{key}")
         else:
             breaks.append(f"{path}/{key}: missing")
     return breaks
+
+
+def _has_compatible_item(new_items, old_item):
+    return old_item in new_items or any(not breaking_changes(old_item, new) for new in new_items)
 
 
 def _is_relaxed(key, old, new):

@@ -18,15 +18,20 @@ import typing
 
 import msgspec
 
+PUBLIC_SPECIAL_METHODS = {
+    "__enter__", "__exit__", "__iter__", "__next__", "__aenter__", "__aexit__", "__aiter__",
+    "__anext__", "__len__", "__call__", "__contains__", "__getitem__",
+}  # fmt: skip
 
-def import_modules(*packages):
+
+def import_modules(*package_names):
     """Import the packages and every module below them."""
-    modules = [importlib.import_module(name) for name in packages]
-    return modules + [
-        importlib.import_module(module_info.name)
-        for package in modules
-        for module_info in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-    ]
+    packages = [importlib.import_module(name) for name in package_names]
+    modules = list(packages)
+    for package in packages:
+        below = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+        modules += [importlib.import_module(module_info.name) for module_info in below]
+    return modules
 
 
 def logger_names(modules):
@@ -39,13 +44,14 @@ def syntax_nodes(modules):
         yield from ast.walk(ast.parse(inspect.getsource(module)))
 
 
-def log_facts(node):
+def log_event_and_keys(node):
     """Return the event name and keys in a log message's format string, given as a syntax node.
 
     The literal "joined name=%s" gives {"joined", "joined name"}. Other nodes give an empty set.
     """
     if not (isinstance(node, ast.Constant) and isinstance(node.value, str)):
         return set()
+    # The event name is followed by the end, a colon, a " key=" or a " %" placeholder.
     event = re.match(r"[a-z_]+(?=$|:| \w+=| %)", node.value)
     if event is None:
         return set()
@@ -57,15 +63,15 @@ def parameters(function):
     described = {}
     for position, parameter in enumerate(inspect.signature(function).parameters.values()):
         variadic_names = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}
-        facts = {}
+        traits = {}
         if parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD}:
-            facts["position"] = position
+            traits["position"] = position
         if parameter.kind != parameter.POSITIONAL_ONLY:
-            facts["keyword"] = True
-        facts["required"] = (
+            traits["keyword"] = True
+        traits["required"] = (
             parameter.default is parameter.empty and parameter.kind not in variadic_names
         )
-        described[variadic_names.get(parameter.kind, parameter.name)] = facts
+        described[variadic_names.get(parameter.kind, parameter.name)] = traits
     return described
 
 
@@ -87,6 +93,7 @@ def python_interface(value):
     if issubclass(value, msgspec.Struct) or inspect.isfunction(value.__init__):
         described["parameters"] = parameters(value)
     if issubclass(value, Exception):
+        # Its base classes, without the class itself and `object`.
         described["caught_as"] = [base.__name__ for base in value.__mro__[1:-1]]
     return described
 
@@ -99,13 +106,16 @@ def _members(cls):
             # Instance attributes exist only as assignments in the bytecode of `__init__`.
             code = dis.get_instructions(base.__init__)
             members |= {step.argval: {} for step in code if step.opname == "STORE_ATTR"}
+    # Leave out what every object or exception inherits.
     for name in set(dir(cls)) - set(dir(Exception)):
         member = getattr(cls, name, None)
         is_public = not name.startswith("_") and not inspect.isclass(member)
         members[name] = python_interface(member) if is_public else {}
-    # Keep names without an underscore, and the special methods that callers rely on.
-    public = re.compile(r"[^_].*|__(a?(enter|exit|iter|next)|len|call|contains|getitem)__")
-    return {name: member for name, member in members.items() if public.fullmatch(name)}
+    return {
+        name: member
+        for name, member in members.items()
+        if not name.startswith("_") or name in PUBLIC_SPECIAL_METHODS
+    }
 
 
 def click_interface(command):
@@ -117,13 +127,7 @@ def click_interface(command):
     for param in command.params:
         names = [f"argument {arguments.index(param)}"] if param in arguments else param.opts
         for name in (*names, *param.secondary_opts):
-            described[name] = {
-                "required": param.required,
-                "is_flag": getattr(param, "is_flag", False),
-                "choices": list(getattr(param.type, "choices", ())),
-                **({"envvar": param.envvar} if param.envvar else {}),
-                **({"repeatable": True} if param.multiple or param.nargs < 0 else {}),
-            }
+            described[name] = _click_parameter(param)
     children = getattr(command, "commands", {})
     return {
         "parameters": described,
@@ -131,14 +135,30 @@ def click_interface(command):
     }
 
 
-def server_options(commands):
-    """List the options in the usage lines of `python -m coordinator`."""
+def _click_parameter(param):
+    described = {
+        "required": param.required,
+        "is_flag": getattr(param, "is_flag", False),
+        "choices": list(getattr(param.type, "choices", ())),
+    }
+    if param.envvar:
+        described["envvar"] = param.envvar
+    if param.multiple or param.nargs < 0:  # a negative `nargs` means any number of values
+        described["repeatable"] = True
+    return described
+
+
+def help_from_subprocess(arguments):
+    command = [sys.executable, "-m", "coordinator", *arguments]
+    return subprocess.check_output(command, text=True, timeout=30)
+
+
+def server_options(help_commands, get_help=help_from_subprocess):
+    """Map each command, such as "dev --help", to the options in the usage lines that it prints."""
     options = {}
-    for arguments in commands:
-        text = subprocess.check_output(
-            [sys.executable, "-m", "coordinator", *arguments.split()], text=True, timeout=30
-        )
-        options[arguments] = sorted(re.findall(r"--[a-z-]+", text.partition("\n\n")[0]))
+    for command in help_commands:
+        usage, _, _ = get_help(command.split()).partition("\n\n")
+        options[command] = sorted(re.findall(r"--[a-z-]+", usage))
     return options
 
 

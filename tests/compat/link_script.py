@@ -14,6 +14,7 @@ import msgspec
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward
 from shard_coordinator.asgi.link import WINDOW_BYTES, Kind, Link
 
+SHARD_KEY = "zürich"
 SCOPE = {
     "asgi": {"version": "3.0", "spec_version": "2.4"},
     "http_version": "1.1",
@@ -63,12 +64,14 @@ class _Socket:
 async def exchange_frames(name):
     """Run `EXCHANGES[name]`, and return the frames that the caller and the owner sent."""
     scope, requests, responses = EXCHANGES[name]
-    to_owner, to_caller, client_messages, opened_channels = (asyncio.Queue() for _ in range(4))
+    to_owner, to_caller = asyncio.Queue(), asyncio.Queue()
+    client_messages, opened_channels = asyncio.Queue(), asyncio.Queue()
     caller_socket = _Socket(incoming=to_caller, outgoing=to_owner)
     owner_socket = _Socket(incoming=to_owner, outgoing=to_caller)
-    caller, owner = (
-        Link(caller_socket),
-        Link(owner_socket, lambda *frame: opened_channels.put_nowait(frame)),
+    caller = Link(caller_socket)
+    # The owner's callback receives each channel that the caller opens, with its first payload.
+    owner = Link(
+        owner_socket, lambda channel, payload: opened_channels.put_nowait((channel, payload))
     )
     # `forward` is given the client's first message, and reads the others from this queue.
     for message in requests[1:]:
@@ -84,12 +87,11 @@ async def exchange_frames(name):
         channel.close(Kind.END)
         owner.say_goodbye()
 
-    owner_task, caller_task, serve_task = (
-        asyncio.create_task(work) for work in (owner.run(), caller.run(), serve())
-    )
-    await forward(
-        caller, "zürich", SCOPE | scope, client_messages.get, asyncio.Queue().put, first=requests[0]
-    )
+    owner_task = asyncio.create_task(owner.run())
+    caller_task = asyncio.create_task(caller.run())
+    serve_task = asyncio.create_task(serve())
+    receive, discard_response = client_messages.get, asyncio.Queue().put
+    await forward(caller, SHARD_KEY, SCOPE | scope, receive, discard_response, first=requests[0])
     await asyncio.gather(caller_task, serve_task)
     # The owner's side runs until its socket closes.
     to_owner.put_nowait(aiohttp.WSMessage(aiohttp.WSMsgType.CLOSED, None, None))

@@ -19,11 +19,11 @@ def read_fixture(name, version=VERSIONS[0]):
     return msgspec.msgpack.decode(data) if name.endswith(".msgpack.gz") else data
 
 
-def read_all(name):
+def read_fixture_of_each_release(name):
     """Return a fixture of every release, by version."""
     return {version: read_fixture(name, version) for version in VERSIONS}
 
 
-def cases(by_version):
+def versions_and_keys(by_version):
     """List a (version, key) pair for each key of each release's fixture."""
     return [(version, key) for version, fixture in by_version.items() for key in fixture]

@@ -1,13 +1,12 @@
 """Failover after a web worker's crash, while nodes or web workers of 0.2.0 are still running.
 
-A worker holds a file lock on its executor name, such as "old-0". A free lock proves that the worker
-has exited. Either a *replacement* takes over its name, or a *sibling* (another worker on the
-machine) reports the exit. Release 0.2.0 knows no such reports. `release` is the unpacked source of
-0.2.0, and `old` is the URL of key "x" at a worker of that release.
+A worker's executor name is its base name and a number, such as "old-0", on which it holds a file
+lock. A free lock proves that the worker has exited. Either a *replacement* takes over its name, or
+a *sibling* (another worker on the machine) reports the exit. Release 0.2.0 knows no such reports.
 
 `servers` starts real uvicorn processes, whose application answers `/k/KEY` with the PID of the
-key's owner. `workers` runs a node and in-process workers of the current code. `owner_of(http, url)`
-returns the base name of the worker that served the URL.
+key's owner. `workers` runs a node and in-process workers of the current code. The released worker
+has the base name "old" and owns the key "x".
 """
 
 import os
@@ -24,24 +23,33 @@ from tests.asgi.crashes import (
     needs_linux,
 )
 from tests.asgi.workers import WebWorkers
-from tests.compat import test_web_workers as web
+from tests.compat.released_programs import (
+    released_node_program,
+    serving_worker,
+    start_released_web_worker,
+)
 from tests.ports import free_port
-from tests.rig.nodes import Nodes
-from tests.rig.releases import python_args_for_release
+from tests.rig.processes import Processes
+from tests.rig.web_servers import Servers
+from tests.system.cluster import NodeProcesses
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), needs_linux]
 
-# Fixtures of other modules.
+# Fixtures of the ASGI tests. `own_worker_numbers` makes each test number its workers from 0.
 workers, servers, own_worker_numbers = asgi.workers, asgi.servers, asgi.own_worker_numbers
-version, release, processes, old = web.version, web.release, web.processes, web.old
 http = asgi.http
 
 
+@pytest.fixture(scope="module")
+def release_version():
+    return "0.2.0"
+
+
 async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_report(
-    servers, http, release
+    servers: Servers, http, release_dir
 ):
-    program = python_args_for_release(release, "tests.system.compacting")
-    nodes = Nodes(servers.folder, servers.processes, size=1, program=program)
+    program = released_node_program(release_dir)
+    nodes = NodeProcesses(servers.folder, servers.processes, size=1, program=program)
     await nodes.start_all()
     await nodes.close_connections()  # closes only the test's connections; the node keeps running
     servers.endpoints = nodes.urls[0]
@@ -62,15 +70,16 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
 
 
 async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_sibling(
-    workers: WebWorkers, old
+    workers: WebWorkers, processes: Processes, release_dir
 ):
+    old_url = await start_released_web_worker(release_dir, workers, processes)
     # Start a current worker under the same base name as the released one.
-    await workers.start("new", name="old")
+    await workers.start("new", name="old")  # requests reach it with via="new"
     worker = workers["old"]
     # Both workers have the base name "old". The older one holds number 0, and is not taken for
     # dead.
     assert worker.name == "old-1"
     assert worker.executor._components.lock.exited_siblings() == {}
     # The released worker still serves "x", whichever worker receives the request.
-    assert await web.owner_of(workers.http, workers.url("/k/x", via="new")) == "old"
-    assert await web.owner_of(workers.http, old) == "old"
+    assert await serving_worker(workers.http, workers.url("/k/x", via="new")) == "old"
+    assert await serving_worker(workers.http, old_url) == "old"

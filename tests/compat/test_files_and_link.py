@@ -1,8 +1,7 @@
 """Backups, export files and the link between web workers stay compatible with release 0.2.0.
 
 The fixtures were recorded by running that release. The *link* is the connection over which one web
-worker forwards requests to another. `data_changes(old, new)` lists the values that were lost or
-changed, and allows new fields.
+worker forwards requests to another. New fields are allowed.
 """
 
 import json
@@ -13,17 +12,19 @@ import pytest
 from shard_coordinator import Operator
 from shard_coordinator.transfer.shard_file import parse_shards
 from tests.client.cluster import InProcessCluster
-from tests.compat.compare import data_changes
+from tests.compat.compare import lost_or_changed_values
 from tests.compat.link_script import EXCHANGES, exchange_frames
 from tests.compat.release import read_fixture
 
 TRANSFER = read_fixture("transfer.msgpack.gz", "0.2.0")
+"""A "backup" file, and "exports": by file name, its "data" and the "shards" that 0.2.0 read."""
 
 
 def backup_contents(data):
     """Return the parts of a backup, without the time of saving and the measured loads."""
     _header, *parts, _trailer = map(json.loads, data.splitlines())
-    for records in (part["records"] for part in parts if "records" in part):
+    record_parts = [part["records"] for part in parts if "records" in part]
+    for records in record_parts:
         del records["saved_at_ms"]
         for shard in records.get("shards", ()):
             shard.pop("load", None)
@@ -44,7 +45,7 @@ async def test_backup_is_restored_whole(tmp_path):
     finally:
         await cluster.stop()
     current = backup_contents((tmp_path / "current").read_bytes())
-    assert data_changes(backup_contents(TRANSFER["backup"]), current) == []
+    assert lost_or_changed_values(backup_contents(TRANSFER["backup"]), current) == []
 
 
 @pytest.mark.parametrize("name", TRANSFER["exports"])
@@ -53,10 +54,10 @@ def test_export_file_is_read_whole(name):
     shards, notes = parse_shards(recorded["data"].decode("utf-8-sig"), name)
     # No row or column was skipped.
     assert notes == []
-    assert data_changes(recorded["shards"], msgspec.to_builtins(shards)) == []
+    assert lost_or_changed_values(recorded["shards"], msgspec.to_builtins(shards)) == []
 
 
 @pytest.mark.parametrize("name", EXCHANGES)
 async def test_workers_send_the_recorded_frames(name):
     recorded = read_fixture("link.msgpack.gz", "0.2.0")[name]
-    assert data_changes(recorded, await exchange_frames(name)) == []
+    assert lost_or_changed_values(recorded, await exchange_frames(name)) == []

@@ -23,15 +23,19 @@ def run_python(*arguments):
     return subprocess.check_output([sys.executable, *arguments], cwd=ROOT, text=True, timeout=50)
 
 
+def current_object(old_path, name):
+    if old_path == "client":
+        return getattr(shard_coordinator, name)
+    module = old_path.removeprefix("client.")
+    # A renamed object has an alias of its own. Any other has moved with its module.
+    location = ALIASES.get(f"{module}:{name}", f"{ALIASES[module]}:{name}")
+    return pkgutil.resolve_name(f"shard_coordinator.{location}")
+
+
 def test_released_names_are_the_current_objects():
     for path, names in read_fixture("kit.json").items():
-        module = path.removeprefix("client.")
         for name in names:
-            if path == "client":
-                current = getattr(shard_coordinator, name)
-            else:
-                location = ALIASES.get(f"{module}:{name}", f"{ALIASES[module]}:{name}")
-                current = pkgutil.resolve_name(f"shard_coordinator.{location}")
+            current = current_object(path, name)
             assert getattr(importlib.import_module(path), name) is current, (path, name)
 
 

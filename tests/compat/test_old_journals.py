@@ -1,13 +1,11 @@
 """All nodes are restarted from outdated copies of their journals, while released executors run.
 
-The copies predate a drain of executor "a", so they name the wrong owners. The cluster must notice
-that it has lost state, take a new cluster ID so that routers reload, and leave the shards running
-on "b". The nodes run the current code, and the executors that of each earlier release.
+A *journal* is a node's folder of Raft state. The copies predate a drain of executor "a", so they
+name the wrong owners. The cluster must notice that it has lost state, take a new cluster ID so that
+routers reload, and leave the shards running on "b".
 
-A *journal* is a node's folder of Raft state, and `Nodes` runs three node processes. `release` is a
-release's unpacked source. `ReleasedClients` runs its executors "a" and "b" in the namespace "jobs",
-and a *traffic* process that declares shards until it is stopped. `clients.events(kind)` lists the
-key of every "start" or "stop" that the executors have logged.
+The nodes run the current code. `ReleasedClients` runs the executors "a" and "b" of each earlier
+release in the namespace "jobs", and declares shards until it is stopped.
 """
 
 import shutil
@@ -15,57 +13,57 @@ import shutil
 import pytest
 
 from shard_coordinator import Operator, Router
-from tests.compat import test_rolling_upgrade as upgrade
-from tests.rig.nodes import Nodes
+from tests.compat.released_programs import (
+    JOBS_NAMESPACE_SETTINGS,
+    ReleasedClients,
+)
+from tests.system.cluster import NodeProcesses
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-# Fixtures of the rolling upgrade test.
-version, release, processes = upgrade.version, upgrade.release, upgrade.processes
+
+async def restart_and_save_journals(nodes: NodeProcesses, copies):
+    await nodes.kill_all()
+    for name in nodes.names:
+        shutil.copytree(nodes.journal_dir(name), copies / name)
+    await nodes.start_all()
 
 
-async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processes, release):
-    nodes = Nodes(tmp_path, processes, has_journal=True, extra_settings=upgrade.SETTINGS)
+async def restart_from_saved_journals(nodes: NodeProcesses, copies):
+    await nodes.kill_all()
+    for name in nodes.names:
+        shutil.rmtree(nodes.journal_dir(name))
+        shutil.copytree(copies / name, nodes.journal_dir(name))
+        await nodes.start(name)
 
-    async def restart(copy):
-        """Kill all nodes, call `copy(journal, saved)` for each, and start them again."""
-        for name in nodes.names:
-            await nodes.kill(name)
-        for name in nodes.names:
-            copy(nodes.journal_dir(name), tmp_path / f"copy-{name}")
-            await nodes.start(name)
 
-    def put_back(journal, saved):
-        shutil.rmtree(journal)
-        shutil.copytree(saved, journal)
+async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processes, release_dir):
+    copies = tmp_path / "copies"
+    clients = ReleasedClients(release_dir, tmp_path, processes)
+    async with NodeProcesses(
+        tmp_path, processes, has_journal=True, extra_settings=JOBS_NAMESPACE_SETTINGS
+    ) as nodes:
+        await clients.start(nodes.urls)
+        await clients.wait_for_more_shards()
+        await clients.stop_declaring_shards()
+        await restart_and_save_journals(nodes, copies)
 
-    try:
-        await nodes.start_all()
-        urls, clients = list(nodes.api_urls.values()), upgrade.ReleasedClients(tmp_path, processes)
-        await clients.start(release, urls)
-        await clients.wait_for_progress()
-        await clients.stop_traffic()
-        await restart(shutil.copytree)  # saves the copies
-        await nodes.wait_until_ready(nodes.names)
-        async with Operator(urls) as operator, Router(urls, namespace="jobs") as router:
-            # Move every shard to "b". The copies do not know of this.
+        async with Operator(nodes.urls) as operator, Router(nodes.urls, namespace="jobs") as router:
+            # Move every shard to "b", and wait until all run again. The copies do not know of this.
             await operator.drain_executor("jobs", "a", reason="lost", force=True)
             await until(
                 lambda: {owner.executor for owner in router.owners().values()} == {"b"}, within_s=60
             )
-            before, cluster_id = router.owners(), router.cursor.cluster_id
-            # Wait until every shard is running again.
+            owners, cluster_id = router.owners(), router.cursor.cluster_id
             await until(
-                lambda: len(clients.events("start")) - len(clients.events("stop")) == len(before)
+                lambda: len(clients.started_keys()) - len(clients.stopped_keys()) == len(owners)
             )
-            stops = clients.events("stop")
-            # Restart from the outdated copies. The router reloads, and no shard stops or moves.
-            await restart(put_back)
+            stops = clients.stopped_keys()
+
+            await restart_from_saved_journals(nodes, copies)
             await until(lambda: router.cursor.cluster_id != cluster_id, within_s=60)
-            for key, owner in before.items():
+            for key, owner in owners.items():
                 assert router.owners()[key].executor == "b"
                 assert router.owners()[key].epoch >= owner.epoch
-            assert clients.events("stop") == stops
-    finally:
-        await nodes.close_connections()
+            assert clients.stopped_keys() == stops

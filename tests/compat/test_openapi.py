@@ -1,6 +1,6 @@
 """Clients generated from a release's OpenAPI document keep working.
 
-`recorded` is the document of each release and `current` that of this code. `interface_breaks` lists
+`recorded` is the document of each release and `current` that of this code. `breaking_changes` lists
 removed or narrowed parts, and allows additions.
 """
 
@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.api.openapi import document
 from coordinator.api.routes import ROUTES
-from tests.compat.compare import interface_breaks
+from tests.compat.compare import breaking_changes
 from tests.compat.describe import without_prose
 from tests.compat.release import VERSIONS, read_fixture
 
@@ -26,14 +26,14 @@ def current():
     return without_prose(json.loads(document(ROUTES)))
 
 
-def comparable(value):
-    """Prepare a document for `interface_breaks`, which compares lists as sets.
+def prepare_for_comparison(value):
+    """Prepare a document for `breaking_changes`, which compares lists as sets.
 
     Parameters become a map by name, and tuple items a map by position. Defaults and patterns are
     not compared, and required fields have their own tests.
     """
     if isinstance(value, list):
-        return [comparable(item) for item in value]
+        return [prepare_for_comparison(item) for item in value]
     if not isinstance(value, dict):
         return value
     result = {}
@@ -42,17 +42,21 @@ def comparable(value):
             case ("default", _) | ("pattern", str()) | ("required", list()):
                 pass
             case "parameters", list():
-                result[key] = {f"{one['in']} {one['name']}": comparable(one) for one in item}
+                result[key] = {
+                    f"{param['in']} {param['name']}": prepare_for_comparison(param)
+                    for param in item
+                }
             case "prefixItems", list():
-                result[key] = dict(enumerate(comparable(item)))
+                result[key] = dict(enumerate(prepare_for_comparison(item)))
             case _:
-                result[key] = comparable(item)
+                result[key] = prepare_for_comparison(item)
     return result
 
 
 def schemas_used_in(recorded, section):
     """Return the schemas that this section of any operation refers to, directly or not."""
-    pending = [item.get(section) for path in recorded["paths"].values() for item in path.values()]
+    operations = [operation for path in recorded["paths"].values() for operation in path.values()]
+    pending = [operation.get(section) for operation in operations]
     names = set()
     while pending:
         referenced = set(re.findall(r"#/components/schemas/(\w+)", json.dumps(pending))) - names
@@ -67,7 +71,7 @@ def required_fields(openapi, name):
 
 
 def test_operations_and_schemas_are_kept(recorded, current):
-    assert interface_breaks(comparable(recorded), comparable(current)) == []
+    assert breaking_changes(prepare_for_comparison(recorded), prepare_for_comparison(current)) == []
 
 
 def test_requests_need_no_new_field(recorded, current):

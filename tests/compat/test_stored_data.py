@@ -1,17 +1,8 @@
 """Data stored by a release is read without loss and replays to the same state.
 
-The fixtures were recorded by running each release; see `recorder/`. `data_changes(old, new)` lists
-the values that were lost or changed, and allows new fields. A snapshot is a list of *parts*, each a
-tag and its rows, and `image()` is the copy of the state from which it is written. A *journal* is a
-node's SQLite file of Raft state.
-
-Each constant below maps a version to its fixture:
-
-- `COMMANDS`: encoded samples of each command type, by its tag in the log.
-- `SNAPSHOTS`: a snapshot's "parts", the "shards" and "tenures" in it with their field names, and
-  an encoded chunk of a load checkpoint with its entries ("loads").
-- `REPLAYS`: sequences of steps, each with an "entry", its "outcome" and sometimes the "state".
-- `JOURNALS`: a node's "files", with the state, Raft position and named values ("notes") in them.
+The fixtures were recorded by running each release; see `recorder/`. The comparisons allow new
+fields. A snapshot is a list of *parts*, each a tag and its rows, and `image()` is the copy of the
+state from which it is written. A *journal* is a node's SQLite file of Raft state.
 """
 
 import random
@@ -28,17 +19,28 @@ from coordinator.store.digests import compute_digest
 from coordinator.store.store import StateMachine
 from shard_coordinator import Owner, Router
 from shard_coordinator.table_file import read_table
-from tests.compat.compare import data_changes, snapshot_tables
-from tests.compat.release import VERSIONS, cases, read_all, read_fixture
+from tests.compat.compare import lost_or_changed_values, snapshot_tables
+from tests.compat.release import (
+    VERSIONS,
+    read_fixture,
+    read_fixture_of_each_release,
+    versions_and_keys,
+)
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes, free_ports
 from tests.store.encoding import decode_snapshot
 from tests.waiting import until
 
-COMMANDS = read_all("commands.msgpack.gz")
-SNAPSHOTS = read_all("snapshot.msgpack.gz")
-REPLAYS = read_all("replays.msgpack.gz")
-JOURNALS = read_all("journal.msgpack.gz")
+# Each constant maps a version to its fixture.
+COMMANDS = read_fixture_of_each_release("commands.msgpack.gz")
+"""Encoded samples of each command type, by its tag in the log."""
+SNAPSHOTS = read_fixture_of_each_release("snapshot.msgpack.gz")
+"""A snapshot's "parts", the "shards" and "tenures" in it with their field names, and "loads": an
+encoded "chunk" of a load checkpoint with its "entries"."""
+REPLAYS = read_fixture_of_each_release("replays.msgpack.gz")
+"""Named sequences of steps, each with an "entry", its "outcome" and sometimes the "state"."""
+JOURNALS = read_fixture_of_each_release("journal.msgpack.gz")
+"""A node's "files", with the "state", Raft position and named values ("notes") in them."""
 
 each_release = pytest.mark.parametrize("version", VERSIONS)
 
@@ -56,71 +58,69 @@ def without_message(outcome):
     return {key: value for key, value in outcome.items() if key != "detail"}
 
 
-def assert_replayed_state(version, recorded, machine):
-    """Check that `machine` holds everything in the `recorded` snapshot, and no extra rows.
+def tag_of(table_name):
+    _namespace, _, tag = table_name.rpartition(":")
+    return tag
 
-    Tables that the release did not have are ignored.
-    """
-    expected, actual = snapshot_tables(recorded), snapshot_tables(machine.parts())
+
+def assert_replayed_state(version, recorded_parts, machine):
+    """Check that `machine` holds everything in the recorded snapshot, and no extra rows."""
+    # Tables are named "NAMESPACE:TAG", or ":TAG" if they belong to the whole cluster.
+    expected, actual = snapshot_tables(recorded_parts), snapshot_tables(machine.parts())
     # The table ":once" stores the outcomes of commands with an idempotency key.
     for row in expected.get(":once", ()):
-        row["refused"] = row["refused"] and without_message(row["refused"])
-    # Empty tables are not written, and must stay empty.
-    released_tags = {
-        name.rpartition(":")[2] for name in snapshot_tables(SNAPSHOTS[version]["parts"])
-    }
-    empty = {name: [] for name in actual if name.rpartition(":")[2] in released_tags}
-    assert data_changes(empty | expected, actual) == []
+        if row["refused"]:
+            row["refused"] = without_message(row["refused"])
+    # A release omits its empty tables, which must stay empty. Newer kinds of table are ignored.
+    released_tags = {tag_of(name) for name in snapshot_tables(SNAPSHOTS[version]["parts"])}
+    for name in actual:
+        if tag_of(name) in released_tags:
+            expected.setdefault(name, [])
+    assert lost_or_changed_values(expected, actual) == []
 
 
-@pytest.mark.parametrize(("version", "tag"), cases(COMMANDS))
+@pytest.mark.parametrize(("version", "tag"), versions_and_keys(COMMANDS))
 def test_command_keeps_its_format_tag_and_fields(version, tag):
     for payload in COMMANDS[version][tag]:
         format_number, entry = FORMATS.decode(payload)
         written = FORMATS.encode(entry, format_number)
-        assert data_changes(msgspec.msgpack.decode(payload), msgspec.msgpack.decode(written)) == []
+        assert (
+            lost_or_changed_values(msgspec.msgpack.decode(payload), msgspec.msgpack.decode(written))
+            == []
+        )
 
 
 @each_release
 def test_snapshot_keeps_every_field(version):
-    written = encode_snapshot(decode_snapshot(SNAPSHOTS[version]["parts"]).image())
-    assert (
-        data_changes(snapshot_tables(SNAPSHOTS[version]["parts"]), snapshot_tables(written)) == []
-    )
+    recorded = SNAPSHOTS[version]["parts"]
+    written = encode_snapshot(decode_snapshot(recorded).image())
+    assert lost_or_changed_values(snapshot_tables(recorded), snapshot_tables(written)) == []
 
 
 @each_release
-def test_positional_columns_are_read_into_the_same_fields(version):
+@pytest.mark.parametrize("table", ["shards", "tenures"])
+def test_positional_columns_are_read_into_the_same_fields(version, table):
+    """Shards and tenures (past ownerships) are stored as arrays without field names."""
+    recorded_rows = SNAPSHOTS[version][table]
+    field_names = recorded_rows[0].keys()
     namespaces = decode_snapshot(SNAPSHOTS[version]["parts"]).image().namespaces
-    # Shards and tenures (past ownerships) are stored as arrays without field names.
-    for recorded, rows in (
-        (
-            SNAPSHOTS[version]["shards"],
-            [row for namespace in namespaces for row in namespace.shards],
-        ),
-        (
-            SNAPSHOTS[version]["tenures"],
-            [row for namespace in namespaces for row in namespace.tenures],
-        ),
-    ):
-        actual = [{name: getattr(row, name) for name in recorded[0]} for row in rows]
-        assert data_changes(recorded, as_plain_data(actual)) == []
+    rows = [row for namespace in namespaces for row in getattr(namespace, table)]
+    actual = [{name: getattr(row, name) for name in field_names} for row in rows]
+    assert lost_or_changed_values(recorded_rows, as_plain_data(actual)) == []
 
 
 @each_release
 def test_load_checkpoint_is_readable(version):
-    assert (
-        as_plain_data(unpack_chunk(SNAPSHOTS[version]["loads"]["chunk"]))
-        == SNAPSHOTS[version]["loads"]["entries"]
-    )
+    loads = SNAPSHOTS[version]["loads"]
+    assert as_plain_data(unpack_chunk(loads["chunk"])) == loads["entries"]
 
 
-@pytest.mark.parametrize(("version", "name"), cases(REPLAYS))
+@pytest.mark.parametrize(("version", "name"), versions_and_keys(REPLAYS))
 def test_entries_replay_to_the_recorded_outcomes_and_state(version, name):
     machine = StateMachine()
     for index, step in enumerate(REPLAYS[version][name], 1):
         outcome = as_plain_data(machine.apply(index, step["entry"]))
-        changes = data_changes(without_message(step["outcome"]), outcome)
+        changes = lost_or_changed_values(without_message(step["outcome"]), outcome)
         assert changes == [], f"entry {index}: {msgspec.msgpack.decode(step['entry'])}"
         if "state" in step:
             assert_replayed_state(version, step["state"], machine)
@@ -178,7 +178,7 @@ async def test_router_serves_the_table_file_during_an_outage(tmp_path, version):
     path = tmp_path / "table.json"
     path.write_bytes(read_fixture("table_file.json.gz", version))
     recorded = msgspec.json.decode(path.read_bytes())["table"]
-    assert data_changes(recorded, as_plain_data(read_table(path, "jobs"))) == []
+    assert lost_or_changed_values(recorded, as_plain_data(read_table(path, "jobs"))) == []
     with socket.socket() as unreachable:
         unreachable.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unreachable.getsockname()[1]}"

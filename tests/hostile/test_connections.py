@@ -206,7 +206,7 @@ def _manual_collection():
     ],
 )
 async def test_closed_connection_leaves_no_cyclic_garbage(
-    data: bytes, gets_response: bool, open_connections: int
+    data: bytes, *, gets_response: bool, open_connections: int
 ):
     async with running_listener(connections_per_address=20) as (listener, clients):
         for _ in range(25):  # five more than the limit

@@ -146,10 +146,8 @@ def test_json_lines_have_a_space_after_colons_and_commas_so_that_searches_match(
     line = JsonFormatter().format(
         make_record("failed key=%s ok=%s", "é", False, level=logging.ERROR)
     )
-    assert (
-        f'"level": "error", "logger": "{COORDINATOR_LOGGER}", "event": "failed", "key": "é", "ok": false'
-        in line
-    )
+    standard_fields = f'"level": "error", "logger": "{COORDINATOR_LOGGER}", "event": "failed"'
+    assert f'{standard_fields}, "key": "é", "ok": false' in line
 
 
 def test_any_number_gives_valid_json() -> None:

@@ -104,7 +104,7 @@ def install_wheel(wheel: Path, python: str, resolution: str, *extras: str) -> Pa
 def check_clients(full_bin: Path, base_bin: Path, url: str) -> None:
     """Run shardctl and a user's program against the node at `url`.
 
-    `full_bin` is the `bin` folder of the install with extras, and `base_bin` that of the one without.
+    `full_bin` belongs to the install with extras, and `base_bin` to the one without.
     """
     shardctl = (full_bin / "shardctl", "--endpoints", url, "--request-timeout", "60", "-n", "jobs")
     run(*shardctl, "namespace", "create", "other")  # retries until the node is the leader

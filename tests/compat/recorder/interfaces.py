@@ -31,12 +31,6 @@ SERVER_COMMANDS = ("--help", "token new --help", "dev --help", "demo --help", "i
 def record_interfaces():
     modules = describe.import_modules("coordinator", "shard_coordinator")
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
-    events = {
-        fact
-        for node in describe.syntax_nodes(modules)
-        if isinstance(node, ast.Call) and node.args and getattr(node.func, "attr", "") in LOG_CALLS
-        for fact in describe.log_facts(node.args[0])
-    }
     return {
         "shardctl": describe.click_interface(shardctl),
         "server_options": describe.server_options(SERVER_COMMANDS),
@@ -46,9 +40,18 @@ def record_interfaces():
             PREFIX, counter=COUNTERS, gauge=GAUGES, histogram=HISTOGRAMS, info=OTHERS
         ),
         "loggers": describe.logger_names(modules),
-        "log_events": sorted(events),
+        "log_events": sorted(_log_events(modules)),
         "entry_points": {"scripts": project["scripts"], **project["entry-points"]},
     }
+
+
+def _log_events(modules):
+    """Return the event names and keys in the format strings of all logging calls."""
+    events = set()
+    for node in describe.syntax_nodes(modules):
+        if isinstance(node, ast.Call) and node.args and getattr(node.func, "attr", "") in LOG_CALLS:
+            events |= describe.log_event_and_keys(node.args[0])
+    return events
 
 
 def record_openapi():
@@ -59,7 +62,8 @@ def record_openapi():
 def record_kit():
     """Describe the public names of each public module of the Python package."""
     modules = describe.import_modules("shard_coordinator")
-    return {one.__name__: _exports(one) for one in modules if PUBLIC_MODULE.fullmatch(one.__name__)}
+    public = [module for module in modules if PUBLIC_MODULE.fullmatch(module.__name__)]
+    return {module.__name__: _exports(module) for module in public}
 
 
 def _exports(module):

@@ -1,17 +1,11 @@
 """Records a release's journal (a node's SQLite file of Raft state) for `test_stored_data.py`.
 
-The journal gets a vote, a snapshot, every command after that snapshot, and every *note*, which is a
-named value such as the cluster ID. To produce them, three members found a cluster and one is moved.
-Then n1 is forced to continue as a single node. n4 is added before the snapshot. After it, n4 is
-removed, and n5 is added and removed.
+The journal gets a vote, a snapshot, every type of command after that snapshot, and every *note*,
+which is a named value such as the cluster ID. `record_journal` is the entry point.
 
-This runs inside an unpacked release. `aimed` adapts a random command to the current state.
-
-`record_journal` is the entry point. It uses these names of the release: `store.execute` commits a
-command, `machine.parts()` is a snapshot of the state and `digest()` its hash, and
-`recover_from_journal` is what `--force-new-cluster` runs. `create` builds a command that creates a
-namespace, `PLAIN` is a test policy, `NAMESPACE_KINDS` lists the types of namespace commands, and
-`Once` wraps a command with an idempotency key.
+This runs inside an unpacked release, and uses its names: `store.execute` commits a command,
+`machine.parts()` is a snapshot of the state and `digest()` its hash, `recover_from_journal` is what
+`--force-new-cluster` runs, and `Once` wraps a command with an idempotency key.
 """
 
 import contextlib
@@ -20,7 +14,7 @@ import sqlite3
 from pathlib import Path
 
 from coordinator.consensus import ConsensusConfig, ConsensusNode
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.types import NamespaceKind
 from coordinator.demo.processes import free_ports
 from coordinator.force_new_cluster import recover_from_journal
@@ -29,11 +23,14 @@ from coordinator.store.codec import FORMATS
 from coordinator.store.store import ReplicatedStore, StateMachine
 from coordinator.store.watches import Watches
 from tests.compat.recorder.replays import random_commands
-from tests.core.any_commands import NAMESPACE_KINDS, aimed, any_command
-from tests.core.builders import PLAIN, create
+from tests.core.any_commands import NAMESPACE_KINDS as NAMESPACE_COMMAND_TYPES
+from tests.core.any_commands import aimed as adapt_to_state
+from tests.core.any_commands import any_command as random_command
+from tests.core.builders import PLAIN as PLAIN_POLICY
+from tests.core.builders import create as create_namespace_command
 from tests.waiting import until
 
-NOTES = {
+EXPECTED_NOTES = {
     "admitted",
     "adopted",
     "cluster_id",
@@ -62,7 +59,7 @@ def _config(name, peers):
 
 
 @contextlib.asynccontextmanager
-async def _member(name, peers):
+async def _running_member(name, peers):
     """Yield a running node's store and state machine."""
     machine = StateMachine()
     node = ConsensusNode(_config(name, peers), machine, rng=random.Random())
@@ -75,79 +72,83 @@ async def _member(name, peers):
 
 
 @contextlib.asynccontextmanager
-async def _cluster(peers):
+async def _running_cluster(peers):
     """Yield the leader's store and state machine."""
     async with contextlib.AsyncExitStack() as stack:
-        members = [await stack.enter_async_context(_member(name, peers)) for name in peers]
-        leaders = await until(
-            lambda: [
-                (store, machine)
-                for store, machine in members
-                if store.consensus._raft.is_ready_leader
-            ],
-            60,
-        )
-        yield leaders[0]
+        members = [await stack.enter_async_context(_running_member(name, peers)) for name in peers]
+
+        def find_leader():
+            for store, machine in members:
+                if store.consensus._raft.is_ready_leader:
+                    return store, machine
+            return None
+
+        yield await until(find_leader, 60)
         # Stop only when all members have the same state.
         await until(lambda: len({machine.digest() for _, machine in members}) == 1, 60)
 
 
 @contextlib.asynccontextmanager
-async def _extra_member(leader, peers, name):
+async def _temporary_member(leader, peers, name):
     """Add a member, wait until it votes, and remove it at the end."""
     consensus, address = leader.consensus, f"127.0.0.1:{free_ports(1)[0]}"
-    await leader.change_members(consensus.plan_add(name, address), c.ChangeMembers(node=name))
-    async with _member(name, peers | {name: address}):
+    await leader.change_members(
+        consensus.plan_add(name, address), commands.ChangeMembers(node=name)
+    )
+    async with _running_member(name, peers | {name: address}):
         await until(lambda: name in consensus._raft.quorum.committed.voters, 60)
         yield
-        await leader.change_members(consensus.plan_remove(name), c.ChangeMembers(node=name))
+        await leader.change_members(consensus.plan_remove(name), commands.ChangeMembers(node=name))
+
+
+def _other_command_types(rng):
+    """Return a command of each type that `record_journal` does not otherwise commit."""
+    return [
+        commands.ForceNewCluster(cluster_id="next", former_id="cluster", epoch_base=1, at_ms=1),
+        commands.CreateNamespace(
+            namespace="gone", kind=NamespaceKind.OPEN, shard_count=0, policy=PLAIN_POLICY, at_ms=1
+        ),
+        commands.Once(key="delete", digest="d", command=commands.DeleteNamespace(namespace="gone")),
+        *(random_command(rng.choice, [kind]) for kind in NAMESPACE_COMMAND_TYPES * 2),
+    ]
 
 
 async def record_journal():
     """Return the journal's files after a clean stop and a crash, and what they must contain."""
     rng = random.Random(1)
     peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
-    bootstrap = c.Bootstrap(cluster_id="cluster", epoch_base=1000)
-    move = c.MoveMember(node="n3", raft=peers["n3"], api=f"http://{peers['n3']}")
+    bootstrap = commands.Bootstrap(cluster_id="cluster", epoch_base=1000)
+    move = commands.MoveMember(node="n3", raft=peers["n3"], api=f"http://{peers['n3']}")
     # Three members found the cluster, move n3 and apply random commands.
-    async with _cluster(peers) as (leader, _):
-        for entry in (bootstrap, create(NamespaceKind.FIXED, 3), move):
+    async with _running_cluster(peers) as (leader, _):
+        for entry in (bootstrap, create_namespace_command(NamespaceKind.FIXED, 3), move):
             await leader.execute(entry)
         for entry in random_commands(leader.state, rng, count=300):
             await leader.execute(entry)
     # n1 is forced to continue alone.
     only_n1 = {"n1": peers["n1"]}
     recover_from_journal(_config("n1", only_n1), FORMATS, "cluster", SystemClock(), rng)
-    async with _cluster(only_n1) as (leader, machine):
+    async with _running_cluster(only_n1) as (leader, machine):
         # Write until a snapshot is taken, so that it lists n4 as a member.
-        async with _extra_member(leader, only_n1, "n4"):
+        async with _temporary_member(leader, only_n1, "n4"):
             index_with_n4 = leader.consensus.status().applied_index
             for entry in random_commands(leader.state, rng, count=5000):
                 await leader.execute(entry)
                 if leader.consensus.status().snapshot_index > index_with_n4:
                     break
         # These member changes come after the snapshot, so they stay in the log.
-        async with _extra_member(leader, only_n1, "n5"):
+        async with _temporary_member(leader, only_n1, "n5"):
             pass
         # So does an entry of each remaining command type, whether it is applied or refused.
-        for entry in (
-            bootstrap,
-            move,
-            c.ForceNewCluster(cluster_id="next", former_id="cluster", epoch_base=1, at_ms=1),
-            c.CreateNamespace(
-                namespace="gone", kind=NamespaceKind.OPEN, shard_count=0, policy=PLAIN, at_ms=1
-            ),
-            c.Once(key="delete", digest="d", command=c.DeleteNamespace(namespace="gone")),
-            *(any_command(rng.choice, [kind]) for kind in NAMESPACE_KINDS * 2),
-        ):
-            await leader.execute(aimed(entry, leader.state))
+        for entry in (bootstrap, move, *_other_command_types(rng)):
+            await leader.execute(adapt_to_state(entry, leader.state))
         # Copied while the node runs, as after a crash: the newest entries are in the WAL only.
         crashed = _read_journal_files()
         status = leader.consensus.status()
     stopped = _read_journal_files()
     with contextlib.closing(sqlite3.connect("n1/journal.sqlite")) as database:
         notes = dict(database.execute("select name, value from note"))
-    assert set(notes) == NOTES, notes
+    assert set(notes) == EXPECTED_NOTES, notes
     assert index_with_n4 < status.snapshot_index < status.applied_index
     return {
         "files": {"stopped": stopped, "crashed": crashed},

@@ -29,7 +29,7 @@ VARIANTS = len(EventKind)
 """The size of the largest enum, so that the variants cover all its values."""
 
 
-def sample(kind, variant):
+def build_sample(kind, variant):
     """Build a value of type `kind`, in which all numbers and strings are distinct.
 
     `variant` selects the enum values. Successive booleans take its four low bits in turn.
@@ -46,7 +46,9 @@ def sample(kind, variant):
             case types.LiteralType():
                 return info.values[variant % len(info.values)]
             case types.UnionType():
-                (present,) = (one for one in info.types if not isinstance(one, types.NoneType))
+                (present,) = (
+                    option for option in info.types if not isinstance(option, types.NoneType)
+                )
                 return build(present)
             case types.VarTupleType() | types.ListType():
                 return (build(info.item_type), build(info.item_type))
@@ -72,7 +74,7 @@ def record_commands():
     recorded = {}
     for kind in get_args(Command):
         # Booleans come from the four low bits of the variant, so 16 give all their combinations.
-        entries = [sample(kind, variant) for variant in range(16)]
+        entries = [build_sample(kind, variant) for variant in range(16)]
         entries.append(Once(key="key", digest="digest", command=entries[-1]))
         recorded[codec.COMMAND_TAGS[kind]] = [encode_entry(entry) for entry in entries]
     return recorded
@@ -85,10 +87,10 @@ def record_snapshot():
     what the release itself writes. Shards and tenures (past ownerships) are stored without field
     names, so they are also listed with them.
     """
-    parts = [("head", msgspec.structs.replace(sample(codec._Header, 0), format=2))]
+    parts = [("head", msgspec.structs.replace(build_sample(codec._Header, 0), format=2))]
     for variant in range(VARIANTS):
         for tag, kind in codec._PARTS.items():
-            body = sample(kind, variant)
+            body = build_sample(kind, variant)
             # "once" holds the outcomes of commands with an idempotency key. Each is either applied
             # or refused, so make the second a refusal.
             if tag == "once":
