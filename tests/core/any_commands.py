@@ -2,7 +2,8 @@
 
 Each field is drawn from `_VALUES_BY_FIELD` by its name, and a value that is repeated there is more
 likely. A random epoch or incarnation would almost never be current, so commands contain
-placeholders, which `resolve_placeholders` replaces from the state just before a command is applied.
+placeholders such as `CURRENT_EPOCH`. A test calls `resolve_placeholders` just before it applies a
+command.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,20 +30,20 @@ from coordinator.core.model.types import (
     Placement,
     TargetKind,
 )
-from coordinator.core.state_machine import ClusterState
 from tests.core.command_builders import NS
+from tests.core.placeholders import (
+    CURRENT_EPOCH,
+    CURRENT_INCARNATION,
+    NEWEST_ACTION,
+    PREVIOUS_EPOCH,
+    PREVIOUS_INCARNATION,
+)
 
 EXECUTORS = ("a", "b", "c")
-CURRENT_INCARNATION, PREVIOUS_INCARNATION = "now", "old"
-"""Placeholders for an executor's registered incarnation and its predecessor."""
 NEW_INCARNATIONS = tuple(str(number) for number in range(1, 40))
 INCARNATIONS = (CURRENT_INCARNATION,) * 20 + (PREVIOUS_INCARNATION,) * 10 + NEW_INCARNATIONS[:10]
 KEYS = ("0", "1", "2", "x")
 HOSTS = ("h1", "h2")
-CURRENT_EPOCH, PREVIOUS_EPOCH = 0, 1
-"""Placeholders for a shard's current and previous epoch."""
-NEWEST_ACTION = 0
-"""A placeholder for the latest operator action."""
 
 Pick = Callable[[Sequence[Any]], Any]
 """Chooses an item: through Hypothesis for shrinking, or from a seed for long histories."""
@@ -87,7 +88,9 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "stops": (
         (),
         (commands.FailedStop("0", 7, StopFailure.ERROR, "disk full"),),
-        tuple(commands.FailedStop(key, 7, StopFailure.UNFINISHED) for key in NEW_INCARNATIONS),
+        tuple(
+            commands.FailedStop(str(number), 7, StopFailure.UNFINISHED) for number in range(1, 40)
+        ),
     ),
     "is_idle": (False, True),
     "is_crash": (False, True, True),
@@ -188,12 +191,12 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
                 for _ in range(pick((0, 2, 4)))
             )
         case "sizes":
-            return ((pick(_VALUES_BY_FIELD["key"]), pick((0, 3, 40))),)
+            return ((pick(KEYS), pick((0, 3, 40))),)  # one shard and its memory
         case _:
             return pick(_VALUES_BY_FIELD[name])
 
 
-# Favor the commands that assign and move shards.
+# The commands that assign and move shards are drawn more often, and those listed twice even more.
 _FREQUENT_KINDS = (
     commands.JoinExecutor,
     commands.AssignShards,
@@ -240,98 +243,3 @@ def any_entry(pick: Pick) -> commands.Entry:
 def entry_strategy(draw: st.DrawFn) -> commands.Entry:
     """`any_entry` as a Hypothesis strategy."""
     return any_entry(lambda values: draw(st.sampled_from(values)))
-
-
-def resolve_placeholders(entry: commands.Entry, state: ClusterState) -> commands.Entry:
-    """Replace the entry's placeholders with the state's epochs, incarnations and action ids."""
-    if isinstance(entry, commands.Once):
-        command = resolve_placeholders(entry.command, state)
-        assert not isinstance(command, commands.Once)
-        return replace(entry, command=command)
-    entry = _resolve_incarnation_fields(entry, state)
-    match entry:
-        case commands.StartHandoffs():
-            return replace(
-                entry,
-                moves=tuple(
-                    replace(m, epoch=_resolve_epoch(state, m.key, m.epoch)) for m in entry.moves
-                ),
-            )
-        case (
-            commands.AbortHandoffs()
-            | commands.MarkOverdue()
-            | commands.FinishOverdue()
-            | commands.EndShards()
-        ):
-            return replace(entry, claims=_resolve_claims(state, entry.claims))
-        case commands.ProceedMassFailure():
-            return replace(
-                entry,
-                given_up=tuple(
-                    _resolve_incarnation(state, incarnation) for incarnation in entry.given_up
-                ),
-            )
-        case commands.MarkSilent():
-            incarnations = tuple(
-                _resolve_incarnation(state, incarnation) for incarnation in entry.incarnations
-            )
-            return replace(entry, incarnations=incarnations)
-        case commands.UndoAction(event=event) if event == NEWEST_ACTION:
-            return replace(entry, event=_newest_action(state))
-        case commands.Acknowledge():
-            return replace(
-                entry,
-                released=_resolve_claims(state, entry.released),
-                prepared=_resolve_claims(state, entry.prepared),
-                failed=_resolve_claims(state, entry.failed),
-            )
-        case _:
-            return entry
-
-
-def _resolve_incarnation_fields(command: commands.Command, state: ClusterState) -> commands.Command:
-    namespace = state.namespaces.get(NS)
-    executor = getattr(command, "executor", "")
-    # Arbitrary incarnations stand in if the executor is not registered.
-    current, previous = "1", "2"
-    if namespace is not None and isinstance(command, commands.EndReservation):
-        if executor in namespace.reservations:
-            current = namespace.reservations[executor].incarnation
-    elif namespace is not None and executor in namespace.executors:
-        record = namespace.executors[executor]
-        current, previous = record.incarnation, record.predecessor or "none"
-    resolved = {CURRENT_INCARNATION: current, PREVIOUS_INCARNATION: previous}
-    for name in ("incarnation", "predecessor", "predecessor_dead"):
-        value = getattr(command, name, None)
-        if value in resolved:
-            command = replace(command, **{name: resolved[value]})
-    return command
-
-
-def _resolve_incarnation(state: ClusterState, incarnation: Incarnation) -> Incarnation:
-    namespace = state.namespaces.get(NS)
-    record = None if namespace is None else namespace.executors.get(incarnation.executor)
-    if record is None or incarnation.incarnation != CURRENT_INCARNATION:
-        return incarnation
-    return Incarnation(record.id, record.incarnation)
-
-
-def _newest_action(state: ClusterState) -> int:
-    """The id of the latest event that can be undone: one that records the former state."""
-    namespace = state.namespaces.get(NS)
-    events = () if namespace is None else namespace.events
-    return max((event.id for event in events if event.former is not None), default=NEWEST_ACTION)
-
-
-def _resolve_claims(state: ClusterState, claims: Sequence[Claim]) -> tuple[Claim, ...]:
-    return tuple(
-        Claim(claim.key, _resolve_epoch(state, claim.key, claim.epoch)) for claim in claims
-    )
-
-
-def _resolve_epoch(state: ClusterState, key: str, epoch: int) -> int:
-    namespace = state.namespaces.get(NS)
-    shard = None if namespace is None else namespace.shards.get(key)
-    if shard is None or epoch not in (CURRENT_EPOCH, PREVIOUS_EPOCH):
-        return epoch
-    return shard.epoch if epoch == CURRENT_EPOCH else max(0, shard.epoch - 1)

@@ -7,10 +7,11 @@ from coordinator.core import commands
 from coordinator.core.model.types import ExecutorProfile
 from coordinator.core.state_machine import ClusterState
 from tests.core import command_builders as cmd
-from tests.core.any_commands import EXECUTORS, any_command, resolve_placeholders
+from tests.core.any_commands import EXECUTORS, any_command
 from tests.core.builders import apply_ok, state_without_executors
 from tests.core.command_builders import NS
 from tests.core.ownership_model import Holder, OwnershipModel
+from tests.core.placeholders import resolve_placeholders
 
 HISTORY_COUNT = 40
 HISTORY_STEPS = 200

@@ -72,9 +72,9 @@ def test_forced_cluster_raises_epoch_counter() -> None:
 
 def test_forced_cluster_never_lowers_epoch_counter() -> None:
     state = state_with(executors=1, shards=2)
-    newest = state.next_epoch
+    next_epoch_before = state.next_epoch
     apply_ok(state, force_command(epoch_base=1))
-    assert state.next_epoch == newest
+    assert state.next_epoch == next_epoch_before
 
 
 def test_force_is_idempotent() -> None:
@@ -133,6 +133,8 @@ def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back(
     # The clock is behind the counter, so a margin is skipped. Revisions skip ahead too.
     assert (state.cluster_id, state.next_epoch) == ("first.a", first_epoch + EPOCH_MARGIN)
     assert state.next_revision > RECOVERY_GAP
+    # Nodes of all releases must compute the same counters, so these distances must not change.
+    assert (EPOCH_MARGIN, RECOVERY_GAP) == (1 << 26, 1 << 20)
     # A second recovery replaces the id's suffix. Its `epoch_base` is ahead, and is used as it is.
     apply_ok(state, commands.RecoverCluster(cluster_id="b", epoch_base=NEW_EPOCH_BASE, at_ms=1))
     assert (state.cluster_id, state.next_epoch) == ("first.b", NEW_EPOCH_BASE)

@@ -32,7 +32,8 @@ def test_latest_member_move_wins() -> None:
 def test_the_invariants_cover_the_revision_of_a_move() -> None:
     state = state_without_namespaces()
     apply_ok(state, move_member_command())
-    revision = state.next_revision = state.moved["n1"].revision
+    revision = state.moved["n1"].revision
+    state.next_revision = revision
     assert f"n1: revision {revision} was never handed out" in invariant_violations(state)
 
 
@@ -62,8 +63,9 @@ def test_a_move_needs_a_name_an_address_and_a_url_of_bounded_length(
 
 def test_two_members_cannot_move_to_one_address() -> None:
     state = state_without_namespaces()
-    apply_ok(state, move_member_command())
-    assert expect_refusal(state, move_member_command(node="n2")).reason is Reason.CONFLICT
+    apply_ok(state, move_member_command(node="n1", raft="10.0.0.1:1"))
+    refusal = expect_refusal(state, move_member_command(node="n2", raft="10.0.0.1:1"))
+    assert refusal.reason is Reason.CONFLICT
 
 
 def test_member_limit_allows_moving_known_members() -> None:
@@ -80,6 +82,5 @@ def test_a_membership_change_forgets_the_members_move() -> None:
     state.apply(move_member_command(node="n1"))
     assert state.apply(commands.ChangeMembers(node="n1")) == commands.Applied(resource="n1")
     # n1's address is free again.
-    assert state.apply(move_member_command(node="n2")) == commands.Applied(
-        resource="n2", created=True
-    )
+    outcome = state.apply(move_member_command(node="n2"))
+    assert outcome == commands.Applied(resource="n2", created=True)

@@ -19,18 +19,10 @@ from coordinator.core.rules.removal import next_keys
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
 from tests.core import command_builders as cmd
-from tests.core.any_commands import (
-    CLUSTER_KINDS,
-    CURRENT_EPOCH,
-    CURRENT_INCARNATION,
-    EXECUTORS,
-    KEYS,
-    NAMESPACE_KINDS,
-    any_command,
-    resolve_placeholders,
-)
+from tests.core.any_commands import CLUSTER_KINDS, EXECUTORS, KEYS, NAMESPACE_KINDS, any_command
 from tests.core.command_builders import NS
 from tests.core.invariants import invariant_violations
+from tests.core.placeholders import CURRENT_EPOCH, CURRENT_INCARNATION, resolve_placeholders
 from tests.store.encoding import decode_entry, decode_snapshot, encode_entry
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -38,13 +38,11 @@ def test_a_fixed_namespace_has_its_shards_from_the_start_and_an_open_one_none() 
     assert not namespace_of(state_without_executors()).shards
 
 
-def test_create_is_idempotent_unless_definition_differs() -> None:
+def test_create_is_idempotent_unless_the_kind_or_shard_count_differs() -> None:
     state = state_without_executors(shards=3)
     image = state.image()
-    outcome = apply_ok(
-        state, cmd.create_namespace(FIXED, shard_count=3, policy=Policy(lease_ttl_s=99))
-    )
-    assert not outcome.created
+    other_policy = cmd.create_namespace(FIXED, shard_count=3, policy=Policy(lease_ttl_s=99))
+    assert not apply_ok(state, other_policy).created
     assert state.image() == image
     refusal = expect_refusal(state, cmd.create_namespace(FIXED, shard_count=4))
     assert refusal.reason is Reason.NAMESPACE_EXISTS
@@ -127,20 +125,20 @@ def test_a_dry_run_of_any_kind_changes_nothing() -> None:
 
 def test_repeated_key_returns_stored_outcome() -> None:
     state = state_without_executors()
-    first = state.apply(cmd.with_idempotency_key(cmd.declare_shards("a")))
-    second = state.apply(cmd.with_idempotency_key(cmd.declare_shards("a")))
+    declare = cmd.with_idempotency_key(cmd.declare_shards("a"))
+    first, second = state.apply(declare), state.apply(declare)
     assert first == second == commands.Applied(count=1, created=True)
-    assert state.check(cmd.with_idempotency_key(cmd.declare_shards("a"))) == first
+    assert state.check(declare) == first
     # Without the key, the command runs again and finds nothing to create.
     assert state.apply(cmd.declare_shards("a")) == commands.Applied()
 
 
 def test_a_refusal_is_remembered_like_any_outcome() -> None:
     state = state_without_namespaces()
-    first = state.apply(cmd.with_idempotency_key(cmd.declare_shards("a")))
+    declare = cmd.with_idempotency_key(cmd.declare_shards("a"))
+    refusal = expect_refusal(state, declare)  # the namespace does not exist yet
     apply_ok(state, cmd.create_namespace())
-    assert state.apply(cmd.with_idempotency_key(cmd.declare_shards("a"))) == first
-    assert isinstance(first, commands.Refused)
+    assert state.apply(declare) == refusal
 
 
 def test_an_idempotency_key_reused_for_another_request_is_refused() -> None:
@@ -168,10 +166,12 @@ def test_idempotency_keys_are_bounded() -> None:
 
 def test_image_round_trip() -> None:
     state = state_with(executors=2, shards=3)
-    state.apply(cmd.with_idempotency_key(cmd.declare_shards("0")))
+    declare = cmd.with_idempotency_key(cmd.declare_shards("0"), key="k")
+    state.apply(declare)
     restored = ClusterState.from_image(state.image())
     assert restored.image() == state.image()
     # The three shards took one epoch each, counted from `EPOCH_BASE`.
     assert restored.next_epoch == EPOCH_BASE + 3
-    assert restored.apply(cmd.with_idempotency_key(cmd.declare_shards("0"))) == commands.Applied()
+    assert restored.remembers("k")
+    assert restored.apply(declare) == commands.Applied()
     assert ClusterState.from_image(ClusterState().image()).cluster_id is None

@@ -84,11 +84,11 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
         explain_shard(world, "late").stays
         == "it waits for e3 to join, until the import's join timeout"
     )
-    # A new leader still knows the preferred owner, and assigns the shard when that joins.
+    # A new leader still knows the preferred owner, and assigns the shard when e3 joins.
     world.elect_leader()
     world.add_executor("e3")
     assert world.run_for(seconds=5).owners == expected | {"never": None}
-    # A later import moves the deadline into the past.
+    # A later import moves the deadline into the past, so the shard goes to another executor.
     world.apply_command(import_command(wait_until_ms=1))
     assert world.run_for(seconds=3).owners == expected | {"never": "e1"}
 
@@ -121,7 +121,10 @@ def test_pins_are_set_removed_or_skipped_when_expired():
     rows = (Row(key="0", pin=""), Row(key="1", pin="x"), Row(key="2", pin="x", pin_until_ms=NOW_MS))
     apply_ok(state, import_command(*rows))
     assert [shard_record(state, key).pin for key in "012"] == [None, "x", None]
-    # An import cannot add a shard to a fixed namespace.
+
+
+def test_an_import_cannot_add_a_shard_to_a_fixed_namespace():
+    state = state_with(executors=1, shards=3, kind=NamespaceKind.FIXED)
     assert expect_refusal(state, import_command(Row(key="3"))).reason is Reason.SHARD_NOT_FOUND
 
 
@@ -158,11 +161,15 @@ def test_the_claim_window_lasts_for_the_lease_of_the_restored_policy():
     assert namespace_of(state).info.window.lease_s == 60.0
 
 
-def test_restoring_into_a_running_namespace_opens_no_claim_window_and_applies_at_once():
-    state, pause = state_with(executors=1, shards=3), Pause(reason="why", by="ops", since_ms=1)
-    # A backup with another shard count is refused, in a dry run too.
+def test_a_backup_with_another_shard_count_is_refused_in_a_dry_run_too():
+    state = state_with(executors=1, shards=3)
     other = replace(BEGIN_RESTORE, shard_count=4)
     assert state.check(other) == expect_refusal(state, other)
+
+
+def test_restoring_into_a_running_namespace_opens_no_claim_window_and_applies_at_once():
+    state = state_with(executors=1, shards=3)
+    pause = Pause(reason="the balancer was paused in the backup", by="ops", since_ms=1)
     apply_ok(state, replace(BEGIN_RESTORE, pause=pause))
     assert (namespace_of(state).info.window, namespace_of(state).info.pause) == (None, pause)
     # A row with a park note, even an empty one, makes the owner stop the shard at once.

@@ -16,12 +16,11 @@ import random
 import msgspec
 
 from coordinator.consensus import ConsensusNode
-from coordinator.core.commands import Applied, Bootstrap, CreateNamespace, DeclareShards
-from coordinator.core.model.policy import Policy
-from coordinator.core.model.types import NamespaceKind
+from coordinator.core.commands import Applied, Bootstrap
 from coordinator.store.codec import SLICE_RECORDS
 from coordinator.store.store import StateMachine
 from tests.consensus.cluster import Cluster
+from tests.core import command_builders as cmd
 from tests.store.encoding import encode_entry
 from tests.waiting import until
 
@@ -87,20 +86,15 @@ async def commit(node, command):
 
 async def create_large_namespace(leader):
     await commit(leader, Bootstrap(cluster_id="c", epoch_base=1))
-    await commit(
-        leader,
-        CreateNamespace(
-            namespace="jobs", kind=NamespaceKind.OPEN, shard_count=0, policy=Policy(), at_ms=1
-        ),
-    )
+    await commit(leader, cmd.create_namespace())
     for first in range(0, SHARDS, SLICE_RECORDS):
         keys = tuple(map(str, range(first, first + SLICE_RECORDS)))
-        await commit(leader, DeclareShards(namespace="jobs", keys=keys))
+        await commit(leader, cmd.declare_shards(*keys))
 
 
 async def write_forever(leader, writes):
     for number in itertools.count():
-        await commit(leader, DeclareShards(namespace="jobs", keys=(f"more {number}",)))
+        await commit(leader, cmd.declare_shards(f"more {number}"))
         writes.append(number)
         await asyncio.sleep(0.002)
 
@@ -139,7 +133,7 @@ def assert_snapshot_was_sliced(leader: RecordingMachine, restarted: RecordingMac
     assert leader.shards_per_part_max == SLICE_RECORDS
     leader_steps = leader.steps
     first_write = leader_steps.index("wrote")
-    # The leader applied an entry before it had leader_steps all the slices of its first snapshot.
+    # The leader applied an entry before it had written all the slices of its first snapshot.
     assert "applied" in leader_steps[first_write : first_write + SLICES]
     steps_while_reading = restarted.steps[: restarted.steps.index("read to its end")]
     # The restarted node took at least one step per slice, and applied no entry meanwhile.

@@ -16,7 +16,13 @@ from coordinator.core import commands
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.policy import BalancerPolicy, Policy
 from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import CloseCause, HandoffStart, NamespaceKind, TargetKind
+from coordinator.core.model.types import (
+    CloseCause,
+    ExecutorStatus,
+    HandoffStart,
+    NamespaceKind,
+    TargetKind,
+)
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     WARMUP_POLICY,
@@ -81,10 +87,10 @@ def test_restart_and_inheritance_emit_events() -> None:
     events = apply_and_get_events(state, cmd.inherit_shards("e1"))
     assert summaries(events) == [Summary(EventKind.SHARDS_INHERITED, executor="e1", shard_count=3)]
     # The predecessor is known to be dead, so its shards are inherited in the same command.
-    proven = apply_and_get_events(
+    events = apply_and_get_events(
         state, cmd.join("e1", incarnation="e1-3", predecessor_dead="e1-2")
     )
-    assert [e.kind for e in proven] == [EventKind.EXECUTOR_RESTARTED, EventKind.SHARDS_INHERITED]
+    assert [e.kind for e in events] == [EventKind.EXECUTOR_RESTARTED, EventKind.SHARDS_INHERITED]
 
 
 def test_loss_and_leave_emit_one_event_each() -> None:
@@ -105,7 +111,7 @@ def test_leaving_and_becoming_active_again_are_each_emitted_once() -> None:
     events = apply_and_get_events(state, cmd.announce_leaving("e1"))
     assert summaries(events) == [Summary(EventKind.EXECUTOR_LEAVING, executor="e1", shard_count=2)]
     assert apply_and_get_events(state, cmd.announce_leaving("e1")) == []
-    command = cmd.update_profile("e1")
+    command = cmd.update_profile("e1", status=ExecutorStatus.ACTIVE)
     events = apply_and_get_events(state, command, command)
     assert summaries(events) == [Summary(EventKind.EXECUTOR_STAYING, executor="e1", shard_count=2)]
 
@@ -272,13 +278,13 @@ def test_moving_unassigned_shard_emits_placement() -> None:
 def test_park_emits_request_and_completion() -> None:
     state = state_with(executors=2, shards=2)
     # The request emits one event, and none if it is repeated.
-    parked = replace(cmd.park("0", note="poison"), by="ops", at_ms=5)
-    (event,) = apply_and_get_events(state, parked)
+    park = replace(cmd.park("0", note="poison"), by="ops", at_ms=5)
+    (event,) = apply_and_get_events(state, park)
     assert event.kind == EventKind.SHARD_PARKED
     assert event.by == "ops"
     assert event.reason == "poison"
     assert event.at_ms == 5
-    assert apply_and_get_events(state, parked) == []
+    assert apply_and_get_events(state, park) == []
     # The owner's stop emits a finished handoff without a target.
     revision = namespace_of(state).revision
     acknowledge_release(state, "0")
@@ -286,7 +292,12 @@ def test_park_emits_request_and_completion() -> None:
     assert stopped.kind == EventKind.HANDOFF_FINISHED
     assert stopped.target is None
     assert stopped.detail == "parked"
-    # Unparking also emits one event, and none if it is repeated.
+
+
+def test_unpark_is_emitted_once_with_operator_and_reason() -> None:
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, cmd.park("0"))
+    acknowledge_release(state, "0")
     (event,) = apply_and_get_events(state, replace(cmd.unpark("0"), by="ops", reason="fixed"))
     assert (event.kind, event.by, event.reason) == (EventKind.SHARD_UNPARKED, "ops", "fixed")
     assert apply_and_get_events(state, cmd.unpark("0")) == []
@@ -299,8 +310,8 @@ def test_retirement_is_emitted_once() -> None:
     assert apply_and_get_events(state, cmd.retire("0")) == []
     revision = namespace_of(state).revision
     acknowledge_release(state, "0")
-    (entry,) = events_after_revision(state, revision)
-    assert (entry.kind, entry.shard, entry.detail) == (EventKind.HANDOFF_FINISHED, "0", "retired")
+    (event,) = events_after_revision(state, revision)
+    assert (event.kind, event.shard, event.detail) == (EventKind.HANDOFF_FINISHED, "0", "retired")
 
 
 def test_pin_events_have_operator_and_reason() -> None:

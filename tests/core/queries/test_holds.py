@@ -16,7 +16,6 @@ it has three executors and 12 shards, each with a load of 1.
 
 import re
 import shlex
-from dataclasses import replace
 
 import pytest
 
@@ -118,8 +117,8 @@ def test_lasting_overload_keeps_smoothed_loads_that_agree_with_recent_reports():
     for key in world.namespace.shards:
         world.apply_command(cmd.pin(key, "e1"))
     world.run_for(seconds=240)
-    # A lasting overload discards smoothed loads that are out of date. This one was kept: it still
-    # rests on about the whole 240 s of reports.
+    # During a lasting overload, the leader discards smoothed loads that are out of date. This one
+    # was kept, because the time over which it was measured is still about the whole 240 s.
     assert world.soft_state.loads.measured_s("0") > 230
     assert "blocked/pinned" in holds_by_name(world)
 
@@ -169,7 +168,7 @@ def test_failover_without_room_announces_no_time(crashed_count):
     ("setting", "value"), [("mass_failure_hold_s", None), ("on_lease_loss", LeaseLoss.CONTINUE)]
 )
 def test_an_indefinite_hold_names_its_setting(setting, value):
-    world = running_world(executors=6, policy=replace(Policy(), **{setting: value}))
+    world = running_world(executors=6, policy=Policy(**{setting: value}))
     crash_executors(world, count=3)
     assert setting in run_until_hold(world, "failover/indefinite").message
 

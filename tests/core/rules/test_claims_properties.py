@@ -17,11 +17,12 @@ from coordinator.core.model.types import Executor, ExecutorProfile, ExecutorStat
 from coordinator.core.rules import claims as claim_rules
 from coordinator.core.state.claims import ClaimResult
 from tests.core import command_builders as cmd
-from tests.core.any_commands import any_command, resolve_placeholders
+from tests.core.any_commands import any_command
 from tests.core.builders import apply_ok, close_claim_window, namespace_of, state_without_namespaces
 from tests.core.command_builders import NS
 from tests.core.invariants import invariant_violations
 from tests.core.ownership_model import Holder, OwnershipModel
+from tests.core.placeholders import resolve_placeholders
 from tests.core.random_histories import history_start_state, new_ownership_model, random_commands
 
 SEEDS = 120
@@ -74,12 +75,6 @@ class RecoveryModel:
         """The holders that may be running any shard."""
         return sorted({holder for holders in self.ownership.running.values() for holder in holders})
 
-    def run_and_check(self) -> None:
-        for number, step in enumerate(self.steps()):
-            context = f"seed {self.seed}, step {number}: {step}"
-            assert invariant_violations(self.state) == [], context
-            assert self.ownership.double_owners() == {}, context
-
     def steps(self) -> Iterator[object]:
         """Run the window, close it and run more random commands, yielding a description of each."""
         for _ in range(WINDOW_STEPS):
@@ -87,8 +82,9 @@ class RecoveryModel:
             if self.are_assignments_served:
                 self.ownership.start_assigned_shards(self.state)
         # A lease has passed, so executors that never reported have stopped.
-        for holder in [holder for holder in self.survivors() if holder not in self.reported]:
-            self.ownership.stop_all_shards(holder)
+        for holder in self.survivors():
+            if holder not in self.reported:
+                self.ownership.stop_all_shards(holder)
         # Executors that lost their lease and rejoined now claim the shards that they stopped.
         for (executor, incarnation), claims in sorted(self.stopped_shards.items()):
             command = cmd.adopt_claims(
@@ -99,7 +95,8 @@ class RecoveryModel:
         close_claim_window(self.state)
         self.ownership.start_assigned_shards(self.state)
         yield "the window is closed"
-        for command in random_commands(-self.seed - 1, self.state, STEPS_AFTER_WINDOW):
+        other_seed = -self.seed - 1
+        for command in random_commands(other_seed, self.state, STEPS_AFTER_WINDOW):
             self.ownership.apply_and_follow(command, self.state)
             yield command
 
@@ -126,6 +123,7 @@ class RecoveryModel:
         command = resolve_placeholders(any_command(self.rng.choice), self.state)
         if isinstance(command, commands.CloseWindow | commands.AdoptClaims | commands.SetPolicy):
             return None
+        # `claimed` is set in the join of a survivor, to the highest epoch that it holds.
         if isinstance(command, commands.JoinExecutor) and command.claimed is not None:
             return None
         self.ownership.record_stops(command, self.state)
@@ -155,7 +153,7 @@ class RecoveryModel:
             self.ownership.holders[holder] = None
             # An accepted holder must own all that it runs.
             owned = set(namespace_of(self.state).owned(executor))
-            assert set(self.running_shards(holder)) <= owned, holder
+            assert set(self.running_shards(holder)) <= owned, f"ownership error: {holder}"
         else:
             self.ownership.stop_all_shards(holder)  # The incarnation is closed and stops.
         return holder, claims, outcome
@@ -172,14 +170,20 @@ class RecoveryModel:
         return outcome
 
 
-def run_all_seeds(*, are_assignments_served: bool = False) -> None:
+def check_all_seeds(
+    *, checks_invariants: bool = False, are_assignments_served: bool = False
+) -> None:
     for seed in range(SEEDS):
-        RecoveryModel(seed, are_assignments_served=are_assignments_served).run_and_check()
+        model = RecoveryModel(seed, are_assignments_served=are_assignments_served)
+        for step in model.steps():
+            assert model.ownership.double_owners() == {}, f"ownership error: seed {seed}, {step}"
+            if checks_invariants:
+                assert invariant_violations(model.state) == [], f"seed {seed}, {step}"
 
 
 @pytest.mark.timeout(300)
-def test_recovery_never_creates_two_owners() -> None:
-    run_all_seeds()
+def test_recovery_never_creates_two_owners_and_keeps_the_invariants() -> None:
+    check_all_seeds(checks_invariants=True)
 
 
 def test_reporting_survivor_keeps_its_shards() -> None:
@@ -205,8 +209,8 @@ def test_reporting_survivor_keeps_its_shards() -> None:
 
 
 def test_model_detects_assignments_that_are_served_during_the_window() -> None:
-    with pytest.raises(AssertionError):
-        run_all_seeds(are_assignments_served=True)
+    with pytest.raises(AssertionError, match="ownership error"):
+        check_all_seeds(are_assignments_served=True)
 
 
 def test_model_detects_that_the_first_claim_wins_instead_of_the_highest(monkeypatch) -> None:
@@ -218,8 +222,8 @@ def test_model_detects_that_the_first_claim_wins_instead_of_the_highest(monkeypa
         return resolve_claim(info, shard, claimant, *args, **options)
 
     monkeypatch.setattr(claim_rules, "resolve_claim", first_claim_wins)
-    with pytest.raises(AssertionError):
-        run_all_seeds()
+    with pytest.raises(AssertionError, match="ownership error"):
+        check_all_seeds()
 
 
 def test_model_detects_ignored_claims_of_leaving_executors(monkeypatch) -> None:
@@ -231,5 +235,5 @@ def test_model_detects_ignored_claims_of_leaving_executors(monkeypatch) -> None:
         return apply_claim(txn, record, *args)
 
     monkeypatch.setattr(claim_rules, "_apply_claim", ignore_if_leaving)
-    with pytest.raises(AssertionError):
-        run_all_seeds()
+    with pytest.raises(AssertionError, match="ownership error"):
+        check_all_seeds()

@@ -1,6 +1,8 @@
 """A namespace tracks the newest version of its executors, which shards prefer during a deploy.
 
-The incarnations of executor e1 are named e1-1, e1-2 and so on.
+The newest version is that of the last executor to join for the first time or with a changed
+version. Version names are not compared. The incarnations of executor e1 are named e1-1, e1-2 and so
+on.
 """
 
 from coordinator.core.model.types import CloseCause, ExecutorStatus

@@ -70,7 +70,7 @@ def state_with_all_shards_on_e1() -> ClusterState:
 
 def apply_next_batch(state: ClusterState, *, new_owners: Iterable[tuple[str, str]] = ()) -> Applied:
     incarnation = namespace_of(state).executors["e1"].incarnation
-    # Later than the first batch, whose time the strikes of a crash must still carry.
+    # The time differs from that of the first batch, so that a test notices which one is recorded.
     command = cmd.continue_removal(
         "e1", incarnation=incarnation, new_owners=new_owners, at_ms=AT_MS + 5
     )
@@ -78,7 +78,7 @@ def apply_next_batch(state: ClusterState, *, new_owners: Iterable[tuple[str, str
 
 
 def apply_remaining_batches(state: ClusterState) -> int:
-    """Return how many there were."""
+    """Finish the removal or transfer of e1's shards, and return the number of batches applied."""
     executors = namespace_of(state).executors
     batches = 0
     while "e1" in executors and executors["e1"].ending:
@@ -133,7 +133,11 @@ def test_a_closed_incarnation_gets_no_assignments_or_lease_between_batches() -> 
     outcome = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
     assert isinstance(outcome, Refused)
     assert outcome.cause is CloseCause.EXPIRED
-    # The removal in progress does not make a close of another incarnation acceptable.
+
+
+def test_another_incarnation_cannot_be_closed_during_a_removal() -> None:
+    state = state_with_all_shards_on_e1()
+    apply_ok(state, cmd.close_incarnation("e1"))
     refusal = expect_refusal(state, cmd.close_incarnation("e1", incarnation="other"))
     assert refusal.reason is Reason.CONFLICT
 
@@ -272,7 +276,10 @@ def test_an_announced_restart_reserves_and_returns_all_shards_at_once() -> None:
 def test_continue_without_removal_is_refused() -> None:
     state = state_with_all_shards_on_e1()
     assert expect_refusal(state, cmd.continue_removal("e1")).reason is Reason.CONFLICT
-    # Without a removal, the executor's heartbeats are not made to wait either.
+
+
+def test_heartbeats_do_not_have_to_wait_if_no_removal_is_in_progress() -> None:
+    state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     required_action = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1"))

@@ -50,7 +50,7 @@ def state_with_temporary_shards(*keys, policy=WITH_IDLE_TTL):
     return state
 
 
-def end_command(state, *keys, is_idle=True):
+def end_shards_command(state, *keys, is_idle=True):
     """e1's report that these shards are idle, or else finished."""
     return commands.EndShards(
         namespace=NS,
@@ -73,7 +73,7 @@ def import_command(key, **fields):
 
 def test_a_shard_is_deleted_only_after_its_stop_and_returns_with_a_higher_epoch():
     state = state_with_temporary_shards("a")
-    report, epoch = end_command(state, "a"), epoch_of(state, "a")
+    report, epoch = end_shards_command(state, "a"), epoch_of(state, "a")
     # The report asks the owner to stop the shard. Neither a repeat nor a lookup changes that.
     assert apply_ok(state, report).count == 1
     assert apply_ok(state, report).count == 0
@@ -96,7 +96,7 @@ def test_ending_and_releasing_many_shards_emits_one_event():
     keys = [f"k{number}" for number in range(30)]
     state = state_with_temporary_shards(*keys)
     revision = namespace_of(state).revision
-    apply_ok(state, end_command(state, *keys))
+    apply_ok(state, end_shards_command(state, *keys))
     acknowledge_stops(state, *keys)
     (event,) = events_after_revision(state, revision)
     assert (event.kind, event.cause, event.count) == (EventKind.SHARDS_ENDED, "idle", 30)
@@ -109,29 +109,31 @@ def test_declared_pinned_and_parked_shards_do_not_time_out():
     apply_ok(state, cmd.declare_shards("declared"))
     # A lookup does not make a declared shard temporary again.
     create_by_lookup(state, "0", "declared")
-    assert apply_ok(state, end_command(state, "0", "pinned", "parked", "declared")).count == 0
+    outcome = apply_ok(state, end_shards_command(state, "0", "pinned", "parked", "declared"))
+    assert outcome.count == 0
 
 
 def test_finishing_needs_no_ttl_and_ends_a_declared_shard_but_no_pinned_one():
     state = state_with_temporary_shards("a", "pinned", policy=DEFAULT_POLICY)
     apply_ok(state, cmd.pin("pinned", "e1"))
     # Without a TTL, a report of idleness is ignored.
-    assert apply_ok(state, end_command(state, "a")).count == 0
-    assert apply_ok(state, end_command(state, "0", "a", "pinned", is_idle=False)).count == 2
+    assert apply_ok(state, end_shards_command(state, "a")).count == 0
+    assert apply_ok(state, end_shards_command(state, "0", "a", "pinned", is_idle=False)).count == 2
     assert duties_by_key(state, "e1") == {"0": "release", "a": "release", "pinned": "run"}
 
 
 def test_a_ttl_applies_to_shards_that_were_looked_up_before_it_was_set():
     state = state_with_temporary_shards("a", policy=DEFAULT_POLICY)
     apply_ok(state, cmd.set_policy(WITH_IDLE_TTL))
-    assert apply_ok(state, end_command(state, "0", "a")).count == 1
+    assert apply_ok(state, end_shards_command(state, "0", "a")).count == 1
+    assert duties_by_key(state, "e1") == {"0": "run", "a": "release"}
 
 
 def test_a_fixed_namespace_keeps_its_shards_and_refuses_an_idle_ttl():
-    state = state_with(executors=1, shards=1)
+    state = state_with(executors=1, shards=1, kind=NamespaceKind.FIXED)
     apply_ok(state, import_command("0", is_temporary=True))
     assert not namespace_of(state).temporary
-    assert apply_ok(state, end_command(state, "0", is_idle=False)).count == 0
+    assert apply_ok(state, end_shards_command(state, "0", is_idle=False)).count == 0
     for command in (
         cmd.set_policy(WITH_IDLE_TTL),
         cmd.create_namespace(
@@ -152,7 +154,7 @@ def test_a_fixed_namespace_keeps_its_shards_and_refuses_an_idle_ttl():
 )
 def test_an_operator_action_during_the_stop_keeps_the_shard(command, state_after_stop):
     state = state_with_temporary_shards("a")
-    apply_ok(state, end_command(state, "a"))
+    apply_ok(state, end_shards_command(state, "a"))
     apply_ok(state, command)
     assert duties_by_key(state, "e1")["a"] == "release"
     acknowledge_stops(state, "a")
@@ -161,7 +163,7 @@ def test_an_operator_action_during_the_stop_keeps_the_shard(command, state_after
 
 def test_only_the_current_owner_can_end_a_shard():
     state = state_with_temporary_shards("a")
-    report = end_command(state, "a")
+    report = end_shards_command(state, "a")
     assert apply_ok(state, replace(report, executor="e2", incarnation="e2-1")).count == 0
     refusal = expect_refusal(state, replace(report, incarnation="x"))
     assert refusal.reason is Reason.INCARNATION_CLOSED
@@ -190,14 +192,14 @@ def test_a_claimed_shard_can_time_out_once_the_window_has_closed(policy, tempora
     apply_ok(state, cmd.join("e1"))
     apply_ok(state, cmd.adopt_claims("e1", ("a", 7)))  # under any old epoch
     assert [*namespace_of(state).temporary] == temporary
-    assert expect_refusal(state, end_command(state, "a")).reason is Reason.RECOVERING
+    assert expect_refusal(state, end_shards_command(state, "a")).reason is Reason.RECOVERING
     close_claim_window(state)
-    assert apply_ok(state, end_command(state, "a")).count == len(temporary)
+    assert apply_ok(state, end_shards_command(state, "a")).count == len(temporary)
 
 
 def test_a_snapshot_keeps_which_shards_are_temporary_and_ending():
     state = state_with_temporary_shards("b", "a")
-    apply_ok(state, end_command(state, "a"))
+    apply_ok(state, end_shards_command(state, "a"))
     restored = decode_snapshot(encode_snapshot(state.view()))
     assert [*namespace_of(restored).temporary] == ["b", "a"]
     assert shard_record(restored, "a").is_ending
@@ -207,7 +209,7 @@ def test_retirement_commands_cannot_be_written_until_all_nodes_are_upgraded():
     """They cannot be written in storage format 1, which is all that older nodes read."""
     state = state_with_temporary_shards("a")
     for command in (
-        end_command(state, "a"),
+        end_shards_command(state, "a"),
         commands.DeclareShards(namespace=NS, keys=("a",), are_temporary=True),
         cmd.set_policy(WITH_IDLE_TTL),
     ):
@@ -217,7 +219,7 @@ def test_retirement_commands_cannot_be_written_until_all_nodes_are_upgraded():
 
 def test_a_retirement_does_not_count_as_an_aborted_handoff():
     state, stats = state_with_temporary_shards("a"), LeaderStats()
-    apply_ok(state, end_command(state, "a"))
+    apply_ok(state, end_shards_command(state, "a"))
     # `update_handoffs` is given the open handoffs, and counts how the missing ones ended.
     stats.update_handoffs(namespace_of(state), [("a", epoch_of(state, "a"))], now=0.0)
     acknowledge_stops(state, "a")
