@@ -253,6 +253,9 @@ async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, 
     await run_shell_block("switch-on", cluster.endpoints[0])
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "on"
+    # The node is shared, and an example program needs a fresh namespace named "tenants".
+    for name in ("sessions", "tenants"):
+        await operator.delete_namespace(name, force=True)
 
 
 def test_the_documented_lease_states_and_errors_exist():
