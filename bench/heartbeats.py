@@ -59,6 +59,7 @@ class RunningSystem:
 
 @contextlib.asynccontextmanager
 async def running_coordinator(folder: Path) -> AsyncIterator[RunningSystem]:
+    """Run three nodes. The executors own their shards, and send heartbeats only when called."""
     async with running_nodes(folder) as nodes:
         executors = await create_idle_executors(
             nodes, EXECUTOR_COUNT, shards_each=len(LOAD_BY_SHARD)
@@ -135,9 +136,8 @@ async def measure(root: Path, rounds: int, duration_s: float) -> Result:
                         system, heartbeats_per_report, duration_s
                     )
                     samples.add(row, name, rate)
-    return Result(
-        {"heartbeats": samples.to_table(heading="Heartbeats per CPU second")}, notes=notes
-    )
+    table = samples.to_table(heading="Heartbeats per CPU second")
+    return Result({"heartbeats": table}, notes=notes)
 
 
 def main(argv: Sequence[str]) -> int:

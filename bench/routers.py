@@ -108,34 +108,33 @@ async def running_routers(
             task.cancel()
 
 
-async def time_changes(tracker: RevisionTracker, change: ChangeShard) -> float:
+async def time_changes(tracker: RevisionTracker, change_shard: ChangeShard) -> float:
     """Return the median time from a change's request until the last router has it."""
     times_s = []
     for shard in range(CHANGES_PER_ROUND):
         await asyncio.sleep(BEFORE_CHANGE_S)
         began_at = time.monotonic()
-        revision = await change(shard)
+        revision = await change_shard(shard)
         arrived_at = await tracker.wait_for_revision(revision)
         times_s.append(arrived_at - began_at)
     return median(times_s)
 
 
 async def long_poll_routing_table(
-    urls: list[str], cursor: str, number: int, report: ReportRevision
+    urls: list[str], cursor: str, number: int, report_revision: ReportRevision
 ) -> None:
     """Act as router `number`: poll the routing table from `cursor`, and report each revision."""
     rng = random.Random(number)
     wait_s = 0  # the first poll returns at once, so that the router reports that it is connected
-    with contextlib.closing(
-        RawHttpClient(urls, rng, local_address=str(FIRST_ADDRESS + number))
-    ) as client:
+    client = RawHttpClient(urls, rng, local_address=str(FIRST_ADDRESS + number))
+    with contextlib.closing(client):
         while True:
             path = f"{NAMESPACE_PATH}/routing?after={cursor}&wait={wait_s}s"
             status, content = await client.request("GET", path, timeout_s=TIMEOUT_S)
             if status == 200:
                 cursor = json.loads(content)["cursor"]
             if status in {200, 304}:  # 304: the table has not changed
-                report(revision_of(cursor))
+                report_revision(revision_of(cursor))
                 wait_s = 60
             else:
                 await asyncio.sleep(rng.uniform(0.0, RETRY_DELAY_MAX_S))
@@ -156,9 +155,8 @@ async def time_coordinator(folder: Path, router_count: int) -> tuple[float, floa
     async with running_nodes(folder) as nodes:
 
         async def park_shard(shard: int) -> int:
-            await nodes.request_leader(
-                "POST", f"{NAMESPACE_PATH}/shards/{shard}/drain", {"reason": "bench"}
-            )
+            path = f"{NAMESPACE_PATH}/shards/{shard}/drain"
+            await nodes.request_leader("POST", path, {"reason": "bench"})
             return revision_of(await read_cursor(nodes))
 
         await create_namespace(nodes, SHARD_COUNT)
@@ -169,9 +167,8 @@ async def time_coordinator(folder: Path, router_count: int) -> tuple[float, floa
             leader = await nodes.wait_for_leader()
             killed_at = time.monotonic()
             await nodes.kill(leader)
-            revision = await park_shard(
-                shard=CHANGES_PER_ROUND
-            )  # the first shard that is not yet parked
+            # The earlier changes have parked the shards with lower numbers.
+            revision = await park_shard(shard=CHANGES_PER_ROUND)
             arrived_at = await tracker.wait_for_revision(revision)
             return change_s, arrived_at - killed_at
 
@@ -180,11 +177,11 @@ async def time_etcd(folder: Path, router_count: int) -> float:
     """Return the seconds for a change to arrive."""
     async with etcd.running_cluster(folder) as cluster:
 
-        async def watch_shards(number: int, report: ReportRevision) -> None:
+        async def watch_shards(number: int, report_revision: ReportRevision) -> None:
             url = cluster.urls[number % len(cluster.urls)]
             async for entries in etcd.watch(url, "/shards/"):
                 # The first batch is empty, and only confirms that the watch exists.
-                report(entries[-1].revision if entries else 0)
+                report_revision(entries[-1].revision if entries else 0)
 
         async def write_shard(shard: int) -> int:
             return await cluster.put(f"/shards/{shard}", "parked")
@@ -195,7 +192,8 @@ async def time_etcd(folder: Path, router_count: int) -> float:
 
 async def measure(root: Path, rounds: int, router_counts: Sequence[int]) -> Result:
     """Measure the systems in turn, each on new servers in every round."""
-    samples, note = Samples(), ETCD.caption_note()
+    samples = Samples()
+    etcd_note = ETCD.caption_note()
     for router_count in router_counts:
         row = f"{router_count:,} routers"
         for _ in range(rounds):
@@ -206,7 +204,7 @@ async def measure(root: Path, rounds: int, router_counts: Sequence[int]) -> Resu
                 etcd_change_s = await time_etcd(create_round_folder(root), router_count)
                 samples.add(row, "etcd", etcd_change_s, "s")
     table = samples.to_table(heading="Time until every router has a change")
-    return Result({"routers": table}, notes=[note])
+    return Result({"routers": table}, notes=[etcd_note])
 
 
 def main(argv: Sequence[str]) -> int:

@@ -34,7 +34,7 @@ LARGE_SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.tom
 DEFAULT_COLUMN: Final = "Default settings"
 LARGE_COLUMN: Final = "`large-fleet.toml`"
 SHARDS_PER_EXECUTOR: Final = 10
-"""Each has more if some are refused."""
+"""If the cluster refuses some executors, the others get more."""
 LARGE_JOIN_GRACE_S: Final = 60.0
 """With the large settings, how long a group's refused executors get to retry their joins."""
 
@@ -54,7 +54,7 @@ async def _measure_default_settings(folder: Path, sizes: Sizes, samples: Samples
     shard_count = executor_count * SHARDS_PER_EXECUTOR
     async with running_cluster(folder, shard_count, sizes.policy_overrides) as cluster:
         await _grow_fleet(cluster, sizes, executor_count, grace_s=sizes.cpu_window_s)
-        await cluster.allow_and_await_assignment()
+        await cluster.allow_and_await_assignment()  # none were assigned during the joins
         await _record_size_and_cpu(cluster, samples, DEFAULT_COLUMN, sizes.cpu_window_s)
         await _record_leader_failover(cluster, samples, DEFAULT_COLUMN)
 
@@ -123,6 +123,7 @@ async def _record_size_and_cpu(
     leader_percent = (await cluster.measure_cpu(window_s)).leader_percent
     counts = await cluster.read_counts()
     print_progress(f"{column}: {counts}, leader {leader_percent:.1f} %")
+    # The drivers' counts do not include the executors in this process.
     with_lease = counts.joined - counts.lost_lease + local_executor_count
     samples.add("Executors with a lease", column, with_lease)
     samples.add("Leader's CPU", column, leader_percent, "%")
@@ -156,7 +157,7 @@ async def _time_executor_failover(
     victim.crash()
     crashed_at = time.monotonic()
     async with asyncio.timeout(TIMEOUT_S):
-        for key in victim.epoch_by_shard:
+        for key in victim.epoch_by_shard:  # the shards that it owned when it crashed
             while await _look_up_owner(cluster, key) == victim.name:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S / 2)
     return time.monotonic() - crashed_at

@@ -95,24 +95,23 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
 async def _running_deployment(
     launcher: Servers, app: str, balancing: str
 ) -> AsyncIterator[Deployment]:
-    """Run single-worker servers behind nginx, with this balancing directive."""
+    """Run one uvicorn process per worker, with a factory of `bench.web.apps`, behind nginx."""
     port, *worker_ports = free_ports(1 + WORKER_COUNT)
-    workers = {f"{app}-{worker_port}": worker_port for worker_port in worker_ports}
-    await asyncio.gather(
-        *(
-            launcher.start_uvicorn(name, worker_port, f"bench.web.apps:{app}", "--factory")
-            for name, worker_port in workers.items()
-        )
-    )
+    port_by_worker = {f"{app}-{worker_port}": worker_port for worker_port in worker_ports}
+    starts = [
+        launcher.start_uvicorn(name, worker_port, f"bench.web.apps:{app}", "--factory")
+        for name, worker_port in port_by_worker.items()
+    ]
+    await asyncio.gather(*starts)
     upstreams = " ".join(f"server 127.0.0.1:{worker_port};" for worker_port in worker_ports)
     config = launcher.folder / f"{app}.conf"
     config.write_text(_NGINX_CONFIG.format(balancing=balancing, upstreams=upstreams, port=port))
     proxy = f"nginx-{port}"
     await launcher.processes.start(proxy, [NGINX, "-p", str(launcher.folder), "-c", str(config)])
     await wait_for_port(port)
-    pids = [launcher.processes.running[name].pid for name in workers]
+    pids = [launcher.processes.running[name].pid for name in port_by_worker]
     yield Deployment(f"http://127.0.0.1:{port}", pids)
-    await asyncio.gather(*map(launcher.processes.kill, [proxy, *workers]))
+    await asyncio.gather(*map(launcher.processes.kill, [proxy, *port_by_worker]))
 
 
 async def _pick_tenant_names(
@@ -129,7 +128,7 @@ async def _pick_tenant_names(
         load_by_worker_pid: dict[int, float] = collections.defaultdict(float)
         for tenant, weight in zip(tenants, TENANT_WEIGHTS, strict=True):
             async with http.get(f"{url}/tenants/{tenant}") as response:
-                worker_pid = await response.json()
+                worker_pid = await response.json()  # the application returns its process id
                 load_by_worker_pid[worker_pid] += weight
         hottest_loads_and_names.append((max(load_by_worker_pid.values()), tenants))
     _, median_tenants = sorted(hottest_loads_and_names)[name_set_count // 2]

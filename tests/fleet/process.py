@@ -95,7 +95,8 @@ class ExecutorProcess:
         self.version: Final = version
         self.running_shards: Final[dict[str, Shard]] = {}
         self.start_count = 0
-        self.joined_at = math.inf
+        """How many shard starts it has completed."""
+        self.joined_at = math.inf  # until it has joined
         self.is_retiring = False
         """Whether it is leaving or drained, and so not expected to carry load."""
         self.is_killed = False
@@ -124,7 +125,7 @@ class ExecutorProcess:
             mint=lambda: f"{seed:x}-{next(incarnations)}",  # reproducible incarnation ids
             **options,
         )
-        executor.shard(self._run_shard)
+        executor.shard(self._run_shard)  # registers what to run for each assigned shard
         self.task: Final = asyncio.create_task(self._run(executor))
 
     @property
@@ -158,7 +159,7 @@ class ExecutorProcess:
 
     def kill(self) -> None:
         """End as on SIGKILL: without notifying the coordinator."""
-        self.pause()
+        self.pause()  # cuts its transport, so that the leave request below is lost
         self.is_killed = True
         self.terminate()
 

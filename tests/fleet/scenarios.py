@@ -23,6 +23,11 @@ DRAIN_HANDOFFS_MAX: Final = 64
 """The default policy's limit on concurrent handoffs of a drain."""
 
 
+def _require_no_parked_shards(fleet: SimulatedFleet) -> None:
+    """The scenarios here have no poison shard, so the leader must not blame and park any."""
+    fleet.require_at_most("healthy shards parked", len(fleet.parked_shards), limit=0)
+
+
 async def _start_one_executor_early(fleet: SimulatedFleet, shards_each: int) -> None:
     size = fleet.requested_size(default=8)
     await fleet.declare_shards(count=shards_each * size, total_load=0.45 * size)
@@ -89,7 +94,7 @@ async def early_start_large(fleet: SimulatedFleet) -> None:
 
 
 async def scale_out(fleet: SimulatedFleet) -> None:
-    """4 executors at 90 % become 8."""
+    """4 executors at 90 % of their capacity become 8."""
     size = fleet.requested_size(default=8)
     await fleet.start_and_warm_up(
         executor_count=size // 2, utilisation=0.9, shard_count=SHARDS_PER_EXECUTOR * size
@@ -112,12 +117,12 @@ async def scale_out_election(fleet: SimulatedFleet) -> None:
         if all(process.running_shards for process in joined):
             break
         await asyncio.sleep(0.25)
-    await fleet.cluster.elect()
+    await fleet.cluster.elect()  # simulates a change of leader
     await fleet.require_balanced(after_event_s=120, and_for_s=0)
 
 
 async def hot_shard(fleet: SimulatedFleet) -> None:
-    """After an hour at 65 %, one shard goes from 0.07 to 0.7 and saturates its executor."""
+    """After an hour at 65 %, one shard's load goes from 0.07 to 0.7 and overloads its executor."""
     size = fleet.requested_size(default=8)
     await fleet.declare_shards(count=SHARDS_PER_EXECUTOR * size - 1, total_load=0.65 * size - 0.07)
     (key,) = await fleet.declare_shards(count=1, total_load=0.07)
@@ -133,7 +138,7 @@ async def hot_shard(fleet: SimulatedFleet) -> None:
 
 
 async def all_replaced(fleet: SimulatedFleet) -> None:
-    """All executors are killed; as many new names join once the leases are over."""
+    """All executors are killed; as many with new names join once the leases have expired."""
     size = fleet.requested_size(default=8)
     await fleet.start_and_warm_up(executor_count=size)
     fleet.mark_event("all are killed")
@@ -183,7 +188,7 @@ async def database_down(fleet: SimulatedFleet) -> None:
     fleet.workload.is_database_down = False
     await fleet.require_all_running(after_event_s=60)
     await fleet.require_balanced(after_event_s=300)
-    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
+    _require_no_parked_shards(fleet)
 
 
 async def kills_and_pauses(fleet: SimulatedFleet) -> None:
@@ -202,7 +207,7 @@ async def kills_and_pauses(fleet: SimulatedFleet) -> None:
             process.resume()
         await fleet.sleep_until(after_event_s=fleet.rng.uniform(25, 45))
     await fleet.require_balanced(after_event_s=300)
-    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
+    _require_no_parked_shards(fleet)
 
 
 async def join_then_leave(fleet: SimulatedFleet) -> None:
@@ -244,7 +249,7 @@ async def rolling_restart_no_loads(fleet: SimulatedFleet) -> None:
 
 
 async def canary(fleet: SimulatedFleet) -> None:
-    """One canary of a new version; 2 min later one executor dies and one is drained."""
+    """One executor of a new version joins; 2 min later an old one dies and one is drained."""
     await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=8), version="1")
     victim, drained = fleet.rng.sample(fleet.serving_executors, 2)
     fleet.mark_event("a canary joins")
@@ -300,7 +305,7 @@ async def failing_executor(fleet: SimulatedFleet) -> None:
     mean_shard_load = sum(demand.values()) / len(demand)
     fleet.require(probe_loads, "the executor was never probed after the first 2 min")
     fleet.require_at_most("heaviest probe", max(probe_loads, default=0), limit=mean_shard_load)
-    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
+    _require_no_parked_shards(fleet)
 
 
 async def crashing_executor(fleet: SimulatedFleet) -> None:
@@ -317,13 +322,13 @@ async def crashing_executor(fleet: SimulatedFleet) -> None:
         "shards given to it after its third crash", sum(starts_by_restart[2:]), limit=10
     )
     await fleet.require_all_running(after_event_s=60)
-    fleet.require_at_most("healthy shards parked as poison", len(fleet.parked_shards), limit=0)
+    _require_no_parked_shards(fleet)
 
 
 async def slow_drain(fleet: SimulatedFleet) -> None:
     """One of 4 executors is drained of about 251 shards whose starts take 20 s."""
     size = fleet.requested_size(default=4)
-    # The drain then takes four batches of `DRAIN_HANDOFFS_MAX` handoffs.
+    # Each executor gets almost four times as many shards as a drain may move at once.
     await fleet.start_and_warm_up(executor_count=size, shard_count=251 * size)
     process = max(fleet.serving_executors, key=lambda process: len(process.running_shards))
     fleet.workload.shard_start_s = 20.0

@@ -1,7 +1,7 @@
-"""Reads the CPU time of processes.
+"""Reads the CPU time of processes, and lowers the priority of this one.
 
-Closed-loop throughput depends heavily on other load on the machine. CPU time per request depends on
-it much less, so targets use responses per CPU second.
+Throughput depends heavily on other load on the machine. CPU time per request depends on it much
+less, so several benchmarks report that.
 """
 
 import contextlib
@@ -20,9 +20,13 @@ def cpu_s(pids: Collection[int]) -> float:
         stats = [Path(f"/proc/{pid}/stat").read_text() for pid in pids]
     except OSError:
         return math.nan
-    # Fields 14 and 15 are user and system time. Skip the name, which may contain spaces.
-    fields = [stat.rpartition(")")[2].split()[11:13] for stat in stats]
-    return sum(int(user) + int(system) for user, system in fields) / TICKS_PER_S
+    ticks = 0
+    for stat in stats:
+        # Skip the process name, which is in parentheses and may contain spaces.
+        fields_after_name = stat.rpartition(")")[2].split()
+        user_ticks, system_ticks = fields_after_name[11:13]  # fields 14 and 15 in proc(5)
+        ticks += int(user_ticks) + int(system_ticks)
+    return ticks / TICKS_PER_S
 
 
 def lower_priority(nice: int) -> None:

@@ -12,7 +12,8 @@ def leaders_by_term(folder: Path, names: Iterable[str]) -> dict[int, set[str]]:
     """Return the leaders of each term according to `folder/NAME.log`."""
     leaders: dict[int, set[str]] = {}
     for name in names:
-        for leader, term in ELECTED.findall((folder / f"{name}.log").read_text(errors="replace")):
+        log = (folder / f"{name}.log").read_text(errors="replace")
+        for leader, term in ELECTED.findall(log):
             leaders.setdefault(int(term), set()).add(leader)
     return leaders
 

@@ -1,4 +1,8 @@
-"""Runs coordinator nodes as loopback processes for benchmarks and system tests."""
+"""Runs coordinator nodes as loopback processes for benchmarks and system tests.
+
+The demo's `LocalNodes` chooses ports, starts and stops the nodes, and sends them requests. `Nodes`
+adds the settings that only tests need.
+"""
 
 import asyncio
 import contextlib
@@ -14,13 +18,13 @@ from coordinator.demo.nodes import LocalNodes
 from coordinator.provision.authority import issue_for_members
 from tests.rig.processes import Processes
 
-REQUEST_S: Final = 120.0
+REQUEST_TIMEOUT_S: Final = 120.0
 """Enough for a request about a million shards on a busy machine."""
-RETRYABLE: Final = {503, 504}
+RETRYABLE_STATUSES: Final = {503, 504}
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
-    """Issue new certificates, reusing the CA if it exists."""
+    """Write a certificate for each name into the folder, and return the folder. Reuses its CA."""
     issue_for_members(folder, names, days)
     return folder
 
@@ -40,13 +44,16 @@ class Nodes(LocalNodes):
         extra_settings: str = "",
         program: Sequence[str] = ("-m", "coordinator"),
     ) -> None:
-        """With authentication, every request carries the operator token `token`.
+        """Prepare `size` nodes, named n1, n2 and so on, without starting them.
 
-        With TLS, the API is addressed as localhost and verified with `tls`. `extra_settings` is
-        appended to each node's settings.
+        With `has_tokens`, every request carries the operator token `token`. With `has_tls`, the
+        API is addressed as localhost. `extra_settings` is TOML that is appended to each node's
+        settings, and `program` the Python arguments that run a node.
         """
         super().__init__(folder, processes, size)
-        self._certificates = make_certificates(folder / "certs", "localhost") if has_tls else None
+        self._certificates_dir = (
+            make_certificates(folder / "certs", "localhost") if has_tls else None
+        )
         if has_tls:
             self.api_urls = {
                 name: url.replace("http://127.0.0.1", "https://localhost")
@@ -60,7 +67,7 @@ class Nodes(LocalNodes):
     @property
     def ca_file(self) -> str:
         """The CA file for the API's certificate; empty without TLS."""
-        return "" if self._certificates is None else str(self._certificates / "ca.pem")
+        return "" if self._certificates_dir is None else str(self._certificates_dir / "ca.pem")
 
     @property
     def tls(self) -> ssl.SSLContext | None:
@@ -68,30 +75,27 @@ class Nodes(LocalNodes):
         return ssl.create_default_context(cafile=self.ca_file) if self.ca_file else None
 
     def _sections(self, name: str) -> str:
-        bind = self.api_urls[name].removeprefix("http://")
-        return (
-            f"[api]\n{self._listening(bind)}"
-            + (f'[storage]\ndir = "{self.journal_dir(name)}"\n' if self.has_journal else "")
-            + self._security()
-            + self._extra_settings
-        )
+        """Return the TOML that follows the `[node]` section of a node's settings file."""
+        storage = f'[storage]\ndir = "{self.journal_dir(name)}"\n' if self.has_journal else ""
+        return self._api_section(name) + storage + self._security_section() + self._extra_settings
 
-    def _listening(self, bind: str) -> str:
-        """Return the API's listen settings. With TLS, it advertises a host name."""
-        if self._certificates is None:
-            return f'bind = "{bind}"\n'
-        port = bind.rpartition(":")[2]
-        return f'bind = "127.0.0.1:{port}"\nadvertised_url = "https://localhost:{port}"\n'
+    def _api_section(self, name: str) -> str:
+        url = self.api_urls[name]
+        if self._certificates_dir is None:
+            return f'[api]\nbind = "{url.removeprefix("http://")}"\n'
+        # The certificate is for a host name, so the node must advertise that name.
+        port = url.rpartition(":")[2]
+        return f'[api]\nbind = "127.0.0.1:{port}"\nadvertised_url = "https://localhost:{port}"\n'
 
-    def _security(self) -> str:
-        lines = [f'tokens_file = "{self._tokens()}"'] if self.token else []
-        if self._certificates is not None:
-            certificate = self._certificates / "localhost"
+    def _security_section(self) -> str:
+        lines = [f'tokens_file = "{self._create_tokens_file()}"'] if self.token else []
+        if self._certificates_dir is not None:
+            certificate = self._certificates_dir / "localhost"
             lines += [f'api_certificate = "{certificate}.pem"', f'api_key = "{certificate}.key"']
             lines += [f'api_ca = "{self.ca_file}"']
         return "\n".join(["[security]", *lines, ""]) if lines else ""
 
-    def _tokens(self) -> Path:
+    def _create_tokens_file(self) -> Path:
         path = self._folder / "tokens.toml"
         if self.token is not None and not path.exists():
             path.touch(0o600)
@@ -117,16 +121,16 @@ class Nodes(LocalNodes):
 
         Raises RuntimeError if the request is refused.
         """
-        async with asyncio.timeout(REQUEST_S):
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
             while True:
                 url = self.api_urls[await self.wait_for_leader()] + path
                 with contextlib.suppress(aiohttp.ClientError):
                     status, content = await self.request(
-                        method, url, body=body, timeout_s=REQUEST_S
+                        method, url, body=body, timeout_s=REQUEST_TIMEOUT_S
                     )
                     if status < 300:
                         return content
-                    if status not in RETRYABLE:
+                    if status not in RETRYABLE_STATUSES:
                         raise RuntimeError(f"{method} {path}: {status} {content[:300]!r}")
                 await asyncio.sleep(0.05)
 

@@ -1,8 +1,9 @@
-"""Writes continuously to registers in a real cluster and validates the values read back.
+"""Writes continuously to a real cluster, to detect lost writes and to time outages.
 
-Tests use this to detect lost writes and to measure how long writes are unavailable. A register is a
-namespace that stores one number as the reason for pausing its balancer. Pausing is the cheapest
-write, and the last write wins. Each register has one writer, which writes 1, 2, 3 and so on.
+A *register* is one replicated number. It is stored as the reason for pausing the balancer of a
+namespace, because that is the cheapest write and the last one wins. Each register has one writer,
+which writes 1, 2, 3 and so on. Reading it back shows whether an acknowledged write was lost, or a
+refused one applied.
 """
 
 import asyncio
@@ -18,25 +19,25 @@ import msgspec
 
 from coordinator.demo.nodes import LocalNodes
 
-PAUSE_S: Final = 0.04
-"""The delay after a response. Six writers make about 120 writes per second."""
-RETRY_S: Final = 0.02
+BETWEEN_WRITES_S: Final = 0.04
+"""Six writers make about 120 writes per second."""
+RETRY_DELAY_S: Final = 0.02
 """The delay before retrying on the next node. Six writers detect the end of an outage within a few
 milliseconds."""
-TIMEOUT_S: Final = 0.5
+ATTEMPT_TIMEOUT_S: Final = 0.5
 """The timeout per attempt, so that a frozen node cannot block a writer."""
 READ_TIMEOUT_S: Final = 5.0
 DEFINITE_REFUSALS: Final = frozenset({"no_leader", "rate_limited", "recovering", "shutting_down"})
 """Errors that guarantee the write was not and will not be applied."""
 
 
-class Problem(msgspec.Struct, frozen=True):
-    """The reason in an error response."""
+class ErrorResponse(msgspec.Struct, frozen=True):
+    """The part of an error response that names the error."""
 
     reason: str = ""
 
 
-class Paused(msgspec.Struct, frozen=True):
+class BalanceResponse(msgspec.Struct, frozen=True):
     """The part of the balance response that holds the register's value."""
 
     paused_reason: str
@@ -46,9 +47,8 @@ class Paused(msgspec.Struct, frozen=True):
 class Attempt:
     """One write attempt."""
 
-    register: int
-    number: int
-    """The value that was written."""
+    register_index: int
+    value: int
     node: str
     began_at: float
     ended_at: float
@@ -68,44 +68,59 @@ class Attempt:
 
 
 @dataclass(slots=True)
-class Register:
+class RegisterHistory:
     """The history of possibly concurrent writes to one register."""
 
     name: str
-    sent: int = 0
-    """How many writes were sent, which is also the last value sent."""
-    acknowledged: dict[int, float] = field(default_factory=dict)
-    """Acknowledgement time by value."""
-    refused: set[int] = field(default_factory=set)
-    unknown: set[int] = field(default_factory=set)
+    last_value_sent: int = 0
+    acknowledged_at_by_value: dict[int, float] = field(default_factory=dict)
+    refused_values: set[int] = field(default_factory=set)
+    unknown_values: set[int] = field(default_factory=set)
     """Values whose write has an unknown outcome. They stay here for good, because a frozen node may
     forward such a write when it resumes."""
-    newest: Attempt | None = None
+    newest_write: Attempt | None = None
     """The acknowledged write that started last."""
 
-    def read_error(self, newest: Attempt | None, value: int) -> str | None:
-        """Return the error, if any, in a value read after `newest` was acknowledged.
+    def error_in_read(self, newest_write: Attempt | None, value: int) -> str | None:
+        """Return the error, if any, in a value read after `newest_write` was acknowledged.
 
         A value is stale if its write completed before a later acknowledged write began.
         """
-        if value in self.refused:
+        if value in self.refused_values:
             return f"{self.name}: {value} was refused but was read back"
-        acknowledged_at = self.acknowledged.get(value, -math.inf)
-        if newest is not None and acknowledged_at < newest.began_at and value not in self.unknown:
-            return f"{self.name}: {newest.number} was acknowledged but {value} was read"
+        if newest_write is None or value in self.unknown_values:
+            return None
+        # The initial value 0 was never written, so it is older than every write.
+        acknowledged_at = self.acknowledged_at_by_value.get(value, -math.inf)
+        if acknowledged_at < newest_write.began_at:
+            return f"{self.name}: {newest_write.value} was acknowledged but {value} was read"
         return None
+
+    def record(self, attempt: Attempt) -> None:
+        """Record the outcome of a write, whose value has been in `unknown_values` until now."""
+        if attempt.is_acknowledged:
+            self.unknown_values.discard(attempt.value)
+            self.acknowledged_at_by_value[attempt.value] = attempt.ended_at
+            if self.newest_write is None or self.newest_write.began_at < attempt.began_at:
+                self.newest_write = attempt
+        elif attempt.is_refused:
+            self.unknown_values.discard(attempt.value)
+            self.refused_values.add(attempt.value)
 
 
 class Registers:
     """Runs one writer per register, from `start` to `stop`."""
 
-    def __init__(self, nodes: LocalNodes, count: int = 6, pause_s: float = PAUSE_S) -> None:
+    def __init__(
+        self, nodes: LocalNodes, count: int = 6, pause_s: float = BETWEEN_WRITES_S
+    ) -> None:
         self._nodes = nodes
         self._pause_s = pause_s
-        self.registers = [Register(f"register-{number}") for number in range(count)]
+        self.histories = [RegisterHistory(f"register-{number}") for number in range(count)]
         self.attempts: list[Attempt] = []
         self._writers: list[asyncio.Task[None]] = []
-        self._waiting: list[tuple[float, asyncio.Future[Attempt]]] = []
+        self._waiters: list[tuple[float, asyncio.Future[Attempt]]] = []
+        """Each future waits for an acknowledged write that began at or after its time."""
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -121,19 +136,18 @@ class Registers:
 
     async def start(self) -> None:
         """Create the registers and start writing."""
-        leader = self._nodes.api_urls[await self._nodes.wait_for_leader()]
-        for register in self.registers:
+        leader_url = self._nodes.api_urls[await self._nodes.wait_for_leader()]
+        for register in self.histories:
             status, body = await self._nodes.request(
                 "PUT",
-                f"{leader}/v1/namespaces/{register.name}",
+                f"{leader_url}/v1/namespaces/{register.name}",
                 body={"kind": "open"},
                 timeout_s=READ_TIMEOUT_S,
             )
             if status not in {200, 201}:
-                raise RuntimeError(f"no {register.name}: {status} {body!r}")
+                raise RuntimeError(f"cannot create {register.name}: {status} {body!r}")
         self._writers = [
-            asyncio.create_task(self._write_forever(number))
-            for number in range(len(self.registers))
+            asyncio.create_task(self._write_forever(index)) for index in range(len(self.histories))
         ]
 
     async def stop(self) -> None:
@@ -141,30 +155,33 @@ class Registers:
         writers, self._writers = self._writers, []
         for writer in writers:
             writer.cancel()
-        for ended in await asyncio.gather(*writers, return_exceptions=True):
-            if isinstance(ended, Exception):
-                raise ended
+        for outcome in await asyncio.gather(*writers, return_exceptions=True):
+            if isinstance(outcome, Exception):
+                raise outcome
 
-    async def _write_forever(self, number: int) -> None:
-        node_index = number  # writers start on different nodes and move to the next on an error
+    async def _write_forever(self, register_index: int) -> None:
         names = self._nodes.names
-        # With equal timeouts, writers blocked on a frozen node would retry together and quantize
-        # the measured outage.
-        timeout_s = TIMEOUT_S * (1.0 - number / len(self.registers) / 2)
+        # Writers start on different nodes, and move to the next on an error.
+        node_index = register_index
+        # Their timeouts are spread between half of the maximum and all of it. With equal ones,
+        # writers blocked on a frozen node would retry together and coarsen the measured outage.
+        timeout_s = ATTEMPT_TIMEOUT_S * (1.0 - register_index / len(self.histories) / 2)
         while True:
-            attempt = await self.write(number, names[node_index % len(names)], timeout_s)
+            attempt = await self.write(register_index, names[node_index % len(names)], timeout_s)
             if attempt.is_acknowledged:
                 await asyncio.sleep(self._pause_s)
             else:
                 node_index += 1
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
-    async def write(self, register_index: int, node: str, timeout_s: float = TIMEOUT_S) -> Attempt:
+    async def write(
+        self, register_index: int, node: str, timeout_s: float = ATTEMPT_TIMEOUT_S
+    ) -> Attempt:
         """Write the next value to a register through one node, and record the outcome."""
-        register = self.registers[register_index]
-        register.sent += 1
-        value = register.sent
-        register.unknown.add(value)  # until a response arrives
+        register = self.histories[register_index]
+        register.last_value_sent += 1
+        value = register.last_value_sent
+        register.unknown_values.add(value)  # until a response arrives
         began_at = time.monotonic()
         status, reason = None, ""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
@@ -174,28 +191,21 @@ class Registers:
                 body={"reason": str(value)},
                 timeout_s=timeout_s,
             )
-            reason = "" if status == 200 else msgspec.json.decode(body, type=Problem).reason
+            reason = "" if status == 200 else msgspec.json.decode(body, type=ErrorResponse).reason
         attempt = Attempt(register_index, value, node, began_at, time.monotonic(), status, reason)
-        if attempt.is_acknowledged:
-            register.unknown.discard(value)
-            register.acknowledged[value] = attempt.ended_at
-            if register.newest is None or register.newest.began_at < began_at:
-                register.newest = attempt
-        elif attempt.is_refused:
-            register.unknown.discard(value)
-            register.refused.add(value)
+        register.record(attempt)
         self.attempts.append(attempt)
-        self._notify(attempt)
+        self._wake_waiters(attempt)
         return attempt
 
-    def _notify(self, attempt: Attempt) -> None:
+    def _wake_waiters(self, attempt: Attempt) -> None:
         """Wake the callers of `wait_for_write_begun_after` that were waiting for this write."""
         if not attempt.is_acknowledged:
             return
-        for since, future in self._waiting:
+        for since, future in self._waiters:
             if attempt.began_at >= since and not future.done():
                 future.set_result(attempt)
-        self._waiting = [pair for pair in self._waiting if not pair[1].done()]
+        self._waiters = [(since, future) for since, future in self._waiters if not future.done()]
 
     async def wait_for_write_begun_after(self, since: float, timeout_s: float) -> Attempt:
         """Return the first acknowledged write started after this `time.monotonic` value."""
@@ -203,32 +213,32 @@ class Registers:
             if attempt.is_acknowledged and attempt.began_at >= since:
                 return attempt
         future: asyncio.Future[Attempt] = asyncio.get_running_loop().create_future()
-        self._waiting.append((since, future))
+        self._waiters.append((since, future))
         async with asyncio.timeout(timeout_s):
             return await future
 
     async def find_consistency_errors(self) -> list[str]:
         """Read every register linearizably and report invalid values."""
-        faults = []
-        for register in self.registers:
-            newest = register.newest
+        errors = []
+        for register in self.histories:
+            newest_write = register.newest_write  # a newer one may be acknowledged during the read
             value = await self._read(register.name)
-            if (fault := register.read_error(newest, value)) is not None:
-                faults.append(fault)
-        return faults
+            if (error := register.error_in_read(newest_write, value)) is not None:
+                errors.append(error)
+        return errors
 
     async def _read(self, name: str) -> int:
-        end = time.monotonic() + READ_TIMEOUT_S
-        while time.monotonic() < end:
+        deadline = time.monotonic() + READ_TIMEOUT_S
+        while time.monotonic() < deadline:
             for url in self._nodes.urls:
                 with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError):
                     status, body = await self._nodes.request(
                         "GET",
                         f"{url}/v1/namespaces/{name}/balance?consistency=linearizable",
-                        timeout_s=TIMEOUT_S,
+                        timeout_s=ATTEMPT_TIMEOUT_S,
                     )
                     if status == 200:
-                        text = msgspec.json.decode(body, type=Paused).paused_reason
+                        text = msgspec.json.decode(body, type=BalanceResponse).paused_reason
                         return int(text) if text else 0
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_DELAY_S)
         raise TimeoutError(f"{name} cannot be read")

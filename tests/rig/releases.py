@@ -1,4 +1,4 @@
-"""Unpacks a release from git history, to run it with the current code."""
+"""Unpacks an earlier release from git history, so that tests can run it beside the current code."""
 
 import subprocess
 from pathlib import Path
@@ -37,7 +37,9 @@ def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
 
 def python_args_for_release(release: Path, module: str) -> tuple[str, str]:
     """Python arguments that run a module with the release first on the import path."""
-    paths = [str(release), *(str(kit.parent) for kit in release.glob("client/shard_coordinator"))]
+    paths = [str(release)]
+    if (release / "client" / "shard_coordinator").exists():  # the kit's folder in newer releases
+        paths.append(str(release / "client"))
     script = (
         f"import runpy, sys; sys.path[:0] = {paths!r}; "
         f"runpy.run_module({module!r}, run_name='__main__', alter_sys=True)"

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One measurement."""
+    """One measured value, with its label and unit."""
 
     name: str
     value: float
@@ -25,26 +25,28 @@ class Table:
 
     def markdown(self) -> str:
         """Render as Markdown with a leading newline."""
-        every = [self.head, ["---"] * len(self.head), *self.lines]
-        return "".join(f"\n| {' | '.join(cells)} |" for cells in every)
+        rows = [self.head, ["---"] * len(self.head), *self.lines]
+        return "".join(f"\n| {' | '.join(cells)} |" for cells in rows)
 
 
-def percentile(ordered: list[float], share: float) -> float:
-    """Return the quantile `share` of sorted values; NaN if there are none."""
-    if not ordered:
+def percentile(sorted_values: list[float], fraction: float) -> float:
+    """Return the value at this fraction, such as 0.99, of the list; NaN if it is empty."""
+    if not sorted_values:
         return math.nan
-    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+    return sorted_values[min(len(sorted_values) - 1, int(fraction * len(sorted_values)))]
 
 
 def print_measurements(
-    rows: Iterable[Measurement], summary: dict[str, object], *, as_json: bool
+    measurements: Iterable[Measurement], summary: dict[str, object], *, as_json: bool
 ) -> None:
-    """Print the rows and then the summary to stdout, as JSON lines or as text."""
+    """Print the measurements and then the summary to stdout, as JSON lines or as text."""
     if as_json:
-        print(*map(json.dumps, [*map(asdict, rows), summary]), sep="\n")
+        for measurement in measurements:
+            print(json.dumps(asdict(measurement)))
+        print(json.dumps(summary))
         return
-    for row in rows:
-        print(f"{row.name:34} {row.value:12,.4g} {row.unit}")
+    for measurement in measurements:
+        print(f"{measurement.name:34} {measurement.value:12,.4g} {measurement.unit}")
     print("  ".join(f"{key}={value}" for key, value in summary.items()))
 
 

@@ -13,5 +13,5 @@ def test_cpu_time_grows_with_work():
     assert cpu_s([os.getpid()]) > before > 0.0
 
 
-def test_cpu_time_of_an_exited_process_is_nan():
+def test_cpu_time_of_a_process_that_does_not_exist_is_nan():
     assert math.isnan(cpu_s([2**22 + 1]))  # above the largest process id there is

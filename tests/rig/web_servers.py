@@ -1,4 +1,7 @@
-"""Runs web servers and the development node as processes, for the benchmark and for tests."""
+"""Runs web servers and the development node as processes, for the web benchmark and for tests.
+
+Each process has a name, under which its URL and its log can be looked up.
+"""
 
 import asyncio
 import contextlib
@@ -14,6 +17,7 @@ from shard_coordinator import Operator
 from tests.rig.processes import Processes, free_ports
 
 WAIT_S: Final = 60.0
+"""The timeout of every wait for a server; enough on a busy machine."""
 _ROOT: Final = Path(__file__).parents[2]
 
 
@@ -24,19 +28,30 @@ class Servers:
         self.folder: Final = folder
         self.processes: Final = processes
         self.endpoints = ""
+        """The coordinator that servers started from now on will use."""
         self.urls: Final[dict[str, str]] = {}
 
     async def start(self, name: str, port: int, *argv: str, **variables: str) -> None:
-        """Start `python -m ARGV`, which will listen on `port`."""
+        """Start `python -m ARGV` with these environment variables. It will listen on `port`."""
         variables |= {
             "SHARDCTL_ENDPOINTS": self.endpoints,
-            "TMPDIR": str(self.folder),  # where web workers claim their numbers
+            "TMPDIR": str(self.folder),  # where web workers lock the numbers in their names
             "XDG_STATE_HOME": str(self.folder),
             "PYTHONPATH": str(_ROOT),
         }
-        environment = ["/usr/bin/env", "-C", str(self.folder), *map("=".join, variables.items())]
+        assignments = [f"{variable}={value}" for variable, value in variables.items()]
+        # `env -C` sets the working directory.
+        command = [
+            "/usr/bin/env",
+            "-C",
+            str(self.folder),
+            *assignments,
+            sys.executable,
+            "-m",
+            *argv,
+        ]
+        # The developer's own settings must not reach the server.
         inherited_settings = [variable for variable in os.environ if variable.startswith("SHARD")]
-        command = [*environment, sys.executable, "-m", *argv]
         await self.processes.start(name, command, without=inherited_settings)
         self.urls[name] = f"http://127.0.0.1:{port}"
 
@@ -45,11 +60,8 @@ class Servers:
 
         The node listens on `port` and `port + 1`. By default, a free pair is chosen.
         """
-        while port is None:
-            (candidate,) = free_ports(1)
-            with socket.socket() as probe, contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", candidate + 1))
-                port = candidate
+        if port is None:
+            port = _first_of_two_free_ports()
         await self.start("dev", port, "coordinator", "dev", "--port", str(port))
         self.endpoints = self.urls["dev"]
         async with Operator(self.endpoints, timeout_s=WAIT_S) as operator:
@@ -60,10 +72,11 @@ class Servers:
     ) -> None:
         """Start uvicorn, and wait until all its workers have completed their startup."""
         line = "Application startup complete"
-        wanted = self.read_log(name).count(line) + workers
+        # The log also has the lines of earlier runs under this name.
+        expected_count = self.read_log(name).count(line) + workers
         options = (*options, "--no-access-log", f"--port={port}", f"--workers={workers}")
         await self.start(name, port, "uvicorn", app, *options, **variables)
-        await self.wait_for_log(name, line, wanted)
+        await self.wait_for_log(name, line, expected_count)
         await wait_for_port(port)
 
     def read_log(self, name: str) -> str:
@@ -85,7 +98,7 @@ class Servers:
         self.processes.send_signal(name, signal.SIGTERM)
         async with asyncio.timeout(WAIT_S):
             await self.processes.running[name].wait()
-        await self.processes.kill(name)
+        await self.processes.kill(name)  # it has exited; this only frees its name
 
 
 @contextlib.asynccontextmanager
@@ -103,6 +116,15 @@ async def run_servers(folder: Path) -> AsyncIterator[Servers]:
             for pid in processes.pids:  # each leads its own process group
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(pid, signal.SIGKILL)
+
+
+def _first_of_two_free_ports() -> int:
+    """Return a free port whose successor is free too."""
+    while True:
+        (port,) = free_ports(1)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port + 1))
+            return port
 
 
 async def wait_for_port(port: int) -> None:
