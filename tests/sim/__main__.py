@@ -9,11 +9,10 @@ import argparse
 import json
 import logging
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.sim.runner import Request, SourceMismatch, repeat_command, run
+from tests.sim.runner import RunOptions, SourceMismatch, repeat_command, run
 from tests.sim.scopes import CONSENSUS, SCOPES
 from tests.sim.shrink import shrink
 
@@ -27,11 +26,6 @@ def _parse_seeds(text: str) -> range:
     if not seeds:
         raise argparse.ArgumentTypeError(f"{text!r} holds no seed")
     return seeds
-
-
-def _describe_unknown_rules(without: Sequence[str], known: Sequence[str]) -> str | None:
-    unknown = sorted(set(without) - set(known))
-    return f"unknown {', '.join(unknown)}; one of {', '.join(known)}" if unknown else None
 
 
 def _parse_jobs(text: str) -> int:
@@ -86,43 +80,52 @@ def main(arguments: list[str] | None = None) -> int:
     args = parser.parse_args(arguments)
     if args.only is not None and (len(args.seeds) > 1 or args.resume is not None):
         # A partial script has another outcome than its seed, so it must not be saved by --resume.
-        parser.error("--only is for one seed, and for none that is kept")
-    named = (name for names in args.without for name in names.split(",") if name)
-    without = tuple(dict.fromkeys(named))
-    if (unknown := _describe_unknown_rules(without, SCOPES[args.scope].rules)) is not None:
-        parser.error(f"--without: {unknown}")
-    request = Request(args.seeds, without, args.jobs, args.resume, only=args.only, scope=args.scope)
+        parser.error("--only needs a single seed, and cannot be used with --resume")
+    named = ",".join(args.without).split(",")
+    without = tuple(dict.fromkeys(name for name in named if name))  # in order, without repeats
+    known = SCOPES[args.scope].rules
+    unknown = sorted(set(without) - set(known))
+    if unknown:
+        parser.error(f"--without: unknown {', '.join(unknown)}; one of {', '.join(known)}")
+    options = RunOptions(
+        seeds=args.seeds,
+        without=without,
+        jobs=args.jobs,
+        resume=args.resume,
+        only=args.only,
+        scope=args.scope,
+    )
     try:
-        summary = run(request, sys.stderr)
+        summary = run(options, sys.stderr)
     except SourceMismatch as error:
         print(error, file=sys.stderr)
         return 2
     if args.shrink and summary["first_failure"] is not None:
-        _shrink(summary["first_failure"], request, args.shrink)
+        _shrink(summary["first_failure"], options, args.shrink)
     print(json.dumps(summary) if args.json else _format_summary(summary), flush=True)
     return 1 if summary["failed"] else 0
 
 
-def _shrink(failure: Any, request: Request, seconds: float) -> None:
+def _shrink(failure: Any, options: RunOptions, seconds: float) -> None:
     """Print the minimized script of a failure and add it to the summary."""
     logging.disable(logging.CRITICAL)
     seed = failure["seed"]
     try:
-        short = shrink(
+        minimal = shrink(
             seed,
-            request.without,
+            options.without,
             seconds=seconds,
-            only=request.only,
-            scope=SCOPES[request.scope],
+            only=options.only,
+            scope=SCOPES[options.scope],
         )
     finally:
         logging.disable(logging.NOTSET)
-    repeat = repeat_command(seed, request.without, short.numbers, scope=request.scope)
+    repeat = repeat_command(seed, options.without, minimal.numbers, scope=options.scope)
     failure["repeat"] = repeat
     print(
-        f"seed {seed} shrunk from {short.original_length} faults to {len(short.events)}:\n"
-        + "".join(f"  {event}\n" for event in short.events)
-        + f"  {short.violation}\n  repeat: {repeat}",
+        f"seed {seed} shrunk from {minimal.original_length} faults to {len(minimal.events)}:\n"
+        + "".join(f"  {event}\n" for event in minimal.events)
+        + f"  {minimal.violation}\n  repeat: {repeat}",
         file=sys.stderr,
     )
 

@@ -27,7 +27,7 @@ class ConsensusChecker:
         self.ready_s: dict[int, float] = {}
         """By term, when its leader became able to commit."""
         self.entries: dict[int, Any] = {1: None}
-        """The applied entries by log index, each as (payload, index, term)."""
+        """The applied entries by log index, as (payload, index, term). Index 1 is a placeholder."""
         self.hashes: dict[int, bytes] = {}
         """The state hash at each applied index."""
         self.acknowledged: dict[int, int] = {}
@@ -50,7 +50,7 @@ class ConsensusChecker:
         self.entries = {i: entry for i, entry in self.entries.items() if i <= index}
         self.hashes = {i: digest for i, digest in self.hashes.items() if i <= index}
         self.recoveries = {i for i in self.recoveries if i <= index}
-        self.acknowledged = {c: i for c, i in self.acknowledged.items() if i <= index}
+        self.acknowledged = {command: i for command, i in self.acknowledged.items() if i <= index}
         self.highest_acknowledged = min(self.highest_acknowledged, index)
         self.leaders = {t: node_id for t, node_id in self.leaders.items() if t <= term}
         self.ready_s = {t: at for t, at in self.ready_s.items() if t <= term}
@@ -75,7 +75,8 @@ class ConsensusChecker:
             raise Violation(
                 f"{node_id} replaces the committed entry {index}: {previous!r:.60} by {entry!r:.60}"
             )
-        members, _ = decode_entry(entry[0])
+        payload, _index, _term = entry
+        members, _ = decode_entry(payload)
         if members is not None and members.version > self.members.version:
             if len(members.voters ^ self.members.voters) > 1:
                 raise Violation(f"entry {index} changes more than one voter")

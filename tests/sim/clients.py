@@ -2,12 +2,11 @@
 
 The clients write and read *registers*: small, independent parts of the state, which `registers.py`
 models. A register is a shard's pin ("pin:0"), an executor's drain ("drain:d1") or a shard's owner
-("own:2"). A request that may have taken effect is retried only with its idempotency key. Clients
-know neither the injected faults nor the expected responses.
+("own:2"). A request that may have taken effect is retried only if it has an idempotency key, which
+`commands.Once` adds. Clients know neither the injected faults nor the expected responses.
 
-A node answers an attempt with "done" and the result, "refused" if it can never take effect, or
-"unknown". `c.Once` wraps a command with an idempotency key. `machine.registry.state` is a node's
-replicated state. `explain` returns None for a linearizable history, and otherwise the conflict.
+A node responds to an attempt with "done" and the result, with "refused" and the leader's name if
+the attempt can never take effect, or with "unknown". `world` is the virtual clock and scheduler.
 """
 
 import math
@@ -17,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from coordinator.core import commands as c
+from coordinator.core import commands
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import (
@@ -30,7 +29,7 @@ from coordinator.core.model.types import (
 from tests.sim import registers
 from tests.sim.checker import Violation
 from tests.sim.cluster import SimCluster
-from tests.sim.linearizable import UNKNOWN, Operation, Undecided, explain
+from tests.sim.linearizable import UNKNOWN, Operation, Undecided, find_conflict
 from tests.sim.machine import SimStateMachine
 from tests.sim.node import SimNode
 from tests.store.encoding import encode_entry
@@ -60,11 +59,11 @@ class Call:
     argument: Any
     called_s: float
     send: Callable[[SimNode, "Call", int], None]
-    may_repeat: bool
+    is_retry_safe: bool
     """Whether a retry is safe: the operation is a read or has an idempotency key."""
-    tries: int = 0
-    refused: int = 0
-    """How many of the tries were definitely rejected."""
+    attempts: int = 0
+    refused_attempts: int = 0
+    """How many attempts were definitely rejected."""
     is_over: bool = False
 
 
@@ -76,9 +75,9 @@ class Clients:
         self.world = cluster.world
         self.rng = random.Random(f"clients {seed}")
         self.history: dict[str, list[Operation]] = {}
-        self._calls: list[Call] = []
+        self.pending_calls: list[Call] = []
         self._leader_hint: str | None = None
-        self._count = 0
+        self._operation_number = 0
         """Numbers the operations, to make their keys, notes and ids unique."""
         self._is_closed = False
 
@@ -86,28 +85,31 @@ class Clients:
 
     def start(self) -> None:
         """Create the namespace, then start the clients."""
-        self._set_up(_setup_commands())
+        self._set_up(setup_commands())
 
-    def _set_up(self, left: list[c.Command]) -> None:
-        """Commit the commands in `left` one after the other, then start the clients."""
-        if not left:
+    def _set_up(self, remaining: list[commands.Command]) -> None:
+        """Commit the commands in `remaining` one after the other, then start the clients."""
+        if not remaining:
             for number in range(CLIENTS):
-                self.world.after(self.rng.uniform(*PAUSE_S), self._start_operation, f"c{number}")
+                self.world.call_after(
+                    self.rng.uniform(*PAUSE_S), self._start_operation, f"c{number}"
+                )
             return
-        entry = c.Once(key=f"set-up {len(left)}", digest="", command=left[0])
-        is_done: list[bool] = []
+        entry = commands.Once(key=f"set-up {len(remaining)}", digest="", command=remaining[0])
+        is_done = False
 
         def on_result(kind: str, _result: Any) -> None:
+            nonlocal is_done
             if kind == "done" and not is_done:
-                is_done.append(True)
-                self._set_up(left[1:])
+                is_done = True
+                self._set_up(remaining[1:])
 
         def submit_until_done() -> None:
             if not is_done and not self._is_closed:
                 node = self._choose_node()
                 if node is not None:
                     node.submit(encode_entry(entry), on_result)
-                self.world.after(0.3, submit_until_done)
+                self.world.call_after(0.3, submit_until_done)
 
         submit_until_done()
 
@@ -116,30 +118,31 @@ class Clients:
     def _start_operation(self, client: str) -> None:
         if self._is_closed:
             return
-        self._count += 1
-        kind = self.rng.choice(("pin", "drain", "own"))
-        call = {
-            "pin": self._build_pin_call,
-            "drain": self._build_drain_call,
-            "own": self._build_own_call,
-        }[kind](client)
+        call = self.build_random_call(client)
         if len(self.history.get(call.register, ())) < OPERATIONS_MAX:
-            self._calls.append(call)
+            self.pending_calls.append(call)
             self._send_attempt(call)
 
+    def build_random_call(self, client: str) -> Call:
+        self._operation_number += 1
+        build = self.rng.choice(
+            (self._build_pin_call, self._build_drain_call, self._build_own_call)
+        )
+        return build(client)
+
     def _build_write(
-        self, client: str, register: str, name: str, argument: Any, command: c.Command
+        self, client: str, register: str, name: str, argument: Any, command: commands.Command
     ) -> Call:
         has_key = self.rng.random() < 0.7
-        entry: c.Entry = command
+        entry: commands.Entry = command
         if has_key:
-            entry = c.Once(key=f"key {self._count}", digest=name, command=command)
+            entry = commands.Once(key=f"key {self._operation_number}", digest=name, command=command)
         payload = encode_entry(entry)
 
         def send(node: SimNode, call: Call, attempt: int) -> None:
             node.submit(payload, partial(self._on_result, call, attempt, node.name))
 
-        return Call(client, register, name, argument, self.world.now, send, has_key)
+        return Call(client, register, name, argument, self.world.now, send, is_retry_safe=has_key)
 
     def _build_read(
         self, client: str, register: str, read: Callable[[SimStateMachine], Any]
@@ -148,23 +151,25 @@ class Clients:
             # After a loss of committed entries, the namespace may be gone. The read then times out.
             if (
                 self.cluster.checker.lost_from is None
-                or NAMESPACE in node.machine.registry.state.namespaces
+                or NAMESPACE in node.machine.product_machine.state.namespaces
             ):
-                node.look_up(read, partial(self._on_result, call, attempt, node.name))
+                node.read_linearizably(read, partial(self._on_result, call, attempt, node.name))
 
-        return Call(client, register, "read", None, self.world.now, send, may_repeat=True)
+        return Call(client, register, "read", None, self.world.now, send, is_retry_safe=True)
 
     def _build_pin_call(self, client: str) -> Call:
         key = self.rng.choice(PINNED_SHARDS)
         register = f"pin:{key}"
-        command: c.Command
+        command: commands.Command
         match self.rng.choices(("pin", "unpin", "read"), weights=(4, 1, 4))[0]:
             case "pin":
-                executor, note = self.rng.choice(OWNER_EXECUTORS), f"note {self._count}"
-                command = c.PinShard(namespace=NAMESPACE, key=key, executor=executor, note=note)
+                executor, note = self.rng.choice(OWNER_EXECUTORS), f"note {self._operation_number}"
+                command = commands.PinShard(
+                    namespace=NAMESPACE, key=key, executor=executor, note=note
+                )
                 return self._build_write(client, register, "pin", (executor, note), command)
             case "unpin":
-                command = c.UnpinShard(namespace=NAMESPACE, key=key)
+                command = commands.UnpinShard(namespace=NAMESPACE, key=key)
                 return self._build_write(client, register, "unpin", None, command)
             case _:
                 return self._build_read(client, register, partial(_read_pin, key))
@@ -172,22 +177,24 @@ class Clients:
     def _build_drain_call(self, client: str) -> Call:
         target = self.rng.choice(DRAINED_EXECUTORS)
         register = f"drain:{target}"
-        command: c.Command
+        command: commands.Command
         match self.rng.choices(("drain", "undrain", "read"), weights=(3, 2, 4))[0]:
             case "drain":
-                name = f"drain-{self._count}"
-                command = c.StartDrain(
+                name = f"drain-{self._operation_number}"
+                command = commands.StartDrain(
                     namespace=NAMESPACE,
                     id=name,
                     kind=TargetKind.EXECUTOR,
                     target=target,
                     reason="",
                     by=client,
-                    at_ms=self._count,
+                    at_ms=self._operation_number,
                 )
                 return self._build_write(client, register, "drain", name, command)
             case "undrain":
-                command = c.EndDrain(namespace=NAMESPACE, kind=TargetKind.EXECUTOR, target=target)
+                command = commands.EndDrain(
+                    namespace=NAMESPACE, kind=TargetKind.EXECUTOR, target=target
+                )
                 return self._build_write(client, register, "undrain", target, command)
             case _:
                 return self._build_read(client, register, partial(_read_drain, target))
@@ -196,25 +203,26 @@ class Clients:
         """Build a move, a read, or the release of the owner and epoch that were last read."""
         key = self.rng.choice(MOVED_SHARDS)
         register = f"own:{key}"
-        command: c.Command
-        reads = [o for o in self.history.get(register, ())[-8:] if o.name == "read"]
+        command: commands.Command
+        recent = self.history.get(register, [])[-8:]
+        reads = [operation for operation in recent if operation.name == "read"]
         match self.rng.choices(("move", "release", "read"), weights=(3, 3 if reads else 0, 5))[0]:
             case "move":
                 target = self.rng.choice(OWNER_EXECUTORS)
-                command = c.MoveShard(
-                    namespace=NAMESPACE, key=key, target=target, at_ms=self._count
+                command = commands.MoveShard(
+                    namespace=NAMESPACE, key=key, target=target, at_ms=self._operation_number
                 )
                 return self._build_write(client, register, "move", target, command)
             case "release":
                 executor, _, epoch = reads[-1].result
-                command = c.Acknowledge(
+                command = commands.Acknowledge(
                     namespace=NAMESPACE,
                     executor=executor,
                     incarnation=executor,
                     released=(Claim(key=key, epoch=epoch),),
                     prepared=(),
                     failed=(),
-                    at_ms=self._count,
+                    at_ms=self._operation_number,
                 )
                 return self._build_write(client, register, "release", (executor, epoch), command)
             case _:
@@ -225,13 +233,11 @@ class Clients:
     def _choose_node(self) -> SimNode | None:
         """Choose a node for a request, usually the apparent leader."""
         nodes = self.cluster.nodes
-        listening = [
-            name for name in self.cluster.names if name in nodes and nodes[name].is_listening
-        ]
-        leaders = [name for name in listening if nodes[name].raft.engine.is_leader]
-        if self._leader_hint in listening and self.rng.random() < 0.5:
+        running = [name for name in self.cluster.names if name in nodes and nodes[name].is_running]
+        leaders = [name for name in running if nodes[name].raft.engine.is_leader]
+        if self._leader_hint in running and self.rng.random() < 0.5:
             return nodes[self._leader_hint]
-        pool = leaders if leaders and self.rng.random() < 0.8 else listening
+        pool = leaders if leaders and self.rng.random() < 0.8 else running
         return nodes[self.rng.choice(pool)] if pool else None
 
     def _send_attempt(self, call: Call) -> None:
@@ -242,11 +248,15 @@ class Clients:
             return
         node = self._choose_node()
         if node is None:
-            self.world.after(0.1, self._send_attempt, call)
+            self.world.call_after(0.1, self._send_attempt, call)
             return
-        call.tries += 1
-        self.world.after(REQUEST_TIMEOUT_S, self._on_timeout, call, call.tries)
-        call.send(node, call, call.tries)
+        self.send_to(node, call)
+
+    def send_to(self, node: SimNode, call: Call) -> None:
+        """Make one attempt of a pending call."""
+        call.attempts += 1
+        self.world.call_after(REQUEST_TIMEOUT_S, self._on_timeout, call, call.attempts)
+        call.send(node, call, call.attempts)
 
     def _on_result(self, call: Call, attempt: int, name: str, kind: str, result: Any) -> None:
         if call.is_over:
@@ -257,17 +267,17 @@ class Clients:
                 self._record(call, result)
             case "refused":
                 self._leader_hint = result
-                call.refused += 1  # this attempt can never take effect
-                if attempt == call.tries:
-                    self.world.after(self.rng.uniform(0.02, 0.2), self._send_attempt, call)
-            case _ if attempt == call.tries:
+                call.refused_attempts += 1  # this attempt can never take effect
+                if attempt == call.attempts:
+                    self.world.call_after(self.rng.uniform(0.02, 0.2), self._send_attempt, call)
+            case _ if attempt == call.attempts:
                 self._on_timeout(call, attempt)
 
     def _on_timeout(self, call: Call, attempt: int) -> None:
         # Ignore the timer of an earlier attempt. If all were rejected, a retry is already due.
-        if call.is_over or attempt != call.tries or call.refused == call.tries:
+        if call.is_over or attempt != call.attempts or call.refused_attempts == call.attempts:
             return
-        if call.may_repeat and self.rng.random() < 0.8:
+        if call.is_retry_safe and self.rng.random() < 0.8:
             self._send_attempt(call)
         else:
             self._give_up(call)
@@ -275,7 +285,7 @@ class Clients:
     def _give_up(self, call: Call) -> None:
         # Omit an operation whose attempts were all rejected. If it took effect anyway, the history
         # is not linearizable.
-        if call.refused < call.tries and call.name != "read":
+        if call.refused_attempts < call.attempts and call.name != "read":
             self._record(call, UNKNOWN)
         else:
             self._finish(call)
@@ -290,13 +300,13 @@ class Clients:
 
     def _finish(self, call: Call) -> None:
         call.is_over = True
-        self._calls.remove(call)
-        self.world.after(self.rng.uniform(*PAUSE_S), self._start_operation, call.client)
+        self.pending_calls.remove(call)
+        self.world.call_after(self.rng.uniform(*PAUSE_S), self._start_operation, call.client)
 
     # Final checks.
 
     @property
-    def operations(self) -> int:
+    def operation_count(self) -> int:
         """The number of operations recorded so far."""
         return sum(map(len, self.history.values()))
 
@@ -304,43 +314,44 @@ class Clients:
         """Start no more operations. Pending ones may still complete."""
         self._is_closed = True
 
-    def check_final_state(self, last: SimStateMachine) -> None:
+    def check_final_state(self, machine: SimStateMachine) -> None:
         """Check that each register's history, including its final state, is linearizable."""
-        for call in list(self._calls):
+        for call in list(self.pending_calls):
             self._give_up(call)
         for register, operations in sorted(self.history.items()):
             kind, key = register.split(":")
             now = self.world.now
             read = {"pin": _read_pin, "drain": _read_drain, "own": _read_owner}[kind]
-            history = [*operations, Operation("end", "read", None, now, read(key, last), now)]
+            history = [*operations, Operation("end", "read", None, now, read(key, machine), now)]
             try:
-                violation = self._explain(kind, history)
+                violation = find_register_conflict(register, history)
             except Undecided as undecided:
                 raise Violation(f"{register} is not decided: {undecided}") from undecided
             if violation is not None:
                 raise Violation(f"{register} is not linearizable: {violation}")
 
-    def _explain(self, kind: str, history: list[Operation]) -> str | None:
-        match kind:
-            case "pin":
-                return explain(history, registers.pinned, registers.UNPINNED)
-            case "drain":
-                return explain(history, registers.drained, "")
-            case _:
-                first = registers.Owned(OWNER_EXECUTORS[0], None, 0, is_epoch_known=False)
-                return explain(history, registers.owned, first)
+
+def find_register_conflict(register: str, history: list[Operation]) -> str | None:
+    """Return None if the history of a register is linearizable, and otherwise the conflict."""
+    if register.startswith("pin:"):
+        return find_conflict(history, registers.pin_model, initial=registers.UNPINNED)
+    if register.startswith("drain:"):
+        return find_conflict(history, registers.drain_model, initial="")
+    first_owner = registers.Owned(OWNER_EXECUTORS[0], target=None, epoch=0, is_epoch_known=False)
+    return find_conflict(history, registers.owner_model, initial=first_owner)
 
 
-def _setup_commands() -> list[c.Command]:
+def setup_commands() -> list[commands.Command]:
+    """Create the namespace and its executors, and give all four shards to the first of them."""
     policy = Policy(handoff=HandoffPolicy(warmup=False))
     return [
-        c.Bootstrap(cluster_id="sim", epoch_base=1),
-        c.CreateNamespace(
+        commands.Bootstrap(cluster_id="sim", epoch_base=1),
+        commands.CreateNamespace(
             namespace=NAMESPACE, kind=NamespaceKind.FIXED, shard_count=4, policy=policy, at_ms=1
         ),
-        c.CloseWindow(namespace=NAMESPACE, created_revision=1, at_ms=1),
+        commands.CloseWindow(namespace=NAMESPACE, created_revision=1, at_ms=1),
         *[
-            c.JoinExecutor(
+            commands.JoinExecutor(
                 namespace=NAMESPACE,
                 executor=name,
                 incarnation=name,
@@ -349,7 +360,7 @@ def _setup_commands() -> list[c.Command]:
             )
             for name in (*OWNER_EXECUTORS, *DRAINED_EXECUTORS)
         ],
-        c.AssignShards(
+        commands.AssignShards(
             namespace=NAMESPACE,
             placements=tuple(
                 Placement(key=key, executor=OWNER_EXECUTORS[0])
@@ -362,15 +373,17 @@ def _setup_commands() -> list[c.Command]:
 
 
 def _read_pin(key: str, machine: SimStateMachine) -> registers.Pinned:
-    shard = machine.registry.state.namespaces[NAMESPACE].shards[key]
+    shard = machine.product_machine.state.namespaces[NAMESPACE].shards[key]
     return registers.Pinned(shard.pin, shard.pin_note)
 
 
 def _read_drain(target: str, machine: SimStateMachine) -> str:
-    drain = machine.registry.state.namespaces[NAMESPACE].drains.get((TargetKind.EXECUTOR, target))
+    drain = machine.product_machine.state.namespaces[NAMESPACE].drains.get(
+        (TargetKind.EXECUTOR, target)
+    )
     return "" if drain is None else drain.id
 
 
 def _read_owner(key: str, machine: SimStateMachine) -> tuple[str, str | None, int]:
-    shard = machine.registry.state.namespaces[NAMESPACE].shards[key]
+    shard = machine.product_machine.state.namespaces[NAMESPACE].shards[key]
     return shard.executor or "", shard.target, shard.epoch

@@ -12,7 +12,7 @@ from coordinator.consensus import ConsensusConfig
 from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.base import MemberOptions, RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
-from coordinator.consensus.patches.membership import REMOVED
+from coordinator.consensus.patches.peers_setting import REMOVED
 from coordinator.consensus.storage.disk import JournalRefused
 from tests.sim.checker import ConsensusChecker, Violation
 from tests.sim.disk import SimDisk
@@ -64,7 +64,8 @@ class SimCluster:
         self.network = Network(self.world, delay_s, stray_ratio)
         self.checker = ConsensusChecker()
         self.names = [f"n{number + 1}" for number in range(size)]
-        self.peers = dict.fromkeys(self.names[:founders], self.names[:founders])
+        founder_names = self.names[:founders]
+        self.peers = dict.fromkeys(founder_names, founder_names)
         """The members in each node's settings. A machine without settings does not start."""
         self.checker.members = Membership(0, {name: f"{name}:1" for name in self.peers})
         self.bootstrap = False
@@ -114,9 +115,9 @@ class SimCluster:
             try:
                 node = SimNode(self, name, self._boot_counts[name])
             except JournalRefused as refusal:
-                if REMOVED not in str(refusal):
+                if REMOVED not in str(refusal):  # only a removed member may refuse to start
                     raise
-                self.retire(name)
+                self.restart_removed_node(name)
                 return
             self.nodes[name] = self.network.endpoints[name] = node
 
@@ -125,32 +126,36 @@ class SimCluster:
         """The committed members."""
         return sorted(self.checker.members.addresses) or self.names
 
-    def provision(self, name: str) -> None:
+    def leader(self) -> SimNode:
+        """Return a leader that can commit. There must be one."""
+        return next(node for node in self.nodes.values() if node.raft.is_ready_leader)
+
+    def reset_machine(self, name: str) -> None:
         """Give a stopped machine an empty disk, and settings that list the current members."""
         self.peers[name] = sorted({name, *self.members})
         if name in self.disks:
             self.disks[name].wipe()
 
-    def retire(self, name: str) -> None:
+    def restart_removed_node(self, name: str) -> None:
         """Restart a node empty after it exited as a removed member, so that it can join again."""
         if name in self.checker.members.voters and name not in self.checker.members.removed:
             raise Violation(f"{name} exits although it was never removed")
         if name in self.nodes:
             self.kill(name)
-        self.provision(name)
-        self.world.after(RESTART_DELAY_S, self.boot, name)
+        self.reset_machine(name)
+        self.world.call_after(RESTART_DELAY_S, self.boot, name)
 
     def kill(self, name: str) -> None:
         """Kill the process and discard its in-memory state."""
         node = self.nodes.pop(name)
         node.is_alive = False
-        self.network.forget(name)
+        self.network.close_connections_of(name)
         del self.network.endpoints[name]
 
-    def lose_power(self, name: str) -> None:
-        """Kill the process in the middle of a step and schedule its restart."""
+    def kill_and_restart(self, name: str) -> None:
+        """Kill the process, as a power cut or a fatal disk error does, and restart it soon."""
         self.kill(name)
-        self.world.after(RESTART_DELAY_S, self.boot, name)
+        self.world.call_after(RESTART_DELAY_S, self.boot, name)
 
     def expect_disk_failure(self, name: str) -> None:
         """Record that the node's next disk commit is expected to be fatal."""
@@ -169,17 +174,16 @@ class SimCluster:
         node = self.nodes.get(name)
         if node is not None and node.is_paused:
             node.is_paused = False
-            self.network.resumed(name)
+            self.network.deliver_buffered(name)
             node.schedule_step()
 
     def is_settled(self) -> bool:
         """Whether all members vote, follow one leader and have applied the same entries."""
         nodes = [self.nodes[name] for name in self.members if name in self.nodes]
-        lists = [node.raft.quorum.latest for node in nodes]
-        if any(
-            latest.learner or latest.version != self.checker.members.version for latest in lists
-        ):
-            return False
+        for node in nodes:
+            member_list = node.raft.quorum.latest
+            if member_list.learner or member_list.version != self.checker.members.version:
+                return False  # a membership change is in progress
         if len(nodes) < len(self.members) or not all(node.is_admitted for node in nodes):
             return False
         engines = [node.raft.engine for node in nodes]

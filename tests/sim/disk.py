@@ -13,8 +13,8 @@ After DiskFailed the member sets `fatal`, and the caller kills it, as the real p
 While the disk is full, the member sets `disk_fault` and drops all messages.
 
 Torn writes are not simulated: each frame of SQLite's write-ahead log has a checksum, and only a
-complete final frame commits. `tests/consensus/storage/test_sqlite.py` verifies this by truncating a
-real file at every byte.
+complete final frame commits. `tests/consensus/storage/test_sqlite_damage.py` verifies this by
+truncating a real file at many offsets.
 """
 
 from enum import Enum, auto

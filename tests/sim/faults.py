@@ -21,23 +21,24 @@ COMMON_FAULTS: Final = {
     "block_pair": 4,
     "block_one_way": 3,
     "isolate": 4,
-    "lose_one_way": 2,  # packet loss
+    "lose_packets": 2,
     "pause": 4,
     "pause_long": 1,
-    "hand_over": 2,  # transfer leadership
+    "transfer_leadership": 2,
     "compact": 2,
 }
-FAULTS_WITHOUT_DISKS: Final = {"crash": 6, "lose_two": 2}
-MEMBERSHIP_FAULTS: Final = {"change_member": 30}
+FAULTS_WITHOUT_DISKS: Final = {"crash": 6, "wipe_two": 2}
+MEMBERSHIP_FAULTS: Final = {"toggle_membership": 30}
 FAULTS_WITH_DISKS: Final = {
     "crash": 3,
     "crash_all": 2,
     "power_cut": 4,
     "disk_breaks": 1,
     "disk_full": 1,
-    "replace": 2,  # restart a node with an empty disk
-    "lose_two": 1,  # restart two nodes empty
+    "wipe": 2,  # restart a node with an empty disk
+    "wipe_two": 1,  # restart two nodes empty
 }
+FAULTS_OF_TWO_NODES: Final = ("sever", "block_pair", "block_one_way", "lose_packets", "wipe_two")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,18 +49,24 @@ class Event:
     at_s: float
     kind: str
     names: tuple[str, ...]
+    """The machines that it affects."""
     span_s: float
     """The fault's duration, or the delay until the node restarts."""
-    share: float
+    fraction: float
     """A random number from 0 to 1 that each kind uses in its own way: for example, to set the rate
     of packet loss, or to decide whether an interrupted commit is stored."""
+
+    @property
+    def target(self) -> str:
+        """The first machine that it affects."""
+        return self.names[0]
 
     def __str__(self) -> str:
         description = f"{self.kind} {' '.join(self.names)}"
         return f"{self.number:3}  {self.at_s:7.3f} s  {description:24} for {self.span_s:.2f} s"
 
 
-def draw(
+def draw_script(
     seed: int,
     names: list[str],
     *,
@@ -80,16 +87,16 @@ def draw(
     while at_s < end_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
         first, other = rng.sample(names, 2)
-        pair = kind in ("sever", "block_pair", "block_one_way", "lose_one_way", "lose_two")
+        targets: tuple[str, ...] = (first, other) if kind in FAULTS_OF_TWO_NODES else (first,)
         spans = LONG_PAUSES_S if kind == "pause_long" else SPANS_S
         events.append(
             Event(
                 number=len(events),
                 at_s=at_s,
                 kind=kind,
-                names=() if kind == "crash_all" else (first, other) if pair else (first,),
+                names=() if kind == "crash_all" else targets,
                 span_s=rng.choice(spans) * rng.uniform(0.5, 1.0),
-                share=rng.random(),
+                fraction=rng.random(),
             )
         )
         at_s += rng.uniform(*every_s)
@@ -100,14 +107,16 @@ class Injector:
     """Injects a script's faults, skipping those outside the supported fault model.
 
     It never pauses two nodes at once, and half of the voters always keep their state. With
-    `may_lose_majority` and no disks, only one node has to. Without `has_crashes`, no node loses its
-    state. To *wipe* a node is to restart it without its state.
+    `may_lose_majority` and no disks, only one node has to. To *wipe* a node is to restart it
+    without its state, which happens only with `may_wipe_nodes`.
     """
 
-    def __init__(self, cluster: SimCluster, *, may_lose_majority: bool, has_crashes: bool) -> None:
+    def __init__(
+        self, cluster: SimCluster, *, may_lose_majority: bool, may_wipe_nodes: bool
+    ) -> None:
         self.cluster = cluster
         self.may_lose_majority = may_lose_majority
-        self.has_crashes = has_crashes
+        self.may_wipe_nodes = may_wipe_nodes
         self.crashes = 0
         self.wipes = 0
         self.partitions = 0
@@ -144,7 +153,7 @@ class Injector:
         network = self.cluster.network
         for sender, receiver in pairs:
             network.block(sender, receiver)
-            self.cluster.world.after(span_s, network.unblock, sender, receiver)
+            self.cluster.world.call_after(span_s, network.unblock, sender, receiver)
 
     def _block_pair(self, event: Event) -> None:
         first, other = event.names
@@ -157,52 +166,54 @@ class Injector:
     def _isolate(self, event: Event) -> None:
         (isolated,) = event.names
         others = [name for name in self.cluster.names if name != isolated]
-        self._block([(isolated, o) for o in others] + [(o, isolated) for o in others], event.span_s)
+        outgoing = [(isolated, other) for other in others]
+        incoming = [(other, isolated) for other in others]
+        self._block(outgoing + incoming, event.span_s)
 
-    def _lose_one_way(self, event: Event) -> None:
+    def _lose_packets(self, event: Event) -> None:
         first, other = event.names
         network = self.cluster.network
-        network.lose(first, other, event.share * 0.5)
-        self.cluster.world.after(event.span_s, network.lose, first, other, 0.0)
+        network.set_packet_loss(first, other, event.fraction * 0.5)
+        self.cluster.world.call_after(event.span_s, network.set_packet_loss, first, other, 0.0)
 
     # Process faults.
 
     def _pause(self, event: Event) -> None:
         nodes = self.cluster.nodes
         (name,) = event.names
-        if name in nodes and all(node.is_listening for node in nodes.values()):
+        if name in nodes and all(node.is_running for node in nodes.values()):
             self.cluster.pause(name)
-            self.cluster.world.after(event.span_s, self.cluster.resume, name)
+            self.cluster.world.call_after(event.span_s, self.cluster.resume, name)
 
     _pause_long = _pause
 
-    def _hand_over(self, event: Event) -> None:
+    def _transfer_leadership(self, event: Event) -> None:
         for node in self.cluster.nodes.values():
-            if node.is_listening:
-                node.hand_over(event.names[0])
+            if node.is_running:
+                node.transfer_leadership(event.target)
 
     def _compact(self, event: Event) -> None:
-        node = self.cluster.nodes.get(event.names[0])
-        if node is not None and node.is_listening:
+        node = self.cluster.nodes.get(event.target)
+        if node is not None and node.is_running:
             node.compact()
 
-    def _change_member(self, event: Event) -> None:
+    def _toggle_membership(self, event: Event) -> None:
         """Ask every self-declared leader to remove the node if it is a member, or else to add it.
 
         One new member in ten starts only when the faults end.
         """
         cluster, (name,) = self.cluster, event.names
         for node in list(cluster.nodes.values()):
-            if not node.is_listening:
+            if not node.is_running:
                 continue
             try:
-                node.change_member(name)
+                node.toggle_membership(name)
             except (NotLeader, ChangeRefused):
                 continue
             if name not in cluster.peers:
-                cluster.provision(name)
-                if event.share < 0.9:
-                    cluster.world.after(event.span_s / 4, cluster.boot, name)
+                cluster.reset_machine(name)
+                if event.fraction < 0.9:
+                    cluster.world.call_after(event.span_s / 4, cluster.boot, name)
 
     def _half_has_state(self, without: str) -> bool:
         """Whether half of the voters are running with their state, not counting node `without`.
@@ -221,7 +232,7 @@ class Injector:
     def _may_wipe(self, name: str) -> bool:
         """Whether the node may lose its state. The first loss may occur during bootstrap."""
         cluster, nodes = self.cluster, self.cluster.nodes
-        if not self.has_crashes or name not in nodes:
+        if not self.may_wipe_nodes or name not in nodes:
             return False
         if self.wipes == 0 and self.crashes == 0 and not cluster.checker.leaders:
             return True
@@ -232,21 +243,21 @@ class Injector:
     def _crash(self, event: Event) -> None:
         (name,) = event.names
         if not self.cluster.disks:
-            self._wipe_and_restart(event)
+            self._wipe(event)
         elif name in self.cluster.nodes:
             self._kill_and_restart(name, event.span_s / 2)
 
     def _kill_and_restart(self, name: str, span_s: float) -> None:
         self.crashes += 1
         self.cluster.kill(name)
-        self.cluster.world.after(span_s, self.cluster.boot, name)
+        self.cluster.world.call_after(span_s, self.cluster.boot, name)
 
-    def _wipe_and_restart(self, event: Event) -> None:
+    def _wipe(self, event: Event) -> None:
         (name,) = event.names
         if self._may_wipe(name):
             self.wipes += 1
             self._kill_and_restart(name, event.span_s / 2)
-            self.cluster.provision(name)
+            self.cluster.reset_machine(name)
             if self.cluster.checker.leaders and not self._half_has_state(name):
                 self._record_majority_loss()
 
@@ -254,20 +265,19 @@ class Injector:
         """Tell the checker the highest committed index and term that a running node still has."""
         checker = self.cluster.checker
         engines = [node.raft.engine for node in self.cluster.nodes.values()]
-        held = [
-            # An entry is (payload, index, term).
-            entry[1]
+        surviving_indexes = [
+            index
             for engine in engines
-            for entry in engine.log[:]
-            if checker.entries.get(entry[1]) == entry
+            for command, index, term in engine.log[:]
+            if checker.entries.get(index) == (command, index, term)
         ]
-        checker.record_majority_loss(max(held, default=1), max(engine.term for engine in engines))
+        checker.record_majority_loss(
+            max(surviving_indexes, default=1), max(engine.term for engine in engines)
+        )
 
-    def _lose_two(self, event: Event) -> None:
+    def _wipe_two(self, event: Event) -> None:
         for name in event.names:
-            self._wipe_and_restart(replace(event, names=(name,)))
-
-    _replace = _wipe_and_restart
+            self._wipe(replace(event, names=(name,)))
 
     # Disk faults.
 
@@ -281,7 +291,9 @@ class Injector:
         if name in self.cluster.nodes:
             self.crashes += 1
             fault = (
-                Fault.POWER_CUT_BEFORE_WRITE if event.share < 0.5 else Fault.POWER_CUT_AFTER_WRITE
+                Fault.POWER_CUT_BEFORE_WRITE
+                if event.fraction < 0.5
+                else Fault.POWER_CUT_AFTER_WRITE
             )
             self.cluster.disks[name].fail_next_commit(fault)
 
@@ -290,9 +302,11 @@ class Injector:
         if name in self.cluster.nodes:
             self.crashes += 1
             self.cluster.expect_disk_failure(name)
-            self.cluster.disks[name].fail_next_commit(Fault.IO_ERROR, is_stored=event.share < 0.5)
+            self.cluster.disks[name].fail_next_commit(
+                Fault.IO_ERROR, is_stored=event.fraction < 0.5
+            )
 
     def _disk_full(self, event: Event) -> None:
-        disk = self.cluster.disks[event.names[0]]
+        disk = self.cluster.disks[event.target]
         disk.is_full = True
-        self.cluster.world.after(event.span_s, setattr, disk, "is_full", False)
+        self.cluster.world.call_after(event.span_s, setattr, disk, "is_full", False)

@@ -42,7 +42,7 @@ An UNKNOWN result is always possible.
 """
 
 
-class Undecided(Exception):  # noqa: N818 - says what came of the search
+class Undecided(Exception):  # noqa: N818 - an outcome of the search, not an error in it
     """The search reached its step limit without a verdict."""
 
 
@@ -60,40 +60,43 @@ class _Entry:
         self.after: _Entry | None = None
 
 
-def explain(operations: Iterable[Operation], model: Model[State], initial: State) -> str | None:
+def find_conflict(
+    operations: Iterable[Operation], model: Model[State], initial: State
+) -> str | None:
     """Return None if the history is linearizable, or else the conflict. May raise Undecided.
 
     The search walks the calls and returns in time order. At a call, it tries that operation as the
     next in the linear order. Reaching the return of an operation that is not yet ordered is a dead
     end, so it undoes its last choice.
     """
-    known = list(operations)
-    head = _build_list(known)
-    # Those that must be ordered.
-    unordered_count = sum(operation.result is not UNKNOWN for operation in known)
+    history = list(operations)
+    head = _build_list(history)
+    # Only operations with a known result must get a place in the order.
+    unordered_count = sum(operation.result is not UNKNOWN for operation in history)
     state = initial
     ordered_bits = 0  # one bit per ordered operation
-    tried: set[tuple[int, State]] = set()
+    tried: set[tuple[int, State | None]] = set()  # (ordered operations, resulting state)
     ordered: list[tuple[_Entry, State]] = []  # each chosen call, with the state before it
-    # For the error message.
+    # For the error message: the number of ordered operations, the stuck one and the state.
     deepest_dead_end: tuple[int, Operation | None, State] = (-1, None, initial)
     entry = head.after
     steps = 0
     while unordered_count:
         steps += 1
         if steps > STEPS_MAX:
-            raise Undecided(f"{len(known)} operations, {steps} steps")
+            raise Undecided(f"{len(history)} operations, {steps} steps")
         if entry is None:  # every remaining call is followed by its return
             raise AssertionError("the list has no end")
         if entry.operation is not None:  # a call
-            after = model(state, entry.operation)
+            next_state = model(state, entry.operation)
             bit = 1 << entry.number
             # An operation with an unknown result and no effect need not be linearized.
-            is_idle = after == state and entry.operation.result is UNKNOWN
-            if after is not None and not is_idle and (ordered_bits | bit, after) not in tried:
-                tried.add((ordered_bits | bit, after))
+            can_skip = next_state == state and entry.operation.result is UNKNOWN
+            choice = (ordered_bits | bit, next_state)
+            if next_state is not None and not can_skip and choice not in tried:
+                tried.add(choice)
                 ordered.append((entry, state))
-                state, ordered_bits = after, ordered_bits | bit
+                state, ordered_bits = next_state, ordered_bits | bit
                 unordered_count -= entry.operation.result is not UNKNOWN
                 _unlink(entry)
                 entry = head.after
@@ -102,18 +105,19 @@ def explain(operations: Iterable[Operation], model: Model[State], initial: State
             continue
         # A return: backtrack.
         if len(ordered) > deepest_dead_end[0]:
-            deepest_dead_end = (len(ordered), known[entry.number], state)
+            deepest_dead_end = (len(ordered), history[entry.number], state)
         if not ordered:
             break
         call, state = ordered.pop()
         ordered_bits &= ~(1 << call.number)
-        unordered_count += known[call.number].result is not UNKNOWN
+        unordered_count += history[call.number].result is not UNKNOWN
         _relink(call)
         entry = call.after
     if not unordered_count:
         return None
-    count, stuck, at = deepest_dead_end
-    return f"after {count} of {len(known)} operations, in state {at!r}, nothing explains {stuck}"
+    count, stuck, stuck_state = deepest_dead_end
+    progress = f"after {count} of {len(history)} operations"
+    return f"{progress}, in state {stuck_state!r}, nothing explains {stuck}"
 
 
 def _build_list(operations: list[Operation]) -> _Entry:

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING, Any, Final
 from coordinator.consensus import ConsensusError, NotLeader, Overloaded
 from coordinator.consensus.base.adapter import DISCARDED, NOT_LEADER, SUCCESS
 from coordinator.consensus.base.codec import decode_message
-from coordinator.consensus.patches.membership import REMOVED
+from coordinator.consensus.patches.peers_setting import REMOVED
 from coordinator.consensus.raft.member import RaftMember
 from tests.sim.checker import Violation
 from tests.sim.disk import PowerCut
-from tests.sim.machine import SimStateMachine, numbered
+from tests.sim.machine import SimStateMachine, encode_numbered_command
 
 if TYPE_CHECKING:
     from tests.sim.cluster import SimCluster
 
 TICK_S: Final = 0.03
-RECOVERY_PAYLOAD: Final = numbered(0)
+RECOVERY_PAYLOAD: Final = encode_numbered_command(0)
 """Command 0, with which a new leader reports that committed entries may have been lost."""
 DEFINITE_REFUSALS: Final = (NOT_LEADER, DISCARDED)
 
@@ -60,10 +60,10 @@ class SimNode:
         self.raft.send_early = self._send
         self.raft.recovery_payload = lambda: RECOVERY_PAYLOAD
         self._seen_applied = self.raft.engine.applied_index
-        cluster.world.after(cluster.world.rng.uniform(0, self._tick_s), self._tick)
+        cluster.world.call_after(cluster.world.rng.uniform(0, self._tick_s), self._tick)
 
     @property
-    def is_listening(self) -> bool:
+    def is_running(self) -> bool:
         """Alive and not paused."""
         return self.is_alive and not self.is_paused
 
@@ -77,7 +77,7 @@ class SimNode:
         """Whether it is admitted and knows of an election, possibly as the only node that does."""
         return self.is_admitted and self.raft.engine.term > 0
 
-    def position(self) -> str:
+    def describe_position(self) -> str:
         """Describe the node's position for violation messages."""
         engine = self.raft.engine
         where = f"term {engine.term} applied {engine.applied_index} of {engine.last_index}"
@@ -103,43 +103,43 @@ class SimNode:
         except Violation:
             raise
         except Exception as error:  # a real node would close the connection
-            raise Violation(f"{self.node_id} cannot digest a message: {error!r}") from error
-        self._check()
+            raise Violation(f"{self.node_id} failed on a message: {error!r}") from error
+        self._report_to_checker()
         self.schedule_step()
 
     # Steps.
 
     def _tick(self) -> None:
         if self.is_alive:
-            self._cluster.world.after(self._tick_s, self._tick)
+            self._cluster.world.call_after(self._tick_s, self._tick)
             self.schedule_step()
 
     def schedule_step(self) -> None:
         """Schedule a step right after the current event."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._cluster.world.after(0.0, self._step)
+            self._cluster.world.call_after(0.0, self._step)
 
     def _step(self) -> None:
         self._is_scheduled = False
-        if not self.is_listening:
+        if not self.is_running:
             return
         try:
             self.raft.step()
         except PowerCut:
-            self._cluster.lose_power(self.name)
+            self._cluster.kill_and_restart(self.name)
             return
         if self.raft.fatal == REMOVED:
-            self._cluster.retire(self.name)
+            self._cluster.restart_removed_node(self.name)
             return
         if self.raft.fatal is not None and self._cluster.has_broken_disk(self.name):
-            self._cluster.lose_power(self.name)
+            self._cluster.kill_and_restart(self.name)
             return
         if self.raft.disk_fault is not None:
             self._suspend()
             return
         self._is_suspended = False
-        self._check()
+        self._report_to_checker()
         self._send(self.raft.take_outbox())
         callbacks, self._pending_callbacks = self._pending_callbacks, []
         for callback in callbacks:
@@ -157,12 +157,12 @@ class SimNode:
             for peer in sorted(self.raft.links):
                 self._cluster.network.sever(self.name, peer)
 
-    def _check(self) -> None:
+    def _report_to_checker(self) -> None:
         """Report this node's leadership and newly applied entries to the checker."""
         raft, checker = self.raft, self._cluster.checker
         engine = raft.engine
         if raft.fatal is not None:
-            raise Violation(f"{self.node_id} ends itself: {raft.fatal}")
+            raise Violation(f"{self.node_id} exits: {raft.fatal}")
         if engine.is_leader:
             checker.check_leader(self.node_id, engine.term)
             if raft.is_ready_leader:
@@ -174,32 +174,30 @@ class SimNode:
             raise Violation(f"{self.node_id} applied {applied} above commit {engine.commit_index}")
         first = engine.first_index
         for index in range(max(first, self._seen_applied + 1), applied + 1):
-            checker.record_applied(self.node_id, index, engine.log[index - first])
-            # An entry is (data, index, term), and the first byte of its data gives its type.
-            if engine.log[index - first][0][1:] == RECOVERY_PAYLOAD:
+            entry = engine.log[index - first]
+            checker.record_applied(self.node_id, index, entry)
+            command, _index, _term = entry
+            if command[1:] == RECOVERY_PAYLOAD:  # the first byte is the type of the command
                 checker.recoveries.add(index)
         self._seen_applied = applied
-        checker.check_state_hash(self.node_id, applied, self.machine.digest)
+        checker.check_state_hash(self.node_id, applied, self.machine.history_hash)
 
     # Client requests.
 
     def submit(self, payload: bytes, callback: ResultCallback) -> None:
         """Propose an entry. `callback` runs at most once, and never after the process exits."""
 
-        def answered(result: Any, error: int) -> None:
+        def on_outcome(result: Any, error: int) -> None:
             # Respond after the step, like the real event loop, so a crash in the step sends no
             # response.
-            kind = (
-                "done"
-                if error == SUCCESS
-                else "refused"
-                if error in DEFINITE_REFUSALS
-                else "unknown"
-            )
+            if error == SUCCESS:
+                kind = "done"
+            else:
+                kind = "refused" if error in DEFINITE_REFUSALS else "unknown"
             self._pending_callbacks.append(lambda: callback(kind, result))
 
         try:
-            self.raft.propose(payload, answered, 0)
+            self.raft.propose(payload, on_outcome, in_flight=0)
         except (NotLeader, Overloaded):
             callback("refused", self.raft.leader)
         except ConsensusError as error:
@@ -213,22 +211,23 @@ class SimNode:
 
         def on_result(kind: str, result: Any) -> None:
             if kind == "done":
-                # `result` is the log index. An index below a loss was committed before that loss.
+                # `result` is the log index. If a majority has lost the entries from `lost_from` on,
+                # a later commit is allowed only after the leader has reported that loss.
                 if result >= (checker.lost_from or 0):
                     checker.check_loss_reported(self.node_id)
                 checker.record_acknowledged(command, result)
             elif kind == "refused":
                 checker.record_refused(command)
 
-        self.submit(numbered(command), on_result)
+        self.submit(encode_numbered_command(command), on_result)
 
-    def hand_over(self, target: str) -> None:
+    def transfer_leadership(self, target: str) -> None:
         """Transfer leadership, if this node leads and the target has caught up."""
         if target in self.raft.peers:
             self.raft.offer_leadership(target)
             self.schedule_step()
 
-    def change_member(self, name: str) -> None:
+    def toggle_membership(self, name: str) -> None:
         """Remove `name` if it is a member, and add it otherwise. Raises if that is refused."""
         changes = self.raft.changes
         if name in self.raft.quorum.latest.addresses:
@@ -244,13 +243,15 @@ class SimNode:
             self.raft.engine.forceLogCompaction()
             self.schedule_step()
 
-    def look_up(self, read: Callable[[SimStateMachine], Any], callback: ResultCallback) -> None:
+    def read_linearizably(
+        self, read: Callable[[SimStateMachine], Any], callback: ResultCallback
+    ) -> None:
         """Perform a linearizable read: confirm leadership, then read the local state."""
         checker, world = self._cluster.checker, self._cluster.world
         # The read must include every log index that was acknowledged before it began.
         requested_s, acknowledged_index = world.now, checker.highest_acknowledged
 
-        def answer(term: int) -> None:
+        def respond(term: int) -> None:
             checker.check_confirmation(
                 self.node_id,
                 term,
@@ -261,11 +262,11 @@ class SimNode:
             )
             callback("done", read(self.machine))
 
-        def confirmed(term: int | None) -> None:
+        def on_confirmed(term: int | None) -> None:
             if term is None:
                 self._pending_callbacks.append(lambda: callback("refused", None))
             else:
-                self._pending_callbacks.append(lambda: answer(term))
+                self._pending_callbacks.append(lambda: respond(term))
 
-        self.raft.confirm(confirmed)
+        self.raft.confirm(on_confirmed)
         self.schedule_step()

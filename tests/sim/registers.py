@@ -3,6 +3,9 @@
 Each model takes a state and an operation with its observed result. It returns the next state, or
 None if that result is impossible in that state. An `UNKNOWN` result, which the client never
 learned, is always possible. The models follow the documented API, not its implementation.
+
+The result of a write is `Applied` or `Refused`. In `Applied`, `resource` names what was acted on,
+and `count` is how many records changed.
 """
 
 from typing import Any, Final, NamedTuple
@@ -38,7 +41,7 @@ def _may_be(result: Any, expected: Outcome) -> bool:
     return result is UNKNOWN or result == expected
 
 
-def pinned(state: Pinned, operation: Operation) -> Pinned | None:
+def pin_model(state: Pinned, operation: Operation) -> Pinned | None:
     """Model a shard's pin, with the operations pin(executor, note), unpin() and read()."""
     match operation.name:
         case "pin":
@@ -49,7 +52,7 @@ def pinned(state: Pinned, operation: Operation) -> Pinned | None:
             return state if operation.result in (UNKNOWN, state) else None
 
 
-def drained(state: str, operation: Operation) -> str | None:
+def drain_model(state: str, operation: Operation) -> str | None:
     """Model an executor's drain, with the operations drain(id), undrain(executor) and read().
 
     The state is the drain's id, or "" if there is none. A repeated drain keeps the first id.
@@ -68,7 +71,7 @@ def drained(state: str, operation: Operation) -> str | None:
             return state if result in (UNKNOWN, state) else None
 
 
-def owned(state: Owned, operation: Operation) -> Owned | None:
+def owner_model(state: Owned, operation: Operation) -> Owned | None:
     """Model a shard's owner, with the operations move(target), release(executor, epoch) and read().
 
     A move starts a handoff, and the owner's release completes it. A read returns the owner, the
@@ -76,26 +79,26 @@ def owned(state: Owned, operation: Operation) -> Owned | None:
     """
     match operation.name:
         case "move":
-            return _moved(state, operation)
+            return _after_move(state, operation)
         case "release":
-            return _released(state, operation)
+            return _after_release(state, operation)
         case _:
-            return _read(state, operation)
+            return _after_read(state, operation)
 
 
-def _moved(state: Owned, operation: Operation) -> Owned | None:
+def _after_move(state: Owned, operation: Operation) -> Owned | None:
     target, result = operation.argument, operation.result
     is_refusal = isinstance(result, Refused) and result.reason is Reason.CONFLICT
-    if state.target is not None and state.target != target:
+    if state.target is not None and state.target != target:  # another handoff is in progress
         return state if result is UNKNOWN or is_refusal else None
     if result is not UNKNOWN and not isinstance(result, Applied):
         return None
-    if target in (state.target, state.executor):
+    if target in (state.target, state.executor):  # nothing to do
         return state
     return state._replace(target=target)
 
 
-def _released(state: Owned, operation: Operation) -> Owned | None:
+def _after_release(state: Owned, operation: Operation) -> Owned | None:
     (executor, epoch), result = operation.argument, operation.result
     # Clients only send epochs that they have read, so an unread epoch cannot match.
     is_current = state.is_epoch_known and (state.executor, state.epoch) == (executor, epoch)
@@ -106,7 +109,7 @@ def _released(state: Owned, operation: Operation) -> Owned | None:
     return Owned(state.target, None, state.epoch, is_epoch_known=False)
 
 
-def _read(state: Owned, operation: Operation) -> Owned | None:
+def _after_read(state: Owned, operation: Operation) -> Owned | None:
     if operation.result is UNKNOWN:
         return state
     executor, target, epoch = operation.result

@@ -24,12 +24,12 @@ PROGRESS_S: Final = 2.0
 BAR_WIDTH: Final = 24
 
 
-class SourceMismatch(Exception):  # noqa: N818 - says what is wrong with the file
+class SourceMismatch(Exception):  # noqa: N818 - the name states the problem
     """The resume file was written by another version of the source."""
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class RunOptions:
     """The command-line options."""
 
     seeds: range
@@ -37,42 +37,40 @@ class Request:
     """The Raft patches or safety rules to disable."""
     jobs: int = 1
     resume: Path | None = None
-    stops_at_failure: bool = False
     only: tuple[int, ...] | None = None
     """Run only these lines of the script."""
     scope: str = CONSENSUS.name
 
-    def repeat(self, seed: int) -> str:
+    def repeat_command(self, seed: int) -> str:
         """Return the command that reproduces a seed with these options."""
         return repeat_command(seed, self.without, self.only, scope=self.scope)
 
 
-def run(request: Request, progress: TextIO | None = None) -> dict[str, object]:
+def run(options: RunOptions, progress: TextIO | None = None) -> dict[str, object]:
     """Run the requested seeds and summarize them, including those in the resume file."""
     started = time.monotonic()
-    resumed = dict(_read_resume_file(request)) if request.resume is not None else {}
-    done = {seed: resumed[seed] for seed in request.seeds if seed in resumed}
-    left = [seed for seed in request.seeds if seed not in done]
-    bar = ProgressBar(len(request.seeds), len(done), progress)
+    # `resumed` and `done` map a seed to its outcome and the CPU seconds that it took.
+    resumed = dict(_read_resume_file(options)) if options.resume is not None else {}
+    done = {seed: resumed[seed] for seed in options.seeds if seed in resumed}
+    left = [seed for seed in options.seeds if seed not in done]
+    bar = ProgressBar(len(options.seeds), len(done), progress)
     with (
-        contextlib.closing(_run_seeds(left, request)) as outcomes,
-        _open_resume_file(request) as file,
+        contextlib.closing(_run_seeds(left, options)) as outcomes,
+        _open_resume_file(options) as file,
     ):
         for outcome, cpu_s in outcomes:
             done[outcome.seed] = (outcome, cpu_s)
             if file is not None:
-                row = {"without": request.without, "cpu_s": cpu_s, **_fields(outcome)}
+                row = {"without": options.without, "cpu_s": cpu_s, **_outcome_fields(outcome)}
                 file.write(json.dumps(row) + "\n")
                 file.flush()
             if outcome.violation is not None:
                 bar.print_line(f"seed {outcome.seed}: {outcome.violation}")
-                bar.print_line(f"  repeat: {request.repeat(outcome.seed)}")
+                bar.print_line(f"  repeat: {options.repeat_command(outcome.seed)}")
             bar.update(len(done))
-            if outcome.violation is not None and request.stops_at_failure:
-                break
     bar.end()
     ordered = [done[seed] for seed in sorted(done)]
-    return _summary(request, ordered, time.monotonic() - started)
+    return _summary(options, ordered, time.monotonic() - started)
 
 
 class ProgressBar:
@@ -88,8 +86,8 @@ class ProgressBar:
     def text(self, done: int, elapsed_s: float) -> str:
         """Format the bar, the count and the estimated time left."""
         filled = BAR_WIDTH * done // self._total
-        fresh = done - self._resumed_count
-        left_s = elapsed_s / fresh * (self._total - done) if fresh else 0.0
+        new_count = done - self._resumed_count
+        left_s = elapsed_s / new_count * (self._total - done) if new_count else 0.0
         clock = f"{int(left_s) // 60}:{int(left_s) % 60:02}"
         return f"[{'#' * filled:{BAR_WIDTH}}] {done} of {self._total} seeds, {clock} left"
 
@@ -121,13 +119,13 @@ def repeat_command(
     scope: str = CONSENSUS.name,
 ) -> str:
     """Return the command that reproduces a seed, or selected lines of its script."""
-    left_out = "".join(f" --without {name}" for name in without)
+    without_flags = "".join(f" --without {name}" for name in without)
     lines = "" if only is None else f" --only {','.join(map(str, only)) or 'none'}"
-    return f"python -m tests.sim --scope {scope} --seeds {seed}-{seed}{left_out}{lines}"
+    return f"python -m tests.sim --scope {scope} --seeds {seed}-{seed}{without_flags}{lines}"
 
 
 def _summary(
-    request: Request, done: Sequence[tuple[Outcome, float]], seconds: float
+    options: RunOptions, done: Sequence[tuple[Outcome, float]], seconds: float
 ) -> dict[str, object]:
     outcomes = [outcome for outcome, _ in done]
     failures = [outcome for outcome in outcomes if outcome.violation is not None]
@@ -137,7 +135,7 @@ def _summary(
         return sum(getattr(outcome, key, 0) for outcome in outcomes)
 
     return {
-        "scope": request.scope,
+        "scope": options.scope,
         "seeds": len(outcomes),
         "failed": len(failures),
         "first_failure": first,
@@ -145,23 +143,23 @@ def _summary(
         "partitions": total("partitions"),
         "moves": total("moves"),
         "seconds": round(seconds, 2),
-        **{key: total(key) for key in SCOPES[request.scope].counted},
+        **{key: total(key) for key in SCOPES[options.scope].totalled_fields},
         "cpu_s_per_seed": round(sum(cpu_s for _, cpu_s in done) / max(1, len(done)), 3),
-        "without": list(request.without),
+        "without": list(options.without),
     }
 
 
-def _run_timed(seed: int, request: Request) -> tuple[Outcome, float]:
+def _run_timed(seed: int, options: RunOptions) -> tuple[Outcome, float]:
     started = time.process_time()
-    outcome = SCOPES[request.scope].run_seed(seed, request.without, request.only)
+    outcome = SCOPES[options.scope].run_seed(seed, options.without, options.only)
     return outcome, round(time.process_time() - started, 4)
 
 
 def _run_seeds(
-    seeds: Iterable[int], request: Request
+    seeds: Iterable[int], options: RunOptions
 ) -> Generator[tuple[Outcome, float], None, None]:
-    run_one = partial(_run_timed, request=request)
-    if request.jobs == 1:
+    run_one = partial(_run_timed, options=options)
+    if options.jobs == 1:
         # Nodes log every fault, which is only noise over thousands of seeds.
         disabled = logging.root.manager.disable
         logging.disable(logging.CRITICAL)
@@ -171,18 +169,18 @@ def _run_seeds(
             logging.disable(disabled)
         return
     context = multiprocessing.get_context("spawn")
-    with context.Pool(request.jobs, _silence) as pool:
+    with context.Pool(options.jobs, _disable_logging) as pool:
         yield from pool.imap(run_one, seeds, chunksize=4)
 
 
-def _silence() -> None:
+def _disable_logging() -> None:
     logging.disable(logging.CRITICAL)
 
 
 # The resume file.
 
 
-def source(scope: Scope) -> dict[str, str]:
+def identify_source(scope: Scope) -> dict[str, str]:
     """Return the commit and a hash of everything that determines the outcomes."""
     digest = hashlib.sha256()
     for source_path in scope.sources:
@@ -204,30 +202,30 @@ def source(scope: Scope) -> dict[str, str]:
     }
 
 
-def _read_resume_file(request: Request) -> Iterator[tuple[int, tuple[Outcome, float]]]:
-    path = request.resume
+def _read_resume_file(options: RunOptions) -> Iterator[tuple[int, tuple[Outcome, float]]]:
+    path = options.resume
     if path is None or not path.exists():
         return
     lines = path.read_text().splitlines()
-    scope = SCOPES[request.scope]
-    current = source(scope)
-    head = _parse_row(lines[0]) if lines else None
-    if head is not None and head.get("source") != current["source"]:
+    scope = SCOPES[options.scope]
+    current = identify_source(scope)
+    header = _parse_row(lines[0]) if lines else None
+    if header is not None and header.get("source") != current["source"]:
         raise SourceMismatch(
-            f"{path} holds outcomes of scope {head.get('scope', '?')} and commit "
-            f"{head.get('commit', '?')}, whose source differs from the one here "
+            f"{path} holds outcomes of scope {header.get('scope', '?')} and commit "
+            f"{header.get('commit', '?')}, whose source differs from the one here "
             f"({current['scope']}, {current['commit']}): "
             "check that commit out, or begin another file"
         )
     for line in lines[1:]:
         row = _parse_row(line)  # if the last line is truncated, its seed runs again
-        if row is not None and tuple(row.pop("without", ())) == request.without:
+        if row is not None and tuple(row.pop("without", ())) == options.without:
             cpu_s = float(row.pop("cpu_s"))
-            outcome = scope.outcome(**row)
+            outcome = scope.outcome_type(**row)
             yield outcome.seed, (outcome, cpu_s)
 
 
-def _fields(outcome: Outcome) -> dict[str, Any]:
+def _outcome_fields(outcome: Outcome) -> dict[str, Any]:
     return asdict(outcome)  # type: ignore[call-overload, no-any-return] # each is a dataclass
 
 
@@ -240,8 +238,8 @@ def _parse_row(line: str) -> dict[str, Any] | None:
 
 
 @contextlib.contextmanager
-def _open_resume_file(request: Request) -> Iterator[TextIO | None]:
-    path = request.resume
+def _open_resume_file(options: RunOptions) -> Iterator[TextIO | None]:
+    path = options.resume
     if path is None:
         yield None
         return
@@ -249,7 +247,7 @@ def _open_resume_file(request: Request) -> Iterator[TextIO | None]:
         file.seek(0)
         text = file.read()
         if not text:
-            file.write(json.dumps(source(SCOPES[request.scope])) + "\n")
+            file.write(json.dumps(identify_source(SCOPES[options.scope])) + "\n")
         elif not text.endswith("\n"):
             file.write("\n")
         yield file

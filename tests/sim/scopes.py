@@ -8,7 +8,7 @@ Raft library in `consensus`, and ownership *rules* in the others.
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from coordinator.consensus.node import PATCHES
 from tests.sim import consensus
@@ -38,12 +38,12 @@ class Scope:
 
     name: str
     run_seed: Callable[[int, Sequence[str], Lines], Outcome]
-    """Runs one seed with the named rules disabled."""
+    """Takes a seed, the patches or rules to disable, and the lines of the script to run."""
     script: Callable[[int, Sequence[str], Lines], Sequence[Event]]
-    """The faults of a seed."""
-    outcome: Callable[..., Outcome]
+    """Returns the faults of a seed. It takes the same arguments as `run_seed`."""
+    outcome_type: Callable[..., Outcome]
     """Rebuilds an outcome from its fields in a resume file."""
-    counted: tuple[str, ...]
+    totalled_fields: tuple[str, ...]
     """Scope-specific outcome fields that the summary totals."""
     sources: tuple[str, ...]
     """The sources that determine an outcome, along with the Python and library versions."""
@@ -51,18 +51,12 @@ class Scope:
     """The patches or rules that can be disabled."""
 
 
-def _patches_without(without: Sequence[str]) -> list[Any]:
-    return [patch for patch in PATCHES if patch.name not in without]
-
-
 CONSENSUS: Final = Scope(
     name="consensus",
     run_seed=consensus.run_seed,
-    script=lambda seed, without, only: (
-        consensus.Scenario(seed, _patches_without(without), only).script
-    ),
-    outcome=consensus.Outcome,
-    counted=(
+    script=lambda seed, without, only: consensus.Scenario(seed, without, only).script,
+    outcome_type=consensus.Outcome,
+    totalled_fields=(
         "committed",
         "terms",
         "confirmations",
@@ -83,9 +77,9 @@ CONSENSUS: Final = Scope(
 SYSTEM: Final = Scope(
     name="system",
     run_seed=system.run_seed,
-    script=lambda seed, _, only: system.Scenario(seed, only).script,
-    outcome=system.Outcome,
-    counted=(
+    script=lambda seed, _without, only: system.Scenario(seed, only).script,
+    outcome_type=system.Outcome,
+    totalled_fields=(
         "starts",
         "actions",
         "responses",
@@ -102,13 +96,13 @@ LIMITS: Final = replace(
     SYSTEM,
     name="limits",
     run_seed=limits.run_seed,
-    script=lambda seed, _, only: limits.LimitedScenario(seed, only).script,
+    script=lambda seed, _without, only: limits.LimitedScenario(seed, only).script,
 )
 ENDING: Final = replace(
     SYSTEM,
     name="ending",
     run_seed=ending.run_seed,
-    script=lambda seed, _, only: ending.scenario_of(seed, only).script,
+    script=lambda seed, _without, only: ending.build_scenario(seed, only).script,
 )
 SCOPES: Final[Mapping[str, Scope]] = {
     scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING)

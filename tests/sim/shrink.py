@@ -36,22 +36,22 @@ def shorten(
     may_continue: Callable[[], bool] = lambda: True,
 ) -> list[int]:
     """Delta debugging: drops halves, then quarters, down to single lines."""
-    left = list(numbers)
-    size = max(1, len(left) // 2)
-    while left:
+    remaining = list(numbers)
+    size = max(1, len(remaining) // 2)
+    while remaining:
         start, has_shrunk = 0, False
-        while start < len(left):
+        while start < len(remaining):
             if not may_continue():
-                return left
-            rest = left[:start] + left[start + size :]
+                return remaining
+            rest = remaining[:start] + remaining[start + size :]
             if fails(rest):
-                left, has_shrunk = rest, True
+                remaining, has_shrunk = rest, True
             else:
                 start += size
         if size == 1 and not has_shrunk:
             break
         size = max(1, size // 2)
-    return left
+    return remaining
 
 
 def shrink(
@@ -64,11 +64,11 @@ def shrink(
 ) -> MinimalScript:
     """Minimize a failing seed's script. Raises ValueError if the seed passes."""
     script = scope.script(seed, without, only)
-    first = scope.run_seed(seed, without, only)
-    if first.violation is None:
-        raise ValueError(f"seed {seed} holds")
+    full_run = scope.run_seed(seed, without, only)
+    if full_run.violation is None:
+        raise ValueError(f"seed {seed} does not fail")
     deadline_s = time.monotonic() + seconds
-    violations = {tuple(event.number for event in script): first.violation}
+    violations = {tuple(event.number for event in script): full_run.violation}
     tries = 0
 
     def fails(numbers: Sequence[int]) -> bool:
@@ -79,10 +79,10 @@ def shrink(
             violations[tuple(numbers)] = violation
         return violation is not None
 
-    left = shorten(
+    remaining = shorten(
         [event.number for event in script],
         fails,
         lambda: tries < TRIES_MAX and time.monotonic() < deadline_s,
     )
-    events = tuple(event for event in script if event.number in left)
-    return MinimalScript(violations[tuple(left)], events, len(script))
+    events = tuple(event for event in script if event.number in remaining)
+    return MinimalScript(violations[tuple(remaining)], events, len(script))

@@ -5,9 +5,6 @@ this project's fixes to its Raft library; `test_patches.py` shows why each is ne
 seeds, run `python -m tests.sim --seeds 0-9999`.
 """
 
-import json
-import os
-import subprocess
 import sys
 from dataclasses import asdict, replace
 
@@ -16,7 +13,8 @@ import pytest
 from coordinator.consensus.storage.snapshots import SnapshotStore
 from tests.sim import consensus, network
 from tests.sim.consensus import run_seed
-from tests.sim.runner import Request, repeat_command, run
+from tests.sim.other_process import outcome_in_another_process
+from tests.sim.runner import RunOptions, repeat_command, run
 
 pytestmark = pytest.mark.long
 
@@ -25,7 +23,7 @@ SEEDS = range(200)
 
 @pytest.mark.timeout(600)
 def test_two_hundred_seeds_of_faults_break_no_invariant():
-    summary = run(Request(SEEDS, jobs=2), sys.stderr)
+    summary = run(RunOptions(SEEDS, jobs=2), sys.stderr)
     failure = summary["first_failure"]
     assert failure is None, f"{failure}; repeat: {repeat_command(failure['seed'], ())}"
     assert summary["seeds"] == 200
@@ -51,11 +49,13 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 )
 def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, expected):
     # Five nodes, with 15 % of the messages duplicated up to 1 s later. Without the `ack-term`
-    # patch, a duplicated vote counts twice.
-    config = replace(consensus.draw_config(29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6))
+    # patch, a duplicated vote counts twice. These seeds are one combination that shows it.
+    config = replace(
+        consensus.draw_config(seed=29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6)
+    )
     monkeypatch.setattr(consensus, "draw_config", lambda _seed: config)
     monkeypatch.setattr(network, "STRAY_S", 1.0)
-    violation = run_seed(9, without).violation
+    violation = run_seed(seed=9, without=without).violation
     if expected is None:
         assert violation is None
     else:
@@ -63,29 +63,16 @@ def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, exp
 
 
 def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
-    assert run_seed(7244).violation is None  # a seed that duplicates snapshot chunks
+    assert run_seed(seed=7244).violation is None  # a seed that duplicates snapshot chunks
 
 
 @pytest.mark.parametrize("seed", [3, 12])
 def test_a_seed_repeats_exactly_in_another_process(seed):
-    program = (
-        "import json, logging; from dataclasses import asdict; logging.disable(50);"
-        f"from tests.sim.consensus import run_seed; print(json.dumps(asdict(run_seed({seed}))))"
-    )
-    # Another hash seed exposes any dependence on the order of a set.
-    output = subprocess.run(
-        [sys.executable, "-c", program],
-        env={**os.environ, "PYTHONHASHSEED": "7"},
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    assert json.loads(output.stdout) == asdict(run_seed(seed))
+    assert outcome_in_another_process("consensus", seed) == asdict(run_seed(seed))
 
 
 def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(monkeypatch):
-    assert run_seed(1202).violation is None
+    assert run_seed(seed=1202).violation is None
     # Show that the seed still reaches this case: it fails if nodes keep the received snapshot.
     monkeypatch.setattr(SnapshotStore, "discard_incoming", lambda _store: None)
-    assert "replaces the committed entry" in run_seed(1202).violation
+    assert "replaces the committed entry" in run_seed(seed=1202).violation

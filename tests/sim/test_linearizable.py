@@ -1,8 +1,8 @@
 """The linearizability checker accepts exactly the linearizable histories.
 
-`explain(history, model, initial_state)` returns None for a linearizable history, and otherwise
-describes the conflict. The model here is one register that starts at 0. An `UNKNOWN` result means
-that the client got no response, so the operation may take effect at any later time, or never.
+`find_conflict` returns None for a linearizable history, and otherwise a description. The model here
+is one register that starts at 0. An `UNKNOWN` result means that the client got no response, so the
+operation may take effect at any later time, or never.
 """
 
 import itertools
@@ -11,10 +11,10 @@ import random
 import pytest
 
 from tests.sim import linearizable
-from tests.sim.linearizable import UNKNOWN, Operation, Undecided, explain
+from tests.sim.linearizable import UNKNOWN, Operation, Undecided, find_conflict
 
 
-def register(state, operation):
+def register_model(state, operation):
     """Model a register: return the next state, or None if the operation's result is impossible."""
     match operation.name:
         case "write":
@@ -28,180 +28,184 @@ def register(state, operation):
             return state if operation.result in (UNKNOWN, state) else None
 
 
-def history(*rows):
-    """Rows of (name, argument, called, returned, result)."""
-    return [
-        Operation(f"c{number}", name, argument, called, result, returned)
-        if result is not UNKNOWN
-        else Operation(f"c{number}", name, argument, called)
-        for number, (name, argument, called, returned, result) in enumerate(rows)
-    ]
+def build_operation(name, argument, result, during):
+    """`during` is (call time, return time). A return time of None means an unknown result."""
+    called_s, returned_s = during
+    if returned_s is None:
+        return Operation("client", name, argument, called_s)
+    return Operation("client", name, argument, called_s, result, returned_s)
 
 
-# Each row is (operation, argument, call time, return time, result).
-GOOD = {
+def write(value, *, during):
+    return build_operation("write", value, "ok", during)
+
+
+def read(*, returns, during):
+    return build_operation("read", None, returns, during)
+
+
+def swap(*, expected, value, succeeds=UNKNOWN, during):
+    return build_operation("swap", (expected, value), succeeds, during)
+
+
+LINEARIZABLE = {
     "nothing": [],
     "one after the other": [
-        ("write", 1, 0, 1, "ok"),
-        ("read", None, 2, 3, 1),
-        ("write", 2, 4, 5, "ok"),
-        ("read", None, 6, 7, 2),
+        write(1, during=(0, 1)),
+        read(returns=1, during=(2, 3)),
+        write(2, during=(4, 5)),
+        read(returns=2, during=(6, 7)),
     ],
     "a read during a write sees the old or the new value": [
-        ("write", 1, 0, 10, "ok"),
-        ("read", None, 1, 2, 0),
-        ("read", None, 3, 4, 1),
+        write(1, during=(0, 10)),
+        read(returns=0, during=(1, 2)),
+        read(returns=1, during=(3, 4)),
     ],
     "an unknown write that is seen late": [
-        ("write", 1, 0, None, UNKNOWN),
-        ("read", None, 5, 6, 0),
-        ("read", None, 7, 8, 1),
+        write(1, during=(0, None)),
+        read(returns=0, during=(5, 6)),
+        read(returns=1, during=(7, 8)),
     ],
     "an unknown write that never happened": [
-        ("write", 1, 0, None, UNKNOWN),
-        ("read", None, 5, 6, 0),
+        write(1, during=(0, None)),
+        read(returns=0, during=(5, 6)),
     ],
     "an unknown swap explains another's failure": [
-        ("swap", (0, 1), 0, None, UNKNOWN),
-        ("swap", (0, 2), 3, 4, False),
-        ("read", None, 5, 6, 1),
+        swap(expected=0, value=1, during=(0, None)),
+        swap(expected=0, value=2, succeeds=False, during=(3, 4)),
+        read(returns=1, during=(5, 6)),
     ],
     "a return and a call at the same time are concurrent": [
-        ("write", 1, 0, 5, "ok"),
-        ("read", None, 5, 6, 0),
+        write(1, during=(0, 5)),
+        read(returns=0, during=(5, 6)),
     ],
 }
-BAD = {
-    "a lost write": [("write", 1, 0, 1, "ok"), ("read", None, 2, 3, 0)],
+NOT_LINEARIZABLE = {
+    "a lost write": [write(1, during=(0, 1)), read(returns=0, during=(2, 3))],
     "a stale read after a fresh one": [
-        ("write", 1, 0, 10, "ok"),
-        ("read", None, 1, 2, 1),
-        ("read", None, 3, 4, 0),
+        write(1, during=(0, 10)),
+        read(returns=1, during=(1, 2)),
+        read(returns=0, during=(3, 4)),
     ],
-    "a value that was never written": [("read", None, 0, 1, 7)],
+    "a value that was never written": [read(returns=7, during=(0, 1))],
     "two winners of one swap": [
-        ("swap", (0, 1), 0, 5, True),
-        ("swap", (0, 2), 0, 5, True),
+        swap(expected=0, value=1, succeeds=True, during=(0, 5)),
+        swap(expected=0, value=2, succeeds=True, during=(0, 5)),
     ],
     "two orders of two writes": [
-        ("write", 1, 0, 10, "ok"),
-        ("write", 2, 0, 10, "ok"),
-        ("read", None, 11, 12, 1),
-        ("read", None, 13, 14, 2),
+        write(1, during=(0, 10)),
+        write(2, during=(0, 10)),
+        read(returns=1, during=(11, 12)),
+        read(returns=2, during=(13, 14)),
     ],
     "an unknown write that is undone again": [
-        ("write", 1, 0, None, UNKNOWN),
-        ("read", None, 2, 3, 1),
-        ("read", None, 4, 5, 0),
+        write(1, during=(0, None)),
+        read(returns=1, during=(2, 3)),
+        read(returns=0, during=(4, 5)),
     ],
     "an unknown write seen before its call": [
-        ("read", None, 0, 1, 1),
-        ("write", 1, 2, None, UNKNOWN),
+        read(returns=1, during=(0, 1)),
+        write(1, during=(2, None)),
     ],
 }
 
 
-@pytest.mark.parametrize("rows", GOOD.values(), ids=GOOD)
-def test_linearizable_history_is_accepted(rows):
-    assert explain(history(*rows), register, initial=0) is None
+@pytest.mark.parametrize("history", LINEARIZABLE.values(), ids=LINEARIZABLE)
+def test_linearizable_history_is_accepted(history):
+    assert find_conflict(history, register_model, initial=0) is None
 
 
-@pytest.mark.parametrize("rows", BAD.values(), ids=BAD)
-def test_non_linearizable_history_is_rejected(rows):
-    violation = explain(history(*rows), register, initial=0)
+@pytest.mark.parametrize("history", NOT_LINEARIZABLE.values(), ids=NOT_LINEARIZABLE)
+def test_non_linearizable_history_is_rejected(history):
+    violation = find_conflict(history, register_model, initial=0)
     assert violation is not None
     assert "nothing explains" in violation
 
 
+def is_valid_order(ordering, state):
+    latest_call_s = -1.0
+    for operation in ordering:
+        # It cannot follow an operation that was called after it had returned.
+        if operation.returned_s < latest_call_s:
+            return False
+        latest_call_s = max(latest_call_s, operation.called_s)
+        state = register_model(state, operation)
+        if state is None:
+            return False
+    return True
+
+
 def is_linearizable_by_brute_force(operations, initial):
-    """Brute-force reference: try every order with every subset of the unknown operations."""
+    """Try every order with every subset of the unknown operations."""
     completed = [operation for operation in operations if operation.result is not UNKNOWN]
     unknown = [operation for operation in operations if operation.result is UNKNOWN]
     for count in range(len(unknown) + 1):
         for chosen in itertools.combinations(unknown, count):
-            for ordering in itertools.permutations([*completed, *chosen]):
-                latest = -1.0
-                state = initial
-                for operation in ordering:
-                    # It cannot follow an operation that was called after it had returned.
-                    if operation.returned_s < latest:
-                        break
-                    latest = max(latest, operation.called_s)
-                    state = register(state, operation)
-                    if state is None:
-                        break
-                else:
-                    return True
+            orderings = itertools.permutations([*completed, *chosen])
+            if any(is_valid_order(ordering, initial) for ordering in orderings):
+                return True
     return False
 
 
-def random_history(rng):
-    rows = []
-    for _ in range(rng.randint(2, 5)):
-        called = rng.randint(0, 8)
-        result_of = {
-            "write": lambda: "ok",
-            "swap": lambda: rng.random() < 0.5,
-            "read": lambda: rng.randint(0, 2),
-        }
-        name = rng.choice(sorted(result_of))
-        argument = {
-            "write": rng.randint(1, 2),
-            "swap": (rng.randint(0, 2), rng.randint(1, 2)),
-            "read": None,
-        }[name]
-        result = UNKNOWN if rng.random() < 0.3 else result_of[name]()
-        # Keep times distinct, because the reference does not handle ties.
-        start = called + rng.random() / 2
-        rows.append((name, argument, start, start + rng.randint(1, 6) + rng.random() / 2, result))
-    return history(*rows)
+def random_operation(rng):
+    # The fractions keep times distinct, because the reference does not handle ties.
+    called_s = rng.randint(0, 8) + rng.random() / 2
+    returned_s = called_s + rng.randint(1, 6) + rng.random() / 2
+    during = (called_s, None if rng.random() < 0.3 else returned_s)
+    match rng.choice(("write", "read", "swap")):
+        case "write":
+            return write(rng.randint(1, 2), during=during)
+        case "read":
+            return read(returns=rng.randint(0, 2), during=during)
+        case _:
+            expected, value = rng.randint(0, 2), rng.randint(1, 2)
+            return swap(expected=expected, value=value, succeeds=rng.random() < 0.5, during=during)
 
 
 def test_checker_agrees_with_brute_force():
     rng = random.Random(1)
     verdicts = {True: 0, False: 0}
     for _ in range(600):
-        operations = random_history(rng)
+        operations = [random_operation(rng) for _ in range(rng.randint(2, 5))]
         expected = is_linearizable_by_brute_force(operations, initial=0)
-        assert (explain(operations, register, initial=0) is None) == expected, operations
+        assert (find_conflict(operations, register_model, initial=0) is None) == expected, (
+            operations
+        )
         verdicts[expected] += 1
     assert min(verdicts.values()) > 100  # both verdicts were common
 
 
-def long_history(rng, count, unknown):
+def long_history(rng, count, unknown_ratio):
     """Generate a linearizable history that spans `count / 2` seconds.
 
-    `unknown` is the fraction of operations without a response.
+    `unknown_ratio` is the fraction of operations without a response.
     """
     moments = sorted((rng.uniform(0, count / 2), number) for number in range(count))
     state, operations = 0, []
-    for at, number in moments:
-        early, late = at - rng.random(), at + rng.random()
-        is_unknown = rng.random() < unknown
+    for effect_s, number in moments:
+        called_s, returned_s = effect_s - rng.random(), effect_s + rng.random()
+        during = (called_s, None if rng.random() < unknown_ratio else returned_s)
         if rng.random() < 0.5:
             state = number + 1
-            row = (f"c{number}", "write", state, early)
-            result = "ok"
+            operations.append(write(state, during=during))
         else:
-            row = (f"c{number}", "read", None, early)
-            result = state
-        operations.append(Operation(*row) if is_unknown else Operation(*row, result, late))
+            operations.append(read(returns=state, during=during))
     return operations
 
 
 def test_three_hundred_operations_are_judged_within_the_step_limit():
     rng = random.Random(2)
-    operations = long_history(rng, count=300, unknown=0.02)
-    assert explain(operations, register, initial=0) is None
-    reads = [o for o in operations if o.name == "read" and o.result is not UNKNOWN]
-    # Near the end of the 150 s, read the value that the very first read returned.
-    stale_read = Operation(
-        "stale", "read", None, called_s=148.0, result=reads[0].result, returned_s=149.0
-    )
-    assert explain([*operations, stale_read], register, initial=0) is not None
+    operations = long_history(rng, count=300, unknown_ratio=0.02)
+    assert find_conflict(operations, register_model, initial=0) is None
+    completed = [operation for operation in operations if operation.result is not UNKNOWN]
+    first_read = next(operation for operation in completed if operation.name == "read")
+    stale_read = read(returns=first_read.result, during=(148.0, 149.0))  # near the end of the 150 s
+    assert find_conflict([*operations, stale_read], register_model, initial=0) is not None
 
 
 def test_search_raises_undecided_at_the_step_limit(monkeypatch):
     monkeypatch.setattr(linearizable, "STEPS_MAX", 100)
     with pytest.raises(Undecided, match="300 operations"):
-        explain(long_history(random.Random(3), count=300, unknown=0.0), register, initial=0)
+        find_conflict(
+            long_history(random.Random(3), count=300, unknown_ratio=0.0), register_model, initial=0
+        )

@@ -59,7 +59,7 @@ def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
     assert summary["without"] == ["prefix-match", "reset-order", "snapshot-cap"]
     assert (
         f"repeat: python -m tests.sim --scope consensus --seeds {BAD_SEED}-{BAD_SEED} --without"
-        in (output.err)
+        in output.err
     )
     assert f"seed {BAD_SEED} shrunk from" in output.err
     # The minimized command fails too, and in the same way each time.
@@ -73,22 +73,29 @@ def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
 
 def test_resume_skips_saved_outcomes(tmp_path, capsys):
     resume_file = tmp_path / "outcomes.jsonl"
-    main(["--seeds", "0-1", "--json", "--resume", str(resume_file)])
-    first = json.loads(capsys.readouterr().out)
-    assert len(resume_file.read_text().splitlines()) == 3  # the first line identifies the source
+
+    def run_with_resume(*arguments):
+        main([*arguments, "--json", "--resume", str(resume_file)])
+        return json.loads(capsys.readouterr().out)
+
+    def saved_line_count():
+        _header, *lines = resume_file.read_text().splitlines()
+        return len(lines)
+
+    two_seeds = run_with_resume("--seeds", "0-1")
+    assert saved_line_count() == 2
+
     with resume_file.open("a") as file:
         file.write('{"without": [], "cpu_s": 0.1, "se')  # killed in the middle of a line
-    main(["--seeds", "0-2", "--json", "--resume", str(resume_file)])
-    second = json.loads(capsys.readouterr().out)
-    assert second["seeds"] == 3
-    assert second["committed"] > first["committed"]
-    main(["--seeds", "0-2", "--json", "--resume", str(resume_file)])
-    assert json.loads(capsys.readouterr().out)["committed"] == second["committed"]
-    # The truncated line and seed 2 were added.
-    assert len(resume_file.read_text().splitlines()) == 5
-    # With the patch "once" disabled, seed 0 runs again.
-    main(["--seeds", "0-0", "--json", "--resume", str(resume_file), "--without", "once"])
-    assert len(resume_file.read_text().splitlines()) == 6  # outcomes are saved per set of patches
+    three_seeds = run_with_resume("--seeds", "0-2")
+    assert three_seeds["seeds"] == 3
+    assert three_seeds["committed"] > two_seeds["committed"]
+    assert run_with_resume("--seeds", "0-2")["committed"] == three_seeds["committed"]
+    assert saved_line_count() == 4  # three seeds and the truncated line
+
+    # Outcomes are saved per set of patches, so without the patch "once", seed 0 runs again.
+    run_with_resume("--seeds", "0-0", "--without", "once")
+    assert saved_line_count() == 5
 
 
 def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys):
@@ -101,10 +108,10 @@ def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys)
 
 
 def test_the_source_hash_is_stable_and_depends_on_the_files_that_it_covers():
-    current = runner.source(CONSENSUS)
-    assert current == runner.source(CONSENSUS)
+    current = runner.identify_source(CONSENSUS)
+    assert current == runner.identify_source(CONSENSUS)
     elsewhere = replace(CONSENSUS, sources=("tests/sim/world.py",))
-    assert runner.source(elsewhere)["source"] != current["source"]
+    assert runner.identify_source(elsewhere)["source"] != current["source"]
 
 
 def test_two_jobs_give_the_same_summary_as_one(capsys):
@@ -126,8 +133,9 @@ def test_progress_bar_shows_count_and_time_left():
     assert bar.text(done=40, elapsed_s=0.0).endswith("40 of 100 seeds, 0:00 left")
 
 
-def test_invalid_arguments_exit_with_status_two():
-    for invalid in (
+@pytest.mark.parametrize(
+    "arguments",
+    [
         ["--scope", "nothing"],
         ["--scope", "system", "--without", "prefix-match"],  # a patch of another scope
         ["--without", "nothing"],
@@ -137,7 +145,10 @@ def test_invalid_arguments_exit_with_status_two():
         ["--only", "x"],
         ["--seeds", "0-1", "--only", "3"],  # --only needs a single seed
         ["--shrink", "-1"],
-    ):
-        with pytest.raises(SystemExit) as raised:
-            main(invalid)
-        assert raised.value.code == 2
+    ],
+    ids=" ".join,
+)
+def test_invalid_arguments_exit_with_status_two(arguments):
+    with pytest.raises(SystemExit) as raised:
+        main(arguments)
+    assert raised.value.code == 2

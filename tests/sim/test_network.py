@@ -1,9 +1,7 @@
 """Like TCP, the simulated network keeps messages in order and loses them only on disconnect.
 
-Each test starts with two connected nodes. In their `events`, "+a" means that a connection to a
-opened, "-a" that it closed, and bytes are a message. A node that is not *listening* is paused.
-`sever` breaks a connection, `block` partitions one direction, `lose` sets packet loss, and `forget`
-closes the connections of a process that exited. A *stray* is a late copy of a message, which real
+Each test starts with two connected nodes, and `world` is the virtual clock. `sever` breaks a
+connection, and `block` partitions one direction. A *stray* is a late copy of a message, which real
 TCP would not deliver.
 """
 
@@ -19,14 +17,14 @@ class Recorder:
     def __init__(self, name):
         self.name = name
         self.is_alive = True
-        self.is_listening = True
+        self.is_running = True
         self.events = []
 
     def on_open(self, peer):
-        self.events.append(f"+{peer}")
+        self.events.append(f"opened {peer}")
 
     def on_close(self, peer):
-        self.events.append(f"-{peer}")
+        self.events.append(f"closed {peer}")
 
     def on_message(self, _peer, frame):
         self.events.append(frame)
@@ -40,7 +38,7 @@ def connected_pair(delay_s=(0.001, 0.1)):
         network.endpoints[name] = Recorder(name)
     network.start(["a", "b"])
     world.run_until(1.0)
-    assert network.endpoints["a"].events == ["+b"]
+    assert network.endpoints["a"].events == ["opened b"]
     return world, network, network.endpoints["a"], network.endpoints["b"]
 
 
@@ -48,69 +46,69 @@ def test_messages_of_one_connection_keep_their_order():
     world, network, _, b = connected_pair()
     for number in range(50):
         network.send("a", "b", [b"%d" % number])
-        world.run_until(world.now + 0.005)
-    world.run_until(world.now + 1)
-    assert b.events[1:] == [b"%d" % number for number in range(50)]
+        world.run_for(0.005)
+    world.run_for(1)
+    assert b.events == ["opened a", *(b"%d" % number for number in range(50))]
 
 
 def test_broken_connection_drops_messages_in_flight_and_reconnects():
     world, network, a, b = connected_pair()
     network.send("a", "b", [b"lost"])
     network.sever("a", "b")
-    world.run_until(world.now + 2)
+    world.run_for(2)
     network.send("a", "b", [b"kept"])
-    world.run_until(world.now + 1)
-    assert a.events == ["+b", "-b", "+b"]
-    assert b.events == ["+a", "-a", "+a", b"kept"]
+    world.run_for(1)
+    assert a.events == ["opened b", "closed b", "opened b"]
+    assert b.events == ["opened a", "closed a", "opened a", b"kept"]
 
 
 def test_a_short_block_delays_and_a_long_one_ends_the_connection():
     world, network, a, b = connected_pair()
     network.block("a", "b")
     network.send("a", "b", [b"late"])
-    world.run_until(world.now + 0.5)
-    assert b.events == ["+a"]
+    world.run_for(0.5)
+    assert b.events == ["opened a"]
     network.unblock("a", "b")
-    assert b.events == ["+a", b"late"]
+    assert b.events == ["opened a", b"late"]
     network.block("a", "b")
-    world.run_until(world.now + 3)
-    assert b.events[-1] == "-a"
-    assert a.events[-1] == "-b"
+    world.run_for(3)
+    assert b.events[-1] == "closed a"
+    assert a.events[-1] == "closed b"
 
 
 def test_paused_node_reads_buffered_messages_on_resume():
     world, network, _, b = connected_pair()
-    b.is_listening = False
+    b.is_running = False
     network.send("a", "b", [b"1", b"2"])
-    world.run_until(world.now + 0.5)
-    assert b.events == ["+a"]
-    b.is_listening = True
-    network.resumed("b")
-    assert b.events == ["+a", b"1", b"2"]
+    world.run_for(0.5)
+    assert b.events == ["opened a"]
+    b.is_running = True
+    network.deliver_buffered("b")
+    assert b.events == ["opened a", b"1", b"2"]
 
 
 def test_killed_nodes_messages_arrive_before_the_disconnect():
     world, network, _, b = connected_pair()
     network.send("a", "b", [b"last"])
-    network.forget("a")
+    network.close_connections_of("a")
     del network.endpoints["a"]
-    world.run_until(world.now + 1)
-    assert b.events == ["+a", b"last", "-a"]
+    world.run_for(1)
+    assert b.events == ["opened a", b"last", "closed a"]
 
 
 def test_lost_segments_come_late_and_in_order():
     world, network, _, b = connected_pair(delay_s=(0.001, 0.002))
-    network.lose("a", "b", ratio=0.6)
+    network.set_packet_loss("a", "b", ratio=0.6)
     for number in range(20):
         network.send("a", "b", [b"%d" % number])
-    world.run_until(world.now + 0.1)
+    world.run_for(0.1)
     arrived = len(b.events)
     assert arrived < 15  # many of the 20 still wait for a retransmission
-    world.run_until(world.now + 10)
-    assert b.events[1:] == [b"%d" % number for number in range(20)]
-    network.lose("a", "b", ratio=0.0)
+    world.run_for(10)
+    assert b.events == ["opened a", *(b"%d" % number for number in range(20))]
+    network.set_packet_loss("a", "b", ratio=0.0)
     network.send("a", "b", [b"soon"])
-    world.run_until(world.now + 0.01)
+    world.run_for(0.01)
     assert b.events[-1] == b"soon"
 
 
@@ -119,11 +117,11 @@ def test_a_stray_copy_arrives_even_after_a_reconnect():
     network.stray_ratio = 1.0
     network.send("a", "b", [b"twice"])
     network.sever("a", "b")
-    world.run_until(world.now + 5)
+    world.run_for(5)
     # The original was lost with the connection, so this is the copy.
-    assert b.events == ["+a", "-a", "+a", b"twice"]
+    assert b.events == ["opened a", "closed a", "opened a", b"twice"]
     network.send("a", "b", [b"again"])
-    world.run_until(world.now + 5)
+    world.run_for(5)
     assert b.events[-2:] == [b"again", b"again"]
 
 
@@ -131,16 +129,16 @@ def test_strays_do_not_survive_a_restart():
     world, network, _, b = connected_pair()
     network.stray_ratio = 1.0
     network.send("a", "b", [b"former"])
-    network.forget("a")
+    network.close_connections_of("a")
     network.endpoints["a"] = Recorder("a")
-    world.run_until(world.now + 5)
-    assert b.events == ["+a", b"former", "-a", "+a"]  # the original, but no copy
+    world.run_for(5)
+    assert b.events == ["opened a", b"former", "closed a", "opened a"]  # the original, but no copy
 
 
 def test_clock_has_its_own_rate_and_offset():
     world = World("test")
     fast, slow = world.clock(rate=1.1, offset_s=100.0), world.clock(rate=0.9, offset_s=0.0)
-    before = (fast(), slow())
+    fast_before, slow_before = fast(), slow()
     world.run_until(10.0)
-    assert fast() - before[0] == pytest.approx(11.0, abs=0.001)
-    assert slow() - before[1] == pytest.approx(9.0, abs=0.001)
+    assert fast() - fast_before == pytest.approx(11.0, abs=0.001)
+    assert slow() - slow_before == pytest.approx(9.0, abs=0.001)

@@ -7,7 +7,6 @@ runs with and without them.
 """
 
 import ast
-import logging
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,8 @@ import pytest
 from coordinator.consensus.node import PATCHES
 from tests.sim.consensus import run_seed
 from tests.sim.runner import repeat_command
+
+pytestmark = pytest.mark.usefixtures("no_logging")
 
 TESTS = Path(__file__).resolve().parents[1]
 SEEDS_TO_SEARCH = 500
@@ -54,14 +55,6 @@ def test_every_patch_has_a_seed_or_a_dedicated_test():
     assert sorted([*FAILING_SEEDS, *DEDICATED_TESTS]) == sorted(patch.name for patch in PATCHES)
 
 
-@pytest.fixture(autouse=True)
-def _quiet():
-    # Every injected fault is logged. The outcome already reports failures.
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
-
-
 @pytest.mark.parametrize("patch", FAILING_SEEDS)
 def test_seed_passes_with_the_patch_and_fails_without(patch):
     for seed in FAILING_SEEDS[patch]:
@@ -90,6 +83,7 @@ def test_dedicated_test_exists_and_mentions_its_patch(patch):
         for node in ast.parse(source).body
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == name
     ]
+    # The test's source includes its decorators, which may be where the patch is named.
     first = min([definition.lineno, *(decorator.lineno for decorator in definition.decorator_list)])
     text = "\n".join(source.splitlines()[first - 1 : definition.end_lineno])
     (patch_class,) = [candidate for candidate in PATCHES if candidate.name == patch]

@@ -35,5 +35,5 @@ def test_stopping_early_returns_the_shortest_script_so_far():
 
 
 def test_passing_seed_is_not_shrunk():
-    with pytest.raises(ValueError, match="seed 0 holds"):
+    with pytest.raises(ValueError, match="seed 0 does not fail"):
         shrink(seed=0)

@@ -1,12 +1,15 @@
 """Operator actions sent through the client library during faults, and their reversal.
 
-An action need not be valid in the current state: a rejection is an acceptable result.
+An *action* is an async function of an `Operator`, the client. It need not be valid in the current
+state: a rejection is an acceptable result.
 """
 
 import contextlib
 import random
 from collections.abc import Sequence
+from functools import partial
 from math import ceil
+from operator import methodcaller
 from pathlib import Path
 from typing import Final
 
@@ -44,6 +47,11 @@ ACTIONS: Final = {
 REASON: Final = "sim"
 
 
+def _call(method: str, *args: object, **options: object) -> Action:
+    """Return the action that calls this method of `Operator` on the simulated namespace."""
+    return methodcaller(method, NAMESPACE, *args, **options)
+
+
 class OperatorActions:
     """Turns script lines into actions, and remembers what must be reverted."""
 
@@ -58,63 +66,64 @@ class OperatorActions:
         self._machine = machine
         self._backup = folder / "backup"
         self._pinned_or_parked: dict[str, None] = {}
+        """A set of keys. A dictionary keeps their order, and so the run deterministic."""
         self._has_restored = False
 
     def action_for(self, event: Event) -> Action:
         """Return the action for a script line.
 
         The line's two names are the executor to act on and the target of a move or pin. Its
-        `share`, a number from 0 to 1, selects the shard.
+        `fraction`, a number from 0 to 1, selects the shard.
         """
-        name, target = event.names or ("", "")
-        key, span_s = self._keys[int(event.share * len(self._keys))], event.span_s
+        executor, target = event.names
+        key = self._keys[int(event.fraction * len(self._keys))]
         if event.kind in ("pin", "brief_pin", "park"):
             self._pinned_or_parked[key] = None
+        forced = {"reason": REASON, "force": True}
+        expiring = {"expires_in_s": max(1.0, event.span_s)}
+        # An executor's host has the same name as the executor.
         actions: dict[str, Action] = {
-            "drain": lambda o: o.drain_executor(NAMESPACE, name, reason=REASON, force=True),
-            "undrain": lambda o: o.undrain_executor(NAMESPACE, name),
-            "brief_drain": lambda o: o.drain_executor(
-                NAMESPACE, name, reason=REASON, force=True, expires_in_s=max(1.0, span_s)
-            ),
-            "cordon": lambda o: o.cordon_executor(NAMESPACE, name),
-            "uncordon": lambda o: o.uncordon_executor(NAMESPACE, name),
-            "drain_host": lambda o: o.drain_host(NAMESPACE, name, reason=REASON, force=True),
-            "undrain_host": lambda o: o.undrain_host(NAMESPACE, name),
-            "move": lambda o: o.move_shard(NAMESPACE, key, target, reason=REASON),
-            "move_many": lambda o: self._move_many(o, event),
-            "pin": lambda o: o.pin_shard(NAMESPACE, key, target, reason=REASON),
-            "brief_pin": lambda o: o.pin_shard(
-                NAMESPACE, key, target, reason=REASON, expires_in_s=max(1.0, span_s)
-            ),
-            "unpin": lambda o: o.unpin_shard(NAMESPACE, key),
-            "park": lambda o: o.drain_shard(NAMESPACE, key, reason=REASON),
-            "unpark": lambda o: o.undrain_shard(NAMESPACE, key),
-            "retire": lambda o: o.retire_shard(NAMESPACE, key),
-            "evict": lambda o: o.evict_executor(NAMESPACE, name, reason=REASON),
-            "lease": lambda o: self._change_lease(o, event),
-            "proceed": lambda o: o.proceed_mass_failure(NAMESPACE, reason=REASON),
-            "import": lambda o: self._import(o, event),
-            "backup": lambda o: o.save_backup(self._backup, force=True),
+            "drain": _call("drain_executor", executor, **forced),
+            "undrain": _call("undrain_executor", executor),
+            "brief_drain": _call("drain_executor", executor, **forced, **expiring),
+            "cordon": _call("cordon_executor", executor),
+            "uncordon": _call("uncordon_executor", executor),
+            "drain_host": _call("drain_host", executor, **forced),
+            "undrain_host": _call("undrain_host", executor),
+            "move": _call("move_shard", key, target, reason=REASON),
+            "move_many": partial(self._move_many, event=event),
+            "pin": _call("pin_shard", key, target, reason=REASON),
+            "brief_pin": _call("pin_shard", key, target, reason=REASON, **expiring),
+            "unpin": _call("unpin_shard", key),
+            "park": _call("drain_shard", key, reason=REASON),
+            "unpark": _call("undrain_shard", key),
+            "retire": _call("retire_shard", key),
+            "evict": _call("evict_executor", executor, reason=REASON),
+            "lease": partial(self._change_lease, event=event),
+            "proceed": _call("proceed_mass_failure", reason=REASON),
+            "import": partial(self._import, event=event),
+            "backup": lambda operator: operator.save_backup(self._backup, force=True),
             "restore": self._restore,
         }
         return actions[event.kind]
 
     async def _change_lease(self, operator: Operator, event: Event) -> None:
-        is_longer = self.may_lengthen_lease and event.share > 0.6
+        is_longer = self.may_lengthen_lease and event.fraction > 0.6
         lease_s = self._config.lease_s * (1.5 if is_longer else 0.5)
         fields = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
         await operator.change_policy(NAMESPACE, fields)
 
     async def _move_many(self, operator: Operator, event: Event) -> None:
         """Move a third of the shards, and at most six, to one executor."""
-        keys = random.Random(event.share).sample(self._keys, min(6, ceil(len(self._keys) / 3)))
+        _, target = event.names
+        keys = random.Random(event.fraction).sample(self._keys, min(6, ceil(len(self._keys) / 3)))
         for key in keys:
             with contextlib.suppress(errors.Refused):
-                await operator.move_shard(NAMESPACE, key, event.names[1], reason=REASON)
+                await operator.move_shard(NAMESPACE, key, target, reason=REASON)
 
     async def _import(self, operator: Operator, event: Event) -> None:
         """Import some shards in random order, with preferred owners. Most get pins that expire."""
-        rng = random.Random(event.share)
+        rng = random.Random(event.fraction)
         keys = rng.sample(self._keys, rng.randint(1, len(self._keys)))
         self._pinned_or_parked |= dict.fromkeys(keys)
         until_ms = self._machine.wall_ms() + int(1000 * (1.0 + event.span_s))
@@ -137,18 +146,10 @@ class OperatorActions:
 
     def revert_steps(self, executors: Sequence[str]) -> list[list[Action]]:
         """Return the steps that revert every action. The actions of one step run concurrently."""
-
-        def actions_for(verbs: Sequence[str], names: Sequence[str]) -> list[Action]:
-            return [
-                lambda o, verb=verb, name=name: getattr(o, verb)(NAMESPACE, name)
-                for name in names
-                for verb in verbs
-            ]
-
-        verbs = ("undrain_executor", "uncordon_executor", "undrain_host", "uncordon_host")
-        return [
-            [self._finish_restore],
-            actions_for(verbs, executors)
-            + actions_for(("unpin_shard", "undrain_shard"), list(self._pinned_or_parked)),
-            [lambda o: o.change_policy(NAMESPACE, self._config.policy)],
-        ]
+        removals = []
+        for name in executors:
+            removals += [_call("undrain_executor", name), _call("uncordon_executor", name)]
+            removals += [_call("undrain_host", name), _call("uncordon_host", name)]
+        for key in self._pinned_or_parked:
+            removals += [_call("unpin_shard", key), _call("undrain_shard", key)]
+        return [[self._finish_restore], removals, [_call("change_policy", self._config.policy)]]

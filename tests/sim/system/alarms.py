@@ -10,11 +10,11 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.state.namespace import NamespaceState
 
 ALARMS = (EventKind.SHARD_DOUBLE_OWNED, EventKind.SHARD_HELD_ASTRAY)
-STOP_DELAYING_FAULTS = ("hang", "slow", "block")
+STOP_DELAYING_FAULTS = ("hang_callbacks", "slow_callbacks", "block_event_loop")
 """Faults that delay a stop, so that an executor runs a shard after its lease has expired."""
 
 
-def false_alarm(
+def find_false_alarm(
     namespace: NamespaceState, faults: Iterable[str], late_stops: Container[str]
 ) -> str | None:
     """Return an alarm that neither a fault nor a slow stop explains, if any.

@@ -30,6 +30,7 @@ class SimConfig:
     compaction_entries: int
     fault_every_s: tuple[float, float]
     has_disks: bool
+    """Without disks, a node loses its state whenever it restarts."""
     skew: float
     """The maximum error of a machine's clock rate, up to the drift that leases tolerate."""
     stray_ratio: float
@@ -38,6 +39,7 @@ class SimConfig:
     shards: int
     lease_s: float
     has_warmup: bool
+    """Whether the target of a handoff prepares the shard before the owner stops it."""
     release_timeout_leases: float
     has_locks: bool
     """Whether executors use lock files, which prove that an earlier process has exited."""
@@ -51,7 +53,7 @@ class SimConfig:
     save_leases: float
     """The longest time that a stop needs to save its shard's state (see `counters.py`)."""
     concurrent_callbacks: int
-    aim: str | None
+    interrupted_operation: str | None
     """If set, node faults wait until this operation is in progress, so that they interrupt it: an
     executor's "restart", a "handoff" or a "reservation"."""
     quiet_s: float
@@ -107,15 +109,18 @@ class SimConfig:
         placement, startup and one save of every shard. In an open namespace, it also covers the
         last lookups, a request, the idle timeout and a stop.
         """
-        # A script can lengthen the lease by a factor of 1.5.
-        leases = (3.0 + self.release_timeout_leases) * 1.5 + 3.0
-        leases += self.save_leases * ceil(self.shards / self.concurrent_callbacks)
+        # A script can lengthen the lease by a factor of 1.5. The other numbers are margins.
+        waiting_leases = (3.0 + self.release_timeout_leases) * 1.5 + 3.0
+        saving_leases = self.save_leases * ceil(self.shards / self.concurrent_callbacks)
         ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + 4.0
-        return 6.0 + leases * self.lease_s + ending_s
+        return 6.0 + (waiting_leases + saving_leases) * self.lease_s + ending_s
 
 
 def draw_config(seed: int) -> SimConfig:
-    """Draw the parameters of a seed."""
+    """Draw the parameters of a seed. A value listed twice is twice as likely.
+
+    Changing the order of the draws would change what every seed does.
+    """
     rng = random.Random(f"system mix {seed}")
     lease_s = rng.choice([1.0, 2.0, 3.0])
     return SimConfig(
@@ -143,26 +148,29 @@ def draw_config(seed: int) -> SimConfig:
         idle_ttl_s=rng.choice(IDLE_TTLS_S) if rng.random() < 0.3 else None,
         save_leases=rng.choice([0.02, 0.1, min(0.6, 0.8 * release_leases)]),
         concurrent_callbacks=rng.choice([1, 2, 16]),
-        aim=rng.choice([None, None, "restart", "restart", "handoff", "reservation"]),
+        interrupted_operation=rng.choice(
+            [None, None, "restart", "restart", "handoff", "reservation"]
+        ),
         quiet_s=(quiet_s := rng.choice([0.0, lease_s, lease_s])),
         faults_s=quiet_s + 7.0 + 2.5 * lease_s,
         watches_siblings=rng.random() < 0.7,
     )
 
 
-def namespace_table(config: SimConfig) -> str:
+def namespace_toml(config: SimConfig) -> str:
     """Return the namespace's entry for the node settings."""
     return f"""
 [namespaces.{NAMESPACE}]
 {config.kind_settings}
-policy = {_inline(config.policy)}
+policy = {_inline_toml(config.policy)}
 """
 
 
-def _inline(value: object) -> str:
-    """Format a value as inline TOML."""
+def _inline_toml(value: object) -> str:
     if isinstance(value, list):
-        return f"[{', '.join(map(_inline, value))}]"
+        return f"[{', '.join(map(_inline_toml, value))}]"
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {_inline(item)}" for key, item in value.items()) + " }"
+        return (
+            "{ " + ", ".join(f"{key} = {_inline_toml(item)}" for key, item in value.items()) + " }"
+        )
     return str(value).lower() if isinstance(value, bool) else repr(value)

@@ -1,11 +1,11 @@
 """Checks that the simulated system converges after the faults end, whichever faults they were.
 
 It has converged when there is one leader, every shard runs on its recorded owner, no handoff is
-open, and all nodes and routers agree. The `_check_*` methods return what is still wrong, or None.
+open, and all nodes and routers agree. The `_find_*` methods return what is still wrong, or None.
 
-`checker.acting()` gives the executor and epoch of each shard that really runs, as its callbacks see
-it. `namespace.in_flight` holds the shards in a handoff. A *false alarm* is an event that wrongly
-reports a shard running outside its owner (see `alarms.py`).
+`checker.acting_owners()` gives the executor and epoch of each shard that really runs, as its
+callbacks see it. `namespace.in_flight` holds the shards in a handoff. A *false alarm* is an event
+that wrongly reports a shard running outside its owner (see `alarms.py`).
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.node import Node
-from tests.sim.system.alarms import false_alarm
-from tests.sim.system.lookups import DECLARED, LookupWorkload
+from tests.sim.system.alarms import find_false_alarm
+from tests.sim.system.lookups import DECLARED_KEY, LookupWorkload
 from tests.sim.system.nodes import NodeHost
 from tests.sim.system.ownership import OwnershipChecker
 from tests.sim.system.programs import (
@@ -44,15 +44,17 @@ class ConvergenceChecker:
         self.lookups: LookupWorkload | None = None
         """Set in an open namespace."""
 
+    def _running_nodes(self) -> list[Node]:
+        return [host.node for host in self._nodes.values() if host.node]
+
     def leader(self) -> Node | None:
         """Return the leader, or None unless exactly one node considers itself leader."""
-        leaders = [p.node for p in self._nodes.values() if p.node and p.node.leader.is_leading]
+        leaders = [node for node in self._running_nodes() if node.leader.is_leading]
         return leaders[0] if len(leaders) == 1 else None
 
     def highest_term(self) -> int:
         """Return the highest term among running nodes."""
-        nodes = [host.node for host in self._nodes.values() if host.node]
-        return max((node.consensus.status().term for node in nodes), default=0)
+        return max((node.consensus.status().term for node in self._running_nodes()), default=0)
 
     def namespace(self) -> NamespaceState | None:
         """Return the leader's copy of the namespace."""
@@ -70,63 +72,60 @@ class ConvergenceChecker:
         if (namespace := self.namespace()) is None:
             return "there is no namespace"
         return (
-            self._check_owners(namespace)
-            or self._check_agreement(namespace)
-            or self._check_retirements(namespace)
+            self._find_wrong_owner(namespace)
+            or self._find_disagreement(namespace)
+            or self._find_remaining_shards(namespace)
         )
 
-    def _check_retirements(self, namespace: NamespaceState) -> str | None:
+    def _find_remaining_shards(self, namespace: NamespaceState) -> str | None:
         """In an open namespace, every shard must have ended, except the one that was declared."""
         if self.lookups is None:
             return None
         if not self.lookups.is_done:
             return "a key was not served again"
         keys = sorted(namespace.shards)
-        return None if keys == [DECLARED] else f"the remaining shards are {keys}"
+        return None if keys == [DECLARED_KEY] else f"the remaining shards are {keys}"
 
-    def may_wait(self, _shard: Shard, /) -> bool:
+    def may_stay_unassigned(self, _shard: Shard, /) -> bool:
         """Whether a converged system may leave this shard without an owner."""
         return False
 
-    def _check_owners(self, namespace: NamespaceState) -> str | None:
+    def _find_wrong_owner(self, namespace: NamespaceState) -> str | None:
         if set(namespace.executors) != set(self._executors):
             return f"executors {sorted(namespace.executors)}"
-        acting = self._checker.acting()
+        acting = self._checker.acting_owners()
         for key, shard in sorted(namespace.shards.items()):
             if key in namespace.in_flight:
                 return f"the handoff of {key} is open: {shard}"
             if shard.executor is None:
-                if self.may_wait(shard):
+                if self.may_stay_unassigned(shard):
                     continue
                 return f"{key} has no owner: {shard}"
             if acting.get(key) != (shard.executor, shard.epoch):
                 return f"{key} runs as {acting.get(key)}, not as {shard}"
         return None
 
-    def _check_agreement(self, namespace: NamespaceState) -> str | None:
-        applied = {
-            host.node.consensus.status().applied_index for host in self._nodes.values() if host.node
-        }
+    def _find_disagreement(self, namespace: NamespaceState) -> str | None:
+        applied = {node.consensus.status().applied_index for node in self._running_nodes()}
         if len(applied) != 1:
             return f"nodes are at {sorted(applied)}"
-        owners = {key: (s.executor, s.epoch) for key, s in namespace.shards.items() if s.executor}
+        recorded = {
+            key: (shard.executor, shard.epoch)
+            for key, shard in namespace.shards.items()
+            if shard.executor
+        }
         for program in self._routers.values():
-            router = program.router
-            table = (
-                {}
-                if router is None
-                else {k: (o.executor, o.epoch) for k, o in router.owners().items()}
-            )
-            if table != owners:
-                return f"the table of {program.name} is another one"
+            table = program.router.owners() if program.router else {}
+            if {key: (owner.executor, owner.epoch) for key, owner in table.items()} != recorded:
+                return f"the routing table of {program.name} differs from the leader's"
         return None
 
     def check_final_state(self, faults: Iterable[str]) -> None:
         """Check that all nodes have the same final state and that no alarm was false."""
-        digests = {host.node.store._machine.digest() for host in self._nodes.values() if host.node}
+        digests = {node.store._machine.digest() for node in self._running_nodes()}
         if len(digests) != 1:
             self._checker.fail("the states differ at one index")
         namespace = self.namespace()
-        alarm = namespace and false_alarm(namespace, faults, self._checker.late_stops)
+        alarm = namespace and find_false_alarm(namespace, faults, self._checker.late_stops)
         if alarm:
             self._checker.fail(alarm)

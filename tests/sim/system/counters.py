@@ -4,8 +4,8 @@ A running shard increments its counter in memory, so increments are lost if the 
 before its stop has saved them. Such a loss is:
 
 - acceptable if the process was killed or lost its lease;
-- acceptable only if the operator is told, when the stop raised, exceeded the release timeout or
-  waited behind one that did, or when the process ran out of time to exit;
+- acceptable only if it is reported to the operator, when the stop raised, exceeded the release
+  timeout or waited behind one that did, or when the process ran out of time to exit;
 - otherwise a violation.
 """
 
@@ -55,8 +55,12 @@ class _CountedRun:
         return f"{run.increments} increments of {run.shard.key} on {run.process.name} were lost"
 
 
-class Counters:
-    """A store that accepts a key's save only from the run that loaded it last."""
+class CounterChecker:
+    """Stores the counters, and judges each loss.
+
+    A *run* is one shard in one process, from its start to its stop. A save is accepted only from
+    the run that loaded the counter last.
+    """
 
     def __init__(self, world: World, release_timeout_s: float) -> None:
         self.saves = 0
@@ -118,7 +122,7 @@ class Counters:
         if cause := self._cause_of_loss(run):
             self._to_report.append((run, cause))
         elif self._unjustified_loss is None:
-            stop = "had not begun" if run.stop_began_s == inf else "was not given its time"
+            stop = "had not begun" if run.stop_began_s == inf else "had neither ended nor timed out"
             self._unjustified_loss = f"{run} at {self._world.now:.3f} s: its stop {stop}"
 
     def _has_lost_lease(self, run: _CountedRun) -> bool:
@@ -157,7 +161,7 @@ class Counters:
             if run.shard_run.is_over:
                 self._check_saved(run)
         unreported = (
-            f"{run} because {cause}, and the operator was not told"
+            f"{run} because {cause}, and this was not reported to the operator"
             for run, cause in self._to_report
             if not self._is_reported(run, cause, events)
         )
@@ -169,15 +173,20 @@ class Counters:
         if cause != EXITED and (events is None or process in self._killed):
             return True  # the report may have been made, or been about to be sent
         if not process.is_alive:  # no node may have been reachable until the exit
+            # The log names a shard as shard=KEY, or as a quoted key.
             pattern = re.compile(rf"""(shard=|['"]){re.escape(key)}\b""")
             if any(map(pattern.search, self._errors[process.loop])):
                 return True
         since_ms = WALL_MS + 1000 * (run.loaded_s - WALL_ERROR_S)
-        # An event names one shard, or lists several as JSON in its detail.
         return any(
-            key in ([event.shard] if event.shard else json.loads(event.detail or "[]"))
+            key in _shards_named_in(event)
             for event in events or ()
             if event.kind in REPORT_EVENT_KINDS
             and event.executor == run.shard_run.executor
             and event.at_ms >= since_ms
         )
+
+
+def _shards_named_in(event: Event) -> list[str]:
+    """An event names one shard, or lists several as JSON in its detail."""
+    return [event.shard] if event.shard else json.loads(event.detail or "[]")

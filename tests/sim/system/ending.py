@@ -12,15 +12,15 @@ from tests.sim.system.config import IDLE_TTLS_S, draw_config
 from tests.sim.system.system import Outcome, Scenario
 
 
-def scenario_of(seed: int, only: Collection[int] | None = None) -> Scenario:
-    """Build the scenario of a seed."""
+def build_scenario(seed: int, only: Collection[int] | None = None) -> Scenario:
+    """Build a seed's scenario, with its whole script or only the lines numbered in `only`."""
     idle_ttl_s = IDLE_TTLS_S[seed % len(IDLE_TTLS_S)]
-    return Scenario(seed, only, replace(draw_config(seed), idle_ttl_s=idle_ttl_s))
+    return Scenario(seed, only, config=replace(draw_config(seed), idle_ttl_s=idle_ttl_s))
 
 
 def run_seed(
     seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
 ) -> Outcome:
-    """Run one seed with the named rules disabled."""
-    with rules.left_out(without):
-        return scenario_of(seed, only).run()
+    """Run one seed with the named safety rules disabled."""
+    with rules.disabled(without):
+        return build_scenario(seed, only).run()

@@ -1,12 +1,12 @@
 """Carries out the faults and operator actions of a system simulation's script.
 
 A line of kind `x` runs the method `Injector._x`. The line's `names` are the machines that it
-affects, `span_s` is its duration, and `share` is a random number from 0 to 1 that sets its severity
-or variant. To *wipe* a node is to restart it without its state.
+affects, `span_s` is its duration, and `fraction` is a random number from 0 to 1 that sets its
+severity or variant. To *wipe* a node is to restart it without its state.
 
 A `NodeHost` is a node's machine, whose `node` is None while it is down. A node that starts empty is
 *admitted* once it has caught up and may vote, and it `has_state` once it also knows of an election.
-`Replicas` is the checker that must be told when a fault may have lost committed entries.
+The `ReplicaChecker` is notified when a fault may have lost committed entries.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from tests.sim.faults import Event
 from tests.sim.system.actions import ACTIONS, OperatorActions
 from tests.sim.system.members import MemberChanges
 from tests.sim.system.network import SimNetwork
-from tests.sim.system.nodes import NodeHost, transfer
+from tests.sim.system.nodes import NodeHost, start_leadership_transfer
 from tests.sim.system.programs import (
     NAMESPACE,
     CallbackFaults,
@@ -28,11 +28,16 @@ from tests.sim.system.programs import (
     OperatorProgram,
     Program,
 )
-from tests.sim.system.replicas import Replicas
-from tests.sim.system.script import AIMS, DISK_FAULTS, DISKLESS_FAULTS, NODE_FAULTS
+from tests.sim.system.replicas import ReplicaChecker
+from tests.sim.system.script import (
+    DISK_FAULTS,
+    DISKLESS_FAULTS,
+    INTERRUPTIBLE_OPERATIONS,
+    NODE_FAULTS,
+)
 from tests.sim.world import World
 
-AIM_INTERVAL_S: Final = 0.05
+OPERATION_POLL_S: Final = 0.05
 
 
 @dataclass(slots=True)
@@ -46,10 +51,10 @@ class FaultTargets:
     routers: dict[str, Program]
     operator: OperatorProgram
     actions: OperatorActions
-    replicas: Replicas
+    replicas: ReplicaChecker
     lease_s: float
-    aim: str | None
-    """The operation that node faults should interrupt, if any; see `script.AIMS`."""
+    interrupted_operation: str | None
+    """The name of the operation that node faults wait for in order to interrupt it, if any."""
 
 
 class Injector:
@@ -65,7 +70,7 @@ class Injector:
         self.partitions = 0
         self.is_over = False
         self._wipe_others: Callable[[], None] | None = None
-        """Completes the `stale_survivor` fault that is in progress."""
+        """Completes the `wipe_all_but_stale_node` fault that is in progress."""
 
     def inject(self, event: Event) -> None:
         """Run one line, if it is allowed now."""
@@ -73,7 +78,10 @@ class Injector:
             return
         if event.kind in ACTIONS:
             self.targets.operator.submit(self.targets.actions.action_for(event))
-        elif self.targets.aim and event.kind in NODE_FAULTS | DISKLESS_FAULTS | DISK_FAULTS:
+        elif (
+            self.targets.interrupted_operation
+            and event.kind in NODE_FAULTS | DISKLESS_FAULTS | DISK_FAULTS
+        ):
             self._inject_during_operation(event, self.targets.world.now + 2 * self.targets.lease_s)
         else:
             getattr(self, f"_{event.kind}")(event)
@@ -83,11 +91,16 @@ class Injector:
         nodes = [host.node for host in self.targets.nodes.values() if host.node]
         namespaces = [node.store.state.namespaces.get(NAMESPACE) for node in nodes]
         is_due = all(
-            namespace and AIMS[self.targets.aim].is_in_progress(namespace)
+            namespace
+            and INTERRUPTIBLE_OPERATIONS[self.targets.interrupted_operation].is_in_progress(
+                namespace
+            )
             for namespace in namespaces
         )
         if not is_due and self.targets.world.now < deadline_s:
-            self._later(AIM_INTERVAL_S, lambda: self._inject_during_operation(event, deadline_s))
+            self._call_later(
+                OPERATION_POLL_S, lambda: self._inject_during_operation(event, deadline_s)
+            )
         else:
             getattr(self, f"_{event.kind}")(event)
 
@@ -111,14 +124,14 @@ class Injector:
                 process.resume()
             program.ensure_running()
 
-    def _later(self, span_s: float, call: Callable[[], object]) -> None:
+    def _call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Call a function after a delay, unless the faults have ended by then."""
 
         def unless_over() -> None:
             if not self.is_over:
                 call()
 
-        self.targets.world.after(span_s, unless_over)
+        self.targets.world.call_after(delay_s, unless_over)
 
     # Network faults.
 
@@ -126,90 +139,90 @@ class Injector:
         """Break the connections between two machines."""
         self.targets.network.sever_between(*event.names)
 
-    def _cut(self, pairs: list[tuple[str, str]], span_s: float) -> None:
+    def _block_directions(self, pairs: list[tuple[str, str]], span_s: float) -> None:
         self.partitions += 1
         network = self.targets.network
         for source, target in pairs:
             network.block(source, target)
-            self._later(
+            self._call_later(
                 span_s, lambda source=source, target=target: network.unblock(source, target)
             )
 
     def _block_pair(self, event: Event) -> None:
         first, other = event.names
-        self._cut([(first, other), (other, first)], event.span_s)
+        self._block_directions([(first, other), (other, first)], event.span_s)
 
     def _block_one_way(self, event: Event) -> None:
         first, other = event.names
-        self._cut([(first, other)], event.span_s)
+        self._block_directions([(first, other)], event.span_s)
 
     def _isolate(self, isolated: str, span_s: float) -> None:
         others = [name for name in self.targets.nodes if name != isolated]
-        self._cut(
+        self._block_directions(
             [(isolated, other) for other in others] + [(other, isolated) for other in others],
             span_s,
         )
 
     def _isolate_node(self, event: Event) -> None:
         """Partition a node from its peers. Clients can still reach it."""
-        self._isolate(event.names[0], event.span_s)
+        self._isolate(event.target, event.span_s)
 
     def _isolate_executor(self, event: Event) -> None:
-        self._isolate(event.names[0], event.span_s)
+        self._isolate(event.target, event.span_s)
 
-    def _lose_one_way(self, event: Event) -> None:
+    def _lose_packets(self, event: Event) -> None:
         """Lose up to half of the packets in one direction."""
-        pair = (event.names[0], event.names[1])
+        pair = event.names
         losses = self.targets.network.losses
-        losses[pair] = event.share * 0.5
-        self._later(event.span_s, lambda: losses.pop(pair, None))
+        losses[pair] = event.fraction * 0.5
+        self._call_later(event.span_s, lambda: losses.pop(pair, None))
 
     def _slow_one_way(self, event: Event) -> None:
-        """Delay the data in one direction by up to `share` leases."""
-        pair = (event.names[0], event.names[1])
+        """Delay the data in one direction by up to `fraction` leases."""
+        pair = event.names
         slow = self.targets.network.slow
-        slow[pair] = event.share * self.targets.lease_s
-        self._later(event.span_s, lambda: slow.pop(pair, None))
+        slow[pair] = event.fraction * self.targets.lease_s
+        self._call_later(event.span_s, lambda: slow.pop(pair, None))
 
-    def _swallow_answers(self, event: Event) -> None:
+    def _break_on_send(self, event: Event) -> None:
         """In one direction, lose whatever is sent and break its connection."""
-        pair = (event.names[0], event.names[1])
-        swallowed = self.targets.network.swallowed
-        swallowed.add(pair)
-        self._later(event.span_s / 2, lambda: swallowed.discard(pair))
+        pair = event.names
+        breaking = self.targets.network.breaking
+        breaking.add(pair)
+        self._call_later(event.span_s / 2, lambda: breaking.discard(pair))
 
     def _hang_requests(self, program: Program, route: str, span_s: float) -> None:
         hung = program.request_faults.hung
         hung.append(route)
-        self._later(span_s, lambda: hung.remove(route))
+        self._call_later(span_s, lambda: hung.remove(route))
 
     def _hang_polls(self, event: Event) -> None:
         """Hold back the long polls of one executor, or of all clients. Heartbeats continue."""
         executors = self.targets.executors
-        is_all = event.share > 0.7
+        is_all = event.fraction > 0.7
         for name in executors if is_all else event.names[:1]:
             self._hang_requests(executors[name], "/assignments", event.span_s)
         for router in self.targets.routers.values() if is_all else ():
             self._hang_requests(router, "/routing", event.span_s)
 
     def _hang_acks(self, event: Event) -> None:
-        self._hang_requests(self.targets.executors[event.names[0]], "/acks", event.span_s)
+        self._hang_requests(self._executor_of(event), "/acks", event.span_s)
 
     # Node faults.
 
     def _pause_node(self, event: Event) -> None:
-        host = self.targets.nodes[event.names[0]]
+        host = self.targets.nodes[event.target]
         process = host.process
         if process is not None and not process.is_paused:
             process.pause()
-            self._later(event.span_s, process.resume)
+            self._call_later(event.span_s, process.resume)
 
-    def _transfer(self, event: Event) -> None:
+    def _transfer_leadership(self, event: Event) -> None:
         for host in self.targets.nodes.values():
-            host.submit(lambda node: transfer(node, event.names[0]))
+            host.submit(lambda node: start_leadership_transfer(node, event.target))
 
     def _compact(self, event: Event) -> None:
-        host = self.targets.nodes[event.names[0]]
+        host = self.targets.nodes[event.target]
         host.submit(lambda node: node.consensus._raft.engine.forceLogCompaction())
 
     def _may_wipe(self, name: str) -> bool:
@@ -220,18 +233,19 @@ class Injector:
         )
 
     def _kill_and_restart(self, name: str, span_s: float) -> None:
+        """Keep the node down for half of `span_s`."""
         host = self.targets.nodes[name]
         if host.is_up:
             self.crashes += 1
             host.kill()
-            self._later(span_s / 2, host.boot)
+            self._call_later(span_s / 2, host.boot)
 
-    def _forget(self, event: Event) -> None:
+    def _wipe_node(self, event: Event) -> None:
         """Restart one node that has no disk, so that it forgets its state."""
-        if self._may_wipe(event.names[0]):
-            self._kill_and_restart(event.names[0], event.span_s)
+        if self._may_wipe(event.target):
+            self._kill_and_restart(event.target, event.span_s)
 
-    def _lose_all(self, event: Event) -> None:
+    def _wipe_all(self, event: Event) -> None:
         """Wipe all nodes, so that ownership must be rebuilt from executors' claims."""
         if all(host.is_up and host.is_admitted for host in self.targets.nodes.values()):
             self._wipe(list(self.targets.nodes), event.span_s)
@@ -240,23 +254,27 @@ class Injector:
         """Restart nodes that have no disks."""
         for name in names:
             self._kill_and_restart(name, span_s)
-        if 2 * len(names) > len(self.targets.nodes):
+        if 2 * len(names) > len(self.targets.nodes):  # a majority
             self.targets.replicas.record_loss()
 
-    def _forget_two(self, event: Event) -> None:
+    def _wipe_two(self, event: Event) -> None:
         """Wipe two nodes other than the named one.
 
-        With a high `share`, wipe two followers instead, and restart them with `--bootstrap`.
+        With a high `fraction`, wipe two followers instead, and restart them with `--bootstrap`.
         """
-        if not self._may_wipe(event.names[0]):
+        if not self._may_wipe(event.target):
             return
-        nodes, uses_bootstrap = self.targets.nodes, event.share > 0.7 and self._is_fully_connected()
-        others = self._followers() if uses_bootstrap else [n for n in nodes if n != event.names[0]]
+        nodes = self.targets.nodes
+        uses_bootstrap = event.fraction > 0.7 and self._is_fully_connected()
+        if uses_bootstrap:
+            others = self._followers()
+        else:
+            others = [name for name in nodes if name != event.target]
         for name in others[:2]:
             nodes[name].bootstrap = uses_bootstrap
         self._wipe(others[:2], event.span_s)
 
-    def _stale_survivor(self, event: Event) -> None:
+    def _wipe_all_but_stale_node(self, event: Event) -> None:
         """Pause or isolate a follower for up to a few leases. Then wipe all other nodes."""
         followers = self._followers()
         name = followers[event.number % len(followers)]
@@ -266,11 +284,11 @@ class Injector:
         def wipe_others() -> None:
             self._wipe_others = None
             if self._may_wipe(name):
-                self._wipe([other for other in self.targets.nodes if other != name], 0.2)
+                self._wipe([other for other in self.targets.nodes if other != name], span_s=0.2)
 
         self._wipe_others = wipe_others
-        self._later(event.span_s, wipe_others)
-        make_lag = self._pause_node if event.share < 0.5 else self._isolate_node
+        self._call_later(event.span_s, wipe_others)
+        make_lag = self._pause_node if event.fraction < 0.5 else self._isolate_node
         make_lag(replace(event, names=(name,), span_s=event.span_s + 0.01))
 
     def _is_fully_connected(self) -> bool:
@@ -278,36 +296,38 @@ class Injector:
         network, hosts = self.targets.network, self.targets.nodes.values()
         is_paused = any(host.process and host.process.is_paused for host in hosts)
         return not (
-            is_paused or network.blocked or network.slow or network.losses or network.swallowed
+            is_paused or network.blocked or network.slow or network.losses or network.breaking
         )
 
-    def _clocks_back(self, event: Event) -> None:
+    def _wipe_all_and_set_clocks_back(self, event: Event) -> None:
         """Wipe all nodes, and restart them with their clocks ten minutes back."""
-        self._lose_all(event)
+        self._wipe_all(event)
         for host in self.targets.nodes.values():
-            host.machine.wall_off_s -= 600.0
+            host.machine.wall_error_s -= 600.0
 
-    def _old_journals(self, event: Event) -> None:
-        """Copy all disks now. After `span_s` leases, restart all nodes from the copies."""
+    def _restore_old_journals(self, event: Event) -> None:
+        """Copy all disks now. After `span_s` leases, restart all nodes from the copies.
+
+        They stay down for `2 * fraction` leases.
+        """
         nodes = self.targets.nodes
         copies = {name: deepcopy(host.disk) for name, host in nodes.items()}
-
-        finished = self.member_changes.finished
+        changes_at_copy = self.member_changes.finished
 
         def restore() -> None:
-            if self.member_changes.started != finished:
+            if self.member_changes.started != changes_at_copy:
                 return  # the copies belong to other members
             for name, disk in copies.items():
-                self._kill_and_restart(name, event.share * 4 * self.targets.lease_s)
+                self._kill_and_restart(name, event.fraction * 4 * self.targets.lease_s)
                 assert disk is not None
                 nodes[name].disk, disk.is_full = disk, False
             self.targets.replicas.record_rollback()
 
         if all(host.has_state for host in self.member_changes.members):
-            self._later(event.span_s * self.targets.lease_s, restore)
+            self._call_later(event.span_s * self.targets.lease_s, restore)
 
-    def _change_member(self, event: Event) -> None:
-        self.member_changes.toggle(event.names[0])
+    def _toggle_membership(self, event: Event) -> None:
+        self.member_changes.toggle(event.target)
 
     def _followers(self) -> list[str]:
         hosts = self.targets.nodes.values()
@@ -320,129 +340,140 @@ class Injector:
             address = self.targets.nodes[name].settings.api_address
             network.close_port(address)
             reopen = partial(network.closed_ports.discard, address)
-            self._later(event.span_s * self.targets.lease_s, reopen)
+            self._call_later(event.span_s * self.targets.lease_s, reopen)
 
     def _freeze_follower(self, event: Event) -> None:
         """Pause a follower for `span_s` leases."""
         followers = self._followers()
-        name = followers[int(event.share * len(followers))]
+        name = followers[int(event.fraction * len(followers))]
         self._pause_node(replace(event, names=(name,), span_s=event.span_s * self.targets.lease_s))
 
-    def _flap(self, event: Event) -> None:
+    def _flap_leadership(self, event: Event) -> None:
         """Change the leader six times, every 0.7 leases."""
 
         def change() -> None:
-            self._transfer(replace(event, names=tuple(self._followers())))
+            self._transfer_leadership(replace(event, names=tuple(self._followers())))
 
         for turn in range(6):
-            self._later(0.7 * turn * self.targets.lease_s, change)
+            self._call_later(0.7 * turn * self.targets.lease_s, change)
 
-    def _crash(self, event: Event) -> None:
-        self._kill_and_restart(event.names[0], event.span_s)
+    def _crash_node(self, event: Event) -> None:
+        self._kill_and_restart(event.target, event.span_s)
 
     def _crash_all(self, event: Event) -> None:
         for name in self.targets.nodes:
             self._kill_and_restart(name, event.span_s)
 
     def _restart_node(self, event: Event) -> None:
-        host = self.targets.nodes[event.names[0]]
+        host = self.targets.nodes[event.target]
         if host.process is None or (host.disk is None and not self._may_wipe(host.name)):
             return
         host.stop()
         self.crashes += 1
         # Restart after the graceful stop, even if the recovery phase has begun by then.
-        host.process.on_exit.append(lambda: self.targets.world.after(event.span_s / 2, host.boot))
+        host.process.on_exit.append(
+            lambda: self.targets.world.call_after(event.span_s / 2, host.boot)
+        )
 
     def _power_cut(self, event: Event) -> None:
-        disk = self.targets.nodes[event.names[0]].disk
-        if disk is not None and self.targets.nodes[event.names[0]].is_up:
+        disk = self.targets.nodes[event.target].disk
+        if disk is not None and self.targets.nodes[event.target].is_up:
             self.crashes += 1
             disk.fail_next_commit(
-                Fault.POWER_CUT_BEFORE_WRITE if event.share < 0.5 else Fault.POWER_CUT_AFTER_WRITE
+                Fault.POWER_CUT_BEFORE_WRITE
+                if event.fraction < 0.5
+                else Fault.POWER_CUT_AFTER_WRITE
             )
 
     def _disk_breaks(self, event: Event) -> None:
-        host = self.targets.nodes[event.names[0]]
+        host = self.targets.nodes[event.target]
         if host.disk is not None and host.is_up:
             self.crashes += 1
             host.has_broken_disk = True
-            host.disk.fail_next_commit(Fault.IO_ERROR, is_stored=event.share < 0.5)
+            host.disk.fail_next_commit(Fault.IO_ERROR, is_stored=event.fraction < 0.5)
 
     def _disk_full(self, event: Event) -> None:
-        disk = self.targets.nodes[event.names[0]].disk
+        disk = self.targets.nodes[event.target].disk
         if disk is not None:
             disk.is_full = True
-            self._later(event.span_s, lambda: setattr(disk, "is_full", False))
+            self._call_later(event.span_s, lambda: setattr(disk, "is_full", False))
 
     # Client program faults.
 
+    def _executor_of(self, event: Event) -> ExecutorProgram:
+        return self.targets.executors[event.target]
+
     def _pause_executor(self, event: Event) -> None:
-        for process in self.targets.executors[event.names[0]].alive[-1:]:
+        for process in self._executor_of(event).alive[-1:]:  # the newest process, if any
             process.pause()
-            self._later(event.span_s, process.resume)
+            self._call_later(event.span_s, process.resume)
 
     def _suspend_executor(self, event: Event) -> None:
         """Suspend an executor's machine. Timers stop, but the lease clock keeps running."""
-        for process in self.targets.executors[event.names[0]].alive[-1:]:
+        for process in self._executor_of(event).alive[-1:]:  # the newest process, if any
             process.suspend()
-            self._later(event.span_s, process.resume)
+            self._call_later(event.span_s, process.resume)
 
     def _crash_executor(self, event: Event) -> None:
         self.crashes += 1
-        self.targets.executors[event.names[0]].crash()
+        self._executor_of(event).crash()
 
     def _crash_twice(self, event: Event) -> None:
         """Crash an executor, and its next process at about the time of its first heartbeat."""
-        program = self.targets.executors[event.names[0]]
+        program = self._executor_of(event)
         program.crash()
         program.boot()
         self.crashes += 2
-        self._later(0.2 * event.share, program.crash)
+        self._call_later(0.2 * event.fraction, program.crash)
 
     def _leave_executor(self, event: Event) -> None:
-        self.targets.executors[event.names[0]].leave()
+        self._executor_of(event).leave()
 
     def _deploy_executor(self, event: Event) -> None:
         """Stop an executor and restart it soon with the next version."""
-        program = self.targets.executors[event.names[0]]
+        program = self._executor_of(event)
         program.version = "2"
         program.leave(back_within_s=event.span_s)
 
-    def _twin_executor(self, event: Event) -> None:
+    def _duplicate_executor(self, event: Event) -> None:
         """Start a second process under the same name, as a faulty supervisor might."""
-        program = self.targets.executors[event.names[0]]
+        program = self._executor_of(event)
         if len(program.alive) < 2:
             program.boot()
 
     def _replace_lock(self, event: Event) -> None:
         """Move an executor's lock file away, and mostly leave an unlocked copy in its place."""
-        folder = self.targets.executors[event.names[0]].context.lock_dir
+        folder = self._executor_of(event).context.lock_dir
         assert folder is not None
-        for path in [*folder.glob(f"*+{event.names[0]}.lock")]:
+        for path in [*folder.glob(f"*+{event.target}.lock")]:
             moved = path.rename(folder / f"moved-{event.number}")
-            if event.share < 0.7:
+            if event.fraction < 0.7:
                 path.write_bytes(moved.read_bytes())
 
     def _set_callback_faults(self, event: Event, faults: CallbackFaults) -> None:
-        program = self.targets.executors[event.names[0]]
+        program = self._executor_of(event)
         program.callback_faults = faults
-        self._later(event.span_s, lambda: setattr(program, "callback_faults", CallbackFaults()))
+        self._call_later(
+            event.span_s, lambda: setattr(program, "callback_faults", CallbackFaults())
+        )
 
-    def _hang(self, event: Event) -> None:
-        """Make most of an executor's callbacks hang, for 0.5 to 6.5 leases depending on `share`."""
-        hang_s = (0.5 + 6.0 * event.share) * self.targets.lease_s
-        self._set_callback_faults(event, CallbackFaults(hangs=0.7, hang_s=hang_s))
+    def _hang_callbacks(self, event: Event) -> None:
+        """Make most of an executor's callbacks hang for `0.5 + 6 * fraction` leases."""
+        hang_s = (0.5 + 6.0 * event.fraction) * self.targets.lease_s
+        self._set_callback_faults(event, CallbackFaults(hang_ratio=0.7, hang_s=hang_s))
 
-    def _fail(self, event: Event) -> None:
-        self._set_callback_faults(event, CallbackFaults(fails=0.3 + 0.7 * event.share))
+    def _fail_callbacks(self, event: Event) -> None:
+        self._set_callback_faults(event, CallbackFaults(fail_ratio=0.3 + 0.7 * event.fraction))
 
-    def _slow(self, event: Event) -> None:
-        self._set_callback_faults(event, CallbackFaults(slow_s=event.share * self.targets.lease_s))
+    def _slow_callbacks(self, event: Event) -> None:
+        self._set_callback_faults(
+            event, CallbackFaults(slow_s=event.fraction * self.targets.lease_s)
+        )
 
-    def _block(self, event: Event) -> None:
+    def _block_event_loop(self, event: Event) -> None:
         """Make half of an executor's callbacks block its event loop."""
-        block_s = (0.2 + 2.5 * event.share) * self.targets.lease_s
-        self._set_callback_faults(event, CallbackFaults(blocks=0.5, block_s=block_s))
+        block_s = (0.2 + 2.5 * event.fraction) * self.targets.lease_s
+        self._set_callback_faults(event, CallbackFaults(block_ratio=0.5, block_s=block_s))
 
     def _crash_router(self, event: Event) -> None:
         del event

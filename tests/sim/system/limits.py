@@ -57,15 +57,15 @@ def draw_limits(rng: random.Random, config: SimConfig) -> dict[str, object]:
 class LimitedConvergenceChecker(ConvergenceChecker):
     """Lets shards stay unassigned, but only while a limit requires it."""
 
-    def may_wait(self, shard: Shard) -> bool:
+    def may_stay_unassigned(self, shard: Shard) -> bool:
         return shard.fate is None  # neither parked nor retired
 
     def unmet_condition(self) -> str | None:
-        # `may_wait` accepts any unassigned shard. This method also checks that none could run.
+        # The base class accepts any unassigned shard here, so check that none of them could run.
         if unmet := super().unmet_condition():
             return unmet
         leader, namespace = self.leader(), self.namespace()
-        now = next(p.machine.monotonic() for p in self._nodes.values() if p.node is leader)
+        now = next(host.machine.monotonic() for host in self._nodes.values() if host.node is leader)
         soft = leader.leader.current().soft_state(namespace, now)
         return find_needless_wait(namespace, backed_off(namespace, soft, now))
 
@@ -74,7 +74,8 @@ class LimitedScenario(Scenario):
     """A system simulation with pools and ceilings."""
 
     def __init__(self, seed: int, only: Collection[int] | None = None) -> None:
-        rng, config = random.Random(f"limits {seed}"), replace(draw_config(seed), idle_ttl_s=None)
+        rng = random.Random(f"limits {seed}")
+        config = replace(draw_config(seed), idle_ttl_s=None)  # always a fixed namespace
         super().__init__(
             seed, only, LimitedConfig(**asdict(config), limits=draw_limits(rng, config))
         )
@@ -92,7 +93,7 @@ class LimitedScenario(Scenario):
             }
         for _ in range(2):  # the operator replaces the limits twice during the faults
             at_s = BOOT_S + rng.uniform(0.0, 0.75 * config.faults_s)
-            self.world.at(at_s, self._change_limits, draw_limits(rng, config))
+            self.world.call_at(at_s, self._change_limits, draw_limits(rng, config))
 
     def _change_limits(self, limits: dict[str, object]) -> None:
         self.operator.submit(lambda operator: operator.change_policy(NAMESPACE, limits))
@@ -102,7 +103,7 @@ def run_seed(
     seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
 ) -> Outcome:
     """Run one seed with the named rules disabled."""
-    with rules.left_out(without):
+    with rules.disabled(without):
         scenario = LimitedScenario(seed, only)
         with check_limits_on_commit(scenario.checker.fail):
             return scenario.run()

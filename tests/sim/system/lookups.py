@@ -14,7 +14,7 @@ from shard_coordinator import Misdirected, Operator, Router, Shard, ShardCoordin
 from tests.sim.system.loop import Process
 from tests.sim.system.programs import NAMESPACE, Program
 
-DECLARED: Final = "declared"
+DECLARED_KEY: Final = "declared"
 """The key of a shard that the operator declares, which therefore never times out."""
 USE_S: Final = 1.5
 """The longest time for which a simulated request keeps its shard in use."""
@@ -27,7 +27,7 @@ class LookupWorkload(Program):
     have_faults_ended: Callable[[], bool]
     is_done = False
 
-    async def live(self, process: Process, rng: random.Random) -> None:
+    async def main(self, process: Process, rng: random.Random) -> None:
         common = {"rng": rng, "transport": self.transport(process)}
         clock, endpoints = self.machine.monotonic, self.context.endpoints
         router = Router(endpoints, namespace=NAMESPACE, clock=clock, **common)
@@ -41,7 +41,7 @@ class LookupWorkload(Program):
             await _retry_until_success(lambda: router.lookup(key, timeout_s=2.0))
 
         await asyncio.gather(*map(visit, self.keys))
-        await _retry_until_success(lambda: operator.declare_shards(NAMESPACE, [DECLARED]))
+        await _retry_until_success(lambda: operator.declare_shards(NAMESPACE, [DECLARED_KEY]))
         self.is_done = True
         await asyncio.get_running_loop().create_future()  # stay alive until the run ends
 
@@ -54,10 +54,10 @@ async def _retry_until_success(request) -> None:
         await asyncio.sleep(0.1)
 
 
-async def serve(shard: Shard, rng: random.Random) -> None:
+async def serve_request(shard: Shard, rng: random.Random) -> None:
     """Serve a request, and sometimes finish the shard during it."""
     with contextlib.suppress(Misdirected), shard.in_use():
         await asyncio.sleep(rng.uniform(0.0, USE_S))
-        if shard.key != DECLARED and rng.random() < 0.3:
+        if shard.key != DECLARED_KEY and rng.random() < 0.3:
             shard.finish()
             await asyncio.sleep(0.05)

@@ -8,7 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextvars import Context
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from tests.sim.disk import PowerCut
 from tests.sim.world import World
@@ -30,10 +30,10 @@ class Machine:
     """A host for processes, with a clock that survives their restarts."""
 
     def __init__(
-        self, world: World, name: str, rate: float, offset_s: float, *, wall_off_s: float
+        self, world: World, name: str, rate: float, offset_s: float, *, wall_error_s: float
     ) -> None:
         self.world = world
-        self.wall_off_s = wall_off_s
+        self.wall_error_s = wall_error_s
         """The error of this machine's wall clock."""
         self.name = name
         self.rate = rate
@@ -43,13 +43,13 @@ class Machine:
         """Read this machine's clock without advancing time."""
         return self.offset_s + self.rate * self.world.now
 
-    def true_s(self, local_s: float) -> float:
+    def to_simulation_s(self, local_s: float) -> float:
         """Convert a time on this machine's clock to simulation time."""
         return (local_s - self.offset_s) / self.rate
 
     def wall_ms(self) -> int:
         """Return Unix time in milliseconds, as this machine's clock shows it."""
-        return WALL_MS + int((self.world.now + self.wall_off_s) * 1000)
+        return WALL_MS + int((self.world.now + self.wall_error_s) * 1000)
 
 
 class Network(Protocol):
@@ -64,6 +64,12 @@ class Network(Protocol):
         """Connect, resulting in a transport or an OSError."""
 
 
+class _DeferredCall(NamedTuple):
+    is_io: bool
+    call: Callable[..., None]
+    args: tuple[Any, ...]
+
+
 class Process:
     """One run of a program, from start to exit."""
 
@@ -76,17 +82,18 @@ class Process:
         self.is_paused = False
         self.after_iteration: Callable[[], None] = lambda: None
         """Observer hook, called after each loop iteration."""
-        self.lost_power: Callable[[], None] = self.kill
+        self.on_power_cut: Callable[[], None] = self.kill
+        """Called when the simulated disk raises `PowerCut`."""
         self.on_error: Callable[[str], None] = lambda _what: None
         """Called when a callback raises, which production callbacks must never do."""
         self.on_exit: list[Callable[[], None]] = []
         """Called once when the process ends."""
-        self._waiting: list[tuple[bool, Callable[..., None], tuple[Any, ...]]] = []
-        """The events that arrived during a pause, as (is_io, function, arguments)."""
+        self._waiting: list[_DeferredCall] = []
+        """The events that arrived during a pause."""
         self._asleep_since_s: float | None = None
         self.loop = VirtualLoop(self)
 
-    def start(self, work: Coroutine[Any, Any, Any], name: str) -> "asyncio.Task[Any]":
+    def start_task(self, work: Coroutine[Any, Any, Any], name: str) -> "asyncio.Task[Any]":
         """Start a task in this process."""
         return self.loop.create_task(work, name=name)
 
@@ -95,7 +102,7 @@ class Process:
         if not self.is_alive:
             return
         if self.is_paused:
-            self._waiting.append((is_io, call, args))
+            self._waiting.append(_DeferredCall(is_io, call, args))
         else:
             self.loop.run(call, *args)
 
@@ -115,11 +122,11 @@ class Process:
             return
         self.is_paused = False
         if self._asleep_since_s is not None:
-            self.loop.slept(self.world.now - self._asleep_since_s)
+            self.loop.delay_timers(self.world.now - self._asleep_since_s)
             self._asleep_since_s = None
         waiting, self._waiting = self._waiting, []
         if self.world.rng.random() < 0.5:
-            waiting.sort(key=lambda item: not item[0])
+            waiting.sort(key=lambda deferred: not deferred.is_io)
         for is_io, call, args in waiting:
             self.receive(call, *args, is_io=is_io)
         self.loop.schedule_iteration()
@@ -157,7 +164,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         try:
             call(*args)
         except PowerCut:
-            self._process.lost_power()
+            self._process.on_power_cut()
         except Exception as error:  # noqa: BLE001 - reported as a product error
             self._process.on_error(f"{error!r}")
         finally:
@@ -169,7 +176,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Schedule a loop iteration if there is work."""
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
-            self._world.at(self._world.now, self._process.receive, self._run_iteration)
+            self._world.call_at(self._world.now, self._process.receive, self._run_iteration)
 
     def _run_iteration(self) -> None:
         self._is_scheduled = False
@@ -186,10 +193,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._iterations = self._iterations + 1 if self._last_iteration_s == self._world.now else 0
         self._last_iteration_s = self._world.now
         if self._iterations > ITERATIONS_PER_INSTANT_MAX:
-            self._process.on_error("its loop turns without end")
+            self._process.on_error("its event loop is busy without time passing")
             self._process.kill()
 
-    def slept(self, seconds: float) -> None:
+    def delay_timers(self, seconds: float) -> None:
         """Delay every timer by the time that the machine was suspended."""
         self._slept_s += seconds * self._machine.rate
 
@@ -238,8 +245,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return handle
 
     def _schedule(self, handle: asyncio.TimerHandle) -> None:
-        due_s = self._machine.true_s(handle.when() + self._slept_s)
-        self._world.at(max(due_s, self._world.now) + TIMER_LATE_S, self._fire, handle)
+        due_s = self._machine.to_simulation_s(handle.when() + self._slept_s)
+        self._world.call_at(max(due_s, self._world.now) + TIMER_LATE_S, self._fire, handle)
 
     def _fire(self, handle: asyncio.TimerHandle) -> None:
         if not handle.cancelled():
@@ -287,7 +294,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
         if isinstance(error, PowerCut):
-            self._process.lost_power()
+            self._process.on_power_cut()
         elif self._process.is_alive:
             self._process.on_error(f"{context.get('message')}: {error!r}")
 
@@ -296,7 +303,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     async def create_server(  # type: ignore[override]
         self, protocol_factory: Callable[[], asyncio.Protocol], host: str, port: int, **_: Any
     ) -> asyncio.AbstractServer:
-        return self.listen(host, port, lambda end: end.begin(protocol_factory()))
+        return self.listen(host, port, lambda end: end.attach(protocol_factory()))
 
     def listen(
         self, host: str, port: int, on_connection: Callable[[Any], None]
@@ -308,7 +315,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self, protocol_factory: Callable[[], asyncio.Protocol], sock: Any, **_: Any
     ) -> tuple[Any, asyncio.Protocol]:
         protocol = protocol_factory()
-        sock.begin(protocol)
+        sock.attach(protocol)
         return sock, protocol
 
     async def sock_connect(self, sock: Any, address: Any) -> None:
@@ -330,7 +337,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         else:
             transport = await self._process.network.dial(self._process, host or "", port or 0)
         protocol = protocol_factory()
-        transport.begin(protocol)
+        transport.attach(protocol)
         return transport, protocol
 
     def close_all(self, cleanups: Sequence[Coroutine[Any, Any, Any]] = ()) -> None:

@@ -1,4 +1,8 @@
-"""Adds and removes nodes through the operator API, one at a time, while other faults go on."""
+"""Adds and removes nodes through the operator API, one at a time, while other faults go on.
+
+A `NodeHost` is the simulated machine of a node, whose `node` is None while it is down. A new member
+is first only listed, and becomes a voter once it has caught up.
+"""
 
 import asyncio
 import contextlib
@@ -7,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coordinator.consensus import Membership
 from shard_coordinator import Operator, ShardCoordinatorError
 from tests.sim.system.nodes import NodeHost
 from tests.sim.system.programs import OperatorProgram
@@ -51,17 +56,15 @@ class MemberChanges:
     async def _add(self, operator: Operator, host: NodeHost) -> None:
         """Add the node, start it empty, and wait until it has become a voter."""
         api, raft = host.settings.api_url, self._addresses[host.name]
-        while not any(
-            host.name in member_list.addresses for member_list in self._committed_lists()
-        ):
+        while not self._is_listed_on_any_node(host.name):
             with contextlib.suppress(ShardCoordinatorError):
                 await operator.add_member(host.name, api=api, raft=raft)
             await asyncio.sleep(RETRY_S)
         host.is_member, host.is_being_removed = True, False
         host.disk.wipe()
         self._write_peers_setting(host)
-        host.world.after(0.0, host.boot)
-        while not any(host.name in member_list.voters for member_list in self._committed_lists()):  # noqa: ASYNC110
+        host.world.call_after(0.0, host.boot)  # outside the operator's event loop
+        while not self._is_voter_on_any_node(host.name):  # noqa: ASYNC110 - set in other loops
             await asyncio.sleep(RETRY_S)
         self.finished += 1
 
@@ -72,10 +75,16 @@ class MemberChanges:
                 await operator.remove_member(host.name)
             await asyncio.sleep(RETRY_S)
         host.is_member = False
-        host.world.after(0.0, host.kill)
+        host.world.call_after(0.0, host.kill)
         self.finished += 1
 
-    def _committed_lists(self) -> list:
+    def _is_listed_on_any_node(self, name: str) -> bool:
+        return any(name in member_list.addresses for member_list in self._committed_lists())
+
+    def _is_voter_on_any_node(self, name: str) -> bool:
+        return any(name in member_list.voters for member_list in self._committed_lists())
+
+    def _committed_lists(self) -> list[Membership]:
         """The committed member lists of the running nodes that know the latest change."""
         lists = [host.node.consensus._raft.quorum.committed for host in self.members if host.node]
         self._version = max([self._version, *(member_list.version for member_list in lists)])

@@ -77,7 +77,7 @@ class ConnectionEnd(asyncio.Transport):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def begin(self, protocol: asyncio.BaseProtocol) -> None:
+    def attach(self, protocol: asyncio.BaseProtocol) -> None:
         """Attach the process's protocol."""
         self.protocol = protocol  # type: ignore[assignment]
         protocol.connection_made(self)
@@ -86,11 +86,11 @@ class ConnectionEnd(asyncio.Transport):
     def _deliver_unread(self) -> None:
         unread, self._unread = self._unread, []
         for item in unread:
-            self.take(item)
+            self.handle_item(item)
 
     # Incoming data.
 
-    def take(self, item: Any) -> None:
+    def handle_item(self, item: Any) -> None:
         """Handle data or end of stream in the receiving process."""
         if self.is_closed:
             return
@@ -102,7 +102,7 @@ class ConnectionEnd(asyncio.Transport):
             self.protocol.eof_received()
             if not self.is_closed:
                 self.is_closed = True
-                self._network.post(self, END)
+                self._network.send_item(self, END)
                 self.protocol.connection_lost(None)
         else:
             self.is_closed = True
@@ -112,7 +112,7 @@ class ConnectionEnd(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         if not self.is_closed and data:
-            self._network.post(self, bytes(data))
+            self._network.send_item(self, bytes(data))
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))
@@ -120,7 +120,7 @@ class ConnectionEnd(asyncio.Transport):
     def _close_with(self, item: str) -> None:
         if not self.is_closed:
             self.is_closed = True
-            self._network.post(self, item)
+            self._network.send_item(self, item)
             if self.protocol is not None:
                 self.process.loop.call_soon(self.protocol.connection_lost, None)
 
@@ -174,7 +174,7 @@ class SimNetwork:
         """(from, to) -> the packet loss ratio."""
         self.slow: dict[tuple[str, str], float] = {}
         """(from, to) -> the longest additional delay."""
-        self.swallowed: set[tuple[str, str]] = set()
+        self.breaking: set[tuple[str, str]] = set()
         """(from, to) pairs on which sending loses the data and breaks the connection."""
         self.closed_ports: set[tuple[str, int]] = set()
         """Addresses to which a firewall drops connection attempts."""
@@ -210,9 +210,9 @@ class SimNetwork:
         source, target = process.machine.name, self.hosts[address[0]].name
         is_cut = (source, target) in self.blocked or (target, source) in self.blocked
         if is_cut or address in self.closed_ports:
-            self.world.after(SYN_RETRY_S, self._send_syn, process, address, future)
+            self.world.call_after(SYN_RETRY_S, self._send_syn, process, address, future)
         else:
-            self.world.after(
+            self.world.call_after(
                 self._transit_s(source, target), self._on_syn, process, address, future
             )
 
@@ -224,7 +224,7 @@ class SimNetwork:
         stored = self.listening.get(address)
         if stored is None:
             error = ConnectionRefusedError(111, "connection refused")
-            self.world.after(back_s, process.receive, _complete_dial, future, None, error)
+            self.world.call_after(back_s, process.receive, _complete_dial, future, None, error)
             return
         server, on_connection = stored
         local, remote = (
@@ -240,12 +240,12 @@ class SimNetwork:
             self._ends[end.process][end] = None
         remote.last_arrival_s = self.world.now + back_s
         server.process.receive(on_connection, remote, is_io=True)
-        self.world.at(remote.last_arrival_s, self._connected, local, future)
+        self.world.call_at(remote.last_arrival_s, self._connected, local, future)
 
     def _connected(self, end: ConnectionEnd, future: "asyncio.Future[Any]") -> None:
         if future.done():
             end.is_closed = True
-            self.post(end, RESET)
+            self.send_item(end, RESET)
         else:
             end.process.receive(_complete_dial, future, end, None, is_io=True)
 
@@ -265,7 +265,7 @@ class SimNetwork:
                 wait_s *= 2
         return delay_s
 
-    def post(self, end: ConnectionEnd, item: Any) -> None:
+    def send_item(self, end: ConnectionEnd, item: Any) -> None:
         """Send an item after everything that this side sent earlier."""
         if end.is_broken:
             return
@@ -273,7 +273,7 @@ class SimNetwork:
         end.last_arrival_s = max(
             self.world.now + self._transit_s(source, target), end.last_arrival_s
         )
-        self.world.at(end.last_arrival_s, self._arrive, end, item)
+        self.world.call_at(end.last_arrival_s, self._arrive, end, item)
 
     def _arrive(self, end: ConnectionEnd, item: Any) -> None:
         source, target = end.process.machine.name, end.peer_machine.name
@@ -281,7 +281,7 @@ class SimNetwork:
             return
         if end.held_back or (source, target) in self.blocked:
             end.held_back.append(item)
-        elif (source, target) in self.swallowed and isinstance(item, bytes):
+        elif (source, target) in self.breaking and isinstance(item, bytes):
             self.sever(end)
         else:
             self._deliver(end.other, item)
@@ -293,14 +293,14 @@ class SimNetwork:
             # The kernel resets a dead process's connections. A powered-off machine does so when it
             # restarts.
             if isinstance(item, bytes) and not end.other.is_closed:
-                self.world.after(
+                self.world.call_after(
                     self._transit_s(end.process.machine.name, end.peer_machine.name),
                     end.other.process.receive,
-                    end.other.take,
+                    end.other.handle_item,
                     RESET,
                 )
             return
-        end.process.receive(end.take, item, is_io=True)
+        end.process.receive(end.handle_item, item, is_io=True)
 
     def sever(self, end: ConnectionEnd) -> None:
         """Break a connection and drop its data in flight. Both sides detect this soon."""
@@ -308,8 +308,8 @@ class SimNetwork:
             side.is_broken = True
             side.held_back.clear()
             self._ends.get(side.process, {}).pop(side, None)
-            self.world.after(
-                self.world.rng.uniform(0.0, 0.05), side.process.receive, side.take, RESET
+            self.world.call_after(
+                self.world.rng.uniform(0.0, 0.05), side.process.receive, side.handle_item, RESET
             )
 
     def sever_between(self, first: str, other: str) -> None:
@@ -323,7 +323,7 @@ class SimNetwork:
         for end in self._ends.pop(process, {}):
             if not end.is_closed:
                 end.is_closed = True
-                self.post(end, RESET)
+                self.send_item(end, RESET)
 
     # Faults.
 
@@ -360,7 +360,7 @@ class SimNetwork:
             self.unblock(source, target)
         self.losses.clear()
         self.slow.clear()
-        self.swallowed.clear()
+        self.breaking.clear()
         self.closed_ports.clear()
 
 

@@ -1,7 +1,8 @@
 """Runs the real `Node` on simulated machines, networks and disks.
 
 A `NodeHost` starts, stops and kills the processes of one node, and defines which state survives a
-restart. A node that starts empty does not vote until it has caught up and is *admitted*.
+restart. A node that starts empty does not vote until it has caught up and is *admitted*. A *patch*
+is one of the changes that this project applies to its Raft library.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from coordinator.config.settings import Settings, parse_settings
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.consensus.node import PATCHES
 from coordinator.consensus.patches.durable import DurableLog
-from coordinator.consensus.patches.membership import REMOVED
+from coordinator.consensus.patches.peers_setting import REMOVED
 from coordinator.node import Node, StartError
 from tests.sim.cluster import SmallBatchesAndChunks
 from tests.sim.disk import SimDisk
@@ -41,7 +42,7 @@ class NodeClock:
         self._machine = machine
 
     def monotonic(self) -> float:
-        self._machine.world.read()
+        self._machine.world.read_clock()
         return self._machine.monotonic()
 
     def wall_ms(self) -> int:
@@ -54,7 +55,7 @@ class SimPort(Acceptor):
     _server: asyncio.AbstractServer | None = None
 
     async def open(self, host: str, port: int, received_bytes: int | None = None) -> None:
-        _ = received_bytes  # simulated receive buffers are unbounded
+        del received_bytes  # simulated receive buffers are unbounded
         loop: Any = asyncio.get_running_loop()
         self._server = loop.listen(
             host, port, lambda end: self._on_accept(end, end.get_extra_info("peername"))
@@ -73,12 +74,14 @@ def build_consensus_class(
     The sizes of logs, append batches and snapshot chunks can be small, so that a short run has
     many.
     """
-    durable: Any = partial(DurableLog, disk)
-    small: Any = partial(SmallBatchesAndChunks, batch_bytes, chunk_bytes)
-    composed = [durable if disk and patch is DurableLog else patch for patch in PATCHES]
+    durable_patch: Any = partial(DurableLog, disk)
+    sizes_patch: Any = partial(SmallBatchesAndChunks, batch_bytes, chunk_bytes)
+    production_patches = [
+        durable_patch if disk and patch is DurableLog else patch for patch in PATCHES
+    ]
 
     class OnSimDisk(ConsensusNode):
-        patches = (*composed, small)
+        patches = (*production_patches, sizes_patch)
 
         def __init__(
             self,
@@ -124,7 +127,7 @@ class NodeHost:
         self.node: Node | None = None
         self.process: Process | None = None
         self.has_broken_disk = False
-        self.boots = 0
+        self.boot_count = 0
         self.is_member = True
         self.is_being_removed = False
         self.bootstrap = False
@@ -164,12 +167,14 @@ class NodeHost:
             self.disk.fault = None
         self.has_broken_disk = False
         self.is_leaving = False
-        self.boots += 1
-        self.process = process = Process(self.machine, f"{self.name}.{self.boots}", self._network)
-        process.lost_power = self._lose_power
+        self.boot_count += 1
+        self.process = process = Process(
+            self.machine, f"{self.name}.{self.boot_count}", self._network
+        )
+        process.on_power_cut = self._lose_power
         process.on_error = lambda message: self._fail(f"{process.name}: {message}")
         process.on_exit.append(self._on_exit)
-        process.receive(lambda: process.start(self._run_until_exit(process), "life"))
+        process.receive(lambda: process.start_task(self._run_until_exit(process), "main"))
 
     async def _run_until_exit(self, process: Process) -> None:
         """Run the node. An exit is a violation unless its disk broke or it was removed."""
@@ -178,7 +183,7 @@ class NodeHost:
         except StartError as error:
             message = str(error)
         if not self.has_broken_disk and not (self.is_being_removed and REMOVED in message):
-            self._fail(f"{process.name} ends itself: {message}")
+            self._fail(f"{process.name} exits: {message}")
         self._lose_power()
 
     async def _run_node(self, process: Process) -> str:
@@ -194,7 +199,7 @@ class NodeHost:
         self.bootstrap = False
         self.started_processes.append((process, node))
         await node.start()
-        assert node.fatal is not None
+        assert node.fatal is not None  # a future for the fatal error
         return await node.fatal
 
     def _on_exit(self) -> None:
@@ -207,7 +212,7 @@ class NodeHost:
 
     def _lose_power(self) -> None:
         self.kill()
-        self.world.after(RESTART_DELAY_S, self.boot)
+        self.world.call_after(RESTART_DELAY_S, self.boot)
 
     def stop(self) -> None:
         """Stop gracefully, as in a deploy: transfer leadership and close connections."""
@@ -221,7 +226,7 @@ class NodeHost:
             await node.stop()
             process.kill()
 
-        process.receive(lambda: process.start(leave(), "leave"))
+        process.receive(lambda: process.start_task(leave(), "leave"))
 
     def pause(self) -> None:
         """Pause the process."""
@@ -241,11 +246,13 @@ class NodeHost:
     def submit(self, action: Callable[[Node], Any]) -> None:
         """Run an action on the node, if it is running."""
         node, process = self.node, self.process
-        if node is not None and process is not None and node.fatal is not None:
+        if node is not None and process is not None and node.fatal is not None:  # set by `start`
             process.receive(lambda: action(node))
 
 
-def settings_of(names: Sequence[str], addresses: Sequence[str], namespaces: str) -> list[Settings]:
+def build_node_settings(
+    names: Sequence[str], addresses: Sequence[str], namespaces: str
+) -> list[Settings]:
     """The settings of each member."""
     peers = ", ".join(
         f'{name} = "{address}:{RAFT_PORT}"' for name, address in zip(names, addresses, strict=True)
@@ -266,13 +273,13 @@ def settings_of(names: Sequence[str], addresses: Sequence[str], namespaces: str)
     ]
 
 
-def transfer(node: Node, to: str) -> None:
+def start_leadership_transfer(node: Node, target: str) -> None:
     """Transfer leadership, if this node leads and a successor is available."""
 
-    async def hand_over() -> None:
+    async def transfer() -> None:
         try:
-            await node.consensus.transfer_leadership(to)
+            await node.consensus.transfer_leadership(target)
         except Exception:  # noqa: BLE001 - not the leader, or no follower has caught up
             return
 
-    asyncio.get_running_loop().create_task(hand_over())
+    asyncio.get_running_loop().create_task(transfer())

@@ -46,8 +46,9 @@ class OwnershipChecker:
         which epochs keep rising only if an executor survives to report the highest one."""
         self.late_stops: set[str] = set()
         """The shards that were started while another, unpaused process was still stopping them."""
-        self.lines: list[str] = []
+        self.history: list[str] = []
         self._digest = hashlib.blake2b(digest_size=8)
+        # The inner dictionaries serve as sets whose order is deterministic.
         self._runs_by_key: dict[str, dict[ShardRun, None]] = {}
         self._runs_by_process: dict[Process, dict[ShardRun, None]] = {}
         self._epochs: dict[str, tuple[int, Process]] = {}
@@ -76,9 +77,9 @@ class OwnershipChecker:
         """Append a line to the history."""
         entry = f"{self.world.now:.6f} {line}"
         self._digest.update(entry.encode())
-        self.lines.append(entry)
-        if len(self.lines) > LINES_MAX:
-            del self.lines[: LINES_MAX // 2]
+        self.history.append(entry)
+        if len(self.history) > LINES_MAX:
+            del self.history[: LINES_MAX // 2]
 
     # Reports from callbacks.
 
@@ -87,8 +88,24 @@ class OwnershipChecker:
         key, epoch = shard.key, shard.epoch
         self.log(f"{process.name} starts {key} under {epoch}")
         self.starts += 1
-        runs = self._runs_by_key.setdefault(key, {})
-        for other in list(runs):
+        self._check_previous_runs(process, shard)
+        self._check_start_epoch(process, key, epoch)
+        if self._last_owners.setdefault(key, executor) != executor:
+            self.moves += 1
+            self._last_owners[key] = executor
+        runs = self._runs_by_key[key]
+        # A start with a handle that is already known continues its run.
+        run = next((shard_run for shard_run in runs if shard_run.shard is shard), None)
+        if run is None:
+            run = ShardRun(process, executor, shard)
+            runs[run] = None
+            self._runs_by_process.setdefault(process, {})[run] = None
+        run.is_over = False
+        return run
+
+    def _check_previous_runs(self, process: Process, shard: Shard) -> None:
+        key, epoch = shard.key, shard.epoch
+        for other in self._runs_by_key.setdefault(key, {}):
             if other.is_over or other.shard is shard:
                 continue
             if other.process is process:
@@ -100,22 +117,14 @@ class OwnershipChecker:
                     f"{process.name} starts {key} under {epoch} while {other.process.name} has "
                     f"{other.shard.lease_left_s:.3f} s of its lease under {other.shard.epoch} left"
                 )
+
+    def _check_start_epoch(self, process: Process, key: str, epoch: int) -> None:
         highest, last_starter = self._epochs.get(key, (0, process))
         if epoch < highest or (epoch == highest and last_starter is not process):
             self.record_epoch_regression(
                 f"{process.name} starts {key} under {epoch} after {highest} on {last_starter.name}"
             )
         self._epochs[key] = (max(epoch, highest), process)
-        if self._last_owners.setdefault(key, executor) != executor:
-            self.moves += 1
-            self._last_owners[key] = executor
-        run = next((shard_run for shard_run in runs if shard_run.shard is shard), None)
-        if run is None:
-            run = ShardRun(process, executor, shard)
-            runs[run] = None
-            self._runs_by_process.setdefault(process, {})[run] = None
-        run.is_over = False
-        return run
 
     def record_started(self, run: ShardRun) -> None:
         """Record that `on_start` has finished."""
@@ -155,7 +164,8 @@ class OwnershipChecker:
                 continue
             if run.is_over:
                 self.fail(f"{process.name} may act on {shard.key} although its callbacks are over")
-            run.increments += run.is_started
+            if run.is_started:
+                run.increments += 1
             self._check_no_other_actor(run)
             fence = self._fences.get(shard.key, 0)
             if shard.epoch < fence:
@@ -172,7 +182,7 @@ class OwnershipChecker:
                     f"(epoch {other.shard.epoch}) may both act on {run.shard.key}"
                 )
 
-    def acting(self) -> dict[str, tuple[str, int]]:
+    def acting_owners(self) -> dict[str, tuple[str, int]]:
         """Map each running shard that may act now to its executor and epoch."""
         return {
             key: (run.executor, run.shard.epoch)

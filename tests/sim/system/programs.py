@@ -5,6 +5,7 @@ The executors' callbacks report to the checkers, and can be made to fail, hang o
 """
 
 import asyncio
+import itertools
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from typing import Any, Final
 from shard_coordinator import Executor, Operator, Router, Shard, ShardCoordinatorError, errors
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.transport import Response
-from tests.sim.system.counters import Counters
+from tests.sim.system.counters import CounterChecker
 from tests.sim.system.loop import Machine, Process
 from tests.sim.system.network import SimNetwork
 from tests.sim.system.ownership import OwnershipChecker, TableChecker
@@ -42,7 +43,7 @@ class SharedContext:
     on_response: Callable[[str, Response], None]
     has_warmup: bool
     leave_timeout_s: float
-    counters: Counters
+    counters: CounterChecker
     save_s: float
     """The longest time that a stop needs to save its shard's counter."""
     concurrent_callbacks: int
@@ -61,31 +62,31 @@ class Program:
         self.machine = machine
         self.world = machine.world
         self.name = name
-        self.boots = 0
+        self.boot_count = 0
         self.alive: list[Process] = []
-        self.is_wanted = True
+        """The running processes, oldest first."""
         self.request_faults = RequestFaults(context.stray_ratio)
 
     def boot(self) -> Process:
         """Start a process, even if another is running."""
-        self.boots += 1
-        process = Process(self.machine, f"{self.name}.{self.boots}", self.context.network)
+        self.boot_count += 1
+        process = Process(self.machine, f"{self.name}.{self.boot_count}", self.context.network)
         process.on_error = lambda message: self.context.checker.fail(f"{process.name}: {message}")
         process.on_exit.append(lambda: self._on_exit(process))
         self.context.processes.append(process)
         self.alive.append(process)
         rng = random.Random(f"{self.context.seed} {process.name}")
-        process.receive(lambda: process.start(self._run(process, rng), "life"))
+        process.receive(lambda: process.start_task(self._run(process, rng), "main"))
         return process
 
     async def _run(self, process: Process, rng: random.Random) -> None:
         try:
-            await self.live(process, rng)
+            await self.main(process, rng)
         except ShardCoordinatorError as error:
             self.context.checker.log(f"{process.name} ends: {type(error).__name__}")
         process.kill()
 
-    async def live(self, process: Process, rng: random.Random) -> None:
+    async def main(self, process: Process, rng: random.Random) -> None:
         """The program's main coroutine."""
         raise NotImplementedError
 
@@ -93,11 +94,11 @@ class Program:
         self.alive.remove(process)
         self.context.checker.record_exit(process)
         if not self.alive:
-            self.world.after(self.world.rng.uniform(*RESTART_S), self.ensure_running)
+            self.world.call_after(self.world.rng.uniform(*RESTART_S), self.ensure_running)
 
     def ensure_running(self) -> None:
         """Start a process if none is running."""
-        if self.is_wanted and not self.alive:
+        if not self.alive:
             self.boot()
 
     def crash(self) -> None:
@@ -117,10 +118,10 @@ class Program:
 class CallbackFaults:
     """An executor's current callback faults, as fractions of calls and durations in seconds."""
 
-    fails: float = 0.0
-    hangs: float = 0.0
+    fail_ratio: float = 0.0
+    hang_ratio: float = 0.0
     hang_s: float = 8.0
-    blocks: float = 0.0
+    block_ratio: float = 0.0
     """The fraction of calls that block the whole event loop. A call that hangs only awaits."""
     block_s: float = 2.0
     slow_s: float = 0.05
@@ -157,12 +158,12 @@ class ExecutorProgram(Program):
         if leave_request is not None and not leave_request.done():
             leave_request.set_result(back_within_s)
 
-    async def live(self, process: Process, rng: random.Random) -> None:
+    async def main(self, process: Process, rng: random.Random) -> None:
         """Join, run the assigned shards, and leave on request."""
         self._leaving[process] = leaving = asyncio.get_running_loop().create_future()
         checker = self.context.checker
         process.after_iteration = lambda: checker.check(process)
-        incarnations = iter(range(1_000_000))
+        incarnations = itertools.count()
 
         async def start(shard: Shard) -> None:
             await self._start(process, shard, rng)
@@ -211,15 +212,15 @@ class ExecutorProgram(Program):
         faults = self.callback_faults
         await asyncio.sleep(rng.uniform(0.0, faults.slow_s))
         drawn = rng.random()
-        if drawn < faults.blocks:
+        if drawn < faults.block_ratio:
             process.pause()
-            self.world.after(faults.block_s, process.resume)
+            self.world.call_after(faults.block_s, process.resume)
             await asyncio.sleep(0)
-        elif drawn < faults.blocks + faults.hangs:
+        elif drawn < faults.block_ratio + faults.hang_ratio:
             self.hangs_until_s = max(self.hangs_until_s, self.world.now + faults.hang_s)
             await asyncio.sleep(faults.hang_s)
-        elif drawn < faults.blocks + faults.hangs + faults.fails:
-            raise RuntimeError("it does not work today")
+        elif drawn < faults.block_ratio + faults.hang_ratio + faults.fail_ratio:
+            raise RuntimeError("injected callback failure")
 
     async def _start(self, process: Process, shard: Shard, rng: random.Random) -> None:
         checker = self.context.checker
@@ -235,7 +236,7 @@ class ExecutorProgram(Program):
             shard.set_memory(self.memory[shard.key])
         checker.record_started(run)
         if self.work is not None:
-            process.start(self.work(shard, rng), "work")
+            process.start_task(self.work(shard, rng), "work")
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
         checker = self.context.checker
@@ -257,20 +258,20 @@ class RouterProgram(Program):
 
     router: Router | None = None
 
-    async def live(self, process: Process, rng: random.Random) -> None:
+    async def main(self, process: Process, rng: random.Random) -> None:
         """Run a router, starting with an empty table."""
-        watch = TableChecker(self.context.checker, process.name)
+        table_checker = TableChecker(self.context.checker, process.name)
         self.router = router = Router(
             self.context.endpoints,
             namespace=NAMESPACE,
-            on_change=watch.check,
+            on_change=table_checker.check,
             transport=self.transport(process),
             rng=rng,
             clock=self.machine.monotonic,
         )
-        watch.router = lambda: router
+        table_checker.router = lambda: router
         async with router:
-            await asyncio.get_running_loop().create_future()
+            await asyncio.get_running_loop().create_future()  # stay alive until the run ends
 
 
 class OperatorProgram(Program):
@@ -278,13 +279,12 @@ class OperatorProgram(Program):
 
     def __init__(self, context: SharedContext, machine: Machine, name: str) -> None:
         super().__init__(context, machine, name)
-        self.actions = 0
-        self.refused = 0
+        self.action_count = 0
         self.has_reverted_actions = False
         self._pending = 0
         self._operator: Operator | None = None
 
-    async def live(self, process: Process, rng: random.Random) -> None:
+    async def main(self, process: Process, rng: random.Random) -> None:
         """Wait for actions to perform."""
         self._operator = Operator(
             self.context.endpoints,
@@ -293,7 +293,7 @@ class OperatorProgram(Program):
             rng=rng,
             monotonic=self.machine.monotonic,
         )
-        await asyncio.get_running_loop().create_future()
+        await asyncio.get_running_loop().create_future()  # stay alive until the run ends
 
     def submit(self, action: Action) -> None:
         """Perform an action. Its effects are checked elsewhere."""
@@ -302,18 +302,18 @@ class OperatorProgram(Program):
             return
 
         async def perform() -> None:
-            self.actions += 1
+            self.action_count += 1
             self._pending += 1
             try:
                 await action(operator)
             except ShardCoordinatorError:
-                self.refused += 1
+                pass  # a refusal is an acceptable result
             finally:
                 self._pending -= 1
 
-        self.alive[-1].receive(lambda: self.alive[-1].start(perform(), "order"))
+        self.alive[-1].receive(lambda: self.alive[-1].start_task(perform(), "action"))
 
-    def undo(self, steps: Sequence[Sequence[Action]]) -> None:
+    def revert_actions(self, steps: Sequence[Sequence[Action]]) -> None:
         """Perform each step's actions concurrently, retrying until they are accepted or refused."""
 
         async def until_decided(action: Action, operator: Operator) -> None:
@@ -327,7 +327,7 @@ class OperatorProgram(Program):
                 else:
                     return
 
-        async def undo(operator: Operator) -> None:
+        async def revert(operator: Operator) -> None:
             while self._pending:  # noqa: ASYNC110 - a retry could otherwise follow its own undo
                 await asyncio.sleep(0.1)
             for step in steps:
@@ -336,4 +336,4 @@ class OperatorProgram(Program):
 
         operator, process = self._operator, self.alive[-1]
         assert operator is not None
-        process.receive(lambda: process.start(undo(operator), "undo"))
+        process.receive(lambda: process.start_task(revert(operator), "revert"))

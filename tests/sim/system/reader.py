@@ -1,6 +1,6 @@
 """A simulated client that makes linearizable lookups on random nodes.
 
-`Replicas` checks that no result is older than the state at the time of the request.
+`ReplicaChecker` checks that no result is older than the state at the time of the request.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from typing import Final
 from shard_coordinator.transport import TransportFailed
 from tests.sim.system.loop import Machine, Process
 from tests.sim.system.programs import NAMESPACE, Program, SharedContext
-from tests.sim.system.replicas import Replicas
+from tests.sim.system.replicas import ReplicaChecker
 from tests.sim.system.transport import SimTransport
 
 PAUSE_MAX_S: Final = 0.5
@@ -21,23 +21,27 @@ TIMEOUT_S: Final = 4.0
 NO_OWNER: Final = ("shard_unassigned", "shard_parked", "shard_not_found")
 
 
-class Reader(Program):
+class LinearizableReader(Program):
     """Sends lookups without waiting for earlier ones. They create no shards."""
 
     def __init__(
-        self, context: SharedContext, machine: Machine, keys: Sequence[str], replicas: Replicas
+        self,
+        context: SharedContext,
+        machine: Machine,
+        keys: Sequence[str],
+        replicas: ReplicaChecker,
     ) -> None:
         super().__init__(context, machine, machine.name)
         self._keys = keys
         self._replicas = replicas
 
-    async def live(self, process: Process, rng: random.Random) -> None:
+    async def main(self, process: Process, rng: random.Random) -> None:
         """Look up random shards until the run ends."""
         transport = self.transport(process)
         while True:
             await asyncio.sleep(rng.uniform(0.0, PAUSE_MAX_S))
             endpoint, key = rng.choice(self.context.endpoints), rng.choice(self._keys)
-            process.start(self._look_up(transport, endpoint, key), "lookup")
+            process.start_task(self._look_up(transport, endpoint, key), "lookup")
 
     async def _look_up(self, transport: SimTransport, endpoint: str, key: str) -> None:
         path = f"/v1/namespaces/{NAMESPACE}/shards/{key}/owner"

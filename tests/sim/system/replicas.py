@@ -8,7 +8,7 @@ A *recovery* gives the cluster a new id after a loss of state. It must not happe
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordinator.node import Node
 from tests.sim.system.programs import NAMESPACE
@@ -16,11 +16,17 @@ from tests.sim.system.programs import NAMESPACE
 COMPARE_EVERY: Final = 5
 """Replicas are compared only at every fifth log index, because a digest costs a whole snapshot."""
 
-Position = tuple[int, int]
-"""(Recoveries so far, log index). Orders states, even if a recovery reuses log indexes."""
+
+class Position(NamedTuple):
+    """Orders states, even if a recovery reuses log indexes."""
+
+    recoveries: int
+    log_index: int
+
+
+BEFORE_ANY_STATE: Final = Position(recoveries=-1, log_index=0)
 Owner = tuple[str, int]
 """An executor and its epoch."""
-START: Final = (-1, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +37,7 @@ class ReadStart:
     rollbacks: int
 
 
-class Replicas:
+class ReplicaChecker:
     """Observes every node after each batch of entries."""
 
     def __init__(self, keys: Sequence[str], fail: Callable[[str], None]) -> None:
@@ -41,8 +47,8 @@ class Replicas:
         self._fail = fail
         self.has_lost_state = False
         self._rollbacks = 0
-        self._cluster_ids: dict[str, int] = {}
-        self._newest = START
+        self._recoveries_by_cluster_id: dict[str, int] = {}
+        self._newest = BEFORE_ANY_STATE
         self._digests: dict[Position, tuple[str, str]] = {}
         """The digest at each compared position, and the node that reached it first."""
         self._owners: dict[str, tuple[Position, dict[str, Owner]]] = {}
@@ -59,7 +65,7 @@ class Replicas:
         """Record that all nodes went back to old journals, which no node can know at first."""
         self.record_loss()
         self._rollbacks += 1
-        self._newest = START
+        self._newest = BEFORE_ANY_STATE
         self._owners.clear()
         self._last_unowned.clear()
 
@@ -68,17 +74,18 @@ class Replicas:
         cluster_id, name = node.store.state.cluster_id, node.settings.node.name
         if cluster_id is None:
             return
-        if cluster_id not in self._cluster_ids:
-            if self._cluster_ids and not self.has_lost_state:
+        if cluster_id not in self._recoveries_by_cluster_id:
+            if self._recoveries_by_cluster_id and not self.has_lost_state:
                 self._fail(f"{name} began a recovery, although no state was lost")
-            self._cluster_ids[cluster_id] = len(self._cluster_ids)
+            self._recoveries_by_cluster_id[cluster_id] = len(self._recoveries_by_cluster_id)
         index = node.consensus.status().applied_index
-        position = (self._cluster_ids[cluster_id], index)
+        position = Position(self._recoveries_by_cluster_id[cluster_id], index)
         self._newest = max(self._newest, position)
         self._record_owners(node, position)
         if index % COMPARE_EVERY == 0:
             digest = node.store._machine.digest()
-            self.comparisons += position in self._digests
+            if position in self._digests:
+                self.comparisons += 1
             expected, first = self._digests.setdefault(position, (digest, name))
             if digest != expected:
                 self._fail(f"the states of {first} and {name} differ at index {index}")
@@ -93,11 +100,14 @@ class Replicas:
             if shard.executor is not None and shard.fate is None  # neither parked nor retired
         }
         cursor = f"{state.cluster_id}:{namespace.revision}"
-        if cursor not in self._owners or self._owners[cursor][0] < position:
+        last_position, _ = self._owners.get(cursor, (BEFORE_ANY_STATE, {}))
+        if last_position < position:
             self._owners[cursor] = (position, owners)
         for key in self._keys:
             if key not in owners:
-                self._last_unowned[key] = max(self._last_unowned.get(key, START), position)
+                self._last_unowned[key] = max(
+                    self._last_unowned.get(key, BEFORE_ANY_STATE), position
+                )
 
     def begin_read(self) -> ReadStart:
         """Call this before a linearizable lookup is sent."""
@@ -105,7 +115,7 @@ class Replicas:
 
     def check_owner(self, start: ReadStart, key: str, owner: Owner, cursor: str) -> None:
         """Check a lookup that named an owner."""
-        position, owners = self._owners.get(cursor, (START, {}))
+        position, owners = self._owners.get(cursor, (BEFORE_ANY_STATE, {}))
         if owners.get(key) != owner:
             self._check(start, None, f"{key} on {owner} at {cursor}, but it was {owners.get(key)}")
         else:

@@ -32,45 +32,45 @@ NETWORK_FAULTS: Final = EXECUTOR_NETWORK_FAULTS | {
     "block_pair": 3,
     "block_one_way": 4,
     "isolate_node": 4,
-    "lose_one_way": 2,
+    "lose_packets": 2,
     "slow_one_way": 4,
-    "swallow_answers": 4,
+    "break_on_send": 4,
 }
 NODE_FAULTS: Final = {
     "pause_node": 4,
-    "transfer": 3,
+    "transfer_leadership": 3,
     "compact": 1,
     "restart_node": 2,
     "close_leader_api": 2,
     "freeze_follower": 1,
-    "flap": 1,
+    "flap_leadership": 1,
 }
 # Faults of nodes without disks, which lose their state at every restart.
 DISKLESS_FAULTS: Final = {
-    "forget": 4,
-    "lose_all": 1,
-    "forget_two": 2,
-    "stale_survivor": 4,
-    "clocks_back": 0.3,
+    "wipe_node": 4,
+    "wipe_all": 1,
+    "wipe_two": 2,
+    "wipe_all_but_stale_node": 4,
+    "wipe_all_and_set_clocks_back": 0.3,
 }
 # Faults of nodes with disks.
 DISK_FAULTS: Final = {
-    "crash": 3,
+    "crash_node": 3,
     "crash_all": 4,
     "power_cut": 3,
     "disk_breaks": 1,
     "disk_full": 1,
-    "old_journals": 1.5,
-    "change_member": 5,
+    "restore_old_journals": 1.5,
+    "toggle_membership": 5,
 }
 STATE_LOSING_FAULTS: Final = (
-    "lose_all",
-    "forget_two",
-    "stale_survivor",
-    "clocks_back",
-    "old_journals",
+    "wipe_all",
+    "wipe_two",
+    "wipe_all_but_stale_node",
+    "wipe_all_and_set_clocks_back",
+    "restore_old_journals",
 )
-EPOCHS_NEED_SURVIVORS: Final = ("clocks_back", "old_journals")
+EPOCHS_NEED_SURVIVORS: Final = ("wipe_all_and_set_clocks_back", "restore_old_journals")
 """After these faults, epochs keep rising only if an executor that knows the highest one survives.
 A random script cannot guarantee that, so it skips the epoch checks."""
 # Faults of executors, their callbacks and routers.
@@ -81,18 +81,18 @@ PROGRAM_FAULTS: Final = {
     "crash_twice": 3,
     "leave_executor": 3,
     "deploy_executor": 3,
-    "twin_executor": 2,
-    "hang": 4,
-    "fail": 3,
-    "slow": 3,
-    "block": 3,
+    "duplicate_executor": 2,
+    "hang_callbacks": 4,
+    "fail_callbacks": 3,
+    "slow_callbacks": 3,
+    "block_event_loop": 3,
     "crash_router": 1,
 }
 LOCK_FAULTS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
 """Every seed in which executors watch each other's locks has these."""
 
 
-class Aim(NamedTuple):
+class InterruptibleOperation(NamedTuple):
     """An operation of several commits that node faults wait for, to interrupt it.
 
     Faults at random times would seldom do so.
@@ -103,14 +103,18 @@ class Aim(NamedTuple):
     """The kinds of lines that start it."""
 
 
-AIMS: Final = {
+INTERRUPTIBLE_OPERATIONS: Final = {
     # An executor has a `predecessor` while it waits for its previous incarnation to end.
-    "restart": Aim(
+    "restart": InterruptibleOperation(
         lambda namespace: any(record.predecessor for record in namespace.executors.values()),
-        ("crash_executor", "crash_twice", "twin_executor"),
+        ("crash_executor", "crash_twice", "duplicate_executor"),
     ),
-    "handoff": Aim(lambda namespace: namespace.in_flight, ("slow", "hang_acks", "hang")),
-    "reservation": Aim(lambda namespace: namespace.reservations, ("deploy_executor",)),
+    "handoff": InterruptibleOperation(
+        lambda namespace: namespace.in_flight, ("slow_callbacks", "hang_acks", "hang_callbacks")
+    ),
+    "reservation": InterruptibleOperation(
+        lambda namespace: namespace.reservations, ("deploy_executor",)
+    ),
 }
 MOVES: Final = ("move", "move_many", "brief_drain")
 """Every seed has one of these, because a shard that never moves cannot get two owners."""
@@ -141,8 +145,10 @@ def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
         | _choose(rng, actions, rng.randint(0, 4))
         | {rng.choice(MOVES): USUAL_WEIGHT}
     )
-    if config.aim is not None:
-        kinds[rng.choice(AIMS[config.aim].causes)] = USUAL_WEIGHT
+    if config.interrupted_operation is not None:
+        kinds[rng.choice(INTERRUPTIBLE_OPERATIONS[config.interrupted_operation].causes)] = (
+            USUAL_WEIGHT
+        )
     if config.has_locks and config.watches_siblings:
         kinds |= LOCK_FAULTS
     if "restore" in kinds:
@@ -152,7 +158,9 @@ def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
     return kinds
 
 
-def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -> tuple[Event, ...]:
+def draw_script(
+    seed: int, config: SimConfig, nodes: list[str], executors: list[str]
+) -> tuple[Event, ...]:
     """Generate the script of a seed."""
     rng = random.Random(f"system faults {seed}")
     weights = choose_kinds(rng, config)
@@ -160,16 +168,18 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
     at_s = BOOT_S + config.quiet_s + rng.uniform(0.0, 1.0)
     while at_s < BOOT_S + config.faults_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
+        # Every line draws all these machines, whichever of them its kind uses.
         node, other = rng.sample(nodes, 2)
         executor, target = rng.sample(executors, 2)
         # The remote end is equally likely to be a node or an executor.
         peer = rng.choice([other, executor])
         link_ends = (node, peer) if rng.random() < 0.5 else (peer, node)
         about_executor = kind in PROGRAM_FAULTS | LOCK_FAULTS | ACTIONS | EXECUTOR_NETWORK_FAULTS
-        span_s = (
-            rng.choice(SPANS_IN_LEASES) * config.lease_s if about_executor else rng.choice(SPANS_S)
-        )
-        if kind == "stale_survivor":  # `forget_two` covers survivors that are nearly current
+        if about_executor:
+            span_s = rng.choice(SPANS_IN_LEASES) * config.lease_s
+        else:
+            span_s = rng.choice(SPANS_S)
+        if kind == "wipe_all_but_stale_node":  # `wipe_two` covers survivors that are nearly current
             span_s = max(SPANS_IN_LEASES) * config.lease_s
         if about_executor:
             names: tuple[str, ...] = (executor, target)
@@ -184,12 +194,14 @@ def draw(seed: int, config: SimConfig, nodes: list[str], executors: list[str]) -
                 kind=kind,
                 names=names,
                 span_s=span_s * rng.uniform(0.5, 1.2),
-                share=rng.random(),
+                fraction=rng.random(),
             )
         )
         at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else config.fault_every_s))
     if config.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once
         at_s = BOOT_S + config.faults_s * rng.uniform(0.5, 0.9)
         kind, names = rng.choice(STOPS_ALL_SHARDS), tuple(rng.sample(executors, 2))
-        events.append(Event(len(events), at_s, kind, names, 2 * config.lease_s, 0.0))
+        events.append(
+            Event(len(events), at_s, kind, names, span_s=2 * config.lease_s, fraction=0.0)
+        )
     return tuple(sorted(events, key=lambda event: event.at_s))

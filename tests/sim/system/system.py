@@ -1,12 +1,13 @@
 """One seed of the system simulation: nodes, executors, routers and an operator under faults.
 
+A seed determines the configuration and a *script*, a numbered list of faults and operator actions.
 After the faults, every shard must be owned and running within a time limit, no handoff may remain
 open, and nodes and routers must agree with the executors. The operator only reverts its own
 actions, and repairs nothing.
 
-`Scenario` wires the parts together. `OwnershipChecker` looks for concurrent owners, `Counters` for
-shard state that a stop failed to save, and `Replicas` for diverged nodes and stale reads. All
-violations end up in `checker.violation`.
+`Scenario` wires the parts together on one virtual clock, `world`. `OwnershipChecker` looks for
+concurrent owners, `CounterChecker` for shard state that a stop failed to save, and `ReplicaChecker`
+for diverged nodes and stale reads. All violations end up in `checker.violation`.
 """
 
 import asyncio
@@ -28,14 +29,20 @@ from tests.sim.disk import SimDisk
 from tests.sim.faults import Event
 from tests.sim.system import rules
 from tests.sim.system.actions import OperatorActions
-from tests.sim.system.config import BOOT_S, SimConfig, draw_config, namespace_table
+from tests.sim.system.config import BOOT_S, SimConfig, draw_config, namespace_toml
 from tests.sim.system.convergence import ConvergenceChecker
-from tests.sim.system.counters import Counters
+from tests.sim.system.counters import CounterChecker
 from tests.sim.system.injector import FaultTargets, Injector
-from tests.sim.system.lookups import LookupWorkload, serve
+from tests.sim.system.lookups import LookupWorkload, serve_request
 from tests.sim.system.loop import Machine
 from tests.sim.system.network import SimNetwork
-from tests.sim.system.nodes import API_PORT, NodeHost, SimPort, build_consensus_class, settings_of
+from tests.sim.system.nodes import (
+    API_PORT,
+    NodeHost,
+    SimPort,
+    build_consensus_class,
+    build_node_settings,
+)
 from tests.sim.system.ownership import OwnershipChecker
 from tests.sim.system.programs import (
     ExecutorProgram,
@@ -44,9 +51,9 @@ from tests.sim.system.programs import (
     RouterProgram,
     SharedContext,
 )
-from tests.sim.system.reader import Reader
-from tests.sim.system.replicas import Replicas
-from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, STATE_LOSING_FAULTS, draw
+from tests.sim.system.reader import LinearizableReader
+from tests.sim.system.replicas import ReplicaChecker
+from tests.sim.system.script import EPOCHS_NEED_SURVIVORS, STATE_LOSING_FAULTS, draw_script
 from tests.sim.world import World
 
 CHECK_INTERVAL_S: Final = 0.1
@@ -83,6 +90,7 @@ class Outcome:
     saves: int
     """The stops that saved their counter in time."""
     terms: int
+    """The highest Raft term at the end."""
     member_changes: int
     settled_s: float
     """How long convergence took."""
@@ -109,7 +117,7 @@ class Scenario:
         self.nodes = self._make_nodes(
             [f"n{number + 1}" for number in range(config.nodes)], addresses
         )
-        self.counters = Counters(self.world, config.release_timeout_leases * config.lease_s)
+        self.counters = CounterChecker(self.world, config.release_timeout_leases * config.lease_s)
         self.context = SharedContext(
             network=self.network,
             checker=self.checker,
@@ -127,13 +135,14 @@ class Scenario:
         )
         self.executors = self._make_executors()
         self.routers = {
-            name: RouterProgram(self.context, self._machine(name), name) for name in ("r1", "r2")
+            name: RouterProgram(self.context, self._make_machine(name), name)
+            for name in ("r1", "r2")
         }
-        self.operator = OperatorProgram(self.context, self._machine("o1"), "o1")
+        self.operator = OperatorProgram(self.context, self._make_machine("o1"), "o1")
         self.actions = OperatorActions(
             self.keys, config, self.operator.machine, Path(self._folder.name)
         )
-        self.replicas = Replicas(self.keys, self.checker.fail)
+        self.replicas = ReplicaChecker(self.keys, self.checker.fail)
         for host in self.nodes.values():
             host.on_applied = self.replicas.record
         self.injector = Injector(
@@ -147,7 +156,7 @@ class Scenario:
                 actions=self.actions,
                 replicas=self.replicas,
                 lease_s=config.lease_s,
-                aim=config.aim,
+                interrupted_operation=config.interrupted_operation,
             )
         )
         self.convergence = ConvergenceChecker(
@@ -156,20 +165,28 @@ class Scenario:
         self._clients: list[Program] = [*self.routers.values(), self.operator]
         if config.has_reads:
             self._clients.append(
-                Reader(self.context, self._machine("l1"), self.keys, self.replicas)
+                LinearizableReader(self.context, self._make_machine("l1"), self.keys, self.replicas)
             )
         if config.is_open:
             self._add_lookups()
-        drawn = draw(seed, config, list(self.nodes), list(self.executors))
-        self.script: list[Event] = [e for e in drawn if only is None or e.number in only]
-        self.checker.epochs_may_drop = any(e.kind in EPOCHS_NEED_SURVIVORS for e in self.script)
+        drawn = draw_script(seed, config, list(self.nodes), list(self.executors))
+        self.script: list[Event] = [
+            event for event in drawn if only is None or event.number in only
+        ]
+        self.checker.epochs_may_drop = any(
+            event.kind in EPOCHS_NEED_SURVIVORS for event in self.script
+        )
 
-    def _machine(self, name: str) -> Machine:
+    def _make_machine(self, name: str) -> Machine:
         """Create a machine whose clock has a random offset and drift, usually the maximum drift."""
         rng, skew = self.world.rng, self.config.skew
         rate = 1.0 + rng.choice([-1.0, 1.0, rng.uniform(-1.0, 1.0)]) * skew
         return Machine(
-            self.world, name, rate, rng.uniform(0.0, 1e5), wall_off_s=rng.uniform(-0.5, 0.5)
+            self.world,
+            name,
+            rate,
+            offset_s=rng.uniform(0.0, 1e5),
+            wall_error_s=rng.uniform(-0.5, 0.5),
         )
 
     def _make_nodes(self, names: list[str], addresses: list[str]) -> dict[str, NodeHost]:
@@ -184,10 +201,10 @@ class Scenario:
 
             return SimulatedNode
 
-        settings = settings_of(names, addresses, namespace_table(config))
+        settings = build_node_settings(names, addresses, namespace_toml(config))
         hosts = {}
         for name, address, node_settings in zip(names, addresses, settings, strict=True):
-            machine = self._machine(name)
+            machine = self._make_machine(name)
             self.network.hosts[address] = machine
             hosts[name] = NodeHost(
                 self.world,
@@ -209,23 +226,24 @@ class Scenario:
         loads = {key: rng.choice([0.05, 0.1, 0.2, 0.4]) for key in self.keys}
         names = [f"e{number + 1}" for number in range(self.config.executors)]
         return {
-            name: ExecutorProgram(self.context, self._machine(name), name, loads) for name in names
+            name: ExecutorProgram(self.context, self._make_machine(name), name, loads)
+            for name in names
         }
 
     def _add_lookups(self) -> None:
-        self.convergence.lookups = lookups = LookupWorkload(self.context, self._machine("v1"), "v1")
-        lookups.keys, lookups.have_faults_ended = (
-            self.keys,
-            lambda: self.operator.has_reverted_actions,
+        self.convergence.lookups = lookups = LookupWorkload(
+            self.context, self._make_machine("v1"), "v1"
         )
+        lookups.keys = self.keys
+        lookups.have_faults_ended = lambda: self.operator.has_reverted_actions
         self._clients.append(lookups)
         for program in self.executors.values():
-            program.work = serve
+            program.work = serve_request
 
     def _on_response(self, description: str, response: Response) -> None:
         self.responses += 1
         if response.status == 500:
-            self.checker.fail(f"{description} was answered {response.body[:200]!r}")
+            self.checker.fail(f"{description} got status 500: {response.body[:200]!r}")
 
     # The run.
 
@@ -233,7 +251,10 @@ class Scenario:
         """Run the faults and wait for convergence, stopping at the first violation."""
         terms = 0
         try:
-            with _logged_errors(self._record_error), patch.dict(FIRST_DELAY_S, PARK_RETRY_S):
+            with (
+                _intercept_logged_errors(self._record_error),
+                patch.dict(FIRST_DELAY_S, PARK_RETRY_S),
+            ):
                 self._run()
             terms = self.convergence.highest_term()
         finally:
@@ -246,7 +267,7 @@ class Scenario:
             partitions=injector.partitions,
             moves=self.checker.moves,
             starts=self.checker.starts,
-            actions=self.operator.actions,
+            actions=self.operator.action_count,
             responses=self.responses,
             reads=self.replicas.reads,
             comparisons=self.replicas.comparisons,
@@ -263,28 +284,30 @@ class Scenario:
     def _run(self) -> None:
         world = self.world
         self.actions.may_lengthen_lease = not any(
-            e.kind in STATE_LOSING_FAULTS for e in self.script
+            event.kind in STATE_LOSING_FAULTS for event in self.script
         )
         for host in self.nodes.values():
-            world.at(world.rng.uniform(0.0, 0.5), host.boot)
+            world.call_at(world.rng.uniform(0.0, 0.5), host.boot)
         for program in (*self.executors.values(), *self._clients):
-            world.at(world.rng.uniform(0.2, BOOT_S), program.ensure_running)
+            world.call_at(world.rng.uniform(0.2, BOOT_S), program.ensure_running)
         for event in self.script:
-            world.at(event.at_s, self._inject, event)
+            world.call_at(event.at_s, self._inject, event)
         world.run_until(BOOT_S + self.config.faults_s, stop_when=self._has_violation)
         if self._has_violation():
             return
         self.injector.end()
-        self.operator.undo(self.actions.revert_steps(list(self.executors)))
-        self._settle()
+        self.operator.revert_actions(self.actions.revert_steps(list(self.executors)))
+        self._run_until_converged()
         if not self._has_violation():
-            self.convergence.check_final_state(event.kind for event in self.script)
-            # After a loss of state, the event log may lack reports that were made.
-            events = (
-                None if self.replicas.has_lost_state else list(self.convergence.namespace().events)
-            )
-            if violation := self.counters.first_violation(events):
-                self.checker.fail(violation)
+            self._check_final_state()
+
+    def _check_final_state(self) -> None:
+        self.convergence.check_final_state(event.kind for event in self.script)
+        # After a loss of state, the event log may lack reports that were made.
+        events = None if self.replicas.has_lost_state else list(self.convergence.namespace().events)
+        violation = self.counters.first_violation(events)
+        if violation is not None:
+            self.checker.fail(violation)
 
     def _record_error(self, text: str, error: BaseException | None) -> None:
         """Treat a logged exception as a failure, even if the code recovers from it."""
@@ -294,7 +317,7 @@ class Scenario:
         elif text.startswith("state_diverged"):  # the nodes' own comparison
             self.checker.fail(text)
 
-    def _settle(self) -> None:
+    def _run_until_converged(self) -> None:
         """Run until the system converges and stays converged. Fail if that takes too long."""
         world = self.world
         faults_ended_s = world.now
@@ -320,7 +343,7 @@ class Scenario:
             elif world.now >= settled_at_s + stable_for_s:
                 self.settled_s = max(0.0, settled_at_s - faults_ended_s)
                 return
-            world.run_until(world.now + CHECK_INTERVAL_S, stop_when=self._has_violation)
+            world.run_for(CHECK_INTERVAL_S, stop_when=self._has_violation)
 
     def _inject(self, event: Event) -> None:
         self.checker.log(str(event))
@@ -335,7 +358,7 @@ class Scenario:
 
 
 @contextlib.contextmanager
-def _logged_errors(record: Callable[[str, BaseException | None], None]) -> Iterator[None]:
+def _intercept_logged_errors(record: Callable[[str, BaseException | None], None]) -> Iterator[None]:
     """Intercept error records. A handler would get none, because long runs disable logging."""
 
     def error(_: logging.Logger, msg: object, *args: object, **__: Any) -> None:
@@ -352,5 +375,5 @@ def run_seed(
     seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
 ) -> Outcome:
     """Run one seed with the named rules disabled."""
-    with rules.left_out(without):
+    with rules.disabled(without):
         return Scenario(seed, only).run()

@@ -5,15 +5,13 @@ shows that the simulation fails without each safety rule. For more seeds, run `p
 --scope system`.
 """
 
-import json
-import os
-import subprocess
 import sys
 from dataclasses import asdict
 
 import pytest
 
-from tests.sim.runner import Request, repeat_command, run
+from tests.sim.other_process import outcome_in_another_process
+from tests.sim.runner import RunOptions, repeat_command, run
 from tests.sim.system.system import run_seed
 
 pytestmark = pytest.mark.long
@@ -23,7 +21,7 @@ SEEDS = range(6)
 
 @pytest.mark.timeout(300)
 def test_a_sample_of_seeds_breaks_no_invariant():
-    summary = run(Request(SEEDS, jobs=2, scope="system"), sys.stderr)
+    summary = run(RunOptions(SEEDS, jobs=2, scope="system"), sys.stderr)
     failure = summary["first_failure"]
     assert failure is None, (
         f"{failure}; repeat: {repeat_command(failure['seed'], (), scope='system')}"
@@ -41,17 +39,4 @@ def test_a_sample_of_seeds_breaks_no_invariant():
 
 @pytest.mark.timeout(60)
 def test_a_seed_repeats_exactly_in_another_process():
-    program = (
-        "import json, logging; from dataclasses import asdict; logging.disable(50);"
-        "from tests.sim.system.system import run_seed; print(json.dumps(asdict(run_seed(2))))"
-    )
-    # Another hash seed exposes any dependence on the order of a set.
-    output = subprocess.run(
-        [sys.executable, "-c", program],
-        env={**os.environ, "PYTHONHASHSEED": "7"},
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    assert json.loads(output.stdout) == asdict(run_seed(2))
+    assert outcome_in_another_process("system", seed=2) == asdict(run_seed(seed=2))

@@ -1,78 +1,75 @@
 """The effects of single faults on an otherwise healthy simulated system.
 
-It has three nodes without disks, three executors and eight shards. A fault's kind names a method in
-`injector.py`. A shard that stopped would have to start again, so no starts also means no stops.
+It has nodes n1 to n3 without disks, executors e1 to e3, eight shards, and clocks that drift by up
+to 1 %. A shard that stopped would have to start again, so no starts also means no stops.
 """
 
-from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 
-from tests.sim.faults import Event
+from tests.sim.system import lines
 from tests.sim.system.config import BOOT_S
+from tests.sim.system.scripted import (
+    scripted_scenario,
+)
 from tests.sim.system.system import Scenario
-from tests.sim.system.test_rules import BASE_CONFIG
 
 pytestmark = pytest.mark.long
 
-SINGLE_FAULT_CONFIG = replace(BASE_CONFIG, lease_s=3.0, skew=0.01, faults_s=10.0)
-"""A lease of 3 s and clocks that drift by up to 1 %."""
-END_S = BOOT_S + SINGLE_FAULT_CONFIG.faults_s
+LEASE_S = 3.0
+FAULT_PHASE_S = 10.0
+END_S = BOOT_S + FAULT_PHASE_S
 """When the faults end and the system must begin to converge."""
 
 
-def line(kind, at_s, *names, span_s=1.0, share=0.0):
-    """Build one fault. `names` are the machines that it affects, and `span_s` its duration."""
-    return Event(0, at_s, kind, names, span_s, share)
+class Effects(NamedTuple):
+    """The finished simulation, and the shard starts and moves since its first fault."""
+
+    scenario: Scenario
+    starts: int
+    moves: int
 
 
-def run_faults(*events):
-    """Run only these faults and assert that no invariant is violated.
-
-    Return the scenario, and the numbers of shard starts and moves since the first fault.
-    """
-    scenario = Scenario(seed=1, only=(), config=SINGLE_FAULT_CONFIG)
-    scenario.script = list(events)
+def run_faults(*script) -> Effects:
+    """Run only these faults and assert that no invariant is violated."""
+    scenario = scripted_scenario(script, lease_s=LEASE_S, skew=0.01, faults_s=FAULT_PHASE_S)
     before = {}
 
     def record_counts():
         before.update(starts=scenario.checker.starts, moves=scenario.checker.moves)
 
-    scenario.world.at(events[0].at_s - 0.001, record_counts)
+    scenario.world.call_at(script[0].at_s - 0.001, record_counts)
     outcome = scenario.run()
     assert outcome.violation is None
-    return scenario, outcome.starts - before["starts"], outcome.moves - before["moves"]
+    return Effects(scenario, outcome.starts - before["starts"], outcome.moves - before["moves"])
 
 
 def test_all_nodes_losing_their_state_stops_and_moves_no_shard():
-    scenario, starts, moves = run_faults(line("lose_all", END_S - 2.0, span_s=0.4))
-    assert all(host.boots == 2 for host in scenario.nodes.values())  # every node did restart
-    assert (starts, moves) == (0, 0)
+    effects = run_faults(lines.restart_all_nodes_empty(at_s=END_S - 2.0, down_s=0.2))
+    assert all(host.boot_count == 2 for host in effects.scenario.nodes.values())
+    assert effects.starts == effects.moves == 0
 
 
 def test_restarting_single_nodes_empty_stops_and_moves_no_shard():
-    # "forget" restarts a node without its state.
-    _, starts, moves = run_faults(
-        line("forget", END_S - 2.0, "n1"), line("forget", END_S - 0.1, "n2")
+    effects = run_faults(
+        lines.restart_node_empty("n1", at_s=END_S - 2.0),
+        lines.restart_node_empty("n2", at_s=END_S - 0.1),
     )
-    assert (starts, moves) == (0, 0)
+    assert effects.starts == effects.moves == 0
 
 
 def test_two_processes_with_one_name_never_act_concurrently():
-    # "twin_executor" starts a second e1. Concurrent owners are a violation, so `run_faults` fails.
-    scenario, starts, _ = run_faults(line("twin_executor", END_S - 2.0, "e1"))
-    assert starts > 0  # shards did pass from one process to the other
-    assert len(scenario.executors["e1"].alive) == 1  # one of the two processes has exited
+    # Concurrent owners are a violation, which would make `run_faults` fail.
+    effects = run_faults(lines.start_second_process("e1", at_s=END_S - 2.0))
+    assert effects.starts > 0  # shards did pass from one process to the other
+    assert len(effects.scenario.executors["e1"].alive) == 1  # one of the two processes has exited
 
 
 # A suspended machine differs from a paused process in that its timers stop too.
-@pytest.mark.parametrize("kind", ["pause_executor", "suspend_executor"])
-@pytest.mark.parametrize("leases", [0.4, 3.0])
-def test_a_paused_executor_keeps_its_shards_for_a_lease_and_no_longer(leases, kind):
-    span_s = leases * SINGLE_FAULT_CONFIG.lease_s
-    scenario, _, moves = run_faults(
-        line(kind, BOOT_S + 6.0, "e1", span_s=span_s),
-    )
-    outlasts_lease = leases > 1.0
-    assert (moves > 0) == outlasts_lease
-    assert scenario.settled_s < SINGLE_FAULT_CONFIG.convergence_timeout_s
+@pytest.mark.parametrize("pause", [lines.pause_executor, lines.suspend_executor_machine])
+@pytest.mark.parametrize(("leases", "loses_shards"), [(0.4, False), (3.0, True)])
+def test_a_paused_executor_keeps_its_shards_for_a_lease_and_no_longer(pause, leases, loses_shards):
+    scenario, _starts, moves = run_faults(pause("e1", at_s=BOOT_S + 6.0, for_s=leases * LEASE_S))
+    assert (moves > 0) == loses_shards
+    assert scenario.settled_s < scenario.config.convergence_timeout_s

@@ -65,7 +65,9 @@ class ClientConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_open = False
         if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(exc or ConnectionResetError("the node hung up"))
+            self._waiter.set_exception(
+                exc or ConnectionResetError("the node closed the connection")
+            )
 
 
 class SimTransport:
@@ -107,7 +109,7 @@ class SimTransport:
                 response = await self._exchange(link, authority, request)
                 await self._wait_while_hung(route)
         except TimeoutError as error:
-            message = f"no answer within {timeout_s:.3g} s"
+            message = f"no response within {timeout_s:.3g} s"
             raise TransportFailed(message, was_sent=was_sent, has_timed_out=was_sent) from error
         except OSError as error:
             raise TransportFailed(str(error), was_sent=was_sent) from error
