@@ -96,6 +96,10 @@ class Cluster:
     async def wait_for_leader(self, timeout_s=PATIENCE_S):
         return await until(self.leader, timeout_s)
 
+    async def wait_until_all_have_applied(self, value_count):
+        machines = self.machines.values()
+        await until(lambda: all(len(machine.values) == value_count for machine in machines))
+
     def followers(self):
         leader = self.leader()
         return [node for node in self.nodes.values() if node is not leader]

@@ -4,15 +4,9 @@ import random
 
 import pytest
 
-from coordinator.consensus import (
-    ConsensusConfig,
-    ConsensusError,
-    ConsensusNode,
-)
+from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
 from coordinator.consensus.base.interface import check_config
-from tests.consensus.cluster import (
-    ListMachine,
-)
+from tests.consensus.cluster import ListMachine
 
 
 @pytest.mark.parametrize(

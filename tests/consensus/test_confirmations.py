@@ -11,17 +11,9 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from coordinator.consensus import (
-    ConsensusError,
-    NotLeader,
-    OutcomeUnknown,
-    ProbeTimeout,
-)
+from coordinator.consensus import ConsensusError, NotLeader, OutcomeUnknown, ProbeTimeout
 from coordinator.consensus.raft.confirmations import NOTIFY_BUDGET_S
-from tests.consensus.cluster import (
-    ListMachine,
-    running_cluster,
-)
+from tests.consensus.cluster import ListMachine, running_cluster
 from tests.waiting import until
 
 

@@ -12,10 +12,7 @@ import shutil
 import pytest
 
 from coordinator.consensus import ConsensusError, force_new_cluster
-from tests.consensus.cluster import (
-    Cluster,
-    ListMachine,
-)
+from tests.consensus.cluster import Cluster, ListMachine
 from tests.waiting import until
 
 OLD_VALUE_COUNT = 20
@@ -49,11 +46,7 @@ async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
             node.set_cluster_id("old")
         for number in range(OLD_VALUE_COUNT):
             await leader.propose(b"%d" % number)
-        await until(
-            lambda: all(
-                len(machine.values) == OLD_VALUE_COUNT for machine in cluster.machines.values()
-            )
-        )
+        await cluster.wait_until_all_have_applied(OLD_VALUE_COUNT)
         await cluster.stop_all()
         shutil.move(folders["n3"], tmp_path / "away")  # n3 returns later with this old journal
         shutil.rmtree(folders["n2"])

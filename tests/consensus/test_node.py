@@ -3,7 +3,7 @@
 `running_cluster()` starts real nodes on loopback. Their state machine is a list of values, and
 `propose` returns the value's position, from 1. The nodes store nothing on disk, so a stopped node
 restarts empty. It is then *quarantined* (may not vote) until it has caught up, and only then
-reports the role "follower".
+reports the role "follower". A log starts with a placeholder, and each new leader appends a no-op.
 """
 
 import asyncio
@@ -24,11 +24,7 @@ from coordinator.consensus import (
 )
 from coordinator.consensus.base import adapter
 from coordinator.consensus.patches import quarantine
-from tests.consensus.cluster import (
-    Cluster,
-    ListMachine,
-    running_cluster,
-)
+from tests.consensus.cluster import Cluster, ListMachine, running_cluster
 from tests.waiting import until
 
 
@@ -46,9 +42,7 @@ async def test_three_fresh_members_elect_one_leader_and_agree_on_the_order():
         leader = await cluster.wait_for_leader()
         outcomes = await asyncio.gather(*[leader.propose(b"%d" % number) for number in range(500)])
         assert sorted(outcomes) == list(range(1, 501))
-        await until(
-            lambda: all(len(machine.values) == 500 for machine in cluster.machines.values())
-        )
+        await cluster.wait_until_all_have_applied(500)
         machines = cluster.machines
         assert machines["n1"].values == machines["n2"].values == machines["n3"].values
 
@@ -156,27 +150,27 @@ async def test_a_cancelled_proposal_frees_its_slot():
 async def test_library_result_codes_map_to_errors(code, error_type):
     node = ConsensusNode(Cluster(size=1).config("n1"), ListMachine(), rng=random.Random(1))
     future = asyncio.get_running_loop().create_future()
-    node._resolve(future, None, code)
+    node._resolve(future, None, code)  # the library calls this when a proposal ends
     assert isinstance(future.exception(), error_type)
 
 
 async def test_listeners_are_notified_of_leadership_and_applied_steps():
     cluster = Cluster(size=1)
-    leadership_changes, applied = [], []
+    leadership_changes, applied_indexes = [], []
     node = ConsensusNode(cluster.config("n1"), ListMachine(), rng=random.Random(3))
     node.on_leadership = lambda is_leader, term: leadership_changes.append(
         {"is_leader": is_leader, "term": term}
     )
-    node.on_applied = applied.append
+    node.on_applied = applied_indexes.append
     await node.start()
     await until(lambda: leadership_changes)
     assert leadership_changes == [{"is_leader": True, "term": 1}]
     assert node.status().applied_index >= 2  # the entry that begins its leadership
-    before = len(applied)
+    before = len(applied_indexes)
     await asyncio.gather(*[node.propose(b"x") for _ in range(100)])
-    assert len(applied) - before <= 3  # one notification per step, not per entry
-    assert applied[-1] == 102  # a placeholder, the no-op and 100 proposals
-    assert applied == sorted(set(applied))
+    assert len(applied_indexes) - before <= 3  # one notification per step, not per entry
+    assert applied_indexes[-1] == 102  # a placeholder, the no-op and 100 proposals
+    assert applied_indexes == sorted(set(applied_indexes))
     await node.stop()
 
 

@@ -6,9 +6,7 @@ not depend on its periodic tick instead.
 
 import asyncio
 
-from tests.consensus.cluster import (
-    running_cluster,
-)
+from tests.consensus.cluster import running_cluster
 from tests.waiting import PATIENCE_S
 
 

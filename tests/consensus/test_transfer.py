@@ -8,14 +8,9 @@ import asyncio
 
 import pytest
 
-from coordinator.consensus import (
-    NotLeader,
-    TransferFailed,
-)
+from coordinator.consensus import NotLeader, TransferFailed
 from coordinator.consensus.raft import transfer as transfer_module
-from tests.consensus.cluster import (
-    running_cluster,
-)
+from tests.consensus.cluster import running_cluster
 
 
 async def test_a_leadership_is_transferred_to_a_caught_up_follower():
@@ -77,7 +72,7 @@ async def test_proposals_resume_after_a_failed_transfer(monkeypatch):
         leader = await cluster.wait_for_leader()
         leader._raft.offer_leadership = lambda _peer: False  # as if no follower ever caught up
         transfer = asyncio.create_task(leader.transfer_leadership())
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0)  # the transfer starts
         waiting = asyncio.create_task(leader.propose(b"x"))
         with pytest.raises(TransferFailed):
             await transfer

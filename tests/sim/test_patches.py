@@ -35,7 +35,7 @@ DEDICATED_TESTS = {
     "pre-vote": "sim/test_flapping.py::"
     "test_a_flapping_minority_changes_no_leader_only_with_pre_vote",
     "once": "consensus/patches/test_limits.py::"
-    "test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch",
+    "test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch",
     "bounded": "consensus/patches/test_limits.py::"
     "test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch",
     "total-apply": "consensus/patches/test_limits.py::test_without_total_apply_one_entry_is_fatal",

@@ -4,7 +4,8 @@ A node that starts empty is quarantined: it may not vote, and sends `rejoin` wit
 identifies its new state. If the reply *adopts* it, it may vote for that survivor alone. The
 survivor's journal has the note `sole` until a second member has the state and reports `admitted`.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log.
 """
 
 import pytest

@@ -1,8 +1,8 @@
 """A backlog of committed entries is applied over many steps, so that the event loop keeps running.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. A step stops
-applying once it has used `APPLY_BUDGET_S`. It reads the clock after each batch of small entries,
-and after each large one.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. A step stops applying once it has used
+`APPLY_BUDGET_S`. It reads the clock after each batch of small entries, and after each large one.
 """
 
 from coordinator.consensus.patches.engine import APPLY_BATCH_ENTRIES, APPLY_BUDGET_S

@@ -1,18 +1,17 @@
 """A node whose disk is full, failing or slow sends nothing that it has not stored.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. `SimDisk` is an
-in-memory disk, which the member writes to in each `step`. `raft.disk_fault` describes a fault that
-the node can outlast, and `raft.fatal` one that makes it exit. A log starts with a placeholder at
-index 1. The last test uses a real node and SQLite.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. `SimDisk` is an in-memory disk, which the
+member writes to in each `step`. `raft.disk_fault` describes a fault that the node can outlast, and
+`raft.fatal` one that makes it exit. A log starts with a placeholder at index 1. The last test uses
+a real node and SQLite.
 """
 
 import pytest
 
 from coordinator.consensus import NotLeader, OutcomeUnknown
 from coordinator.consensus.raft.member import DISK_RETRY_S
-from tests.consensus.cluster import (
-    running_cluster,
-)
+from tests.consensus.cluster import running_cluster
 from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, SimDisk
 

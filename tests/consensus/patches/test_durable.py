@@ -1,31 +1,18 @@
-"""The `durable` patch: state is synced before messages are sent, and survives a restart.
+"""The `durable` patch: state is synced before the messages that depend on it are sent.
 
 A patch is one of our corrections to PySyncObj, the Raft library. `without` omits patches, to show
 the defect that each corrects. `Harness` runs member n1 of three on a manual clock, and the test
-plays n2 and n3. `SimDisk` is an in-memory disk, and a second `Harness` on the same one is a
-restart. A log starts with a placeholder (index 1, term 0).
+plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. `SimDisk` is
+an in-memory disk, and a second `Harness` on the same one is a restart. A log starts with a
+placeholder (index 1, term 0).
 
 Each `step` ends with a sync, and only then is the outbox sent. Messages that need not wait for the
 sync go to the callback `raft.send_early` instead.
 """
 
-import math
-
 import pytest
 
-from coordinator.consensus import ConsensusError, Membership
-from coordinator.consensus.patches.durable import DurableLog
-from coordinator.consensus.storage.disk import JournalRefused
-from coordinator.consensus.storage.journal import (
-    CHUNK_BYTES,
-    CHUNKS_PER_STEP_MAX,
-    DELETES_PER_STEP_MAX,
-    Journal,
-)
-from tests.consensus.cluster import (
-    Cluster,
-    running_cluster,
-)
+from coordinator.consensus import Membership
 from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, PowerCut, SimDisk
 
@@ -209,152 +196,3 @@ def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
     harness.propose()
     harness.step()
     assert stored_terms_at_send == {harness.engine.term}
-
-
-# Restart.
-
-
-def run_compacting_leader(disk):
-    """Run a leader on `disk` that commits 30 values, and takes a snapshot every 10 entries."""
-    harness = Harness(disk=disk, compaction_min_entries=10)
-    harness.become_leader()
-    harness.commit_one_by_one(30)
-    return harness
-
-
-def test_a_restart_restores_the_snapshot_and_then_replays_the_rest_of_the_log():
-    disk = SimDisk("n1")
-    harness = run_compacting_leader(disk)
-    snapshot_index = harness.raft.snapshots.index
-    assert snapshot_index > 10
-    assert harness.engine.first_index < snapshot_index
-    restarted = Harness(disk=disk)
-    assert restarted.engine.applied_index == restarted.engine.commit_index == snapshot_index
-    assert restarted.machine.values == harness.machine.values[: len(restarted.machine.values)]
-    assert len(restarted.machine.values) > 5
-    assert restarted.engine.log[-1] == harness.engine.log[-1]
-    restarted.become_leader()
-    assert restarted.machine.values == harness.machine.values
-
-
-def test_a_restarted_node_keeps_compacting():
-    disk = SimDisk("n1")
-    for number in range(4):
-        harness = run_compacting_leader(disk)
-        assert len(harness.machine.values) == 30 * (number + 1)
-        assert len(disk.entries) < 40  # without compaction, each run would add 31
-        # The current snapshot, and one being written or deleted.
-        assert len({snapshot_index for snapshot_index, _chunk_number in disk.chunks}) <= 2
-
-
-def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
-    disk = SimDisk("n1")
-    source = run_compacting_leader(SimDisk("n2"))
-    encoded = bytes(source.raft.snapshots._encoded)
-    harness = Harness(disk=disk)
-    harness.receive_append(term=1)
-    harness.step()
-    harness.discard_sent()
-    harness.receive_snapshot(encoded, leader="n2", term=1, chunk_count=1, commit_index=1)
-    harness.step()
-    assert harness.take_acked_indexes("n2") == [source.raft.snapshots.index]
-    assert disk.snapshot is not None
-    restarted = Harness(disk=disk)
-    assert restarted.machine.values == harness.machine.values
-    assert restarted.machine.values
-    assert restarted.engine.applied_index == harness.engine.applied_index
-    assert restarted.log_terms_by_index() == harness.log_terms_by_index()
-    assert len(restarted.log_terms_by_index()) == 2  # a snapshot carries its last two entries
-
-
-def test_a_large_snapshot_is_written_in_batches_and_deleted_once_it_is_replaced():
-    disk = SimDisk("n1")
-    journal = Journal(disk, disk.load())
-    for index in range(1, 20):
-        journal.add(*entry(index=index, term=1))
-    journal.snapshot_storage.put(b"x" * (CHUNK_BYTES * 10), index=15, at_once=False)
-    steps = 0
-    while journal.snapshot_storage.is_busy:
-        assert disk.snapshot is None
-        journal.sync()
-        steps += 1
-    assert steps == math.ceil(10 / CHUNKS_PER_STEP_MAX) > 1
-    assert disk.load().snapshot == b"x" * (CHUNK_BYTES * 10)
-    journal.snapshot_storage.put(b"y", index=18, at_once=False)
-    while journal.is_behind:
-        journal.sync()
-    assert disk.chunks == {(18, 0): b"y"}  # keyed by (snapshot index, chunk number)
-
-
-def test_a_long_truncation_is_written_in_batches():
-    disk = SimDisk("n1")
-    journal = Journal(disk, disk.load())
-    count = 3 * DELETES_PER_STEP_MAX
-    for index in range(1, count + 1):
-        journal.add(*entry(index=index, term=1))
-    journal.sync()
-    journal.keep_tail = 2  # the fewest entries that a deletion may leave
-    journal.deleteEntriesTo(count - 10)  # all but the last ten
-    stored_counts = []
-    while journal.is_behind:
-        journal.sync()
-        stored_counts.append(len(disk.entries))
-    assert stored_counts == [count - DELETES_PER_STEP_MAX, count - 2 * DELETES_PER_STEP_MAX, 10]
-
-
-# Journals refused at startup.
-
-
-def test_an_unreadable_snapshot_is_rejected_with_the_journal_path_and_advice():
-    disk = SimDisk("n1")
-    run_compacting_leader(disk)
-    chunk_id = next(iter(disk.chunks))
-    disk.chunks[chunk_id] = disk.chunks[chunk_id][:-1] + b"?"
-    with pytest.raises(
-        JournalRefused, match=r"sim:n1: its snapshot is invalid: .*move the directory aside"
-    ):
-        Harness(disk=disk)
-
-
-@pytest.mark.parametrize(
-    ("damage", "expected"),
-    [
-        (lambda disk: disk.entries.clear(), "its log is missing"),
-        (lambda disk: setattr(disk, "term_and_vote", (0, None)), "above the stored term"),
-        (lambda disk: setattr(disk, "snapshot", None), "does not continue its snapshot"),
-    ],
-)
-def test_an_inconsistent_log_is_rejected(damage, expected):
-    disk = SimDisk("n1")
-    run_compacting_leader(disk)
-    damage(disk)
-    with pytest.raises(JournalRefused, match=expected):
-        Harness(disk=disk)
-    assert issubclass(JournalRefused, ConsensusError)
-
-
-def test_nothing_is_persisted_without_a_storage_directory():
-    assert not Harness().engine.log.is_durable
-    assert Harness(disk=SimDisk("n1")).engine.log.is_durable
-    assert not Harness(without=["durable"], disk=SimDisk("n1")).engine.log.is_durable
-    assert DurableLog.name == "durable"
-
-
-async def test_a_single_node_recovers_its_state(tmp_path):
-    async with running_cluster(size=1, storage_dir=str(tmp_path)) as cluster:
-        node = await cluster.wait_for_leader()
-        node.set_cluster_id("c1")  # synced in the next step
-        for number in range(3):
-            await node.propose(f"v{number}".encode())
-        await cluster.stop_node("n1")
-        await cluster.start_node("n1")
-        restarted = await cluster.wait_for_leader()
-        assert await restarted.propose(b"v3") == 4  # the fourth value
-        assert cluster.machines["n1"].values == ["v0", "v1", "v2", "v3"]
-        assert (restarted.status().storage, restarted.status().cluster_id) == ("journal", "c1")
-
-
-async def test_an_unusable_directory_fails_at_construction(tmp_path):
-    (tmp_path / "file").write_text("")
-    with pytest.raises(ConsensusError, match="cannot be used"):
-        await Cluster(size=1, storage_dir=str(tmp_path / "file")).start_node("n1")

@@ -2,7 +2,8 @@
 
 A patch is one of our corrections to PySyncObj, the Raft library. `without` omits patches, to show
 the defect that each corrects. `Harness` runs member n1 of three on a manual clock, and the test
-plays n2 and n3. An append makes its sender, by default n2, the leader that n1 follows.
+plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. An append
+makes its sender, by default n2, the leader that n1 follows.
 """
 
 import pytest

@@ -1,7 +1,8 @@
 """Proposals that arrive while a group is being committed share the next append.
 
-`Harness` runs the leader n1 on a manual clock, and the test plays n2 and n3. Entries 1 and 2 (a
-placeholder and the leader's no-op) are committed before the first proposal.
+`Harness` runs the leader n1 on a manual clock, and the test plays n2 and n3. Its `engine` is the
+Raft library's object, with the term and the log. Entries 1 and 2 (a placeholder and the leader's
+no-op) are committed before the first proposal.
 """
 
 from typing import NamedTuple

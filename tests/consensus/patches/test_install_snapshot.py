@@ -2,8 +2,9 @@
 
 A patch is one of our corrections to PySyncObj, the Raft library. `without` omits patches, to show
 the defect that each corrects. `Harness` runs member n1 of three on a manual clock, and the test
-plays n2 and n3. A log starts with a placeholder at index 1. A snapshot carries the last two entries
-that it covers. `raft.snapshots._encoded` is the member's own newest snapshot.
+plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. A log starts
+with a placeholder at index 1. A snapshot carries the last two entries that it covers.
+`raft.snapshots._encoded` is the member's own newest snapshot.
 """
 
 import pytest

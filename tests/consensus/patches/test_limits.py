@@ -2,9 +2,10 @@
 
 A patch is one of our corrections to PySyncObj, the Raft library. `without` omits patches, to show
 the defect that each corrects. `Harness` runs member n1 of three on a manual clock, and the test
-plays n2 and n3. A log starts with a placeholder and a leader appends a no-op, so the first proposal
-has index 3. The state machine stores values in a list, and the result of a proposal is its position
-there, from 1. `raft.fatal` is the reason why the node must exit.
+plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. A log starts
+with a placeholder and a leader appends a no-op, so the first proposal has index 3. The state
+machine stores values in a list, and the result of a proposal is its position there, from 1.
+`raft.fatal` is the reason why the node must exit.
 """
 
 from contextlib import nullcontext
@@ -29,7 +30,7 @@ from coordinator.consensus.patches.limits import (
     LOG_BYTES_MAX,
 )
 from tests.consensus.cluster import ListMachine
-from tests.consensus.harness import Harness, ProposalResult, entry
+from tests.consensus.harness import REGULAR_COMMAND, Harness, ProposalResult, entry
 from tests.consensus.snapshots import encode_snapshot_up_to
 
 # journal-floor: the log never becomes empty.
@@ -165,9 +166,8 @@ def test_the_largest_entries_are_never_split():
     appends = harness.take_sent("n3", "append_entries")
     # A batch holds two of the largest entries.
     assert [len(message["entries"]) for message in appends] == [2, 2]
-    assert not any(
-        "transmission" in message for message in appends
-    )  # PySyncObj's field for a split entry
+    # PySyncObj marks the pieces of a split entry with this field.
+    assert not any("transmission" in message for message in appends)
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,8 @@ def test_a_paused_peer_that_disconnects_stays_disconnected():
     assert Member("n3") not in harness.engine.connected
 
 
-# once: proposals are never forwarded, and each gets exactly one result.
+# once: proposals are never forwarded, and each gets exactly one result. Unpatched, a follower
+# forwards a proposal to the leader in an `apply_command` message.
 
 
 def test_a_proposal_queued_at_a_leader_change_is_refused_not_forwarded():
@@ -298,7 +299,7 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
     term = harness.become_leader()
     harness.propose()
     harness.step()
-    harness.engine.enter_term(term + 1, None)
+    harness.engine.enter_term(term + 1, None)  # as a follower, with no vote given
     harness.win_election()
     harness.receive_ack("n2", index=3)  # the proposal of the earlier term
     harness.step()
@@ -316,7 +317,7 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
 def test_forwarded_commands_are_dropped_only_with_the_patch(without, appended):
     harness = Harness(without=without)
     harness.become_leader()
-    harness.receive("n2", "apply_command", command=b"\0x")
+    harness.receive("n2", "apply_command", command=REGULAR_COMMAND + b"x")
     harness.step()
     assert (harness.engine.last_index == 3) is appended
 
@@ -324,7 +325,7 @@ def test_forwarded_commands_are_dropped_only_with_the_patch(without, appended):
 @pytest.mark.parametrize(
     ("without", "expected"), [((), [ProposalResult(None, UNKNOWN_OUTCOME)]), (("once",), [])]
 )
-def test_a_proposal_that_a_snapshot_covers_is_answered_only_with_the_patch(without, expected):
+def test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch(without, expected):
     harness = Harness(without=without)
     term = harness.become_leader()
     harness.propose()
@@ -349,14 +350,8 @@ ADD_N4_COMMAND = b"\2" + pack(["add", "n4", "n4"])  # the first byte marks a mem
 def test_only_the_patch_keeps_a_library_entry_from_changing_the_members(without, members):
     """We keep the members ourselves, so the library's `otherNodes` holds only the dummy ""."""
     harness = Harness(without=without)
-    harness.receive_append(
-        term=9,
-        leader="n2",
-        prev_index=1,
-        prev_term=0,
-        entries=[(ADD_N4_COMMAND, 2, 9)],
-        commit_index=2,
-    )
+    add_n4 = (ADD_N4_COMMAND, 2, 9)  # an entry is (command, index, term)
+    harness.receive_append(term=9, entries=[add_n4], commit_index=2)
     harness.step()
     assert {node.id for node in harness.engine.otherNodes} == members
     assert harness.machine.values == []

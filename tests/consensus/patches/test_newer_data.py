@@ -1,7 +1,8 @@
 """A node exits when it receives an entry or a snapshot in the format of a newer version.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. `raft.fatal` is
-the reason why the node must exit.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. `raft.fatal` is the reason why the node must
+exit.
 """
 
 from coordinator.consensus import UnknownEntry

@@ -1,9 +1,9 @@
 """A leader confirms that it still leads by a round of probes that a majority acknowledges.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Callers that ask
-at about the same time share a round. A round with `BUSY_CALLERS` callers is *busy*. A *patient*
-caller passes `by_s`, the time until which it can wait for others to join it; any other caller is
-*urgent*.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. Callers that ask at about the same time share
+a round. A round with `BUSY_CALLERS` callers is *busy*. A *patient* caller passes `by_s`, the time
+until which it can wait for others to join it; any other caller is *urgent*.
 """
 
 import pytest

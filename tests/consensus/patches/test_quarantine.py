@@ -6,8 +6,9 @@ is `admitted` itself and whether it is `fresh` (still at term 0). The node is ad
 caught up with a leader, or when all members are fresh and found a cluster (`proceed` lists the
 founders).
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Their own nonces
-are "n2-nonce" and "n3-nonce". A log starts with a placeholder at index 1.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. Their own nonces are "n2-nonce" and
+"n3-nonce". A log starts with a placeholder at index 1.
 """
 
 import logging

@@ -5,9 +5,10 @@ with a nonce that identifies its new state. In a new cluster, `proceed` lists th
 founding members and admits them. An admitted node announces its nonce in `admitted`. A journal (a
 node's Raft state on disk) is *outdated* if its node has since run with another nonce.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. A second
-`Harness` on the same `SimDisk` is a restart. With another `seed`, it would draw another nonce.
-`raft.fatal` is the reason why the node must exit.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. A second `Harness` on the same `SimDisk` is a
+restart. With another `seed`, it would draw another nonce. `raft.fatal` is the reason why the node
+must exit.
 """
 
 from tests.consensus.harness import Harness, entry

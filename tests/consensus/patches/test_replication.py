@@ -2,9 +2,10 @@
 
 A patch is one of our corrections to PySyncObj, the Raft library. `without` omits patches, to show
 the defect that each corrects. `Harness` runs member n1 of three on a manual clock, and the test
-plays n2 and n3. A log starts with a placeholder (index 1, term 0) and a leader appends a no-op, so
-the first proposal has index 3. In the response to an append, `next_node_idx` is the next index that
-the follower needs. In any message, `stamp` is the sender's term.
+plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. A log starts
+with a placeholder (index 1, term 0) and a leader appends a no-op, so the first proposal has index
+3. In the response to an append, `next_node_idx` is the next index that the follower needs. In any
+message, `stamp` is the sender's term.
 """
 
 import pytest

@@ -3,9 +3,7 @@
 import contextlib
 import shutil
 
-from coordinator.consensus.storage.disk import (
-    Batch,
-)
+from coordinator.consensus.storage.disk import Batch
 from coordinator.consensus.storage.sqlite import open_journal
 
 

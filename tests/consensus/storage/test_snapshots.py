@@ -1,15 +1,14 @@
 """Raft snapshots are created and read in slices, one part of the state at a time.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. A snapshot
-carries the last two log entries that it covers. `harness.raft.snapshots` is the snapshot store,
-whose `index` is the last entry that its snapshot covers. A snapshot is due once the log exceeds
-`compaction_min_entries`. A log starts with a placeholder at index 1.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
+the Raft library's object, with the term and the log. A snapshot carries the last two log entries
+that it covers. `harness.raft.snapshots` is the snapshot store, whose `index` is the last entry that
+its snapshot covers. A snapshot is due once the log exceeds `compaction_min_entries`. A log starts
+with a placeholder at index 1.
 """
 
 from coordinator.consensus.base.adapter import SUCCESS, Member
-from coordinator.consensus.storage.snapshot_format import (
-    SnapshotReader,
-)
+from coordinator.consensus.storage.snapshot_format import SnapshotReader
 from coordinator.consensus.storage.snapshots import SLICE_EVERY_S
 from tests.consensus.harness import Harness, SnapshotChunk, entry
 from tests.consensus.snapshots import encode_snapshot

@@ -14,10 +14,7 @@ import sqlite3
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coordinator.consensus.storage.disk import (
-    Batch,
-    RecoveredState,
-)
+from coordinator.consensus.storage.disk import Batch, RecoveredState
 from coordinator.consensus.storage.journal import CHUNK_BYTES, Journal
 from coordinator.consensus.storage.sqlite import FILE_NAME, WAL_BYTES_MAX
 from tests.consensus.harness import entry

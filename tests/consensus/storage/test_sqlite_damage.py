@@ -16,11 +16,7 @@ import sys
 import pytest
 
 from coordinator.consensus.storage import sqlite, wal_check
-from coordinator.consensus.storage.disk import (
-    Batch,
-    JournalRefused,
-    RecoveredState,
-)
+from coordinator.consensus.storage.disk import Batch, JournalRefused, RecoveredState
 from coordinator.consensus.storage.sqlite import FILE_NAME, FORMAT
 from tests.consensus.storage.journals import (
     copy_as_if_killed,

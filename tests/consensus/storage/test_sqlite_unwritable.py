@@ -9,12 +9,7 @@ import subprocess
 
 import pytest
 
-from coordinator.consensus.storage.disk import (
-    Batch,
-    DiskFailed,
-    DiskUnwritable,
-    JournalRefused,
-)
+from coordinator.consensus.storage.disk import Batch, DiskFailed, DiskUnwritable, JournalRefused
 from tests.consensus.storage.journals import (
     copy_as_if_killed,
     make_entries,

@@ -13,24 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.consensus import (
-    ConsensusError,
-    NotLeader,
-    OutcomeUnknown,
-)
-from coordinator.consensus.transport.tls import (
-    Certificates,
-    CertificatesRefused,
-)
+from coordinator.consensus import ConsensusError, NotLeader, OutcomeUnknown
+from coordinator.consensus.transport.tls import Certificates, CertificatesRefused
 from tests.consensus.certs import TlsCluster, copy_certificates, peer_certificates, tls_client_of
-from tests.consensus.cluster import (
-    Cluster,
-    connected_peers,
-)
-from tests.consensus.transport.lone_member import (
-    LoneMember,
-    running_lone_member,
-)
+from tests.consensus.cluster import Cluster, connected_peers
+from tests.consensus.transport.lone_member import LoneMember, running_lone_member
 from tests.rig.nodes import make_certificates
 from tests.waiting import until
 

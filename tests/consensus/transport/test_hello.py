@@ -17,9 +17,7 @@ from coordinator.consensus.transport.handshake import (
     decode_hello,
     encode_hello,
 )
-from tests.consensus.transport.lone_member import (
-    hello_from,
-)
+from tests.consensus.transport.lone_member import hello_from
 
 MEMBERS = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
 VALID_FIELDS = unpack(encode_hello(hello_from("n2")))

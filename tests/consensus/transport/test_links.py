@@ -16,27 +16,11 @@ import pytest
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.pickle import dumps as stock_dumps
 
-from coordinator.consensus.base.codec import (
-    FRAME_BYTES_MAX,
-    FRAME_HEADER_BYTES,
-    pack,
-    unpack,
-)
+from coordinator.consensus.base.codec import FRAME_BYTES_MAX, FRAME_HEADER_BYTES, pack, unpack
 from coordinator.consensus.patches.network import LinkKeepalive, PeerAuthentication
-from coordinator.consensus.transport.handshake import (
-    Hello,
-    Rejection,
-)
-from tests.consensus.cluster import (
-    connected_peers,
-    node_class_without,
-    running_cluster,
-)
-from tests.consensus.transport.lone_member import (
-    LoneMember,
-    hello_from,
-    running_lone_member,
-)
+from coordinator.consensus.transport.handshake import Hello, Rejection
+from tests.consensus.cluster import connected_peers, node_class_without, running_cluster
+from tests.consensus.transport.lone_member import LoneMember, hello_from, running_lone_member
 from tests.fuzz.corpus import length_prefixed
 from tests.ports import free_port
 from tests.waiting import until

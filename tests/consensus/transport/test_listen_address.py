@@ -8,10 +8,7 @@ import pytest
 from coordinator.consensus import ConsensusError
 from coordinator.runtime.addresses import is_loopback, split_address_lenient
 from tests.consensus.certs import peer_certificates
-from tests.consensus.cluster import (
-    Cluster,
-    running_cluster,
-)
+from tests.consensus.cluster import Cluster, running_cluster
 from tests.ports import free_port
 from tests.rig.nodes import make_certificates
 

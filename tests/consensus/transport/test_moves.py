@@ -14,19 +14,9 @@ import logging
 import pytest
 
 from coordinator.consensus.patches.membership import MembershipChanges
-from coordinator.consensus.transport.handshake import (
-    Hello,
-    Rejection,
-)
-from tests.consensus.cluster import (
-    Cluster,
-    connected_peers,
-    node_class_without,
-)
-from tests.consensus.transport.lone_member import (
-    hello_from,
-    running_lone_member,
-)
+from coordinator.consensus.transport.handshake import Hello, Rejection
+from tests.consensus.cluster import Cluster, connected_peers, node_class_without
+from tests.consensus.transport.lone_member import hello_from, running_lone_member
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -189,12 +179,12 @@ async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
 
 
 async def test_without_the_membership_patch_the_old_process_of_a_moved_member_stays_a_peer():
+    """`MembershipChanges` is one of our corrections (patches) to the Raft library."""
     async with movable_cluster(node_class=node_class_without(MembershipChanges)) as cluster:
         await make_leader(cluster, "n2")
-        cluster.nodes["n2"].set_address(
-            "n3", cluster.configure_new_address("n3"), revision=REVISION
-        )
-        await asyncio.sleep(0.7)  # the nodes have had time to reconnect to the old n3
+        address = cluster.configure_new_address("n3")
+        cluster.nodes["n2"].set_address("n3", address, revision=REVISION)
+        await asyncio.sleep(0.7)  # long enough for the old n3 to notice a loss of its quorum
         assert cluster.nodes["n3"].status().has_quorum
 
 

@@ -7,10 +7,7 @@ and continues in the next turn, so that other links get their share.
 import asyncio
 from unittest.mock import Mock
 
-from coordinator.consensus.base.codec import (
-    FRAME_HEADER_BYTES,
-    pack,
-)
+from coordinator.consensus.base.codec import FRAME_HEADER_BYTES, pack
 from coordinator.consensus.transport.connection import (
     FRAME_COST_BYTES,
     READ_BUDGET_BYTES,

@@ -20,9 +20,7 @@ from coordinator.consensus.patches.network import REDIAL_MAX_S
 from coordinator.consensus.transport import connection as link_module
 from coordinator.consensus.transport.handshake import Rejection, encode_hello
 from tests.consensus.certs import TlsCluster, copy_certificates, peer_certificates, tls_client_of
-from tests.consensus.cluster import (
-    connected_peers,
-)
+from tests.consensus.cluster import connected_peers
 from tests.consensus.transport.lone_member import (
     Connection,
     LoneMember,
@@ -70,9 +68,7 @@ def test_a_cluster_under_tls_commits_large_and_small_entries(run, cert_dir):
                 assert await leader.propose(b"x" * size) == position
             await asyncio.gather(*(leader.propose(b"y") for _ in range(200)))
             total = len(sizes) + 200
-            await until(
-                lambda: all(len(machine.values) == total for machine in cluster.machines.values())
-            )
+            await cluster.wait_until_all_have_applied(total)
             links = [link for node in cluster.nodes.values() for link in node._links.up.values()]
             assert len(links) == 6  # both ends of three links
             assert {link._session._tls.version() for link in links} == {"TLSv1.3"}

@@ -12,11 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.consensus.transport.tls import (
-    Certificates,
-    TlsSession,
-    Untrusted,
-)
+from coordinator.consensus.transport.tls import Certificates, TlsSession, Untrusted
 from tests.consensus.certs import peer_certificates, tls_client_of
 from tests.fuzz.corpus import mutated
 

@@ -17,12 +17,7 @@ from tests.sim.system.alarms import find_false_alarm
 from tests.sim.system.lookups import DECLARED_KEY, LookupWorkload
 from tests.sim.system.nodes import NodeHost
 from tests.sim.system.ownership import OwnershipChecker
-from tests.sim.system.programs import (
-    NAMESPACE,
-    ExecutorProgram,
-    OperatorProgram,
-    RouterProgram,
-)
+from tests.sim.system.programs import NAMESPACE, ExecutorProgram, OperatorProgram, RouterProgram
 
 
 class ConvergenceChecker:

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from shard_coordinator import Misdirected, Operator, Router, Shard, ShardCoordinatorError
-from tests.sim.system.loop import Process
-from tests.sim.system.programs import NAMESPACE, Program
+from tests.sim.system.loop import Machine, Process
+from tests.sim.system.programs import NAMESPACE, Program, SharedContext
 
 DECLARED_KEY: Final = "declared"
 """The key of a shard that the operator declares, which therefore never times out."""
@@ -23,9 +23,17 @@ USE_S: Final = 1.5
 class LookupWorkload(Program):
     """Looks up random keys during the faults, and then each key once."""
 
-    keys: Sequence[str] = ()
-    have_faults_ended: Callable[[], bool]
-    is_done = False
+    def __init__(
+        self,
+        context: SharedContext,
+        machine: Machine,
+        keys: Sequence[str],
+        have_faults_ended: Callable[[], bool],
+    ) -> None:
+        super().__init__(context, machine, machine.name)
+        self.keys = keys
+        self.have_faults_ended = have_faults_ended
+        self.is_done = False
 
     async def main(self, process: Process, rng: random.Random) -> None:
         common = {"rng": rng, "transport": self.transport(process)}
@@ -33,14 +41,14 @@ class LookupWorkload(Program):
         router = Router(endpoints, namespace=NAMESPACE, clock=clock, **common)
         operator = Operator(endpoints, monotonic=clock, **common)
 
-        async def visit(key: str) -> None:
+        async def keep_looking_up(key: str) -> None:
             while not self.have_faults_ended():
                 await asyncio.sleep(rng.uniform(0.0, 2.0))
                 with contextlib.suppress(ShardCoordinatorError):
                     await router.lookup(key, timeout_s=2.0)
             await _retry_until_success(lambda: router.lookup(key, timeout_s=2.0))
 
-        await asyncio.gather(*map(visit, self.keys))
+        await asyncio.gather(*map(keep_looking_up, self.keys))
         await _retry_until_success(lambda: operator.declare_shards(NAMESPACE, [DECLARED_KEY]))
         self.is_done = True
         await asyncio.get_running_loop().create_future()  # stay alive until the run ends

@@ -231,11 +231,13 @@ class Scenario:
         }
 
     def _add_lookups(self) -> None:
-        self.convergence.lookups = lookups = LookupWorkload(
-            self.context, self._make_machine("v1"), "v1"
+        lookups = LookupWorkload(
+            self.context,
+            self._make_machine("v1"),
+            self.keys,
+            have_faults_ended=lambda: self.operator.has_reverted_actions,
         )
-        lookups.keys = self.keys
-        lookups.have_faults_ended = lambda: self.operator.has_reverted_actions
+        self.convergence.lookups = lookups
         self._clients.append(lookups)
         for program in self.executors.values():
             program.work = serve_request

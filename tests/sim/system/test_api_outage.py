@@ -9,9 +9,7 @@ processes have started at `BOOT_S`.
 import pytest
 
 from tests.sim.system.config import BOOT_S
-from tests.sim.system.scripted import (
-    scripted_scenario,
-)
+from tests.sim.system.scripted import scripted_scenario
 
 pytestmark = pytest.mark.long
 

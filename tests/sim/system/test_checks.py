@@ -19,9 +19,7 @@ from coordinator.consensus import ConsensusNode
 from shard_coordinator.executor.runner import ShardRunner
 from tests.sim.system import lines
 from tests.sim.system.replicas import ReplicaChecker
-from tests.sim.system.scripted import (
-    scripted_scenario,
-)
+from tests.sim.system.scripted import scripted_scenario
 
 pytestmark = pytest.mark.long
 

@@ -17,6 +17,9 @@ from tests.sim.system.ending import run_seed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
+NO_FAULTS = ()
+"""Selects none of the lines in a seed's script of faults."""
+
 
 @pytest.mark.parametrize("seed", range(2))
 def test_shards_end_and_are_recreated_without_a_violation(seed):
@@ -37,4 +40,4 @@ def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
 def test_a_shard_that_never_times_out_is_detected(monkeypatch):
     # Executors now never end an idle shard.
     monkeypatch.setattr(Activity, "close_if_idle", lambda *_: False)
-    assert "remaining shards" in run_seed(0, only=()).violation  # no faults
+    assert "remaining shards" in run_seed(seed=0, only=NO_FAULTS).violation

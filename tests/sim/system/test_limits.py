@@ -1,7 +1,9 @@
 """Pools and ceilings hold in the system simulation, and the checks of that can fail.
 
-The simulation checks that no assignment breaks a limit, and that after the faults no shard waits
-while an executor has room for it. The last two tests plant a bug for each check.
+`run_seed` runs one simulation, with random faults that the seed determines. Its `violation`
+describes the first broken invariant, or is None. No assignment may break a limit, and after the
+faults no shard may wait while an executor has room for it. The last two tests plant a bug for each
+check.
 """
 
 import pytest
@@ -11,6 +13,9 @@ from coordinator.core.tracking.limits import UnassignedShards
 from tests.sim.system.limits import run_seed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+NO_FAULTS = ()
+"""Selects none of the lines in a seed's script of faults."""
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -28,4 +33,4 @@ def test_ignored_limits_are_detected(monkeypatch):
 def test_needless_waiting_is_detected(monkeypatch):
     # Placement finds no unassigned shard.
     monkeypatch.setattr(UnassignedShards, "up_to", lambda *_: iter(()))
-    assert "has room" in run_seed(0, only=()).violation  # no faults
+    assert "has room" in run_seed(seed=0, only=NO_FAULTS).violation

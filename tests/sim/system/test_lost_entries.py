@@ -12,11 +12,7 @@ faults.
 import pytest
 
 from tests.sim.system import lines
-from tests.sim.system.scripted import (
-    count_recoveries,
-    run_without_violation,
-    shard_stop_times,
-)
+from tests.sim.system.scripted import count_recoveries, run_without_violation, shard_stop_times
 
 pytestmark = pytest.mark.long
 

@@ -17,9 +17,7 @@ import pytest
 
 from tests.sim.faults import Event
 from tests.sim.system import lines, rules
-from tests.sim.system.scripted import (
-    scripted_scenario,
-)
+from tests.sim.system.scripted import scripted_scenario
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("no_logging")]
 

@@ -10,9 +10,7 @@ import pytest
 
 from tests.sim.system import lines
 from tests.sim.system.config import BOOT_S
-from tests.sim.system.scripted import (
-    scripted_scenario,
-)
+from tests.sim.system.scripted import scripted_scenario
 from tests.sim.system.system import Scenario
 
 pytestmark = pytest.mark.long
