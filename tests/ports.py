@@ -26,6 +26,14 @@ def free_ports(count: int) -> list[int]:
     return [free_port() for _ in range(count)]
 
 
+def free_port_pair() -> int:
+    """Return a free port whose successor is free too, as a node's API and Raft need by default."""
+    port = free_port()
+    while (successor := free_port()) != port + 1:
+        port = successor
+    return port
+
+
 @functools.cache
 def _own_block() -> Iterator[int]:
     """Claim a block by keeping its first port bound until this process exits."""

@@ -13,7 +13,7 @@ from shard_coordinator import Operator
 from shard_coordinator.asgi import middleware
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE, InProcessCluster
-from tests.ports import free_ports
+from tests.ports import free_port_pair, free_ports
 from tests.rig.web_servers import Servers, run_servers
 
 
@@ -54,8 +54,7 @@ async def servers(tmp_path):
 @pytest.fixture
 async def dev_node(servers: Servers):
     """Start a development node, which `servers` then use, and yield an operator client for it."""
-    ports = free_ports(4)  # the node needs two adjacent ones
-    await servers.start_dev_node(next(port for port in ports if port + 1 in ports))
+    await servers.start_dev_node(free_port_pair())
     async with Operator(servers.endpoints, timeout_s=60) as operator:
         yield operator
 

@@ -13,7 +13,7 @@ import pytest
 from coordinator.command import dev
 from coordinator.node import Node
 from shard_coordinator import Executor, Operator, Router, errors
-from tests.ports import free_ports
+from tests.ports import free_port_pair
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
@@ -22,8 +22,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def settings(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    ports = free_ports(4)
-    return dev.dev_settings(next(port for port in ports if port + 1 in ports))  # Raft uses port + 1
+    return dev.dev_settings(free_port_pair())
 
 
 @contextlib.asynccontextmanager

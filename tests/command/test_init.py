@@ -15,7 +15,7 @@ from coordinator.command.init import main
 from coordinator.config.settings import load_settings
 from coordinator.demo.processes import Processes
 from shard_coordinator import Operator, errors
-from tests.ports import free_ports
+from tests.ports import free_port_pair
 
 
 @pytest.fixture(autouse=True)
@@ -25,10 +25,7 @@ def working_directory(tmp_path, monkeypatch):
 
 @pytest.mark.long
 async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
-    free = free_ports(12)
-    # Each node needs two adjacent ports, for its API and for Raft.
-    ports = [port for port in free[::2] if port + 1 in free]
-    hosts = [f"localhost:{ports[0]}", f"127.0.0.1:{ports[1]}", f"127.0.0.1:{ports[2]}"]
+    hosts = [f"{name}:{free_port_pair()}" for name in ("localhost", "127.0.0.1", "127.0.0.1")]
     assert main([*hosts, "--config-dir", ".", "--data-dir", "journal"]) == 0
     tls = ssl.create_default_context(cafile="cluster/clients/api-ca.pem")
     tls.verify_flags |= ssl.VERIFY_X509_STRICT

@@ -1,3 +1,3 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.client.sessions.session")
+pytest.register_assert_rewrite(*(f"{__name__}.{name}" for name in ("checks", "reloads", "session")))

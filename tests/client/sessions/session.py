@@ -1,293 +1,164 @@
 """Runs an operator session: random `shardctl` commands, and reloads with broken node files.
 
-Some commands are interrupted or lose a response. Each is checked against its `Plan`, and against
-its own dry run. `commands.py` defines plans, *facts* (the modelled cluster state) and *effects*.
-
-`Session.run` is the entry point, and `cluster` is the `SessionCluster` of `cluster.py`. A fact's
-key is `(namespace, subject, name)`, such as `("jobs", "pin", "a")`, and an effect is the facts that
-a command sets, with None for those that it removes. `SERVED` is the namespace that has executors. A
-command's result has its exit `status` (`errors.DONE` is 0) and its output, `out` and `err`.
+Some commands are interrupted or lose a response. Each has a `Plan`, with its arguments and its
+expected changes to the *facts*, which are everything that operators can set. `Step.check` compares
+the command's outcome with that plan, and with its own dry run.
 """
 
 # ruff: noqa: T201 - pytest shows the transcript of a failed session
 
-import asyncio
-import contextlib
-import itertools
 import random
-import re
-import threading
-from dataclasses import dataclass
 from pathlib import Path
-from unittest.mock import patch
 
 from coordinator.core.commands import RecordFailedStops
-from coordinator.process import Reloader, StartOptions
-from coordinator.runtime.systemd import Notifier
 from shard_coordinator.cli import errors
-from shard_coordinator.transport import AiohttpTransport, TransportFailed
 from tests.client import cli_run
-from tests.client.sessions.commands import (
-    BACKUPS,
-    COMMANDS,
-    EXPORTS,
+from tests.client.sessions.checks import Step, warnings_and_differences
+from tests.client.sessions.cluster import SessionCluster
+from tests.client.sessions.commands import COMMANDS, plan_restore
+from tests.client.sessions.draw import Draw
+from tests.client.sessions.faults import Fault, inject_fault
+from tests.client.sessions.model import (
+    BACKUP_FILES,
+    EXPORT_FILES,
     KEYS,
     NAMESPACES,
-    SERVED,
-    Draw,
+    SERVED_NAMESPACE,
+    WRITES_BY_BATCHED_COMMAND,
     Plan,
-    displaces,
-    restore,
+    SavedFile,
+    changed_facts,
 )
+from tests.client.sessions.reloads import BAD_FILES, reloaded_with
 from tests.waiting import until
 
-# By description, the name of a node's file and a function that corrupts its text.
-BAD_FILES = {
-    "an empty tokens file": ("tokens.toml", lambda _: ""),
-    "a tokens file without tokens": ("tokens.toml", lambda _: "[tokens]\n"),
-    "a truncated tokens file": ("tokens.toml", lambda text: text[:-20]),
-    "an empty limit": ("tokens.toml", lambda text: text.replace('" }', '", namespaces = [] }')),
-    "an empty certificate": ("api.pem", lambda _: ""),
-    "the wrong CA": ("api-ca.pem", lambda _: Path("cluster/ca/ca.pem").read_text()),
-    "empty settings": ("node.toml", lambda _: ""),
-    "a misspelt setting": ("node.toml", lambda text: text.replace("tokens_file", "token_file")),
-    "a misspelt path": ("node.toml", lambda text: text.replace("tokens.toml", "token.toml")),
-}
-FAULTS = ("Ctrl-C before a write", "Ctrl-C after a write", "a lost response")
-BATCHED = {"backup restore": 12, "shard import": 3}
-"""The commands that can end halfway, with their usual number of writes."""
+FREQUENT_COMMANDS = [*WRITES_BY_BATCHED_COMMAND, "backup save", "cluster add-member", "shard pin"]
+COMMANDS_PER_BAD_FILE = 5
+REPEAT_PROBABILITY = 0.45
 
 
-def press_ctrl_c():
-    raise KeyboardInterrupt
+def read_files(names):
+    return {name: Path(name).read_bytes() for name in names}
 
 
-@contextlib.contextmanager
-def inject_fault(fault, number):
-    """Inject `fault` into the `number`th write request of the CLI. Executors are not affected."""
-    request, writes = AiohttpTransport.request, itertools.count(1)
-
-    async def faulty(transport, method, url, **options):
-        is_cli = threading.current_thread() is not threading.main_thread()
-        is_write = method != "GET" and not re.search("dry_run|/preview", url)
-        if not (fault and is_cli and is_write and next(writes) == number):
-            return await request(transport, method, url, **options)
-        if fault != "Ctrl-C before a write":
-            await request(transport, method, url, **options)
-        if fault == "a lost response":
-            raise TransportFailed("connection reset", was_sent=True)
-        asyncio.get_running_loop().call_soon(press_ctrl_c)
-        return await asyncio.Future()
-
-    with patch.object(AiohttpTransport, "request", faulty):
-        yield
-
-
-def changed_facts(before, after):
-    """Return the effect that turns one set of facts into another."""
-    return {fact: after.get(fact) for fact in before | after if before.get(fact) != after.get(fact)}
-
-
-def read_files(files):
-    return {file: Path(file).read_bytes() for file in files}
-
-
-def warnings_and_differences(result):
-    """Return the warnings, and the differences that a restore lists."""
-    return re.findall(r"^(?:warning:|[! ] \S+:) .*", result.err, re.MULTILINE)
-
-
-@dataclass
-class Step:
-    """A command, its dry run if it has one, and the facts before and after it."""
-
-    name: str
-    plan: Plan
-    dry_run: cli_run.CommandResult | None
-    result: cli_run.CommandResult
-    before: dict
-    after: dict
-    placement: dict
-    """The running shards before the command, by executor."""
-    stops: list
-    """The executor and key of each shard that stopped during the command."""
-
-    def check_effect(self):
-        """Success has the whole effect, a refusal none, and an interruption at most the effect."""
-        status, output = self.result.status, self.result.err
-        actual = changed_facts(self.before, self.after)
-        assert "internal error" not in output
-        if status == errors.DONE:
-            expected = changed_facts(self.before, self.before | self.plan.effect)
-            assert actual == expected, "exit 0 without the expected effect"
-        elif status != errors.INTERRUPTED:
-            assert not actual, "a refused command changed something"
-        elif self.name in BATCHED:
-            counts = re.search(r"applied (\d+)(?:.*possibly (\d+))?", output)
-            assert counts, "an interrupted command did not say how much it applied"
-            keys = {(space, key) for space, subject, key in actual if subject in {"shard", "pin"}}
-            # No more shards changed than it reported as applied or possibly applied.
-            # `--replace` also removes pins and shards, so the bound is not checked with it.
-            reported = sum(map(int, counts.groups(default=0)))
-            assert "--replace" in self.plan.arguments or len(keys) <= reported
-            # Only planned facts changed, apart from the mark of an unfinished restore.
-            assert {fact for fact in actual if fact[1] != "restore"} <= self.plan.effect.keys()
-        else:
-            # An interrupted command with a single write has all of its effect or none.
-            assert "may have been applied" in output
-            assert actual in ({}, changed_facts(self.before, self.before | self.plan.effect))
-
-    def check_dry_run(self, *, had_fault):
-        """The dry run must predict the real run's exit status, warnings and destructive changes."""
-        if self.dry_run is None or self.result.status == errors.INTERRUPTED:
-            return
-        assert self.dry_run.status == self.result.status, "the dry run had another exit code"
-        predicted, actual = map(warnings_and_differences, (self.dry_run, self.result))
-        # With an injected fault, the real run may print other warnings.
-        assert had_fault or predicted == actual
-        if self.name == "backup restore":
-            # A restore that stopped a shard or overwrote a fact must have been announced by a line
-            # that begins with "!".
-            lost = [f for f in changed_facts(self.before, self.after) if self.before.get(f)]
-            if self.stops or any(subject != "restore" for _, subject, _ in lost):
-                assert "\n! " in f"\n{self.dry_run.err}", "the dry run showed nothing destructive"
-
-    def check_stops(self):
-        """Every shard that stopped must have a reason in the command or in the cluster state."""
-        for executor, key in self.stops:
-            count = len(self.placement[executor])
-            assert self.plan.moves(executor, key) or any(
-                displaces(facts, executor, key, count) for facts in (self.before, self.after)
-            ), f"no command asked {executor} to stop {key}"
+def has_dry_run(command_name):
+    options = cli_run.commands_by_name()[command_name].params
+    return any(option.name == "dry_run" for option in options)
 
 
 class Session:
-    """One operator's session."""
-
-    def __init__(self, cluster, seed):
+    def __init__(self, cluster: SessionCluster, seed):
         self.cluster, self.rng = cluster, random.Random(seed)
-        self.bad_files = [*BAD_FILES][seed % 3 :: 3]  # Reloads are costly; three seeds use all.
+        self.bad_files = BAD_FILES[seed % 3 :: 3]  # reloads are costly, so three seeds share them
 
     async def run(self, rounds):
-        """Use every command `rounds` times. Then restore the first backup, and run every shard."""
-        cluster, rng = self.cluster, self.rng
-        # Put log format 3 into use with an entry that needs it and reports nothing. Otherwise a
-        # repeated drain would keep its old expiry while a member is down, unlike in the model.
-        command = RecordFailedStops(namespace=SERVED, executor="e1", stops=(), at_ms=0)
-        await until(lambda: cluster.leader.consensus.format_for_all >= 3)
-        await cluster.leader.store.execute(command)
-        # Save the files that later commands restore or import.
-        for file in ("first", *BACKUPS, *EXPORTS):
-            name = "shard export" if file in EXPORTS else "backup save"
-            await self.run_command(name, SERVED, Plan(file, writes=file))
-        # Some commands appear twice, to run more often.
-        names = [*COMMANDS, *BATCHED, "backup save", "cluster add-member", "shard pin"] * rounds
-        rng.shuffle(names)
-        # Split the commands among the bad files. Five of each part run while the file is bad.
-        for index, description in enumerate(self.bad_files):
-            part = names[index :: len(self.bad_files)]
-            async with self.bad_file(description):
-                for name in part[:5]:
+        """Use every command at least `rounds` times, and then restore the initial state."""
+        await self.use_log_format_3()
+        for file in ("initial", *BACKUP_FILES):
+            await self.run_command("backup save", Plan(file, saves_file=file))
+        for file in EXPORT_FILES:
+            await self.run_command("shard export", Plan(file, saves_file=file))
+
+        names = [*COMMANDS, *FREQUENT_COMMANDS] * rounds
+        self.rng.shuffle(names)
+        for index, bad_file in enumerate(self.bad_files):
+            share = names[index :: len(self.bad_files)]
+            print(f"# reload with {bad_file.description}")
+            async with reloaded_with(self.cluster, bad_file):
+                for name in share[:COMMANDS_PER_BAD_FILE]:
                     await self.run_random_command(name)
-            for name in part[5:]:
+            for name in share[COMMANDS_PER_BAD_FILE:]:
                 await self.run_random_command(name)
-        # Whatever the session did, the first backup must bring every shard back.
-        plan = restore(Draw(0, cluster, {}), "first", replace=True)
-        assert (await self.run_command("backup restore", SERVED, plan)).status == errors.DONE
-        await until(lambda: set().union(*cluster.placement().values()) == set(KEYS))
+
+        # Whatever the session did, the initial backup must make every shard run again.
+        plan = plan_restore(self.cluster, "initial", replace=True)
+        assert (await self.run_command("backup restore", plan)).status == errors.DONE
+        await until(lambda: set().union(*self.cluster.keys_by_executor().values()) == set(KEYS))
+
+    async def use_log_format_3(self):
+        """Commit an entry that needs log format 3 and has no effect.
+
+        Until one is committed, a repeated drain keeps its old expiry while a member is down, which
+        the plans do not model.
+        """
+        await until(lambda: self.cluster.leader.consensus.format_for_all >= 3)
+        entry = RecordFailedStops(namespace=SERVED_NAMESPACE, executor="e1", stops=(), at_ms=0)
+        await self.cluster.leader.store.execute(entry)
 
     async def run_random_command(self, name):
-        """Run a command, perhaps with a fault. Repeat it after a fault, and sometimes without."""
-        rng, known = self.rng, self.cluster.facts()
-        # One run per entry of `faults`, with the same random choices. None means no fault.
-        seed, faults = rng.random(), [None]
-        if rng.random() < 0.45:
-            faults.insert(0, rng.choice([*FAULTS, None]))
-        faulty_write = rng.randint(1, BATCHED.get(name, 1))
-        for fault in faults:
-            draw = Draw(seed, self.cluster, known)
-            result = await self.run_command(
-                name, draw.namespace, COMMANDS[name](draw), fault, faulty_write
-            )
+        """Run a command with random arguments, often after an attempt that may have a fault."""
+        initial_facts, seed = self.cluster.read_facts(), self.rng.random()
+        fault_of_each_attempt = [None]
+        if self.rng.random() < REPEAT_PROBABILITY:
+            fault_of_each_attempt = [self.rng.choice([*Fault, None]), None]
+        write_number = self.rng.randint(1, WRITES_BY_BATCHED_COMMAND.get(name, 1))
+        for fault in fault_of_each_attempt:
+            draw = Draw(seed, self.cluster, initial_facts)  # the same choices in each attempt
+            plan = COMMANDS[name](draw)
+            result = await self.run_command(name, plan, draw.namespace, fault, write_number)
             if draw.has_typo and draw.namespace in NAMESPACES and not fault:
-                assert result.status or warnings_and_differences(result), (
-                    "a misspelt name was accepted silently"
-                )
+                is_noticed = result.status != errors.DONE or warnings_and_differences(result)
+                assert is_noticed, "a misspelt name was accepted silently"
 
-    async def run_command(self, name, namespace, plan, fault=None, faulty_write=0):
+    async def run_command(self, name, plan, namespace=SERVED_NAMESPACE, fault=None, write_number=0):
         """Run a command after its dry run, and check both."""
-        cluster, log = self.cluster, self.cluster.callbacks.calls
-        line = f"{name} {plan.arguments}" + ("" if name == "backup restore" else f" -n {namespace}")
-        print(f"$ shardctl {line}", f"# with {fault} ({faulty_write})" if fault else "")
-        before, placement, events = cluster.facts(), cluster.placement(), cluster.action_event_ids()
-        files, logged = read_files(cluster.files), len(log)
+        cluster = self.cluster
+        line = f"{name} {plan.arguments}"
+        if name != "backup restore":  # which refuses this option
+            line += f" -n {namespace}"
+        print(f"$ shardctl {line}", f"# {fault.name} in write {write_number}" if fault else "")
+        facts_before, events_before = cluster.read_facts(), cluster.action_event_ids()
+        keys_by_executor, files_before = cluster.keys_by_executor(), read_files(cluster.saved_files)
+        callback_count = len(cluster.callbacks.calls)
+
         dry_run = None
-        if any(option.name == "dry_run" for option in cli_run.commands_by_name()[name].params):
+        if has_dry_run(name):
             dry_run = await cluster.shardctl(f"{line} --dry-run")
-            await cluster.settle()
-            assert (cluster.facts(), cluster.action_event_ids()) == (before, events), (
-                "a dry run had effects"
-            )
-        with inject_fault(fault, faulty_write):
+            await cluster.wait_until_settled()
+            assert cluster.read_facts() == facts_before, "a dry run had an effect"
+            assert cluster.action_event_ids() == events_before, "a dry run recorded an event"
+        with inject_fault(fault, write_number=write_number):
             result = await cluster.shardctl(line)
         print(f"{result.err}exit {result.status}")
-        await cluster.settle()
-        stops = [(executor, key) for executor, event, key in log[logged:] if event == "stop"]
-        step = Step(name, plan, dry_run, result, before, cluster.facts(), placement, stops)
-        step.check_effect()
-        step.check_dry_run(had_fault=bool(fault))
-        step.check_stops()
+        await cluster.wait_until_settled()
+
+        new_calls = cluster.callbacks.calls[callback_count:]
+        step = Step(
+            name=name,
+            plan=plan,
+            dry_run=dry_run,
+            result=result,
+            had_fault=fault is not None,
+            facts_before=facts_before,
+            facts_after=cluster.read_facts(),
+            keys_by_executor=keys_by_executor,
+            stops=[(call.executor, call.key) for call in new_calls if call.callback == "stop"],
+        )
+        step.check()
         if result.status == errors.DONE:
             await until(plan.is_done)
-            if plan.writes:
-                self.record_file(plan.writes, namespace if name == "shard export" else None)
-                files.pop(plan.writes, None)
-        # No other saved file has changed.
-        assert files == read_files(files)
-        # Record what undoing each new action would do, for a later `events undo`.
-        if name not in BATCHED:
-            for event in sorted(cluster.action_event_ids() - events):
-                cluster.inverses[namespace][event] = changed_facts(step.after, before), plan.moves
+            if plan.saves_file:
+                self.record_saved_file(
+                    plan.saves_file, namespace if name == "shard export" else None
+                )
+                files_before.pop(plan.saves_file, None)
+        assert read_files(files_before) == files_before, "another saved file changed"
+        if name not in WRITES_BY_BATCHED_COMMAND:
+            self.record_undo_plans(step, namespace, cluster.action_event_ids() - events_before)
         return result
 
-    def record_file(self, file, exported):
-        """Remember the facts in a saved file. `exported` is its namespace, or None for a backup."""
-        files = self.cluster.files
-        if file in files:
-            assert bool(exported) == bool(files[file][0]), "a file of the other kind was replaced"
-        files[file] = exported, self.cluster.facts()
+    def record_saved_file(self, file, exported_namespace):
+        """Remember the facts in a backup or export, for a later restore or import."""
+        saved_files = self.cluster.saved_files
+        if file in saved_files:
+            was_backup = saved_files[file].exported_namespace is None
+            is_backup = exported_namespace is None
+            assert is_backup == was_backup, "a file of the other kind was replaced"
+        saved_files[file] = SavedFile(exported_namespace, self.cluster.read_facts())
 
-    @contextlib.asynccontextmanager
-    async def bad_file(self, description):
-        """Give every node a bad file and reload. They must report it and serve as before."""
-        print(f"# reload with {description}")
-        file, corrupt = BAD_FILES[description]
-        paths = [Path("cluster", node.settings.node.name, file) for node in self.cluster.nodes]
-        originals = {path: path.read_text() for path in paths}
-        await self.reload(
-            {path: corrupt(text) for path, text in originals.items()}, is_refused=True
-        )
-        yield
-        await self.reload(originals, is_refused=False)
-
-    async def reload(self, texts, *, is_refused):
-        """Write the files, reload every node, and check that all or none report a refusal."""
-        cluster, callbacks_before = self.cluster, len(self.cluster.callbacks.calls)
-        for path, text in texts.items():
-            path.write_text(text)
-        for node in cluster.nodes:
-            options = StartOptions(
-                settings=node.settings, load=cluster.settings_loader(node.settings.node.name)
-            )
-            with patch("coordinator.process.set_up_logs"):
-                await Reloader(node, options, Notifier({})).reload()
-
-        async def is_reported():
-            result = await cluster.shardctl("cluster check")
-            # Status 1 means that the check found problems, which a refused reload is.
-            assert result.status < 2, f"a reload locked the operator out: {result.out}"
-            reported = set(re.findall(r"(n\d): reload[\w ]* refused", result.out))
-            return len(reported) == (len(cluster.nodes) if is_refused else 0)
-
-        await until(is_reported)
-        assert len(cluster.callbacks.calls) == callbacks_before  # no shard started or stopped
+    def record_undo_plans(self, step: Step, namespace, event_ids):
+        """Remember what undoing each of the step's events must do, for a later `events undo`."""
+        reverse_effect = changed_facts(step.facts_after, step.facts_before)
+        for event_id in sorted(event_ids):
+            plan = Plan(str(event_id), reverse_effect, may_stop=step.plan.may_stop)
+            self.cluster.undo_plans[namespace].append(plan)

@@ -1,7 +1,7 @@
 """Runs random sequences of `shardctl` commands against three real nodes and three executors.
 
 The sessions include typos, stale files, and repeated and interrupted commands. `Session` checks
-after each command that no shard stopped unless a command asked for that, that the dry run predicted
+after each command that no shard stopped unless a command required that, that the dry run predicted
 the real run, that exit status 0 means the whole effect happened, and that a refused command changed
 nothing.
 """
@@ -23,9 +23,9 @@ READ_ONLY = {
 
 
 def test_sessions_use_every_command_that_is_not_read_only():
-    everything = cli_run.commands_by_name()
-    changing = {command for command in everything.values() if command.name not in READ_ONLY}
-    assert changing == {everything[name] for name in COMMANDS}
+    all_commands = cli_run.commands_by_name()
+    changing = {command for command in all_commands.values() if command.name not in READ_ONLY}
+    assert changing == {all_commands[name] for name in COMMANDS}
 
 
 @pytest.mark.timeout(600)
