@@ -33,40 +33,38 @@ STARTING_LEASE_S: Final = 60.0
 async def measure(folder: Path, sizes: Sizes) -> Table:
     """Return one row for each kind of fleet."""
     samples = Samples()
-
-    async def measure_real_executors(row: str, node_module: str) -> None:
-        executor_count = sizes.real_executor_count
-        shard_count = executor_count * SHARDS_PER_REAL_EXECUTOR
+    real_row = f"{sizes.real_executor_count:,} real executors"
+    node_module_by_row = {
+        real_row: "coordinator",
+        f"{real_row}, nodes without the fast path": "bench.capacity.node_without_fast_path",
+    }
+    shard_count = sizes.real_executor_count * SHARDS_PER_REAL_EXECUTOR
+    for row, node_module in node_module_by_row.items():
         async with running_cluster(
             folder, shard_count, sizes.policy_overrides, node_module=node_module
         ) as cluster:
             await _start_real_executors(cluster, sizes)
-            await _record_cpu(cluster, sizes, samples, row, executor_count)
+            await _record_cpu(cluster, sizes, samples, row, sizes.real_executor_count)
 
-    async def measure_simulated_executors(row: str, *, heartbeats_via_followers: bool) -> None:
-        executor_count = sizes.executors_per_group
-        shard_count = executor_count * SHARDS_PER_SIMULATED_EXECUTOR
+    simulated_row = f"{sizes.executors_per_group:,} simulated executors"
+    shard_count = sizes.executors_per_group * SHARDS_PER_SIMULATED_EXECUTOR
+    for via_followers in (False, True):
+        row = f"{simulated_row}, heartbeats through followers" if via_followers else simulated_row
         async with running_cluster(folder, shard_count, sizes.policy_overrides) as cluster:
-            await cluster.start_simulated_executors(
-                executor_count,
-                sizes.join_spread_s,
-                heartbeats_via_followers=heartbeats_via_followers,
-            )
-            await cluster.wait_for_counts(lambda counts: counts.joined == executor_count)
-            await cluster.allow_and_await_assignment()
-            await _record_cpu(cluster, sizes, samples, row, executor_count)
-
-    row = f"{sizes.real_executor_count:,} real executors"
-    await measure_real_executors(row, node_module="coordinator")
-    await measure_real_executors(
-        f"{row}, nodes without the fast path", node_module="bench.capacity.node_without_fast_path"
-    )
-    row = f"{sizes.executors_per_group:,} simulated executors"
-    await measure_simulated_executors(row, heartbeats_via_followers=False)
-    await measure_simulated_executors(
-        f"{row}, heartbeats through followers", heartbeats_via_followers=True
-    )
+            await _start_simulated_executors(cluster, sizes, via_followers=via_followers)
+            await _record_cpu(cluster, sizes, samples, row, sizes.executors_per_group)
     return samples.to_table(heading="Executors at rest")
+
+
+async def _start_simulated_executors(
+    cluster: Cluster, sizes: Sizes, *, via_followers: bool
+) -> None:
+    """Start the executors, and assign their shards once all have joined."""
+    await cluster.start_simulated_executors(
+        sizes.executors_per_group, sizes.join_spread_s, heartbeats_via_followers=via_followers
+    )
+    await cluster.wait_for_counts(lambda counts: counts.joined == sizes.executors_per_group)
+    await cluster.allow_and_await_assignment()
 
 
 async def _start_real_executors(cluster: Cluster, sizes: Sizes) -> None:
@@ -95,7 +93,7 @@ async def _record_cpu(
     cluster: Cluster, sizes: Sizes, samples: Samples, row: str, executor_count: int
 ) -> None:
     """Add CPU samples to `row`. Raises RuntimeError if the fleet did not stay at rest."""
-    await asyncio.sleep(sizes.settle_s)
+    await asyncio.sleep(sizes.settle_s)  # heartbeats cost more just after shards are assigned
     leader_before = await cluster.nodes.wait_for_leader()
     for _ in range(sizes.rounds):
         leader_percent, follower_percent = await cluster.measure_cpu(sizes.cpu_window_s)

@@ -86,15 +86,15 @@ class Cluster:
 
     async def read_counts(self) -> ExecutorCounts:
         """Add up the counts of all drivers."""
-        groups = await asyncio.gather(
+        reports = await asyncio.gather(
             *(driver.request_report(ExecutorCounts) for driver in self.drivers)
         )
         return ExecutorCounts(
-            joined=sum(group.joined for group in groups),
-            refused=sum(group.refused for group in groups),
-            lost_lease=sum(group.lost_lease for group in groups),
-            shards_owned=sum(group.shards_owned for group in groups),
-            oldest_renewal_at=min(group.oldest_renewal_at for group in groups),
+            joined=sum(report.joined for report in reports),
+            refused=sum(report.refused for report in reports),
+            lost_lease=sum(report.lost_lease for report in reports),
+            shards_owned=sum(report.shards_owned for report in reports),
+            oldest_renewal_at=min(report.oldest_renewal_at for report in reports),
         )
 
     async def wait_for_counts(

@@ -15,6 +15,7 @@ NO_RESPONSE: Final = 0
 """The status of a request whose connection failed or timed out."""
 CONNECT_TIMEOUT_S: Final = 2.5
 _UNAVAILABLE_STATUSES: Final = (429, 503)
+_END_OF_HEAD: Final = b"\r\n\r\n"
 _CONTENT_LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
 _LEADER_HEADER: Final = re.compile(rb"\r\nX-Leader: (\S+)")
 
@@ -56,7 +57,7 @@ class RawHttpClient:
         if not response:
             self._switch_to_next_url()
             return NO_RESPONSE, b""
-        head, _, content = response.partition(b"\r\n\r\n")
+        head, _, content = response.partition(_END_OF_HEAD)
         status = int(head[9:12])  # the digits in "HTTP/1.1 200 OK"
         leader = _LEADER_HEADER.search(head) if self._follows_leader else None
         if leader is not None and leader[1].decode() != self._url:
@@ -119,11 +120,12 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
-        head_end = self._buffer.find(b"\r\n\r\n")
+        head_end = self._buffer.find(_END_OF_HEAD)
         if head_end < 0:
             return
         length = _CONTENT_LENGTH.search(self._buffer, 0, head_end)
-        if len(self._buffer) >= head_end + 4 + (int(length[1]) if length else 0):
+        body_length = int(length[1]) if length else 0
+        if len(self._buffer) >= head_end + len(_END_OF_HEAD) + body_length:
             self._finish(bytes(self._buffer))
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio passes it

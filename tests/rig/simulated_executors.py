@@ -1,6 +1,6 @@
 """Executors that send the same requests as the client library (the kit) but run no shards.
 
-10,000 executors built on the kit need about ten cores; these share executor. They join, renew their
+10,000 executors built on the kit need about ten cores; these share one. They join, renew their
 leases, report constant loads and poll for assignments. Their timeouts, retry delays and load report
 schedule come from the kit's own functions. They never acknowledge a handoff, and never rejoin after
 a lease expires.
@@ -50,7 +50,7 @@ class SimulatedGroup(msgspec.Struct, frozen=True):
     first_address: str = "127.0.0.1"
     """The first executor's loopback address. Each has its own, as it would in production."""
     shard_load: float = 0.005123456789012345
-    """The load of every shard. Each executor has a capacity of 1."""
+    """The load of every shard, with full precision like a measured one. Capacities are 1."""
     join_spread_s: float = 4.0
     """Joins are spread over this time, and with them the heartbeats."""
     name_prefix: str = "executor"
@@ -119,8 +119,9 @@ class SimulatedExecutor:
         self._heartbeat_client.close()
         self._poll_client.close()
         for task in tasks:
-            if not task.cancel():
-                task.result()
+            was_running = task.cancel()
+            if not was_running:
+                task.result()  # raises the exception that ended it
 
     async def heartbeat(self, *, has_report: bool) -> HeartbeatAnswer | None:
         """Send a heartbeat, with shard loads if `has_report`. Return None if it failed."""
@@ -173,35 +174,35 @@ class SimulatedExecutor:
 
     async def _heartbeat_forever(self) -> None:
         await asyncio.sleep(self._rng.uniform(0.0, self._group.join_spread_s))
-        schedule, failures = ReportSchedule(), 0
+        schedule = ReportSchedule()  # decides which heartbeats carry the shards' loads
+        failures = 0
         while True:
-            sent_at, report = time.monotonic(), self._load_summary()
-            has_report = schedule.is_due(report, sent_at, self._last_renewal.heartbeat_interval_s)
+            sent_at, summary = time.monotonic(), self._load_summary()
+            has_report = schedule.is_due(summary, sent_at, self._last_renewal.heartbeat_interval_s)
             renewal = await self.heartbeat(has_report=has_report)
-            schedule.set_interval(0.0 if renewal is None else renewal.report_interval_s)
-            interval_s = self._last_renewal.heartbeat_interval_s
             if renewal is None:
                 failures += 1
-                await asyncio.sleep(
-                    retry_delay_s(
-                        self._last_error,
-                        failures,
-                        interval_s,
-                        self._rng,
-                        has_joined=self._joined.is_set(),
-                    )
-                )
+                schedule.set_interval(0.0)  # the next heartbeat carries the loads
+                await asyncio.sleep(self._retry_delay_s(failures))
                 continue
             failures = 0
+            # The response says for how long loads may be left out. With 0, the leader needs them.
+            schedule.set_interval(renewal.report_interval_s)
             if has_report:
-                schedule.record_sent(report, sent_at)
-            # A report interval of 0 asks for a load report. If none was sent, send one at once.
-            if has_report or renewal.report_interval_s:
-                pause_s = interval_s * self._rng.uniform(0.9, 1.0)
-                await asyncio.sleep(sent_at + pause_s - time.monotonic())
+                schedule.record_sent(summary, sent_at)
+            elif not renewal.report_interval_s:
+                continue  # send them at once
+            pause_s = renewal.heartbeat_interval_s * self._rng.uniform(0.9, 1.0)
+            await asyncio.sleep(sent_at + pause_s - time.monotonic())
+
+    def _retry_delay_s(self, failures: int) -> float:
+        interval_s, has_joined = self._last_renewal.heartbeat_interval_s, self._joined.is_set()
+        return retry_delay_s(
+            self._last_error, failures, interval_s, self._rng, has_joined=has_joined
+        )
 
     def _load_summary(self) -> Report:
-        """Describe the shards to the kit's `ReportSchedule`, which decides when loads are sent."""
+        """Describe the shards to the schedule. A nearly full executor always sends its loads."""
         count = len(self.epoch_by_shard)
         load = count * self._group.shard_load
         return Report(
@@ -219,6 +220,7 @@ class SimulatedExecutor:
         failures = 0
         while True:
             renewal = self._last_renewal
+            # How long a poll may wait, and how soon it is retried, follows from the policy.
             timing = PollTiming.of(renewal.lease_ttl_s, renewal.release_timeout_s or 0.0)
             wait_s = 0.0 if cursor is None else poll_wait_s(timing.wait_s, self._rng)
             # The name also serves as the incarnation id.
@@ -229,16 +231,18 @@ class SimulatedExecutor:
                 "GET",
                 call.target,
                 timeout_s=wait_s + timing.slack_s,
-                headers=f"Prefer: {PREFER}\r\n",
+                headers=f"Prefer: {PREFER}\r\n",  # like the kit, request only the changes
             )
-            failures = 0 if status in {200, 304} else failures + 1
+            if status not in {200, 304}:  # 304: the assignments have not changed
+                failures += 1
+                error = error_of(Response(status, body=content))
+                await asyncio.sleep(timing.retry_s(error, failures, self._rng))
+                continue
+            failures = 0
             if status == 200:
                 response = decoded(content, AssignmentsAnswer)
                 self._apply_assignments(response)
                 cursor = response.cursor
-            elif failures:
-                error = error_of(Response(status, body=content))
-                await asyncio.sleep(timing.retry_s(error, failures, self._rng))
 
     def _apply_assignments(self, response: AssignmentsAnswer) -> None:
         if response.removed is None:  # a full list of assignments, and not only the changes
