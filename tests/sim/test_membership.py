@@ -1,11 +1,11 @@
 """The members of a simulated Raft cluster change safely, whatever the nodes' settings say.
 
-`ManualCluster` runs Raft nodes n1, n2 and so on in virtual time. It is *settled* when all members
-vote, follow one leader and have applied the same entries. Commands are just numbers. `founders` is
-how many of the `size` machines are members at first, and `cluster.peers` holds the member list in
-each node's settings. A *journal* is a node's Raft state on disk. An empty node is *quarantined*,
-and does not vote, until it has caught up and is *admitted*. `raft.quorum.voters` is one node's view
-of the voting members.
+`cluster_with_command_1` starts Raft nodes n1, n2 and so on in virtual time, and commits the command
+1. A cluster is *settled* when all members vote, follow one leader and have applied the same
+entries. Commands are just numbers. `founders` is how many of the `size` machines are members at
+first, and `cluster.peers` holds the member list in each node's settings. A *journal* is a node's
+Raft state on disk. An empty node is *quarantined*, and does not vote, until it has caught up and is
+*admitted*. `raft.quorum.voters` is one node's view of the voting members.
 """
 
 import pytest

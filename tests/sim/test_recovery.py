@@ -1,9 +1,9 @@
 """Simulated Raft clusters recover when several nodes lose their state together.
 
-`ManualCluster` runs Raft nodes n1, n2 and so on in virtual time. It is *settled* when all members
-vote, follow one leader and have applied the same entries. Commands are just numbers. An empty node
-is *quarantined*, and does not vote, until it has caught up. A *journal* is a node's Raft state on
-disk.
+`cluster_with_command_1` starts Raft nodes n1, n2 and so on in virtual time, and commits the command
+1. A cluster is *settled* when all members vote, follow one leader and have applied the same
+entries. Commands are just numbers. An empty node is *quarantined*, and does not vote, until it has
+caught up. A *journal* is a node's Raft state on disk.
 """
 
 import pytest
@@ -62,6 +62,7 @@ def test_recovery_waits_for_every_member_and_uses_the_longest_log():
 @pytest.mark.parametrize("size", [2, 4])
 def test_a_cluster_recovers_when_half_of_its_journals_are_lost(size):
     cluster = cluster_with_command_1(size=size, has_disks=True)
-    cluster.kill_and_wipe(*[cluster.leader().name, *cluster.follower_names()][: size // 2])
+    leader_first = [cluster.leader().name, *cluster.follower_names()]
+    cluster.kill_and_wipe(*leader_first[: size // 2])
     cluster.boot_all_and_settle()
     assert cluster.applied_numbers() == [1, LOSS_REPORT]

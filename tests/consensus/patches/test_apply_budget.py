@@ -3,6 +3,9 @@
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. A step stops applying once it has used
 `APPLY_BUDGET_S`. It reads the clock after each batch of small entries, and after each large one.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 from coordinator.consensus.patches.engine import APPLY_BATCH_ENTRIES, APPLY_BUDGET_S

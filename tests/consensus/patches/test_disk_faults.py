@@ -5,6 +5,9 @@ the Raft library's object, with the term and the log. `SimDisk` is an in-memory 
 member writes to in each `step`. `raft.disk_fault` describes a fault that the node can outlast, and
 `raft.fatal` one that makes it exit. A log starts with a placeholder at index 1. The last test uses
 a real node and SQLite.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import pytest
@@ -67,10 +70,9 @@ def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
     assert harness.engine.term == 3
     disk.is_full = False
     harness.now += DISK_RETRY_S
-    harness.receive_append(
-        term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3
-    )  # still ignored
-    harness.step()  # retries the write
+    # Messages are ignored until the next step has retried the write.
+    harness.receive_append(term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3)
+    harness.step()
     harness.receive_append(term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3)
     harness.step()
     assert harness.take_acked_indexes("n2") == [3]

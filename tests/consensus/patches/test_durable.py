@@ -8,6 +8,9 @@ placeholder (index 1, term 0).
 
 Each `step` ends with a sync, and only then is the outbox sent. Messages that need not wait for the
 sync go to the callback `raft.send_early` instead.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import pytest

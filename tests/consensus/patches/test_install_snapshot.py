@@ -5,6 +5,9 @@ the defect that each corrects. `Harness` runs member n1 of three on a manual clo
 plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. A log starts
 with a placeholder at index 1. A snapshot carries the last two entries that it covers.
 `raft.snapshots._encoded` is the member's own newest snapshot.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import pytest
@@ -43,9 +46,8 @@ def test_a_snapshot_that_is_not_installed_yet_commits_nothing_only_with_the_patc
 
 def test_an_installed_snapshot_replaces_state_and_log_and_is_acknowledged():
     harness = follower_with_entries_2_to_5()
-    harness.receive_snapshot(
-        encode_snapshot_up_to(index=8, term=2, state=STATE), leader="n3", term=2
-    )
+    encoded = encode_snapshot_up_to(index=8, term=2, state=STATE)
+    harness.receive_snapshot(encoded, leader="n3", term=2)
     assert harness.machine.values == ["snapshot"]
     assert harness.log_terms_by_index() == {7: 2, 8: 2}
     assert (harness.engine.commit_index, harness.engine.applied_index) == (8, 8)
@@ -67,9 +69,8 @@ def test_only_the_patch_keeps_a_corrupt_snapshot_from_being_acknowledged(without
 
 def test_a_snapshot_the_machine_cannot_restore_is_never_acknowledged(caplog):
     harness = follower_with_entries_2_to_5()
-    harness.receive_snapshot(
-        encode_snapshot_up_to(index=8, term=2, state=b"not json"), leader="n3", term=2
-    )
+    encoded = encode_snapshot_up_to(index=8, term=2, state=b"not json")
+    harness.receive_snapshot(encoded, leader="n3", term=2)
     assert [record.getMessage() for record in caplog.records] == [
         "snapshot_refused why='not restored'"
     ]
@@ -80,13 +81,11 @@ def test_a_snapshot_the_machine_cannot_restore_is_never_acknowledged(caplog):
 
 def test_a_snapshot_of_existing_entries_keeps_later_ones(caplog):
     harness = follower_with_entries_2_to_5()
-    harness.receive_snapshot(
-        encode_snapshot_up_to(index=4, term=1, state=STATE), leader="n3", term=1
-    )
+    encoded = encode_snapshot_up_to(index=4, term=1, state=STATE)
+    harness.receive_snapshot(encoded, leader="n3", term=1)
     assert caplog.records == []  # no error is logged
-    assert harness.engine.log[-1] == entry(
-        index=5, term=1
-    )  # acknowledged, and so possibly committed
+    # Entry 5 was acknowledged, and so may be committed.
+    assert harness.engine.log[-1] == entry(index=5, term=1)
     assert harness.engine.commit_index == 4
     assert harness.take_acked_indexes("n3") == [4]
     harness.step()
@@ -95,9 +94,8 @@ def test_a_snapshot_of_existing_entries_keeps_later_ones(caplog):
 
 def test_a_snapshot_replaces_entries_that_have_its_index_but_another_term():
     harness = follower_with_entries_2_to_5()
-    harness.receive_snapshot(
-        encode_snapshot_up_to(index=4, term=2, state=STATE), leader="n3", term=2
-    )
+    encoded = encode_snapshot_up_to(index=4, term=2, state=STATE)
+    harness.receive_snapshot(encoded, leader="n3", term=2)
     harness.step()
     assert harness.machine.values == ["snapshot"]
     assert harness.log_terms_by_index() == {3: 2, 4: 2}
@@ -105,9 +103,8 @@ def test_a_snapshot_replaces_entries_that_have_its_index_but_another_term():
 
 def test_without_snapshot_cap_a_redundant_snapshot_drops_acknowledged_entries():
     harness = follower_with_entries_2_to_5(without=["snapshot-cap"])
-    harness.receive_snapshot(
-        encode_snapshot_up_to(index=4, term=1, state=STATE), leader="n3", term=1
-    )
+    encoded = encode_snapshot_up_to(index=4, term=1, state=STATE)
+    harness.receive_snapshot(encoded, leader="n3", term=1)
     assert harness.engine.log[-1] == entry(index=4, term=1)
 
 
@@ -147,7 +144,7 @@ def test_a_leader_sends_a_bounded_number_of_snapshot_chunks_in_one_step():
         chunks = take_chunks_sent_to_n3(harness)
         chunk_counts.append(len(chunks))
         content += b"".join(data for data, _is_first, _is_last in chunks)
-    assert max(chunk_counts) <= CHUNKS_PER_STEP_MAX + 1  # the empty last chunk is not counted
+    assert max(chunk_counts) <= CHUNKS_PER_STEP_MAX + 1  # the limit excludes the empty last chunk
     assert sum(chunk_counts) > 20  # so the snapshot needed several steps
     assert content.startswith(harness.raft.snapshots._encoded)
 

@@ -6,6 +6,9 @@ plays n2 and n3. Its `engine` is the Raft library's object, with the term and th
 with a placeholder and a leader appends a no-op, so the first proposal has index 3. The state
 machine stores values in a list, and the result of a proposal is its position there, from 1.
 `raft.fatal` is the reason why the node must exit.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 from contextlib import nullcontext

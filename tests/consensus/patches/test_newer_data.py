@@ -3,6 +3,9 @@
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. `raft.fatal` is the reason why the node must
 exit.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 from coordinator.consensus import UnknownEntry

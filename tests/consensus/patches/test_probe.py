@@ -4,6 +4,9 @@
 the Raft library's object, with the term and the log. Callers that ask at about the same time share
 a round. A round with `BUSY_CALLERS` callers is *busy*. A *patient* caller passes `by_s`, the time
 until which it can wait for others to join it; any other caller is *urgent*.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import pytest

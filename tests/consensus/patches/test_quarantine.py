@@ -9,6 +9,9 @@ founders).
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. Their own nonces are "n2-nonce" and
 "n3-nonce". A log starts with a placeholder at index 1.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import logging

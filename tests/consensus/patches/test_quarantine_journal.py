@@ -9,6 +9,9 @@ node's Raft state on disk) is *outdated* if its node has since run with another 
 the Raft library's object, with the term and the log. A second `Harness` on the same `SimDisk` is a
 restart. With another `seed`, it would draw another nonce. `raft.fatal` is the reason why the node
 must exit.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 from tests.consensus.harness import Harness, entry

@@ -6,6 +6,9 @@ plays n2 and n3. Its `engine` is the Raft library's object, with the term and th
 with a placeholder (index 1, term 0) and a leader appends a no-op, so the first proposal has index
 3. In the response to an append, `next_node_idx` is the next index that the follower needs. In any
 message, `stamp` is the sender's term.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import pytest
@@ -127,9 +130,8 @@ def test_every_message_carries_the_term_of_its_sender():
 def indexes_requested_after_mismatches(without=()):
     """Return the index that n1 asks for after each of two appends that do not match its log."""
     harness = follower_with_entries_2_to_5(without)
-    harness.receive_append(
-        prev_index=5, prev_term=1, commit_index=3
-    )  # 3 is committed here, 4 and 5 may still be cut
+    # Entry 3 is committed here. Entries 4 and 5 may still be replaced.
+    harness.receive_append(prev_index=5, prev_term=1, commit_index=3)
     harness.discard_sent()
     harness.receive_append(term=2, leader="n3", prev_index=5, prev_term=2)
     harness.receive_append(term=2, leader="n3", prev_index=9, prev_term=2)

@@ -5,6 +5,9 @@ the Raft library's object, with the term and the log. `SimDisk` is an in-memory 
 `Harness` on the same one is a restart. The state machine stores its values in a list. The journal
 comes from `durable`, one of our patches to the Raft library. The last two tests use a real node and
 SQLite.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 import pytest

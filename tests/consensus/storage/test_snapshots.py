@@ -5,6 +5,9 @@ the Raft library's object, with the term and the log. A snapshot carries the las
 that it covers. `harness.raft.snapshots` is the snapshot store, whose `index` is the last entry that
 its snapshot covers. A snapshot is due once the log exceeds `compaction_min_entries`. A log starts
 with a placeholder at index 1.
+
+Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
+which follow the placeholder entry at index 1 and are not committed.
 """
 
 from coordinator.consensus.base.adapter import SUCCESS, Member

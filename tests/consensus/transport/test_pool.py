@@ -8,6 +8,7 @@ connected and reads that version of the set of Raft messages.
 
 import asyncio
 import random
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -69,7 +70,7 @@ class Pools:
 
 
 @pytest.fixture
-async def pools(monkeypatch):
+async def pools(monkeypatch) -> AsyncIterator[Pools]:
     created = Pools(StubDns(monkeypatch))
     yield created
     for pool in created.started:
@@ -89,7 +90,8 @@ async def test_a_node_is_accepted_only_while_it_is_a_member(pools: Pools, caplog
     a.set_members(pools.peer_table("a"), revision=6)
     await asyncio.sleep(0.2)
     await until(lambda: not b.up)
-    assert (a.up, a.api_urls) == ({}, {})
+    assert a.up == {}
+    assert a.api_urls == {}  # it has also forgotten the API address of b
 
 
 @pytest.mark.parametrize("was_connected", [True, False])
@@ -116,7 +118,7 @@ async def test_a_member_that_is_added_again_does_not_inherit_a_move(pools: Pools
 
 @pytest.mark.parametrize("stale", ["a", "b"])
 async def test_one_correct_dns_record_is_enough_for_a_link(pools: Pools, stale):
-    pools.dns.records[f"{stale}.test"] = "127.0.0.2"
+    pools.dns.records[f"{stale}.test"] = "127.0.0.2"  # nothing listens there
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
     await until(lambda: a.up and b.up)
 
@@ -147,7 +149,7 @@ async def test_a_link_returns_while_dns_does_not_respond(pools: Pools):
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
     await until(lambda: a.up and b.up)
     pools.dns.delay_s = 3600
-    a.abort_all()
+    a.abort_all()  # breaks its links
     await until(lambda: a.up)
 
 

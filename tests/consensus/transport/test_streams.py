@@ -154,10 +154,11 @@ async def test_refused_streams_do_not_use_up_the_window(pair: Pair, monkeypatch)
 
 
 async def test_a_failing_service_resets_one_stream_and_a_closed_link_all(pair: Pair):
+    # The data "raise" makes the server's protocol raise.
     failing, other = (
         pair.open_stream(b"raise"),
         pair.open_stream(b"x"),
-    )  # makes the server's protocol raise
+    )
     await pair.deliver()
     assert type(failing.error) is ConnectionResetError
     assert other.is_open

@@ -72,7 +72,7 @@ def treat_overdue_stops_as_finished(original: Any) -> Any:
 
 
 def renew_every_shard(original: Any) -> Any:
-    """Leave out of heartbeat responses the shards whose lease is not extended."""
+    """Empty the list in heartbeat responses of the shards whose lease is not extended."""
     return lambda *args: original(*args)._replace(not_renewed=())
 
 
