@@ -201,8 +201,9 @@ class World:
     def is_settled(self) -> bool:
         """Whether no handoff is open and every shard runs, except parked and retiring ones."""
         return not self.namespace.in_flight and all(
-            shard.fate is not None or (shard.executor is not None and self.executors_running(key))
+            shard.executor is not None and self.executors_running(key)
             for key, shard in self.namespace.shards.items()
+            if shard.fate is None  # neither parked nor retiring
         )
 
     # Actions.
@@ -272,7 +273,10 @@ class World:
         self.controller = None
 
     def elect_leader(self) -> None:
-        """Start a new leader with an empty soft state."""
+        """Start a new leader with an empty soft state.
+
+        Unlike a real node, it has measured no timers as a follower, so its timers start afresh.
+        """
         self.controller = Controller(self.state, self.now)
         self.wake_at = self.now
 
@@ -341,11 +345,14 @@ class World:
         does not learn the outcome.
         """
         roll = 1.0 if self.loss_rng is None else self.loss_rng.random()
+        is_applied, is_outcome_known = roll > 0.1, roll > 0.2
         outcome = None
-        if roll > 0.1:
+        if is_applied:
             outcome = self.state.apply(command)
             self.command_log.append(LoggedCommand(self.now, command, outcome))
-        controller.record_outcome(command, outcome if roll > 0.2 else None, self.state, self.now)
+        controller.record_outcome(
+            command, outcome if is_outcome_known else None, self.state, self.now
+        )
 
     def _send_heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
         """Handle the executor's next heartbeat as the leader does.
@@ -355,7 +362,7 @@ class World:
         """
         heartbeat = self._next_heartbeat(executor)
         soft = controller.soft_state(self.namespace, self.now)
-        for _ in range(len(RequiredAction)):
+        for _ in range(len(RequiredAction)):  # enough rounds for each action to be required once
             match soft.validate_heartbeat(self.namespace, heartbeat):
                 case None:
                     if soft.record_heartbeat(self.namespace, heartbeat):
@@ -419,7 +426,7 @@ class World:
                 executor=heartbeat.executor,
                 incarnation=heartbeat.incarnation,
                 claims=chunk,
-                is_held=True,
+                is_held=True,  # the executor still runs these shards
                 at_ms=heartbeat.at_ms,
             )
             self._commit(controller, command)

@@ -1,6 +1,7 @@
 """Builders for heartbeats and for the soft state of a new leader.
 
-`NOW` is the leader's monotonic time in seconds, and `AT_MS` its wall time in milliseconds.
+`NOW` is the leader's monotonic time in seconds, and `AT_MS` its wall time in milliseconds. This
+`AT_MS` is an arbitrary small number, and differs from the realistic one in `command_builders`.
 """
 
 from dataclasses import replace

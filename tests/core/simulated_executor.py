@@ -96,7 +96,10 @@ class SimExecutor:
         return self.is_alive and now < self.lease_end
 
     def active_keys(self, now: float) -> set[str]:
-        """The running shards on which it has a valid lease, and whose stop it has not reported."""
+        """The running shards on which it has a valid lease.
+
+        Those in `keeps_running` are left out, because a test makes them run twice on purpose.
+        """
         if not self.has_lease(now):
             return set()
         expired = [key for key, ends_at in self.unrenewed_until.items() if now >= ends_at]
@@ -105,7 +108,10 @@ class SimExecutor:
     def follow_assignments(
         self, assignments: list[Assignment], now: float
     ) -> commands.Acknowledge | None:
-        """Start and stop shards to match the assignments. Return the acknowledgement, if any."""
+        """Start and stop shards to match the assignments. Return the acknowledgement, if any.
+
+        An assignment's duty is to "run" a shard, to "prepare" (warm up) it, or to "release" it.
+        """
         self.last_held.clear()
         for key in self.running.keys() - {key for key, _epoch, _duty in assignments}:
             if key not in self.hangs_stopping | self.keeps_running:
@@ -121,12 +127,13 @@ class SimExecutor:
                 if key not in self.hangs_preparing:
                     prepared.append((key, epoch))
             elif is_hung:
-                continue
+                continue  # it can neither release the shard nor start it under a new epoch
             elif duty == "release":
                 if key not in self.keeps_running:
                     self.running.pop(key, None)
                 self.stopped.add((key, epoch))
                 released.append((key, epoch))
+            # In the remaining cases, the duty is to run a shard that it has yet to start.
             elif (key, epoch) in self.stopped:
                 continue
             elif key in self.crashes_on_start:
@@ -148,7 +155,7 @@ class SimExecutor:
             prepared=prepared,
             failed=failed,
         )
-        return replace(ack, at_ms=0)
+        return replace(ack, at_ms=0)  # a simulated executor has no wall clock
 
     def announce_leaving(self, back_within_s: float = 0.0) -> None:
         """Announce a shutdown in an immediate heartbeat."""

@@ -44,6 +44,7 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             assert 8 <= len(warnings) <= 30
             assert "join_refused namespace=test executor=b attempt=1" in warnings[0].getMessage()
             (hold,) = [hold for hold in await cluster.operator().holds() if hold.needs_attention]
+            assert hold.kind == "join_refused"
             assert "Executor b cannot join: the cluster admits no new executor" in hold.message
             # The executor that had already joined is unaffected.
             assert len(running) == 2

@@ -35,7 +35,7 @@ class LargeNamespace:
         owners = cycle(["e1", *names])
         assign_shards(self.state, *((str(number), next(owners)) for number in range(shards)))
         self.controller = Controller(self.state, NOW)
-        self.controller.step(self.state, NOW, AT_MS)
+        self.controller.step(self.state, NOW, AT_MS)  # the new leader's first step, without a pass
         self.step_count = 0
         """How often `step` was called."""
         # `tuning_from` is when the leader has seen enough load reports to balance on them.
@@ -54,9 +54,7 @@ class LargeNamespace:
         """Let every executor report its shards, with loads from 1 to 7."""
         for name in self.namespace.executors:
             shards = reported_loads({key: 1.0 + int(key) % 7 for key in self.namespace.owned(name)})
-            heartbeat = build_heartbeat(
-                name, sequence, joining=True, shards=shards, received_at=now, at_ms=AT_MS
-            )
+            heartbeat = build_heartbeat(name, sequence, shards=shards, received_at=now, at_ms=AT_MS)
             assert self.soft.record_heartbeat(self.namespace, heartbeat)
 
     def step(self) -> Step:

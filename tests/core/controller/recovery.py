@@ -29,6 +29,9 @@ def is_recovered(world: World) -> bool:
 
 
 def heartbeat_with_report(executor: str = "e1", **changes: object) -> Heartbeat:
-    """A heartbeat that lists the executor's running shards: none, unless `shards` is given."""
+    """A heartbeat that lists the executor's running shards: none, unless `shards` is given.
+
+    Its wall time is a realistic one, because that limits the epochs that it may claim.
+    """
     fields = {"shards": {}, "at_ms": AT_MS} | changes
     return replace(build_heartbeat(executor), **fields)  # type: ignore[arg-type]

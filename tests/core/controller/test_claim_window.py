@@ -183,9 +183,10 @@ def test_rejected_claims_are_not_renewed_during_the_window() -> None:
     assert rejected_claims(namespace, heartbeat) == []
 
 
-def test_a_heartbeat_is_acknowledged_although_it_has_more_rejected_claims_than_the_limit(
+def test_a_heartbeat_is_acknowledged_although_it_has_more_rejected_claims_than_are_remembered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """The leader remembers `REJECTIONS_MAX` rejected claims, so as not to propose them again."""
     monkeypatch.setattr(claims_module, "REJECTIONS_MAX", 1)
     state = recovering_state()
     soft = new_soft_state(state)
@@ -236,7 +237,7 @@ def record_last_held(
     assert soft.record_heartbeat(namespace_of(state), heartbeat)
 
 
-def test_the_highest_possible_last_held_epoch_wins() -> None:
+def test_the_highest_last_held_epoch_wins_and_an_impossible_one_is_ignored() -> None:
     state = recovering_state()
     soft = new_soft_state(state)
     record_last_held(state, soft, "e1", epochs={"0": 7, "1": 9})
@@ -307,6 +308,7 @@ def test_reopening_the_window_restarts_its_timer() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     assert window_ends_at(namespace_of(state), soft, NOW) is None
+    # A second namespace stands in for the first one after its window has opened again.
     reopened = namespace_of(state_without_executors(shards=1, is_recovering=True))
     first_seen_at = NOW + 50
     ends_at = first_seen_at + CLAIM_WINDOW_S

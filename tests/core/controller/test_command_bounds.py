@@ -36,7 +36,7 @@ def test_overdue_stops_are_marked_in_commands_of_bounded_size() -> None:
         for key in namespace_of(state).owned("e1")
     )
     apply_ok(state, commands.StartHandoffs(namespace=NS, moves=moves))
-    controller.step(state, NOW, AT_MS)
+    controller.step(state, NOW, AT_MS)  # the leader sees the handoffs, and starts their timers
     # After the release timeout of 30 s, the stops are marked as overdue.
     sizes = []
     for _ in range(2):

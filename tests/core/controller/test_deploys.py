@@ -182,8 +182,8 @@ def test_one_upgraded_executor_does_not_get_all_lost_shards() -> None:
     world.run_until(lambda w: len(w.namespace.executors) == 6, within_s=20)
     world.run_until_settled(within_s=5)
     counts = world.shard_counts
-    # The upgraded e1 is preferred, but only up to twice its fair share.
-    assert fair < counts.pop("e1") <= 2 * fair + 1
+    # The upgraded e1 is preferred, but only up to 1.2 times its fair share.
+    assert fair < counts.pop("e1") <= 1.2 * fair + 1
     assert max(counts.values()) - min(counts.values()) <= 1
 
 

@@ -131,9 +131,8 @@ def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
 def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
     executors: int,
 ) -> None:
-    world = World(
-        executors=executors, shards=6, policy=replace(NO_BALANCING, poison_threshold=None)
-    )
+    never_parks = replace(NO_BALANCING, poison_threshold=None)
+    world = World(executors=executors, shards=6, policy=never_parks)
     for executor in world.executors.values():
         executor.fails_to_start = {"0"}
     world.run_for(seconds=10)

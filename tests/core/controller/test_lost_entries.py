@@ -158,7 +158,7 @@ def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evic
     assert claim_window.plan_window(namespace, soft, ends_at, AT_MS) == []
     # It is extended by two leases, to three in total.
     extended_to = claim_window.window_ends_at(namespace, soft, ends_at)
-    assert ends_at < extended_to < NOW + 4 * LEASE_EXPIRY_S
+    assert extended_to == pytest.approx(NOW + 3 * LEASE_EXPIRY_S)
 
 
 # The last thing that the stale state knows about an executor. Each function returns its name.
@@ -211,10 +211,12 @@ def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_supersede
     soft = new_soft_state(state)
     if has_reported:
         soft.record_heartbeat(namespace_of(state), heartbeat_with_report())
-    # Either e1-1 has reported to this leader, or e1-0 reveals its age by an outdated epoch.
+    # The leader can tell that e1-0 is the older one if the registered e1-1 has reported to it, or
+    # if e1-0 reports an epoch from before that of "0", the shard of e1-1.
+    older_epoch = epoch_of(state, "0") - 1
     older_incarnation = heartbeat_with_report(
         incarnation="e1-0",
-        shards={} if has_reported else reported_epochs({"1": epoch_of(state, "0") - 1}),
+        shards={} if has_reported else reported_epochs({"1": older_epoch}),
     )
     refusal = expect_refusal(
         state, join_command(namespace_of(state), soft, older_incarnation, AT_MS)

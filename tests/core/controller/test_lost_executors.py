@@ -105,6 +105,7 @@ def test_a_leader_stall_expires_no_executor() -> None:
     world.controller = controller
     assert controller is not None
     controller.record_stall(12.0)
+    # The leader steps before any heartbeat arrives, so only the recorded stall saves the leases.
     for executor in world.executors.values():
         executor.next_heartbeat_at = world.now + 1.5
     world.run_for(seconds=30)

@@ -283,7 +283,7 @@ def test_a_leader_stall_raises_no_alarm() -> None:
 
 def test_an_eviction_proceeds_during_an_alarm() -> None:
     world = settled_world()
-    world.partition(*executor_range(1, 7))
+    world.partition(*executor_range(1, 7))  # enough for the alarm even without e1
     world.run_for(2 * LEASE_S)
     world.apply_command(cmd.evict("e1"))
     world.run_for(seconds=2)
@@ -306,7 +306,7 @@ def test_leaving_executors_do_not_count_toward_an_alarm() -> None:
 def test_a_restart_gets_its_shards_back_while_the_alarm_holds() -> None:
     world = settled_world()
     owners, started_at = world.owners, world.now
-    world.partition(*executor_range(1, 7))
+    world.partition(*executor_range(1, 7))  # enough for the alarm even without e1
     world.run_for(2 * LEASE_S)
     world.executors["e1"].restart()
     world.heal_partition("e1")
@@ -353,11 +353,12 @@ def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
         claim.key for command in world.leader_commands(MarkOverdue) for claim in command.claims
     ]
     assert overdue == [hung]
-    # The unfinished handoff causes no busy loop: at most four steps per tick, and then per second.
+    # The unfinished handoff causes no busy loop in the controller.
     assert world.max_steps_per_tick <= 4
-    steps = world.steps
+    steps_before = world.steps
     world.run_for(seconds=20)
-    assert (world.steps - steps) / 20 <= 4
+    steps_per_s = (world.steps - steps_before) / 20
+    assert steps_per_s <= 4
     # The other handoff completes when e1 returns.
     world.heal_partition(*executor_range(1, 6))
     world.run_for(seconds=4)

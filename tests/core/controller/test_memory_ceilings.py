@@ -28,6 +28,7 @@ from tests.core.limit_checks import check_limits_on_commit
 
 @pytest.fixture(autouse=True)
 def check_every_assignment():
+    """Fail the test if any command gives a shard to an executor against a pool or a ceiling."""
     with check_limits_on_commit(pytest.fail):
         yield
 
@@ -47,7 +48,7 @@ def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
     world.elect_leader()
     world.run_for(seconds=15)
     assert [key for key, owner in world.owners.items() if owner is None] == [large_on_e1]
-    assert "has 60 of memory free" in reason_for_staying(world, large_on_e1)
+    assert "no available executor has 60 of memory free" in reason_for_staying(world, large_on_e1)
     world.add_executor("e3")
     world.run_until_settled()
     assert world.owners[large_on_e1] == "e3"
@@ -88,9 +89,7 @@ def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
 
 
 def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interval():
-    world = world_with_executors(
-        ["large"], shards=2, max_memory_per_executor=1000, mass_failure_ratio=1.0
-    )
+    world = world_with_executors(["large"], shards=2, max_memory_per_executor=1000)
     world.shard_memory = {"0": 400, "1": 400}
     world.run_for(seconds=5)
     world.crash("large")
@@ -108,9 +107,7 @@ def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interva
 
 def world_waiting_for_free_memory():
     """Return a world with 30 of memory free, and two waiting shards that last reported 40."""
-    world = world_with_executors(
-        ["e1", "e2"], shards=3, max_memory_per_executor=100, mass_failure_ratio=1.0
-    )
+    world = world_with_executors(["e1", "e2"], shards=3, max_memory_per_executor=100)
     for key, executor in {"0": "e1", "1": "e2", "2": "e2"}.items():
         world.apply_command(cmd.pin(key, executor))
     world.run_for(seconds=5)
@@ -143,7 +140,7 @@ def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
 def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
     world = world_with_executors(["e1"], shards=1, max_memory_per_executor=100)
     world.shard_memory = {"0": 50}
-    # A reset forgets the recorded memory of its shards. "0" is running, and "deleted" is unknown.
     world.run_for(seconds=5)
+    # The reset names the running shard "0", and a shard that does not exist.
     world.apply_command(commands.RecordMemory(namespace=NS, reset=("0", "deleted")))
     assert world.namespace.memory.by_key == {"0": 50}

@@ -255,6 +255,7 @@ def test_stale_loads_skip_the_pass_after_collection() -> None:
     now = PASS_AT + 20  # the leases are renewed, but the last loads are 22 s old
     for name in large.namespace.executors:
         large.soft.leases.renew(name, cmd.first_incarnation(name), ttl_s=60.0, received_at=now)
+    # Soon after a join, the pass would be an urgent one, which runs even on stale loads.
     an_hour_after_the_joins_ms = AT_MS + 3_600_000
     steps = [large.controller.step(large.state, now, an_hour_after_the_joins_ms) for _ in range(50)]
     assert all(step.commands == () for step in steps)

@@ -43,6 +43,7 @@ ROAMING_POOL = replace(EU_POOL, when_empty=WhenEmpty.ANYWHERE)
 
 @pytest.fixture(autouse=True)
 def check_every_assignment():
+    """Fail the test if any command gives a shard to an executor against a pool or a ceiling."""
     with check_limits_on_commit(pytest.fail):
         yield
 
@@ -110,6 +111,7 @@ def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
 
 
 def test_a_pools_only_executor_is_retried_with_backoff():
+    # Without a `poison_threshold`, shards that keep failing are not parked.
     world = world_with_executors(["us1", "us2"], pools=(EU_POOL,), poison_threshold=None)
     broken = world.add_executor("eu1")
     broken.zone, broken.fails_to_start = "eu", set(EU_POOL.keys)

@@ -158,6 +158,7 @@ def test_shards_without_connections_move_first(connected, handoff_limit):
 
 
 def test_connected_shards_still_move_off_a_hot_executor():
+    # Only "0" has no connection, and moving it takes almost no load off e1.
     world = world_with_one_executor(uniform_loads(4.0) | {"0": 0.1})
     world.executors["e1"].connected = set(KEYS[1:])
     world.run_for(seconds=3)
@@ -167,6 +168,7 @@ def test_connected_shards_still_move_off_a_hot_executor():
 
 
 def test_an_explanation_names_open_connections():
+    # With a move budget of zero, every shard is still on e1 when it is explained.
     world = world_with_one_executor(uniform_loads(2.0), move_budget_ratio=0.0)
     world.executors["e1"].connected = {"0"}
     add_empty_executor(world)

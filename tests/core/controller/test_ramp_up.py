@@ -92,7 +92,7 @@ def test_a_newcomer_gets_all_shards_if_no_other_executor_is_left() -> None:
     assert world.shard_counts == {"e2": 12}
 
 
-def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> None:
+def test_newcomers_exceed_their_ramp_rather_than_overfill_the_other_executors() -> None:
     world = world_at_v1(executors=4, shards=60, policy=NO_BALANCING)
     world.crash("e2", "e3")
     world.run_for(LEASE_EXPIRY_S - 3)  # until shortly before the failover
@@ -101,9 +101,9 @@ def test_newcomers_exceed_their_ramp_before_others_hold_twice_their_share() -> N
     world.run_until(lambda w: len(w.namespace.executors) == 7, within_s=10)
     world.run_until_settled(within_s=5)
     counts = world.shard_counts
-    # Seven executors share 60 shards. e1 and e4 are the two that are not newcomers.
-    assert counts["e1"] <= 2 * 60 / 7 + 1
-    assert counts["e4"] <= 2 * 60 / 7 + 1
+    # Seven executors share 60 shards. e1 and e4 are not newcomers, and their own 15 shards are
+    # already more than 1.2 fair shares, so they get none of the lost ones.
+    assert counts["e1"] == counts["e4"] == 15
 
 
 def test_executors_that_get_a_lost_heavy_shard_get_no_light_ones_during_a_ramp_up() -> None:

@@ -17,6 +17,7 @@ from tests.core.limit_checks import check_limits_on_commit
 
 @pytest.fixture(autouse=True)
 def check_every_assignment():
+    """Fail the test if any command gives a shard to an executor against a pool or a ceiling."""
     with check_limits_on_commit(pytest.fail):
         yield
 

@@ -90,6 +90,7 @@ def test_an_executor_that_crashed_while_leaving_and_returns_in_time_keeps_its_sh
 
 
 def test_a_new_leader_restarts_the_reservation_window() -> None:
+    """This leader has no timers from its time as a follower. See `test_elections.py` for those."""
     world = world_at_v1(executors=3, shards=12)
     shut_down_gracefully(world, "e1", back_within_s=8)
     world.run_for(seconds=5)

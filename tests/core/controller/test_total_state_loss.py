@@ -100,6 +100,7 @@ def test_a_leaving_executor_claims_its_shards_and_hands_them_off() -> None:
 
 
 def test_a_new_leader_restarts_the_window_and_collects_claims_again() -> None:
+    """This leader has no timers from its time as a follower. See `test_elections.py` for those."""
     world = settled_world()
     before = world.owners
     world.lose_cluster_state(back_after_s=3 * LEASE_S)
@@ -156,7 +157,7 @@ def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
 
 
 def test_the_claim_window_and_initial_hold_overlap() -> None:
-    """The first placement waits `initial_hold_s` for more executors, but not after the window."""
+    """The first placement waits `initial_hold_s` for more executors. That runs in the window."""
     world = World(
         executors=2, shards=4, policy=replace(NO_BALANCING, initial_hold_s=5.0), is_recovering=True
     )

@@ -186,7 +186,7 @@ def test_recent_load_shifts_delay_an_urgent_rebalance_unless_the_executor_is_sat
     """
     urgency = UrgencyTracker()
     for _ in range(4):
-        urgency.record_shift(discarded=[], now=-age_s)
+        urgency.record_shift(discarded=[], now=-age_s)  # no outdated smoothed loads were dropped
     for now in range(int(HOT_S) + 5):
         # e1 is overloaded throughout. At most 10 s count between two observations.
         saturation_of_overloaded = {"e1": is_saturated}

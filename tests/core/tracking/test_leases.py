@@ -152,7 +152,7 @@ def test_an_executor_that_rejoins_with_a_shorter_lease_expires_on_time() -> None
     assert tracker.next_deadline() == 1.01
     assert tracker.expired(now=2.0) == [("a", "i1")]
     tracker.forget("a")
-    # Both entries that were queued for the name are gone with it.
+    # Neither the short lease nor the earlier one of 100 s leaves a deadline behind.
     assert tracker.next_deadline() is None
 
 

@@ -46,6 +46,7 @@ RECOVER = commands.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdate
 
 
 AFTER_HOLD = 11.0
+"""A time just after the end of a hold that began at time 0."""
 
 
 def state_and_guard_after_restart():
@@ -169,13 +170,15 @@ def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping
 @pytest.mark.parametrize(
     ("executor", "history_size", "is_evidence"),
     [("e1", 100, False), ("e2", 100, True), ("e1", 2, False), ("e1", 1, False)],
+    ids=["the former owner", "another executor", "two records kept", "one record kept"],
 )
 def test_a_run_since_the_restart_is_evidence_only_if_another_executor_reports_it(
     executor, history_size, is_evidence, monkeypatch
 ):
     """Shard "0" ran on e1, so only a report from e2 is evidence.
 
-    The ownership history is bounded, and a run that was dropped from it is no evidence.
+    The ownership history keeps the newest `history_size` changes of owner. The smaller sizes drop
+    the record that e1 got the shard, and its report must still be no evidence.
     """
     monkeypatch.setattr(ownership_history, "HISTORY_MAX", history_size)
     state = state_without_executors(shards=2, kind=NamespaceKind.OPEN)

@@ -80,6 +80,7 @@ def test_a_new_leader_counts_moved_shards_that_are_still_starting():
     world.elect_leader()
     for executor in world.executors.values():
         executor.next_heartbeat_at = 0.0  # report to the new leader at once
+    # e2 also reports its original shards as starting. They were not moved, so they must not count.
     world.executors["e2"].starts_slowly = set(world.namespace.shards)
     world.run_for(seconds=5)
     assert set(world.soft_state.starts.keys()) == starting
