@@ -6,6 +6,7 @@ It checks every response against the OpenAPI document. `ns_path` is the URL path
 
 import asyncio
 import contextlib
+import itertools
 import json
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -24,8 +25,9 @@ from tests.waiting import until
 
 TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
 """Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
-NAMESPACES_KEPT = 50
-"""A client deletes its oldest namespace beyond this, so that the metrics list all of them."""
+NAMESPACES_KEPT = 10
+"""A client deletes its oldest namespace beyond this, so that metrics stay small and complete."""
+_NAMESPACE_NUMBERS = itertools.count()
 
 
 def namespace_name(ns_path: str) -> str:
@@ -38,7 +40,6 @@ class ApiClient:
 
     base_url: str
     session: aiohttp.ClientSession
-    _namespace_count: int = field(default=0)
     _namespace_paths: list[str] = field(default_factory=list)
 
     async def request(
@@ -92,8 +93,7 @@ class ApiClient:
         **policy: Any,
     ) -> str:
         """Create a namespace and return its path. Close its claim window unless `is_recovering`."""
-        self._namespace_count += 1
-        name = f"t{time.monotonic_ns()}-{self._namespace_count}"
+        name = f"t{time.monotonic_ns()}-{next(_NAMESPACE_NUMBERS)}"
         body: dict[str, Any] = {"kind": kind, "policy": {**TEST_POLICY, **policy}}
         if shard_count is not None:
             body["shard_count"] = shard_count

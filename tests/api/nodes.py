@@ -20,10 +20,10 @@ def cluster_settings(
 
     `extra_toml` follows the keys of `[api]`. `api_port` fixes the first node's API port.
     """
-    ports = free_ports(2 * count)
+    raft_ports, api_ports = free_ports(count), free_ports(count)
     if api_port is not None:
-        ports[count] = api_port
-    peers = ", ".join(f'n{i + 1} = "127.0.0.1:{ports[i]}"' for i in range(count))
+        api_ports[0] = api_port
+    peers = ", ".join(f'n{i + 1} = "127.0.0.1:{raft_ports[i]}"' for i in range(count))
     return [
         parse_settings(
             f"""
@@ -31,10 +31,10 @@ def cluster_settings(
             name = "n{i + 1}"
             peers = {{ {peers} }}
             [api]
-            bind = "127.0.0.1:{ports[count + i]}"
+            bind = "127.0.0.1:{api_ports[i]}"
             {extra_toml}
             """,
-            {},
+            {},  # no environment variables
         )
         for i in range(count)
     ]

@@ -45,9 +45,8 @@ async def test_executor_load_is_absent_when_unknown(
     await api.join(ns_path, "e3")
     await asyncio.sleep(0.05)  # a mean needs a nonzero interval
     lag = {"event_loop_lag_s": 0.125}
-    assert (
-        await api.heartbeat(ns_path, "e1", sequence=2, shards=report, process=lag)
-    ).status == 200
+    response = await api.heartbeat(ns_path, "e1", sequence=2, shards=report, process=lag)
+    assert response.status == 200
     metrics = await scrape_metrics(api)
 
     e1 = {"namespace": name, "executor": "e1"}

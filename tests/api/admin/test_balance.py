@@ -101,3 +101,10 @@ async def test_pause_expires_and_an_invalid_duration_is_rejected(api: ApiClient)
     for invalid in (0, -1, over_thirty_days_s, "1"):
         response = await api.post(f"{ns_path}/balance/pause", {"expires_in_s": invalid})
         assert response.reason == "invalid"
+
+
+async def test_the_balancer_does_not_run_while_executors_have_different_versions(api: ApiClient):
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", version="v1")
+    await api.join(ns_path, "e2", version="v2")
+    assert (await api.get(f"{ns_path}/balance")).body["skipped"] == "mixed_versions"

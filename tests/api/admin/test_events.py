@@ -170,9 +170,8 @@ async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
     page = await poll
     assert (page["events"], page["missed"]) == ([], False)
     assert page["cursor"] != cursor
-    assert (
-        await api.get(f"{ns_path}/events?after={page['cursor']}{query}&wait=50ms")
-    ).status == 304
+    response = await api.get(f"{ns_path}/events?after={page['cursor']}{query}&wait=50ms")
+    assert response.status == 304
 
 
 async def test_a_cursor_of_another_cluster_reports_missed_events(api: ApiClient):

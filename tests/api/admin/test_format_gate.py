@@ -81,9 +81,8 @@ async def test_a_deferred_setting_is_applied_after_the_upgrade_despite_an_edit_a
     # The configured value is applied only once: a later edit survives the next election.
     await cluster.patch_jobs_policy(mass_failure_hold_s=60)
     await cluster.transfer_leadership_to("n1")
-    assert (await cluster.patch_jobs_policy(lease_ttl_s=40)).body["policy"][
-        "mass_failure_hold_s"
-    ] == 60
+    response = await cluster.patch_jobs_policy(lease_ttl_s=40)
+    assert response.body["policy"]["mass_failure_hold_s"] == 60
 
 
 async def test_unchanged_settings_do_not_raise_the_format_of_an_existing_namespace(

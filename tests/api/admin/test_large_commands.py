@@ -40,9 +40,7 @@ async def test_a_large_namespace_can_be_created(
     assert await create_and_get_status("small", count=6_000) == 409  # it exists with another size
     assert cluster.state.format == 1
     assert await create_and_get_status("large", count=6_000) == 201
-    assert (
-        await create_and_get_status("large", count=6_000) == 200
-    )  # a repeated creation changes nothing
+    assert await create_and_get_status("large", count=6_000) == 200  # it exists with this size
     assert len(cluster.state.namespaces["large"].shards) == 6_000
 
     # `prepared` holds the shards built in batches ahead of a creation. None may be left over.

@@ -41,7 +41,7 @@ async def test_reads_do_not_change_soft_state(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await create_uneven_namespace(api)
-    # A step now returns no commands and asks to run again in 1 s. Stalls extend no timers.
+    # A step now returns no commands and is due again in 1 s. Stalls extend no timers.
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
     soft_state = node.leader.current()._soft_states[namespace_name(ns_path)]

@@ -193,9 +193,7 @@ async def test_stolen_token_cannot_lower_or_exhaust_epochs(cluster: CompromisedC
     assert cluster.node.store.state.next_epoch - next_epoch_before <= len(before)
 
 
-async def test_stolen_token_cannot_exhaust_memory(
-    cluster: CompromisedCluster, monkeypatch: pytest.MonkeyPatch
-):
+async def test_stolen_token_cannot_exhaust_memory_with_invented_shards(cluster: CompromisedCluster):
     state = cluster.node.store.state.namespaces["mine"]
     shards = len(state.shards)
 
@@ -214,11 +212,18 @@ async def test_stolen_token_cannot_exhaust_memory(
     )
     assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
 
-    # Labels are limited in number (32) and in length.
+
+async def test_stolen_token_cannot_store_more_than_32_labels_or_a_long_one(
+    cluster: CompromisedCluster,
+):
     too_many_labels = {f"l{number}": "x" for number in range(33)}
     assert (await cluster.heartbeat("bad", labels=too_many_labels)).reason == "invalid"
     assert (await cluster.heartbeat("bad", labels={"l": "x" * 2_000})).reason == "invalid"
-    # The history of closed incarnations is bounded.
+
+
+async def test_stolen_token_cannot_grow_the_history_of_ended_incarnations(
+    cluster: CompromisedCluster, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr("coordinator.core.state.namespace.CLOSED_MAX", 10)
     for number in range(3, 40):
         incarnations = {

@@ -76,14 +76,9 @@ def test_executor_scope_limits_the_report_and_follow_permissions():
         )
 
     assert error_for(Permission.REPORT, "e-1") is None
-    assert (
-        error_for(Permission.REPORT, "f-1")
-        == "the 'report' permission is limited to other executors"
-    )
-    assert (
-        error_for(Permission.FOLLOW, "f-1")
-        == "the 'follow' permission is limited to other executors"
-    )
+    limited = "permission is limited to other executors"
+    assert error_for(Permission.REPORT, "f-1") == f"the 'report' {limited}"
+    assert error_for(Permission.FOLLOW, "f-1") == f"the 'follow' {limited}"
 
 
 def test_openapi_marks_the_open_routes():

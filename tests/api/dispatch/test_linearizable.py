@@ -1,4 +1,4 @@
-"""Only a linearizable read asks a quorum to confirm the leader.
+"""Only a linearizable read has a quorum confirm the leader.
 
 The test counts the calls of `Consensus.when_confirmed`, which requests one such confirmation.
 """

@@ -52,7 +52,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "status": "active",
         "on_lease_loss": "stop",
         # No shard is excluded from the lease, and the node understands the heartbeat field
-        # `starting`. A report interval of 0 asks for the shard list in the next heartbeat.
+        # `starting`. A report interval of 0 requests the shard list in the next heartbeat.
         "not_renewed": [],
         "accepts_starting": True,
         "report_interval_s": 0.0,
@@ -112,14 +112,10 @@ async def test_assignments_are_always_the_full_set(api: ApiClient):
     await api.join(ns_path, "e1")
     await wait_for_assignments(api, ns_path, "e1-a", count=4)
     response = await get_assignments(api, ns_path, "e1")
-    assert [assignment["key"] for assignment in response.body["assignments"]] == [
-        "0",
-        "1",
-        "2",
-        "3",
-    ]
-    assert {assignment["state"] for assignment in response.body["assignments"]} == {"run"}
-    assert len({assignment["epoch"] for assignment in response.body["assignments"]}) == 4
+    assignments = response.body["assignments"]
+    assert [assignment["key"] for assignment in assignments] == ["0", "1", "2", "3"]
+    assert {assignment["state"] for assignment in assignments} == {"run"}
+    assert len({assignment["epoch"] for assignment in assignments}) == 4
     assert int(response.headers["X-Revision"]) > 0
     assert float(response.headers["X-Leader-Contact-Seconds"]) >= 0
 
@@ -152,7 +148,7 @@ async def test_an_assignment_poll_ignores_other_executors(api: ApiClient):
     await api.join(ns_path, "e2")
     await api.post(f"{ns_path}/executors/e1/cordon")
     cursor = (await get_assignments(api, ns_path, "e1")).body["cursor"]
-    poll = asyncio.ensure_future(get_assignments(api, ns_path, "e1", f"&after={cursor}&wait=300ms"))
+    poll = asyncio.ensure_future(get_assignments(api, ns_path, "e1", f"&after={cursor}&wait=600ms"))
     await api.post(f"{ns_path}/shards", {"keys": ["a"]})
     assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
     assert (await poll).status == 304
@@ -194,6 +190,7 @@ async def test_acknowledging_a_release_hands_the_shard_over(api: ApiClient):
     after = await api.look_up_owner(ns_path, "a")
     assert after["executor"] == "e2"
     assert after["epoch"] > before["epoch"]
+    # The repeated acknowledgement already returned the cursor of the finished handoff.
     assert response.body["cursor"] == after["cursor"]
 
 
@@ -232,14 +229,6 @@ async def test_deregistering_reassigns_shards_at_once(api: ApiClient):
     assert (late.reason, late.body["cause"]) == ("incarnation_closed", "left")
 
 
-async def test_balance_reports_mixed_versions(api: ApiClient):
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1", version="v1")
-    await api.join(ns_path, "e2", version="v2")
-    # `skipped` says why balancing is suspended.
-    assert (await api.get(f"{ns_path}/balance")).body["skipped"] == "mixed_versions"
-
-
 async def test_deregistering_another_incarnation_is_rejected(api: ApiClient):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
@@ -247,7 +236,7 @@ async def test_deregistering_another_incarnation_is_rejected(api: ApiClient):
     assert (other.reason, other.body["cause"]) == ("incarnation_closed", "expired")
     response = await api.request("DELETE", f"{ns_path}/executors/e9?incarnation=x")
     assert response.reason == "executor_not_found"
-    assert (await api.request("DELETE", f"{ns_path}/executors/e1")).invalid_field == ("incarnation")
+    assert (await api.request("DELETE", f"{ns_path}/executors/e1")).invalid_field == "incarnation"
 
 
 async def test_a_leaving_executor_is_drained_by_handoff(api: ApiClient):

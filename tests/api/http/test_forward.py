@@ -70,7 +70,7 @@ async def test_every_node_names_the_leader(cluster: Cluster):
     assert [(await client.get("/leader")).status for client in cluster.followers] == [503, 503]
 
 
-async def test_any_node_accepts_leader_requests(cluster: Cluster):
+async def test_followers_accept_the_requests_that_only_the_leader_can_serve(cluster: Cluster):
     follower, other = cluster.followers
     ns_path = await follower.create_namespace()
     assert (await follower.heartbeat(ns_path, "e1")).status == 200
@@ -120,7 +120,7 @@ async def test_a_follower_serves_lookups_from_its_own_state(cluster: Cluster):
     await until(is_served_locally)
 
 
-async def test_absolute_url_request_is_forwarded(cluster: Cluster):
+async def test_a_request_line_with_an_absolute_url_is_forwarded(cluster: Cluster):
     follower = cluster.followers[0]
     ns_path = await follower.create_namespace()
     url = URL(follower.base_url)
@@ -236,18 +236,20 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     ns_path = await cluster.leader.create_namespace()
     await cluster.leader.join(ns_path, "e1")
     owner = await cluster.leader.look_up_owner(ns_path, "a")
-    old = (await cluster.leader.get("/v1/cluster")).body["node"]
+    old_leader_name = (await cluster.leader.get("/v1/cluster")).body["node"]
     follower = cluster.followers[0]
-    target = (await follower.get("/v1/cluster")).body["node"]
-    preview = await follower.post("/v1/cluster/transfer-leadership?dry_run=true", {"to": target})
+    follower_name = (await follower.get("/v1/cluster")).body["node"]
+    preview = await follower.post(
+        "/v1/cluster/transfer-leadership?dry_run=true", {"to": follower_name}
+    )
     assert preview.body["dry_run"]
-    moved = await follower.post("/v1/cluster/transfer-leadership", {"to": target})
+    moved = await follower.post("/v1/cluster/transfer-leadership", {"to": follower_name})
     assert moved.status == 200, moved.raw
-    assert moved.body["leader"] == target
+    assert moved.body["leader"] == follower_name
     await until(lambda: find_leader(follower))
     assert (await follower.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
     assert (await cluster.leader.heartbeat(ns_path, "e1", sequence=2)).status == 200
-    await follower.post("/v1/cluster/transfer-leadership", {"to": old})
+    await follower.post("/v1/cluster/transfer-leadership", {"to": old_leader_name})
     await until(lambda: find_leader(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})
     assert unknown.invalid_field == "to"

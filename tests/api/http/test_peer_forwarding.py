@@ -99,16 +99,17 @@ async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(cluster
     break_forwarding_on_the_ordinary_path(cluster)
 
     async def heartbeat_with_request_id(name):
+        # These fields repeat those that `join` sent, so that nothing has to be committed.
         body = {"incarnation": f"{name}-a", "sequence": 2, "host": "h1", "address": f"{name}:1"}
         path = f"{cluster.ns_path}/executors/{name}/heartbeat"
         response = await cluster.executor.post(path, body, **{"X-Request-Id": name})
         return response.status, response.headers["X-Request-Id"]
 
     # Each of the concurrent heartbeats gets its own response, identified by its request ID.
-    assert await asyncio.gather(*map(heartbeat_with_request_id, names)) == [
-        (200, name) for name in names
-    ]
-    # "%61" is "a" escaped. It takes the ordinary path, which must not forward the lookup either.
+    results = await asyncio.gather(*map(heartbeat_with_request_id, names))
+    assert results == [(200, name) for name in names]
+    # "%61" is "a" escaped. It takes the ordinary path, which must serve the lookup without
+    # forwarding it.
     for key in ("a", "%61"):
         response = await cluster.operator.get(
             f"{cluster.ns_path}/shards/{key}/owner?consistency=linearizable"

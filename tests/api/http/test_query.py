@@ -69,10 +69,8 @@ def test_invalid_shard_keys_are_rejected(key: str):
 
 @given(st.text(st.characters(exclude_categories=("Cs",)), min_size=1, max_size=40))
 def test_path_key_is_percent_decoded(key: str):
-    assert (
-        query.raw_segment(f"/v1/namespaces/n/shards/{quote(key, safe='')}/owner", KEY_SEGMENT)
-        == key
-    )
+    path = f"/v1/namespaces/n/shards/{quote(key, safe='')}/owner"
+    assert query.raw_segment(path, KEY_SEGMENT) == key
 
 
 @pytest.mark.parametrize("segment", ["%ff", "%zz", "%", "%4"])

@@ -17,12 +17,12 @@ import pytest
 
 from coordinator.api.http import routing_cache
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCache, RoutingCacheKey
-from coordinator.core.commands import CreateNamespace, DeclareShards, ParkShard
+from coordinator.core.commands import Applied, CreateNamespace, DeclareShards, ParkShard
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
-from tests.core.builders import apply_ok, namespace_of, start_handoff, state_with
+from tests.core.builders import namespace_of, start_handoff, state_with
 from tests.core.command_builders import NS
 
 CLUSTER_ID = "cluster"
@@ -150,7 +150,9 @@ async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
 
 
 def park(state: ClusterState, key: str) -> None:
-    apply_ok(state, ParkShard(namespace=NS, key=key, note="", by="", at_ms=0))
+    assert isinstance(
+        state.apply(ParkShard(namespace=NS, key=key, note="", by="", at_ms=0)), Applied
+    )
 
 
 def decode(encoded: EncodedTable, *, as_msgpack: bool = False) -> Any:

@@ -164,9 +164,8 @@ async def test_fast_path_bug_is_logged_and_falls_back(
     for name in ("_render_ok", "_render_not_modified"):
         monkeypatch.setattr(node.app[FAST_PATH], name, broken)
     assert (await api.get(f"{urls.ns_path}/routing?after={cursor}&wait=50ms")).status == 304
-    assert (
-        await api.get(f"{urls.ns_path}/shards/7/owner", **{"X-Request-Id": "mine"})
-    ).status == 200
+    response = await api.get(f"{urls.ns_path}/shards/7/owner", **{"X-Request-Id": "mine"})
+    assert response.status == 200
     # `express_failed` is the log event for a fast path bug.
     poll_failure, lookup_failure = (
         record for record in caplog.records if "express_failed" in record.getMessage()
