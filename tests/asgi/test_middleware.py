@@ -9,6 +9,7 @@ Their application has these routes:
 - `/k/KEY/bytes` returns `count` blocks of 250 bytes, with the given `status`.
 - `/k/KEY/stream` endlessly sends chunks of `size` bytes.
 - `/k/KEY/fail` raises `Misdirected`.
+- `/k/KEY/ws` is a WebSocket that records its close code.
 """
 
 import asyncio

@@ -10,13 +10,14 @@ from msgspec.structs import replace
 from coordinator.config.settings import StorageSettings
 from shard_coordinator import Executor, Operator, errors
 from tests.api.nodes import cluster_settings, running_nodes
+from tests.client.callback_log import noop
 from tests.client.cli.running import shardctl_at
 from tests.client.scripted import ok, scripted_server
 from tests.ports import free_port
 from tests.waiting import until
 
 
-async def check(url):
+async def run_cluster_check(url):
     return await shardctl_at(url, "cluster check")
 
 
@@ -36,7 +37,7 @@ async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
         await operator.create_namespace("after")
         await until(lambda: faulty.consensus.status().disk_fault)
         for url in urls:
-            result = await check(url)
+            result = await run_cluster_check(url)
             assert result.status == 1, result.out
             assert f"{faulty.settings.node.name} cannot write its journal" in result.out
     assert "state_in_memory" not in caplog.text
@@ -51,18 +52,19 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
     # Without `storage.dir`, each node warns that a restart loses its state.
     assert caplog.text.count("state_in_memory") == 3
     async with running_nodes(*settings), Operator(urls) as operator:
+        # A node learns that the namespace is missing when an executor tries to join it.
         with pytest.raises(errors.NotFound):
-            async with Executor(urls, namespace="jobs", name="e", on_start=print, on_stop=print):
+            async with Executor(urls, namespace="jobs", name="e", on_start=noop, on_stop=noop):
                 pass
         for url in urls:
-            result = await check(url)
+            result = await run_cluster_check(url)
             assert result.status == 1
             for text in ("missing namespaces: jobs", "namespace create", "storage.dir"):
                 assert text in result.out
         statuses = [await shardctl_at(url, "status") for url in urls]
         assert any("missing namespaces: jobs" in status.out for status in statuses)
         await operator.create_namespace("jobs")
-        assert (await check(urls[0])).status == 0
+        assert (await run_cluster_check(urls[0])).status == 0
 
 
 @pytest.mark.parametrize(
@@ -74,23 +76,23 @@ async def test_nodes_behind_a_load_balancer_are_reached_through_it(responders, e
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_port()}"} for name in "abc"]
     responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
     async with scripted_server(*responses) as balancer:
-        assert (await check(balancer.url)).out.startswith(expected)
+        assert (await run_cluster_check(balancer.url)).out.startswith(expected)
 
 
 async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported():
-    def listing(names):
+    def node_entries(names):
         return [{"node": name} for name in names]
 
-    cut_off = ok({"node": "b", "has_quorum": False, "nodes": listing("abc")})
-    leader = ok({"node": "a", "leader": "a", "nodes": listing("ab")})
+    cut_off = ok({"node": "b", "has_quorum": False, "nodes": node_entries("abc")})
+    leader = ok({"node": "a", "leader": "a", "nodes": node_entries("ab")})
     async with scripted_server(leader) as a, scripted_server(cut_off) as b:
-        result = await check(f"{a.url},{b.url}")
+        result = await run_cluster_check(f"{a.url},{b.url}")
     assert result.out.startswith("WARNING: node b reports no quorum;")
 
 
 async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
     async with scripted_server(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
-        assert (await check(a.url)).out.startswith("WARNING: no status from b;")
+        assert (await run_cluster_check(a.url)).out.startswith("WARNING: no status from b;")
 
 
 async def test_check_is_critical_when_no_node_responds():

@@ -137,11 +137,10 @@ async def test_a_host_without_executors_gets_a_warning(shardctl, new_executor, a
 async def test_drain_with_wait_fails_for_an_unknown_host_and_suggests_a_known_one(
     shardctl, new_executor
 ):
-    # "--profile" is the reason here, and must not be taken for the option of that name.
-    drain = "executor drain --reason --profile -o JSON"
+    drain = "executor drain --reason x -o json"
     async with new_executor("e1", host="host-e1"):
         mistyped = await shardctl(f"{drain} --host HOST-E1 --wait")
-    assert (mistyped.status, mistyped.json["reason"]) == (cli_errors.NOT_FOUND, "--profile")
+    assert mistyped.status == cli_errors.NOT_FOUND
     assert "did you mean 'host-e1'?" in mistyped.err
     # No progress line suggests that the drain succeeded.
     assert "0 of 0" not in mistyped.err
@@ -149,5 +148,12 @@ async def test_drain_with_wait_fails_for_an_unknown_host_and_suggests_a_known_on
     # A host whose executor has left is still known. Without --wait, any host is accepted.
     assert (await shardctl(f"{drain} --host host-e1 --wait")).status == 0
     assert (await shardctl(f"{drain} --host future")).status == 0
-    # The suggestion prefers a host's full name to a merely similar one.
+
+
+async def test_the_suggestion_prefers_a_hosts_full_name_to_a_merely_similar_one():
     assert closest_host("VM", ["vm2", "vm.example.com"]) == "vm.example.com"
+
+
+async def test_a_value_may_look_like_a_global_option_and_a_choice_may_be_in_capitals(shardctl):
+    result = await shardctl("executor drain --reason --profile -o JSON --host h1")
+    assert result.json["reason"] == "--profile"

@@ -84,3 +84,4 @@ async def test_lookup_and_status_of_a_fixed_namespace(shardctl):
     # A note about the namespace follows the table.
     assert status.lines[4].startswith("dozen: ")
     assert (await shardctl("status -n dozen -o json")).json["cluster"]["has_quorum"]
+    await shardctl("namespace delete dozen --yes")  # other tests share the node

@@ -227,15 +227,12 @@ class SessionCluster:
         current_incarnations = sum(
             not (record.evicted or record.predecessor) for record in served.executors.values()
         )
+        owned_keys = {name: set(served.owned(name)) for name in ZONE_BY_EXECUTOR}
+        soft_state = self.leader.leader.current().soft_state(served, 0)
         return (
-            # All nodes have applied the same entries.
-            len(applied_indexes) == 1
-            # The controller found nothing to do at the current revision.
-            and self.leader.leader.current().soft_state(served, 0).idle_revision == served.revision
-            # No handoff is in progress.
-            and not served.in_flight
-            # All three executors have joined, and run exactly what they own.
+            len(applied_indexes) == 1  # all nodes have applied the same entries
+            and soft_state.idle_revision == served.revision  # the controller found nothing to do
+            and not served.in_flight  # no handoff is in progress
             and current_incarnations == len(ZONE_BY_EXECUTOR)
-            and self.keys_by_executor()
-            == {name: set(served.owned(name)) for name in ZONE_BY_EXECUTOR}
+            and self.keys_by_executor() == owned_keys
         )

@@ -37,7 +37,7 @@ async def test_running_executors_keep_their_shards_through_a_repeated_restore(ba
         await cluster.place({"a": "e2", "later": "e1"})
         await cluster.advance(3)
         callbacks = list(log.calls)
-        epoch = second.running()["a"]
+        epoch = second.running()["a"]  # `running` maps keys to epochs
         if is_lost:
             await replace_with_empty_cluster(cluster)
         for _ in range(2):
@@ -105,9 +105,8 @@ async def test_epochs_end_above_those_of_the_backup(backup_file, is_same_cluster
 
 async def test_largest_records_fit_the_body_limit(backup_file):
     reason = "\x01" * 1024  # six bytes each in JSON
-    records = [
-        ShardRecord(f"{n:0256}", pin="e", pin_reason=reason, parked=reason) for n in range(120)
-    ]
+    longest_keys = [str(number).zfill(256) for number in range(120)]
+    records = [ShardRecord(key, pin="e", pin_reason=reason, parked=reason) for key in longest_keys]
     async with LocalCluster() as cluster:
         operator = cluster.operator()
         await operator.import_shards(NAMESPACE, records)
@@ -146,7 +145,7 @@ async def test_pools_and_ceilings_are_restored_and_override_a_saved_owner(backup
     async with LocalCluster(policy={"pools": [pool], "max_shards_per_executor": 1}) as cluster:
         operator = cluster.operator()
         await operator.import_shards(
-            NAMESPACE, [ShardRecord(key, "e1") for key in ("gold-1", "a", "b")]
+            NAMESPACE, [ShardRecord(key, executor="e1") for key in ("gold-1", "a", "b")]
         )
         await operator.save_backup(backup_file)
         await replace_with_empty_cluster(cluster)
