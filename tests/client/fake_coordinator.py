@@ -61,9 +61,9 @@ class FakeCoordinator:
         self.not_renewed: list[str] = []  # keys that renewals exclude from the lease
 
         # Faults. While one of the first three is set, every such request gets that response.
-        self.heartbeat_error: Response | None = None
-        self.poll_error: Response | None = None
-        self.ack_error: Response | None = None
+        self.heartbeat_override: Response | None = None
+        self.poll_override: Response | None = None
+        self.ack_override: Response | None = None
         self.is_down = False  # refuse connections
         self.acks_to_drop = 0  # this many acknowledgements arrive, but get no response
         self.stale_poll_count = 0  # this many first polls get an empty set at revision 0
@@ -133,19 +133,19 @@ class FakeCoordinator:
             "on_lease_loss": self.on_lease_loss,
             "not_renewed": self.not_renewed,
         }
-        return self.heartbeat_error or self._ok(renewal)
+        return self.heartbeat_override or self._ok(renewal)
 
     def _acknowledge(self, acks: dict[str, Any]) -> Response:
         self.acks.append(acks)
         if self.acks_to_drop:
             self.acks_to_drop -= 1
             raise TransportFailed("no response", was_sent=True)
-        return self.ack_error or self._ok({"cursor": self._cursor})
+        return self.ack_override or self._ok({"cursor": self._cursor})
 
     async def _poll(self, url: str) -> Response:
         self.polls.append(url)
-        if self.poll_error is not None:
-            return self.poll_error
+        if self.poll_override is not None:
+            return self.poll_override
         if len(self.polls) <= self.stale_poll_count:
             return self._ok({"cursor": f"{self.cluster_id}:0", "assignments": []})
         # If the caller is up to date, wait for a change, as a long poll does.

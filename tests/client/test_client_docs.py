@@ -2,7 +2,7 @@
 
 Each block has a name after its language, as in "python router". The tests supply the functions that
 a block leaves to the reader, and run it against a `LocalCluster` (an in-process coordinator on
-virtual time). Shell blocks run against the real node of the `cluster` fixture.
+virtual time). Only the test of the shell blocks uses the `cluster` fixture, which is a real node.
 
 `cluster.place({key: executor})` creates shards and moves them to those executors.
 `executor.owned(key)` returns the shard's handle, or None if it does not run there.
@@ -109,6 +109,7 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
         await cluster.place({"acme": "a"})
         await submit(router, "acme", job=1)
         assert calls[-1] == "a:80"
+        # Job 2 is submitted during the move, and job 3 after it.
         moving = asyncio.create_task(cluster.move("acme", "b"))
         await asyncio.sleep(0)
         await submit(router, "acme", job=2)
@@ -208,6 +209,8 @@ async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
         # Epoch 0 marks an owner that was chosen by hashing.
         assert all(isinstance(owner, Owner) and owner.epoch == 0 for owner in hashed.values())
         cluster.up()
+        # The executors join 20 s apart. Nothing is placed until none has joined for
+        # `initial_hold_s`, so the coordinator hashes over all three.
         for name in addresses:
             await stack.enter_async_context(new_executor(cluster, name))
             await cluster.advance(20)
@@ -253,7 +256,7 @@ async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, 
     await run_shell_block("switch-on", cluster.endpoints[0])
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "on"
-    # The node is shared, and an example program needs a fresh namespace named "tenants".
+    # Other tests share the node, and one of them creates "tenants" too. The fixture made "jobs".
     for name in ("sessions", "tenants"):
         await operator.delete_namespace(name, force=True)
 

@@ -4,7 +4,8 @@
 
 `scripted_server(...)` starts a real server that gives the listed responses in order and repeats the
 last. `ok` is a success, in which `X_Leader=` sets the header that names the leader. `problem` is an
-API error.
+API error, in which `retry_after=` sets the Retry-After header, and `retry_after_s=` the body's
+field with the same meaning.
 """
 
 import asyncio
@@ -44,7 +45,7 @@ def connect(*urls, delays=None, **options):
     return Connection(
         list(urls),
         token="secret",
-        rng=FirstEndpointRng(7),
+        rng=FirstEndpointRng(7),  # the seed of the retries' jitter
         sleep=delays.sleep,
         monotonic=delays.now,
         **options,
@@ -196,8 +197,10 @@ async def test_the_retry_budget_limits_retries_during_an_outage():
         for _ in range(30):
             with pytest.raises(errors.Unreachable):
                 await connection.send(READ, timeout_s=1)
-    # The budget allows 10 retries, plus one per five requests and one per two seconds.
-    assert len(delays.seconds) < 40
+    # The budget allows 10 retries, plus one per five requests and one per two seconds. The 30
+    # requests take at most 30 s, which makes about 31 retries.
+    retry_count = len(delays.seconds)
+    assert retry_count < 40
 
 
 async def test_a_refused_connection_raises_unreachable():

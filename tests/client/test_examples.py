@@ -14,6 +14,7 @@ import signal
 import sqlite3
 import sys
 import time
+from http import HTTPStatus
 from pathlib import Path
 
 import aiohttp
@@ -90,6 +91,10 @@ async def create_namespace(cluster):
             await operator.delete_namespace(name, force=True)
 
 
+async def has_joined(operator, namespace, name):
+    return any(executor.executor == name for executor in await operator.executors(namespace))
+
+
 @on_session_loop
 async def test_the_rate_limit_holds_across_all_servers(cluster, create_namespace, tmp_path):
     operator = await create_namespace("limits", shard_count=64)
@@ -127,7 +132,7 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
         async def add_task(url, list_name, task):
             while task not in added_tasks:
                 async with http.post(f"{url}/lists/{list_name}", data=task) as response:
-                    if response.status == 201:
+                    if response.status == HTTPStatus.CREATED:
                         added_tasks.add(task)
                     else:
                         await asyncio.sleep(0.05)
@@ -135,7 +140,7 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
         async def take_tasks(url, list_name):
             while True:
                 async with http.get(f"{url}/lists/{list_name}") as response:
-                    if response.status == 200:
+                    if response.status == HTTPStatus.OK:
                         taken_tasks.append((await response.text()).strip())
                     else:
                         await asyncio.sleep(0.05)
@@ -148,7 +153,7 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
         for number in range(12):
             url = urls[number % 2]
             await asyncio.gather(*(add_task(url, name, f"{name}/{number}") for name in list_names))
-            if number in (2, 6, 10):
+            if number % 4 == 2:  # in three of the rounds, a list moves to the other process
                 owner = (await operator.shard("lists", "list-2")).executor
                 other = "b" if owner == "a" else "a"
                 await operator.move_shard("lists", "list-2", other, reason="test")
@@ -190,6 +195,7 @@ async def test_every_job_is_done_and_the_tenant_with_the_longest_jobs_has_the_hi
 async def test_a_shell_script_can_be_an_executor(cluster, create_namespace, tmp_path):
     operator = await create_namespace("shell", lease_ttl_s=10, heartbeat_interval_s=2)
     log_file = tmp_path / "calls.log"
+    # The executor calls this program to start and stop a shard. It logs its name and arguments.
     work = tmp_path / "work.sh"
     work.write_text(f'#!/bin/sh\necho "$(basename "$0") $*" >> {log_file}\n')
     work.chmod(0o755)
@@ -199,8 +205,7 @@ async def test_a_shell_script_can_be_an_executor(cluster, create_namespace, tmp_
     def logged_calls():
         return log_file.read_text().splitlines() if log_file.exists() else []
 
-    # The arguments are the endpoint, the namespace, the executor's name and the program that it
-    # calls to start and stop a shard.
+    # The arguments are the endpoint, the namespace, the executor's name and the program.
     async with run_program("sh", script, cluster.endpoints[0], "shell", "sh-1", work):
         await until(lambda: len(logged_calls()) == 2)
         owner = await operator.shard("shell", "orders")
@@ -252,10 +257,6 @@ async def test_a_shell_executor_that_gets_sigterm_during_a_request_stops_its_sha
         with contextlib.suppress(ProcessLookupError):
             process.kill()
     assert (process.returncode, log_file.read_text()) == (0, "start orders\nstop orders\n")
-
-
-async def has_joined(operator, namespace, name):
-    return any(executor.executor == name for executor in await operator.executors(namespace))
 
 
 def test_every_example_is_listed_and_says_how_it_is_started():

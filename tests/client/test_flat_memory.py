@@ -99,6 +99,7 @@ async def use_new_executor_name(cluster, process, number):
         name,
         on_start=report_usage,
         on_stop=noop,
+        # Each executor also has a new version and zone, which the node must forget with it.
         version=str(number),
         zone=name,
         back_within_s=None if ending == "leave" else 1,

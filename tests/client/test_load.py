@@ -35,12 +35,11 @@ class ManualClocks:
         self.cpu_s += cpu_s
 
 
-# Multiples of a power of two, so that the clocks of the test themselves do not round.
 SHARD_KEYS = [f"s{number}" for number in range(6)]
 
 
 class Step(NamedTuple):
-    """An action on a shard's section, and the time that passes before it."""
+    """The opening or closing of a section, or a read of the window, and the time before it."""
 
     action: str
     key: str

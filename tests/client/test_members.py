@@ -25,7 +25,11 @@ OLD, NEW = ["old1", "old2", "old3"], ["new1", "new2", "new3"]
 
 
 class Hosts:
-    """A transport that serves one node under the name of each member. Other hosts time out."""
+    """A transport that serves one node under the name of each member. Other hosts time out.
+
+    A function in `handlers_by_host` gets the requests that a client addresses to that host, in
+    place of the node. Requests that the load balancer forwards bypass these functions.
+    """
 
     def __init__(self, cluster, members):
         self.cluster = cluster
@@ -35,8 +39,8 @@ class Hosts:
         self.advertised_scheme = "https"
         self.down = set()
         self.balancer_targets = itertools.cycle(members)  # where "service" forwards to
-        self.handlers_by_host = {}  # functions that respond in place of the node
-        self.token_recipients = []
+        self.handlers_by_host = {}
+        self.token_recipients = []  # the host of each request that carried the token
 
     async def request(self, method, url, *, timeout_s, **options):
         host = urlsplit(url).hostname

@@ -2,7 +2,8 @@
 
 Most tests share one real node, `cluster`, which is named "n1". `operator` is its client, and
 `namespace` is an empty open namespace of the test's own. `drain_shard` parks a shard, and
-`undrain_shard` unparks it.
+`undrain_shard` unparks it. Methods named by a noun, such as `shard`, `drain` and `balance`, only
+read that object.
 
 Tests of retries use `scripted_server(...)`, which gives the listed responses in order: `ok` is a
 success and `problem` an API error.
@@ -211,8 +212,9 @@ async def test_a_pin_shows_its_reason_and_expiry_and_can_be_undone_once(operator
 
 
 async def test_an_unknown_event_cannot_be_undone(operator, namespace):
+    unknown_event_id = 1
     with pytest.raises(NotFound) as missing:
-        await operator.undo(namespace, 1)
+        await operator.undo(namespace, unknown_event_id)
     assert missing.value.reason == "event_not_found"
 
 

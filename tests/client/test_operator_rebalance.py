@@ -39,6 +39,7 @@ async def uneven_cluster(load=None, **executor_options):
 
     async with LocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
         await cluster.create_namespace(NS, shard_count=12, policy=policy)
+        # "a" gets and starts every shard before "b" joins.
         for name in ("a", "b"):
             executor = cluster.executor(
                 name=name, namespace=NS, on_start=start, on_stop=noop, **executor_options

@@ -240,6 +240,8 @@ async def test_short_lived_keys_pass_through_a_small_namespace(key_count, max_sh
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_threads_lose_no_call_to_shards_that_finish(cluster, namespace):
+    """This test uses the blocking API. Its `cluster` is a real node, on real time."""
+
     def run():
         options = {"endpoints": cluster.endpoints, "namespace": namespace}
         callbacks = {"on_start": lambda _: None, "on_stop": lambda _: None}

@@ -76,7 +76,7 @@ async def test_a_parked_shard_has_no_owner_and_says_so(cluster, namespace, opera
         callback_log.new_executor(cluster.endpoints, namespace, "e1"),
     ):
         await until(lambda: router.owner("a"))
-        await operator.drain_shard(namespace, "a", reason="poison")
+        await operator.drain_shard(namespace, "a", reason="poison")  # parks it
         await until(lambda: router.owner("a") is None and router.is_parked("a"))
         with pytest.raises(ShardParked):
             await router.lookup("a")
@@ -132,7 +132,7 @@ async def test_keys_and_names_of_other_types_are_rejected(cluster, namespace, op
         with pytest.raises(TypeError, match=message):
             await router.lookup(key)
     with pytest.raises(TypeError, match=message):
-        await operator.executor(namespace, key)
+        await operator.executor(namespace, key)  # here the value is an executor's name
     with pytest.raises(TypeError, match=message):
         shard_for(key, 4)
 

@@ -105,7 +105,10 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
 
 
 def set_endpoints(router, *urls):
-    """Replace the endpoints of a running router. Its next read goes to the first."""
+    """Replace the endpoints of a running router, and make the first one its current node.
+
+    A refresh switches to the next node, if there is one, because the current one may be behind.
+    """
     endpoints = router._connection._endpoints
     endpoints._urls, endpoints._queue = urls, list(urls)
 
@@ -118,7 +121,6 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     ):
         await router.ready(timeout_s=5)
         await until(lambda: len(polled_node.requests) == 2)  # the long poll is open
-        # A refresh moves on to the next endpoint, so it goes to `refresh_node`.
         set_endpoints(router, polled_node.url, refresh_node.url)
         owners = await asyncio.gather(*(router.misdirected("a", epoch=5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
@@ -181,6 +183,7 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
 
 
 async def test_a_refresh_that_fails_leaves_the_last_table():
+    # The three responses are for the first read, the long poll and the refresh.
     async with (
         scripted_server(
             snapshot(revision=5, epoch=5), never_respond, problem(503, "no_leader")

@@ -98,10 +98,11 @@ def test_a_delta_before_the_first_snapshot_is_ignored():
 
 
 def test_pruning_keeps_every_executor_that_owns_or_gets_a_shard(table):
-    # `prune` forgets unused executors. e2 is first a handoff target, and then nothing.
+    # e2 loses its only shard, but is the target of a handoff.
     table.apply(delta(revision=6, owners={"b": ("e1", 3)}, moving={"b": "e2"}))
     table.prune()
     assert set(table._executors) == {"e1", "e2"}
+    # The handoff is aborted, so nothing refers to e2, and `prune` forgets it.
     table.apply(delta(revision=7, executors={}, owners={"b": ("e1", 3)}))
     table.prune()
     assert set(table._executors) == {"e1"}
@@ -128,7 +129,7 @@ ROWS = st.builds(
     state=st.sampled_from(["owned", "parked", "removed"]),
     executor=st.sampled_from(["e1", "e2"]),
     moving_to=st.sampled_from([None, "e1"]),
-    epoch=st.just(0),
+    epoch=st.just(0),  # the test numbers the changes
 )
 
 

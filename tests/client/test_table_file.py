@@ -87,6 +87,7 @@ def test_a_file_that_is_too_large_is_not_read(tmp_path, monkeypatch, caplog):
 
 def test_a_write_that_fails_leaves_the_older_table_and_no_other_file(tmp_path):
     write_table(tmp_path / "t", "jobs", TABLE)
+    # The first write cannot encode its table. The second cannot replace a folder with a file.
     with pytest.raises(TypeError):
         write_table(tmp_path / "t", "jobs", object())
     (tmp_path / "folder").mkdir()

@@ -19,6 +19,7 @@ from tests.client.transports import CountingTransport
 
 PROCESS_NAMES = ("a", "b", "c")
 ROUNDING_S = 1e-6
+SWITCHBOARD_RETRY_S = 0.01  # its first delay after an owner has rejected a request
 
 
 class Result(NamedTuple):
@@ -79,7 +80,8 @@ async def service():
 @pytest.mark.parametrize("start_s", [0.0, 0.033])
 async def test_a_first_request_waits_only_for_the_start(service, start_s):
     service.start_s = start_s
-    for number in range(40):  # more than the rate limit of polls allows at once
+    # An executor's polls are normally limited to bursts of 8. That must not delay these requests.
+    for number in range(40):
         result = await service.send_request(f"k{number}", via="a")
         assert result.waited_s == pytest.approx(start_s, abs=ROUNDING_S)
     assert service.transport.requests_by_route["owner"] == 40  # one lookup per key
@@ -135,4 +137,5 @@ async def test_handoffs_in_quick_succession_do_not_wait_for_rate_limits(service)
         epoch = (await service.send_request("x", via="a")).epoch
         await operator.move_shard(cluster.namespace, "x", target, reason="test")
         waits_s = await asyncio.gather(*(longest_wait_s(name, epoch) for name in PROCESS_NAMES))
-        assert max(waits_s) <= 0.01 + ROUNDING_S  # one retry, if the new owner's table was behind
+        # A request needs one retry if the new owner's table was behind.
+        assert max(waits_s) <= SWITCHBOARD_RETRY_S + ROUNDING_S

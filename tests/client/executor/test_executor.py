@@ -184,12 +184,12 @@ async def test_plain_callbacks_run_in_threads(new_executor, callback_log, operat
 
 
 async def test_callbacks_that_hang_never_hold_up_heartbeats(new_executor, operator, namespace):
-    await operator.declare_shards(namespace, ["plain-1", "plain-2", "async-1"])
-    release = threading.Event()
+    await operator.declare_shards(namespace, ["a", "b", "c"])
+    callback_may_end = threading.Event()
     states = []
 
     def hang(_):
-        release.wait(10)
+        callback_may_end.wait(10)
 
     async with new_executor(
         "e1", on_start=hang, on_lease=states.append, max_concurrent_callbacks=2
@@ -198,7 +198,7 @@ async def test_callbacks_that_hang_never_hold_up_heartbeats(new_executor, operat
         await asyncio.sleep(1.5 * LEASE_S)
         assert states == [LeaseState.CONNECTED]
         assert (await operator.executor(namespace, "e1")).heartbeat_age_s < 1.0
-        release.set()
+        callback_may_end.set()
 
 
 async def test_a_failing_start_is_retried_under_the_same_epoch_and_spares_other_shards(
@@ -294,16 +294,16 @@ async def test_loads_can_come_from_a_single_callback(new_executor, operator, nam
 
 
 async def test_a_failing_loads_callback_does_not_delay_heartbeats(new_executor):
-    release = threading.Event()
+    callback_may_end = threading.Event()
 
     def loads():
-        release.wait(10)
+        callback_may_end.wait(10)
         raise OSError("no figures")
 
     async with new_executor("e1", loads=loads) as executor:
         await asyncio.sleep(1.2 * LEASE_S)
         assert executor.lease_state is LeaseState.CONNECTED
-        release.set()
+        callback_may_end.set()
 
 
 # Leases
@@ -353,7 +353,8 @@ async def test_may_act_turns_false_when_the_lease_ends_even_if_on_stop_hangs(
             assert shard.lease_left_s == 0.0
             cluster.heal("e1")
             await until(lambda: first.lease_state is LeaseState.CONNECTED)
-            assert first.running() == {}  # the pending stops belong to the lost incarnation
+            # e1 has rejoined as a new incarnation, which does not count the old one's hung shard.
+            assert first.running() == {}
         hanging_stop.may_end.set()
 
 
@@ -482,7 +483,7 @@ async def test_restart_under_a_drained_name_logs_the_remedy_once(
     assert "shardctl executor undrain" in warning
 
 
-async def test_an_ordinary_exit_does_not_log_the_warning_about_a_drained_name(
+async def test_an_exit_drains_the_executor_without_the_warning_that_it_takes_no_shards(
     new_executor, operator, namespace, caplog
 ):
     await operator.declare_shards(namespace, ["a", "b"])

@@ -105,27 +105,37 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
             assert line in response.body.decode()
 
 
+class OlderNode(FakeCoordinator):
+    """A scripted coordinator that rejects the newer fields "stopping" and "failed_stops".
+
+    An executor may send those only after a response with `release_timeout_s`. With `is_advertised`,
+    responses have it, as if they came from a newer node that led a moment ago.
+    """
+
+    def __init__(self, virtual_time, *, is_advertised):
+        super().__init__(virtual_time)
+        self.is_advertised = is_advertised
+
+    async def request(self, method, url, *, body, **options):
+        if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
+            assert self.is_advertised
+            return error_response(422, "invalid")
+        return await super().request(method, url, body=body, **options)
+
+    def _ok(self, body):
+        """Build each successful response."""
+        return super()._ok(body | {"release_timeout_s": 30} if self.is_advertised else body)
+
+
 @pytest.mark.parametrize("is_advertised", [False, True])
-async def test_an_older_node_gets_releases_without_the_fields_stopping_and_failed_stops(
+async def test_failed_stops_are_acknowledged_as_releases_to_a_node_that_rejects_the_newer_fields(
     virtual_time, is_advertised
 ):
-    """A node advertises that it accepts those fields by sending `release_timeout_s`."""
-
-    class OlderNode(FakeCoordinator):  # a scripted coordinator, which records `acks`
-        async def request(self, method, url, *, body, **options):
-            if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
-                assert is_advertised
-                return error_response(422, "invalid")
-            return await super().request(method, url, body=body, **options)
-
-        def _ok(self, body):  # as if a newer node had led a moment ago
-            return super()._ok(body | {"release_timeout_s": 30} if is_advertised else body)
-
     async def stop(_shard):
         await asyncio.sleep(1.5)
         raise OSError("disk full")
 
-    fake = OlderNode(virtual_time)
+    fake = OlderNode(virtual_time, is_advertised=is_advertised)
     fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
     async with fake.new_executor(on_stop=stop, max_concurrent_callbacks=1) as executor:
         await until(executor.running)
@@ -134,7 +144,7 @@ async def test_an_older_node_gets_releases_without_the_fields_stopping_and_faile
         # An older node's release timeout also runs while a stop is queued. Once it stops renewing
         # the shards, both stops must run at once, despite the limit of one callback.
         fake.not_renewed = ["a", "b"]
-        await asyncio.sleep(1.6)
+        await asyncio.sleep(1.6)  # time for one stop of 1.5 s, but not for two in turn
         assert {shard["key"] for ack in fake.acks for shard in ack["released"]} == {"a", "b"}
         # Heartbeats continue.
         await fake.wait_for_heartbeats(1)

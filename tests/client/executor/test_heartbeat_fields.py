@@ -76,7 +76,7 @@ class DowngradableTransport:
 @pytest.mark.parametrize(
     ("options", "is_declared", "capacity"),
     [
-        ({}, False, 1.0),
+        ({}, False, 1.0),  # an undeclared capacity counts as 1
         ({"capacity": 1.0}, True, 1.0),
         ({"recorder": LoadRecorder()}, True, 1.0),
         ({"recorder": LoadRecorder(), "capacity": 4}, True, 4.0),
@@ -135,8 +135,8 @@ async def test_a_heartbeat_that_an_older_leader_rejects_is_retried_at_once_witho
             assert states == [LeaseState.CONNECTED]
 
 
-async def test_a_leader_that_is_behind_the_assignments_renews_no_lease(monkeypatch):
-    """A heartbeat response with an older cursor than the executor's assignments is no renewal."""
+async def test_a_renewal_that_is_older_than_the_executors_assignments_is_ignored(monkeypatch):
+    """Such a lease would cover assignments that its leader does not know."""
     states = []
     async with LocalCluster(shard_count=1) as cluster:
         transport = cluster.transport()

@@ -1,9 +1,9 @@
 """An executor's heartbeats and lease when responses are late or wrong, or its clock jumps.
 
 `fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
-It records the requests that it receives. While `fake.heartbeat_error` is set, it is the response to
-every heartbeat. `fake.clock.skip` advances the lease's clock without running timers, like a paused
-process.
+It records the requests that it receives. While `fake.heartbeat_override` is set, it is the response
+to every heartbeat. `fake.clock.skip` advances the lease's clock without running timers, like a
+paused process.
 
 `executor.running()` maps each started shard to its epoch. `callback_log` records the start and stop
 callbacks of the executor "e1", and the `Shard` handles that they receive. A handle's `may_act()`
@@ -39,11 +39,11 @@ async def test_the_lease_starts_at_the_send_time_despite_a_late_response(fake, c
 
 
 async def test_heartbeats_are_numbered_and_marked_as_joining_until_one_succeeds(fake):
-    fake.heartbeat_error = error_response(503, "no_leader")
+    fake.heartbeat_override = error_response(503, "no_leader")
     executor = fake.new_executor()
     entering = asyncio.create_task(executor.__aenter__())
     await until(lambda: len(fake.heartbeats) >= 2)
-    fake.heartbeat_error = None
+    fake.heartbeat_override = None
     await entering
     count_before = len(fake.heartbeats)
     await fake.wait_for_heartbeats(2)
@@ -59,13 +59,13 @@ async def test_an_expired_incarnation_rejoins_as_a_new_one(fake, callback_log):
     async with fake.new_executor(callback_log) as executor:
         await until(executor.running)
         first, shard = executor.incarnation, callback_log.latest_handle("a")
-        fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_override = error_response(409, "incarnation_closed", cause="expired")
         await until(lambda: executor.incarnation != first)
         # The lease is still valid by the local clock, but the coordinator has closed it.
         assert not shard.may_act()
         assert shard.lease_left_s == 0.0
         fake.assign(a=to_run(epoch=9))
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         await until(lambda: executor.running() == {"a": 9})
         # The new incarnation's first heartbeat joins afresh and claims no shards.
         fresh = next(
@@ -80,18 +80,18 @@ async def test_an_expired_incarnation_rejoins_as_a_new_one(fake, callback_log):
 
 async def test_repeated_rejoins_are_rate_limited(fake):
     async with fake.new_executor():
-        fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_override = error_response(409, "incarnation_closed", cause="expired")
         count_before = len(fake.heartbeats)
         await asyncio.sleep(0.3)
         # Half an interval (5 ms) between attempts, on average, gives about 60.
         assert len(fake.heartbeats) - count_before < 150
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
 
 
 async def test_an_unknown_close_cause_ends_the_executor(fake):
     async def run_executor():
         async with fake.new_executor():
-            fake.heartbeat_error = error_response(409, "incarnation_closed", cause="unknown")
+            fake.heartbeat_override = error_response(409, "incarnation_closed", cause="unknown")
             await asyncio.sleep(10)
 
     with pytest.raises(IncarnationClosed):
@@ -113,9 +113,9 @@ async def test_a_rejected_heartbeat_is_retried_after_joining(fake, callback_log,
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor(callback_log) as executor:
         await until(executor.running)
-        fake.heartbeat_error = error_response(status, reason)
+        fake.heartbeat_override = error_response(status, reason)
         await fake.wait_for_heartbeats(3)
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         assert callback_log.names_for("a") == ["start"]
 
@@ -134,7 +134,7 @@ async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_
     # One callback runs at a time, so the start of "b" is queued behind that of "a".
     async with fake.new_executor(callback_log, on_start=start, max_concurrent_callbacks=1):
         await until(lambda: callback_log.calls)
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
         fake.clock.skip(2 * LEASE_TTL_S)
         first_start_may_end.set()
         await until(lambda: ("e1", "stop", "a") in callback_log.calls)
@@ -148,7 +148,7 @@ async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_start
     async def start(shard):
         callback_log.record("e1", "start", shard)
         if len(callback_log.calls) == 1:
-            fake.heartbeat_error = error_response(503, "no_leader")
+            fake.heartbeat_override = error_response(503, "no_leader")
             fake.clock.skip(2 * LEASE_TTL_S)  # as if it had blocked the loop for so long
             may_act_after_blocking.append(shard.may_act())
 
@@ -162,7 +162,7 @@ async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_start
         assert callback_log.calls == [("e1", "start", "a"), ("e1", "stop", "a")]
         assert may_act_after_blocking == [False]
         assert LeaseState.LOST in states
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         await until(lambda: set(executor.running()) == {"a", "b"})
 
 

@@ -4,7 +4,7 @@ With it, a lease that expires while no quorum is reachable becomes CONTINUED: sh
 but none start. Any sign of a working coordinator makes it LOST instead, and the shards stop.
 
 `fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
-While `fake.heartbeat_error` or `poll_error` is set, it is the response to every such request.
+While `fake.heartbeat_override` or `poll_override` is set, it is the response to every such request.
 `fake.clock.skip` advances the lease's clock without running timers, like a paused process.
 `callback_log` records the start and stop callbacks and the `Shard` handles that they receive. A
 handle's `may_act()` says whether the executor may work on the shard now.
@@ -99,7 +99,7 @@ async def test_nothing_starts_while_continued(fake):
     async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await run_outage_until_continued(fake, executor)
         fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
-        fake.heartbeat_error = error_response(503, "recovering")
+        fake.heartbeat_override = error_response(503, "recovering")
         fake.is_down = False
         await asyncio.sleep(0.2)
         # A leaderless node's response does not affect ownership.
@@ -107,7 +107,7 @@ async def test_nothing_starts_while_continued(fake):
         assert executor.running() == {"a": 5}
 
 
-async def test_the_default_is_to_stop(fake, callback_log):
+async def test_shards_stop_in_an_outage_under_the_stop_policy(fake, callback_log):
     fake.on_lease_loss = "stop"
     async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
         await begin_outage(fake, executor)
@@ -138,9 +138,10 @@ async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbe
     fake.lease_ttl_s = 2.0
     async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await until(executor.running)
-        fake.heartbeat_error = response
+        fake.heartbeat_override = response
         # 304 means no change. The contact header is the time since the node heard from a leader.
-        fake.poll_error = Response(304, {"x-revision": "2", **contact})
+        # A response with "x-revision" but no contact header means that it never has.
+        fake.poll_override = Response(304, {"x-revision": "2", **contact})
         await asyncio.sleep(1.1 * fake.lease_ttl_s)
         assert executor.lease_state is state
 
@@ -148,14 +149,17 @@ async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbe
 async def test_a_poll_that_reports_the_expiry_stops_continued_shards(fake):
     async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await run_outage_until_continued(fake, executor)
-        fake.heartbeat_error = Response(502)
-        fake.poll_error = error_response(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_override = Response(502)
+        fake.poll_override = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
 async def test_shards_stop_if_polls_show_a_quorum(fake):
-    """Heartbeats fail but polls succeed, so the coordinator works and may reassign the shards."""
+    """Heartbeats fail but polls succeed, so the coordinator works and may reassign the shards.
+
+    The fake's normal responses count as those of a node that is in contact with a leader.
+    """
     async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await until(executor.running)
         request = fake.request
@@ -167,7 +171,7 @@ async def test_shards_stop_if_polls_show_a_quorum(fake):
             finally:
                 fake.is_down = False
 
-        executor._components.connection._transport.request = refuse_only_heartbeats
+        fake.request = refuse_only_heartbeats
         # Use up the lease in steps, with time for polls to succeed in between.
         for _ in range(4):
             fake.clock.skip(0.24 * LEASE_TTL_S)
@@ -181,12 +185,12 @@ async def test_not_found_from_a_new_cluster_does_not_stop_shards(fake):
         fake.clock.skip(LEASE_TTL_S)
         # The fake granted the lease as cluster c1. A 404 from c2 only shows that c2 is new.
         unknown = error_response(404, "namespace_not_found")
-        fake.heartbeat_error = Response(404, {"x-cluster-id": "c2"}, unknown.body)
+        fake.heartbeat_override = Response(404, {"x-cluster-id": "c2"}, unknown.body)
         fake.is_down = False
         await fake.wait_for_heartbeats(4)
         assert executor.lease_state is LeaseState.CONTINUED
         # A 404 from the cluster that granted the lease means the namespace was deleted.
-        fake.heartbeat_error = Response(404, {"x-cluster-id": "c1"}, unknown.body)
+        fake.heartbeat_override = Response(404, {"x-cluster-id": "c1"}, unknown.body)
         await until(lambda: executor.lease_state is LeaseState.LOST)
 
 
@@ -198,7 +202,7 @@ async def test_a_rejected_heartbeat_stops_continued_shards(fake, callback_log, r
         await run_outage_until_continued(fake, executor)
         shard = callback_log.latest_handle("a")
         fake.clock.skip(LEASE_TTL_S)
-        fake.heartbeat_error = response
+        fake.heartbeat_override = response
         fake.is_down = False
         await until(lambda: executor.lease_state is LeaseState.LOST)
         assert not shard.may_act()
@@ -209,11 +213,11 @@ async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
     async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
         await run_outage_until_continued(fake, executor)
         shard, first = callback_log.latest_handle("a"), executor.incarnation
-        fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_override = error_response(409, "incarnation_closed", cause="expired")
         fake.is_down = False
         await until(lambda: executor.incarnation != first)
         assert not shard.may_act()
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         fake.assign(a=to_run(epoch=9))
         await until(lambda: executor.running() == {"a": 9})
 
@@ -222,7 +226,7 @@ async def test_a_superseded_executor_ends(fake, callback_log):
     async def run_executor():
         async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
             await run_outage_until_continued(fake, executor)
-            fake.heartbeat_error = error_response(409, "incarnation_closed", cause="superseded")
+            fake.heartbeat_override = error_response(409, "incarnation_closed", cause="superseded")
             fake.is_down = False
             await asyncio.sleep(10)
 

@@ -26,9 +26,8 @@ from tests.client.assignments import to_run
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
-# Arguments: the folder, the incarnation, and optionally "children", which also starts one forked
-# child and one subprocess.
-# Joins as the incarnation "i1", starts a forked child and a subprocess if asked to, and sleeps.
+# Takes the lock in the given folder as the incarnation "i1", prints its children's PIDs and sleeps.
+# With "--with-children" it first starts a forked child and a subprocess.
 LOCK_HOLDER_SCRIPT = """
 import os, subprocess, sys, time
 from shard_coordinator.executor.name_lock import NameLock
@@ -192,6 +191,7 @@ def test_content_not_written_by_a_holder_is_no_proof_of_death(tmp_path, content)
 def test_a_valid_record_at_the_start_of_a_longer_file_is_no_proof_of_death(tmp_path):
     (tmp_path / LOCK_FILE).write_bytes(b"x" * 200)
     assert read_predecessor(tmp_path) == ""
+    # A holder overwrites only the start of the file, so the rest of the 200 bytes remains.
     held_lock(tmp_path, "i2").close()
     assert read_predecessor(tmp_path) == ""
 
@@ -238,7 +238,7 @@ def test_a_closed_descriptor_is_never_written_to(tmp_path):
 
 
 # With an executor. `fake` is a scripted coordinator that records `heartbeats`. They get
-# `heartbeat_error` while that is set. The proof of death is their field "predecessor_dead".
+# `heartbeat_override` while that is set. The proof of death is their field "predecessor_dead".
 
 
 @pytest.fixture
@@ -248,11 +248,11 @@ async def fake():
 
 async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(fake, tmp_path):
     held_lock(tmp_path, "i0").close()
-    fake.heartbeat_error = error_response(503, "no_leader")
+    fake.heartbeat_override = error_response(503, "no_leader")
     executor = fake.new_executor(lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
     await until(lambda: len(fake.heartbeats) >= 2)
-    fake.heartbeat_error = None
+    fake.heartbeat_override = None
     await entering
     await fake.wait_for_heartbeats(2)
     await executor.__aexit__(None, None, None)
@@ -278,13 +278,13 @@ async def test_a_held_lock_does_not_block_joining(fake, tmp_path):
 
 async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, tmp_path):
     previous = held_lock(tmp_path, "i0")
-    fake.heartbeat_error = error_response(503, "no_leader")
+    fake.heartbeat_override = error_response(503, "no_leader")
     executor = fake.new_executor(lock_dir=tmp_path)
     entering = asyncio.create_task(executor.__aenter__())
     await until(lambda: len(fake.heartbeats) >= 2)
     previous.close()
     await until(lambda: fake.heartbeats[-1].get("predecessor_dead") == "i0")
-    fake.heartbeat_error = None
+    fake.heartbeat_override = None
     await entering
     await executor.__aexit__(None, None, None)
 
@@ -292,9 +292,9 @@ async def test_a_predecessor_that_dies_during_the_join_is_proven_dead(fake, tmp_
 async def test_the_lock_records_the_rejoined_incarnation(fake, tmp_path):
     async with fake.new_executor(lock_dir=tmp_path) as executor:
         first = executor.incarnation
-        fake.heartbeat_error = error_response(409, "incarnation_closed", cause="expired")
+        fake.heartbeat_override = error_response(409, "incarnation_closed", cause="expired")
         await until(lambda: executor.incarnation != first)
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         await fake.wait_for_heartbeats(3)
         current = executor.incarnation
     assert read_predecessor(tmp_path) == current

@@ -35,7 +35,7 @@ RECOVERING = error_response(503, "recovering", retry_after_s=0.01)
 def switch_to_new_cluster(fake):
     """Switch to a new cluster whose claim window is open."""
     fake.cluster_id, fake.revision = "c2", 3
-    fake.poll_error = RECOVERING
+    fake.poll_override = RECOVERING
     fake.assignments = {}
 
 
@@ -51,7 +51,7 @@ async def test_running_shards_survive_the_claim_window_and_adopt_new_epochs(fake
         assert "joining" not in claims
         assert shard.may_act()
         fake.assign(a=to_run(epoch=50), b=to_run(epoch=60))
-        fake.poll_error = None
+        fake.poll_override = None
         await until(lambda: executor.running() == {"a": 50, "b": 60})
         assert shard.epoch == 50
         assert shard.may_act()
@@ -66,7 +66,7 @@ async def test_assignments_from_the_old_cluster_are_ignored(fake):
         # Heartbeats keep reaching the new cluster c2. Polls reach the old cluster c1, whose empty
         # assignments have a higher revision and would stop both shards if they were accepted.
         old_cluster = {"cursor": "c1:99", "lease_ttl_s": LEASE_TTL_S, "assignments": []}
-        fake.poll_error = Response(200, {}, json.dumps(old_cluster).encode())
+        fake.poll_override = Response(200, {}, json.dumps(old_cluster).encode())
         await fake.wait_for_polls(4)
         assert executor.running() == {"a": 5, "b": 6}
 
@@ -78,7 +78,7 @@ async def test_a_claimed_shard_stops_if_the_new_cluster_assigns_it_elsewhere(fak
         switch_to_new_cluster(fake)
         # The new cluster gave "b" to another executor that claimed it too.
         fake.assign(a=to_run(epoch=50))
-        fake.poll_error = None
+        fake.poll_override = None
         await until(lambda: executor.running() == {"a": 50})
         assert not shard.may_act()
 
@@ -91,24 +91,24 @@ async def test_last_held_is_reported_until_assignments_arrive(fake):
         await until(lambda: executor.lease_state is LeaseState.LOST and not executor.running())
         switch_to_new_cluster(fake)
         fake.is_down = False
-        count_before = len(fake.heartbeats)
+        first_checked = len(fake.heartbeats) + 1  # from the second heartbeat to the new cluster
         await fake.wait_for_heartbeats(6)
         # Nothing runs, so heartbeats claim no shards, but name the last held ones.
-        for heartbeat in fake.heartbeats[count_before + 1 :]:
+        for heartbeat in fake.heartbeats[first_checked:]:
             assert (heartbeat["shards"], heartbeat["last_held"]) == ({}, {"a": 5, "b": 6})
         fake.assign(a=to_run(epoch=50), b=to_run(epoch=60))
-        fake.poll_error = None
+        fake.poll_override = None
         await until(lambda: executor.running() == {"a": 50, "b": 60})
         await fake.wait_for_heartbeats(3)
         assert "last_held" not in fake.heartbeats[-1]
 
 
 async def test_shards_start_promptly_after_a_long_claim_window(fake):
-    fake.poll_error = RECOVERING
+    fake.poll_override = RECOVERING
     async with fake.new_executor() as executor:
         # So many rejected polls must not make the executor back off.
         await until(lambda: len(fake.polls) > 30)
-        fake.poll_error = None
+        fake.poll_override = None
         async with asyncio.timeout(0.3):
             await until(lambda: len(executor.running()) == 2)
 

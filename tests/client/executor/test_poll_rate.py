@@ -47,7 +47,7 @@ async def test_polls_wait_longer_only_if_the_lease_and_the_release_timeout_are_b
 async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time):
     fake = FakeCoordinator(virtual_time)
     fake.heartbeat_interval_s = 1.0
-    fake.poll_error = error_response(503, "recovering", retry_after_s=20.0)
+    fake.poll_override = error_response(503, "recovering", retry_after_s=20.0)
     async with fake.new_executor():
         await asyncio.sleep(59)
         assert len(fake.polls) in {2, 3}  # about one in 20 s

@@ -1,9 +1,9 @@
 """How an executor polls for its assignments and acknowledges releases, when those requests fail.
 
 `fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
-It records the URLs of `polls` and the bodies of `acks`. While `fake.poll_error`, `ack_error` or
-`heartbeat_error` is set, it is the response to every such request. `fake.clock.skip` advances the
-lease's clock without running timers. `executor.running()` maps each started shard to its epoch.
+It records the URLs of `polls` and the bodies of `acks`. While `fake.poll_override`, `ack_override`
+or `heartbeat_override` is set, it is the response to every such request. `fake.clock.skip` advances
+the lease's clock without running timers. `executor.running()` maps each started shard to its epoch.
 """
 
 import asyncio
@@ -54,11 +54,11 @@ async def test_a_full_poll_follows_a_lost_lease(fake):
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor() as executor:
         await until(executor.running)
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
         fake.clock.skip(2 * LEASE_TTL_S)
         await until(lambda: not executor.running())
         count_before = len(fake.polls)
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         await until(executor.running)
         assert "after=" not in fake.polls[count_before]
         assert fake.acks == []  # the epoch was not released: it runs again
@@ -87,10 +87,10 @@ async def test_a_rejected_poll_is_retried_and_stops_nothing(fake, response):
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor() as executor:
         await until(executor.running)
-        fake.poll_error = response
+        fake.poll_override = response
         await fake.wait_for_polls(3)
         assert executor.running() == {"a": 5}
-        fake.poll_error = None
+        fake.poll_override = None
         fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
         await until(lambda: len(executor.running()) == 2)
 
@@ -100,7 +100,7 @@ async def test_rejected_acknowledgements_are_not_retried_forever(fake, status, r
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor() as executor:
         await until(executor.running)
-        fake.ack_error = error_response(status, reason)
+        fake.ack_override = error_response(status, reason)
         fake.assign()  # no assignments, so the executor stops "a" and acknowledges its release
         await until(lambda: fake.acks)
         await asyncio.sleep(0.2)
@@ -121,7 +121,12 @@ async def test_an_invalid_heartbeat_response_does_not_renew_the_lease(fake, call
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor(callback_log) as executor:
         await until(executor.running)
-        fake.heartbeat_error = Response(200, {}, body)
+        fake.heartbeat_override = Response(200, {}, body)
         await fake.wait_for_heartbeats(2)
-        assert callback_log.latest_handle("a").lease_left_s < LEASE_TTL_S
-        fake.heartbeat_error = None
+        shard = callback_log.latest_handle("a")
+        assert 0 < shard.lease_left_s < LEASE_TTL_S
+        # The end of the lease stays where the last valid response put it.
+        lease_ends_at = fake.clock() + shard.lease_left_s
+        await fake.wait_for_heartbeats(2)
+        assert fake.clock() + shard.lease_left_s == pytest.approx(lease_ends_at, abs=1e-6)
+        fake.heartbeat_override = None

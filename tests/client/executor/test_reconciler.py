@@ -70,7 +70,7 @@ def test_assignments_older_than_the_granting_heartbeat_are_dropped():
     assert driver.feed(assigned(revision=9, a=to_run(epoch=5))) == [Start("a", epoch=5)]
 
 
-def test_after_a_lost_lease_only_assignments_newer_than_the_renewal_start_shards():
+def test_after_a_lost_lease_assignments_older_than_the_next_renewal_start_nothing():
     driver = driver_running("a", epoch=5)
     driver.feed(Lost(), CallbackEnded("a"))
     assert driver.feed(renewed(revision=7)) == []
@@ -201,7 +201,9 @@ def test_a_release_is_acknowledged_with_its_later_epoch_after_the_stop():
 
 def test_a_release_is_acknowledged_only_after_the_stop_of_a_closed_incarnation():
     driver = driver_running("a", epoch=5)
-    driver.feed(Closed(), renewed(revision=4), assigned(revision=4, a=to_release(epoch=9)))
+    assert driver.feed(Closed()) == [Stop("a", epoch=5)]
+    # The next incarnation is asked to release the shard while that stop still runs.
+    assert driver.feed(renewed(revision=4), assigned(revision=4, a=to_release(epoch=9))) == []
     assert driver.feed(CallbackEnded("a")) == [ack_released("a", epoch=9)]
 
 

@@ -71,8 +71,9 @@ def test_a_start_in_progress_never_regains_permission_after_a_lease_loss():
     assert driver.reconciler.held() == {}
     assert driver.feed(assigned(revision=7, a=to_run(epoch=9))) == []
     assert not driver.reconciler.is_wanted("a")  # in case its callback is still queued
+    # The old start ends and is stopped. Only then does the new epoch start.
     assert driver.feed(CallbackEnded("a")) == [Stop("a", epoch=5)]
-    assert driver.feed(CallbackEnded("a"))[-1] == Start("a", epoch=9)
+    assert driver.feed(CallbackEnded("a")) == [ack_released("a", epoch=5), Start("a", epoch=9)]
     driver.feed(CallbackEnded("a"))
     assert driver.reconciler.running() == {"a": 9}
 
@@ -115,12 +116,12 @@ def test_last_held_is_kept_until_assignments_arrive():
     assert driver.reconciler.last_held() == {"c": 7}
     driver.feed(CallbackEnded("a"), CallbackEnded("b"))
     assert driver.reconciler.last_held() == {"a": 5, "b": 6, "c": 7}
-    # A new cluster c2 renews the lease. Assignments from the old cluster c1 do not count.
-    driver.feed(
-        Lost(), renewed(revision=1, cluster_id="c2"), assigned(revision=9, a=to_run(epoch=5))
-    )
+    # A repeated loss does not clear the list. Neither does a renewal by a new cluster c2, nor do
+    # assignments from the old cluster c1.
+    driver.feed(Lost(), renewed(revision=1, cluster_id="c2"))
+    driver.feed(assigned(revision=9, cluster_id="c1", a=to_run(epoch=5)))
     assert driver.reconciler.last_held() == {"a": 5, "b": 6, "c": 7}
-    # Those from c2 do.
+    # Assignments from c2 clear it.
     driver.feed(assigned(revision=1, cluster_id="c2", a=to_run(epoch=40)))
     assert driver.reconciler.last_held() == {}
 

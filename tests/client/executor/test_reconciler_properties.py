@@ -214,6 +214,7 @@ class ReconcilerModel(RuleBasedStateMachine):
             else:
                 entries[key] = Assignment(self.epochs.get(key, self.highest_epoch), state)
         new = AssignmentSet(self.cursor, entries)
+        # The first set has no predecessor, so it gets an empty delta from its own cursor.
         previous = self.sent_sets[-1] if self.sent_sets else new
         changed = tuple(key for key in KEYS if previous.entries.get(key) != entries.get(key))
         self.sent_sets.append(new)
@@ -268,7 +269,10 @@ class ReconcilerModel(RuleBasedStateMachine):
         assert self.reconciler.last_held().keys().isdisjoint(self.reconciler.held())
 
     def teardown(self):
-        """With a stable lease, an executor that is not leaving converges to its assignments."""
+        """End each history with a stable lease: the executor must converge to its assignments.
+
+        A new cluster assigns the shards, so that their epochs exceed all earlier ones.
+        """
         if self.is_leaving:
             return
         self.replace_cluster()

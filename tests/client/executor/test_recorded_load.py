@@ -99,7 +99,7 @@ async def test_cpu_time_is_reported_once_if_two_executors_share_a_recorder(fake)
 
 async def test_loads_and_recorder_are_mutually_exclusive(fake):
     with pytest.raises(ValueError, match="not both"):
-        fake.new_executor(recorder=LoadRecorder(), loads=dict)
+        fake.new_executor(recorder=LoadRecorder(), loads=lambda: {"a": 1.0})
 
 
 async def test_heartbeats_report_the_backlog(fake):

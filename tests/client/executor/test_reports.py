@@ -114,7 +114,7 @@ async def test_a_small_change_is_averaged_into_the_periodic_report():
     [lambda shard: shard.set_load(0.2), lambda shard: shard.set_memory(5)],
     ids=["load", "memory"],
 )
-async def test_a_change_is_reported_in_the_next_heartbeats(change):
+async def test_after_a_change_every_heartbeat_is_a_report_for_one_report_interval(change):
     async with settled_service() as service:
         change(service.shards["0"])
         await service.wait_for_heartbeats(total=5)

@@ -62,7 +62,8 @@ class Counters:
         await self.cluster.until(lambda: len(executor.running()) == count)
         for key in keys:
             await self.increment(executor.owned(key))
-            self.cluster.block(1e-5)  # so that no two are last used at the same time
+            # Advance the clock, so that no two shards are last used at the same time.
+            self.cluster.block(1e-5)
         return keys
 
 
@@ -71,6 +72,23 @@ async def counter_service(save_s, **policy):
     """Yield a cluster, and counters whose stops each take `save_s` seconds."""
     async with LocalCluster(policy=policy) as cluster:
         yield cluster, Counters(cluster, save_s)
+
+
+async def never_forward(owner):
+    pytest.fail(f"the call was forwarded to {owner.executor}")
+
+
+def owned_shards(executor, keys):
+    return [executor.owned(key) for key in keys if executor.owned(key)]
+
+
+async def failed_stop_causes(cluster):
+    """Return (shard key, cause) for each `stop_failed` event."""
+    return [(event.shard, event.cause) for event in await failed_stop_events(cluster)]
+
+
+async def failed_stop_events(cluster):
+    return (await cluster.operator().events("test", kinds=["stop_failed"], limit=1000)).events
 
 
 @pytest.mark.long
@@ -84,8 +102,7 @@ async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_sav
 
         async def call(key):
             began_at = cluster.now()
-            # Runs `increment` on the local owner. Forwarding would fail the test.
-            await switchboard.call(key, counters.increment, pytest.fail)
+            await switchboard.call(key, counters.increment, never_forward)
             return cluster.now() - began_at
 
         keys = [f"k{number}" for number in range(1000)]
@@ -173,22 +190,9 @@ async def test_a_shard_that_calls_finish_in_on_start_serves_the_request_before_i
         cluster.router() as router,
     ):
         # The call ran locally, under the epoch of the only start. Then the shard is retired.
-        epoch = await Switchboard(a, router).call("job", read_epoch, pytest.fail)
+        epoch = await Switchboard(a, router).call("job", read_epoch, never_forward)
         assert starts == [epoch]
         await cluster.until(lambda: not cluster.owners(), within_s=2)
-
-
-def owned_shards(executor, keys):
-    return [executor.owned(key) for key in keys if executor.owned(key)]
-
-
-async def failed_stop_causes(cluster):
-    """Return (shard key, cause) for each `stop_failed` event."""
-    return [(event.shard, event.cause) for event in await failed_stop_events(cluster)]
-
-
-async def failed_stop_events(cluster):
-    return (await cluster.operator().events("test", kinds=["stop_failed"], limit=1000)).events
 
 
 @pytest.mark.parametrize("action", ["drain", "pin", "park", "retire"])
@@ -246,11 +250,10 @@ async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_p
             assert sorted(counters.saved_counts) == saved_keys
             handed_over = [key for key in keys if cluster.owners()[key] == "b"]
             assert handed_over == (saved_keys if has_peer else [])
-            # Events and the log name all the other keys.
+            # Events and the log name all the other keys. An event's detail is a JSON list of keys.
             events = await failed_stop_events(cluster)
-            assert (
-                sorted(key for event in events for key in json.loads(event.detail)) == unsaved_keys
-            )
+            reported_keys = [key for event in events for key in json.loads(event.detail)]
+            assert sorted(reported_keys) == unsaved_keys
             assert {(event.executor, event.cause) for event in events} == {("a", "unfinished")}
             assert [key for key in keys if repr(key) in caplog.text] == unsaved_keys
 

@@ -4,7 +4,7 @@
 
 `fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 It records `heartbeats`, `deregistrations`, and in `acks` the releases that the executor
-acknowledges. While `fake.heartbeat_error` is set, it is the response to every heartbeat.
+acknowledges. While `fake.heartbeat_override` is set, it is the response to every heartbeat.
 `callback_log` records the start and stop callbacks and the `Shard` handles that they receive.
 """
 
@@ -30,7 +30,7 @@ async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log)
         if fake.heartbeats[-1].get("status") == "leaving":
             announcements.append(fake.heartbeats[-1]["back_within_s"])
             is_refused = len(announcements) <= 2
-            fake.heartbeat_error = error_response(503, "no_leader") if is_refused else None
+            fake.heartbeat_override = error_response(503, "no_leader") if is_refused else None
 
     fake.on_heartbeat = refuse_the_first_two_announcements
     fake.assign(a=to_run(epoch=5))
@@ -52,7 +52,7 @@ async def test_shutdown_finishes_even_if_the_restart_announcement_gets_no_respon
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor(callback_log, back_within_s=20.0, leave_timeout_s=0.5) as executor:
         await until(executor.running)
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
     assert callback_log.names_for("a") == ["start", "stop"]
 
 
@@ -95,7 +95,7 @@ async def test_exit_waits_for_a_concurrent_leave(fake, callback_log):
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor(callback_log, on_stop=stop, leave_timeout_s=5.0) as executor:
         await until(executor.running)
-        fake.assign()
+        fake.assign()  # no assignments, so the slow stop begins
         leaving = asyncio.create_task(executor.leave())
         await until(lambda: not callback_log.latest_handle("a").may_act())
     # The process may exit after the block, so the block must wait for the stops.
@@ -131,7 +131,8 @@ async def test_uncancellable_user_code_does_not_block_leaving(fake, callback_log
 async def test_cancellation_during_the_join_stops_started_shards(fake, callback_log):
     fake.assign(a=to_run(epoch=5))
     executor = fake.new_executor(callback_log)
-    executor._join = asyncio.Event().wait  # assignments arrive before `__aenter__` returns
+    # Keep `__aenter__` waiting for the join, while its heartbeats and polls already run.
+    executor._join = asyncio.Event().wait
     entering = asyncio.create_task(executor.__aenter__())
     await until(executor.running)
     entering.cancel()
@@ -179,6 +180,7 @@ async def test_a_hung_stop_prevents_deregistration(fake, callback_log):
     async with fake.new_executor(callback_log, on_stop=hang, leave_timeout_s=0.3) as executor:
         await until(executor.running)
     assert callback_log.names_for("a") == ["start", "stop"]
+    # The shard may still run, so the coordinator must wait for the lease to expire.
     assert fake.deregistrations == []
 
 
@@ -186,7 +188,7 @@ async def test_leaving_without_a_coordinator_ends_in_time(fake, callback_log):
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor(callback_log, leave_timeout_s=0.3) as executor:
         await until(executor.running)
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
     assert callback_log.names_for("a") == ["start", "stop"]
 
 
@@ -210,7 +212,7 @@ async def test_cancelling_the_with_block_leaves_gracefully_and_raises_cancelled_
 async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake):
     async def run_executor():
         async with fake.new_executor():
-            fake.heartbeat_error = error_response(409, "incarnation_closed", cause="superseded")
+            fake.heartbeat_override = error_response(409, "incarnation_closed", cause="superseded")
             try:
                 await asyncio.sleep(10)
             except asyncio.CancelledError:
@@ -219,6 +221,5 @@ async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake):
     with pytest.raises(IncarnationClosed):
         await run_executor()
     assert asyncio.current_task().cancelling() == 0  # the executor withdrew its own cancellation
-    assert (
-        len(fake.deregistrations) == 1
-    )  # deregistered, so the successor need not wait for the lease
+    # The executor deregistered, so its successor need not wait for the lease.
+    assert len(fake.deregistrations) == 1

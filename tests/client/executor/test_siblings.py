@@ -31,7 +31,8 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
 
-# Holds the lock of e2, with one forked child that lives on and one that closes its copy and exits.
+# Holds the lock of e2 as the incarnation "i2". One forked child lives until stdin is closed, and
+# another closes its copy of the lock and exits. The script then prints an empty line and waits.
 LOCK_HOLDER_SCRIPT = """
 import multiprocessing, os, sys
 from shard_coordinator.executor.name_lock import MachineLock
@@ -158,13 +159,10 @@ def test_without_a_boot_id_no_record_proves_anything(new_lock, tmp_path, monkeyp
     assert new_lock("e1").exited_siblings() == {}
 
 
-def test_a_backup_proves_nothing_even_in_the_original_inode(folder, new_lock):
+def test_a_live_holder_is_not_reported_when_its_original_file_is_restored(folder, new_lock):
     """The holder has moved on to a new file, but it keeps the original one locked too."""
-    holder, path, moved = (
-        new_lock("e2", incarnation="i2"),
-        folder / "jobs+e2.lock",
-        folder / "moved",
-    )
+    holder = new_lock("e2", incarnation="i2")
+    path, moved = folder / "jobs+e2.lock", folder / "moved"
     # Back up the record, and move the file away so that the holder creates a new one.
     backup = path.read_bytes()
     path.rename(moved)
@@ -188,7 +186,7 @@ def test_other_files_prove_nothing(folder, new_lock):
 
 
 class ExitReportRecorder(FakeCoordinator):
-    """Records the reports of exits, and responds with `responses` and then with 204."""
+    """A scripted coordinator that records reports of exits. They get `responses`, and then 204."""
 
     def __init__(self, *responses, virtual_time=None):
         super().__init__(virtual_time)
@@ -201,6 +199,7 @@ class ExitReportRecorder(FakeCoordinator):
         return self.responses.pop(0) if self.responses else Response(204)
 
     def watching_executor(self, folder):
+        """Create the executor "e1", which watches its siblings' locks in this folder."""
         return self.new_executor(lock_dir=folder, watch_siblings=True)
 
 
@@ -217,10 +216,8 @@ async def test_a_siblings_exit_is_reported_until_the_leader_completes_or_refuses
     folder, new_lock, virtual_time, responses, report_count
 ):
     """202 means accepted but not yet done, and an election would forget it. 204 means done."""
-    fake, sibling = (
-        ExitReportRecorder(*responses, virtual_time=virtual_time),
-        new_lock("e2", incarnation="i2"),
-    )
+    fake = ExitReportRecorder(*responses, virtual_time=virtual_time)
+    sibling = new_lock("e2", incarnation="i2")
     async with fake.watching_executor(folder):
         await fake.wait_for_heartbeats(20)
         assert fake.reports == []

@@ -5,7 +5,7 @@ callback for each new lease state: CONNECTED, SUSPENDED (renewals are late) or L
 stop). A shard handle's `may_act()` says whether the executor may work on it now.
 
 `fake` is a scripted coordinator, and `virtual_time.skip` simulates the stall. While
-`fake.heartbeat_error` is set, every heartbeat gets that response. `executor.running()` maps each
+`fake.heartbeat_override` is set, every heartbeat gets that response. `executor.running()` maps each
 started shard to its epoch.
 """
 
@@ -158,7 +158,8 @@ async def test_on_lease_runs_before_the_callback_that_samples_loads(fake, virtua
     log = StallLog(virtual_time)
     sample_interval_s = HEARTBEAT_INTERVAL_S / 2
 
-    # A plain function could have been passed to its thread before the stall, and run after it.
+    # This callback is async, so that it runs on the loop. A synchronous one could be handed to its
+    # thread before the stall and run after it, which the executor cannot prevent.
     async def sample_loads():
         log.lines.append("loads")
         # Stall just before the next sample, so that it is the first thing to do afterwards.
@@ -192,7 +193,7 @@ async def test_may_act_is_false_inside_on_lease(fake):
         await until(lambda: len(executor.running()) == 2)
         fake.lease_ttl_s = 2.0  # the stops begin 0.2 s before its end
         await fake.wait_for_heartbeats(3)
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
         await until(lambda: observed)
         # Neither shard may act, although a little of the lease is left for the stops.
         assert observed == [{"may_act": False, "has_lease": True} for _ in ("a", "b")]
@@ -211,9 +212,9 @@ async def test_an_error_in_on_lease_does_not_prevent_stops(fake):
         leave_timeout_s=0.2, on_start=lambda _: None, on_stop=stop, on_lease=raises
     ) as executor:
         await until(lambda: len(executor.running()) == 2)
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
         await until(lambda: sorted(stopped) == ["a", "b"])
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         await until(lambda: len(executor.running()) == 2)
 
 
@@ -241,9 +242,9 @@ async def test_a_start_that_hangs_across_a_lease_loss_never_acts_again(fake):
     ) as executor:
         await until(lambda: started)
         assert started[0].may_act()
-        fake.heartbeat_error = error_response(503, "no_leader")
+        fake.heartbeat_override = error_response(503, "no_leader")
         await until(lambda: executor.lease_state is LeaseState.LOST)
-        fake.heartbeat_error = None
+        fake.heartbeat_override = None
         fake.assign()
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         # The shard may have another owner, even though the executor's lease is valid.

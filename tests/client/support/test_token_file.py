@@ -118,6 +118,7 @@ def test_a_revoked_previous_token_is_forgotten(path):
     token_file = TokenFile(path, monotonic=ManualClock())
     assert record_response(token_file, "first", status=200) == "done"
     write_token(path, "second")
+    # A rejection reloads the file at once, without waiting for the next check.
     assert record_response(token_file, "first", status=401) == "retry"
     assert token_file.current() == "second"
     assert record_response(token_file, "second", status=401) == "done"  # no fallback to "first"

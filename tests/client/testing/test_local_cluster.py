@@ -66,9 +66,8 @@ async def test_a_virtual_minute_sends_heartbeats_without_real_delay():
         requests_before = cluster.wire.requests_total
         await asyncio.sleep(60)
         assert cluster.now() - began_at == pytest.approx(60)
-        assert (
-            cluster.wire.requests_total - requests_before > 30
-        )  # a heartbeat every 2 s, plus polls
+        # There was a heartbeat every 2 s, and there were polls.
+        assert cluster.wire.requests_total - requests_before > 30
         assert executor.lease_state is LeaseState.CONNECTED
         assert time.monotonic() - real_began_at < 30
 
@@ -98,6 +97,7 @@ async def test_a_pinned_shard_returns_to_its_executor(callback_log):
     ):
         await cluster.place({"orders": "e1"}, is_pinned=True)
         await cluster.expire("e1")
+        # e1 joins again after its expiry. Without the pin, the shard would stay on e2.
         await cluster.until(lambda: cluster.owners() == {"orders": "e1"})
 
 

@@ -68,7 +68,7 @@ def test_asyncio_timeout_uses_virtual_time():
 
 
 @pytest.mark.parametrize(
-    "in_thread", [asyncio.to_thread, run_callback], ids=["executor", "callback"]
+    "in_thread", [asyncio.to_thread, run_callback], ids=["to_thread", "run_callback"]
 )
 def test_work_in_threads_is_waited_for_and_takes_no_time(in_thread):
     async def main(clock):
