@@ -62,7 +62,7 @@ class DivergingCluster(MixedVersionCluster):
         """
         return self.nodes[name].store.comparison
 
-    async def import_pins(self, count):
+    async def pin_shards_to_e1(self, count):
         """Pin shards to e1 for an hour, and return when the pins expire."""
         until_ms = self.jobs_replica("n1").info.created_at_ms + HOUR_MS
         keys = [f"k{number}" for number in reversed(range(count))]
@@ -88,7 +88,7 @@ class DivergingCluster(MixedVersionCluster):
 
         The nodes in `restarted` first restart from a snapshot.
         """
-        until_ms = await self.import_pins(count=8)
+        until_ms = await self.pin_shards_to_e1(count=8)
         for name in restarted:
             await self.restart_from_snapshot(name)
         await self.transfer_leadership_to("n1")

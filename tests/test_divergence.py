@@ -67,7 +67,7 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
     A node refuses to move a pinned shard, so nodes that expired different pins would diverge.
     """
     await cluster.start_with_two_executors(n3_formats)
-    until_ms = await cluster.import_pins(pins)
+    expiry_ms = await cluster.pin_shards_to_e1(count=pins)
     await cluster.restart_from_snapshot("n3", n3_formats)
     await cluster.transfer_leadership_to("n1")
     store = cluster.nodes["n1"].store
@@ -79,11 +79,11 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
         if not moves and 0 < len(jobs.pinned) < pins - MOVES:
             unpinned = [key for key in jobs.shards if key not in jobs.pinned]
             for key in unpinned[-MOVES:]:
-                move = commands.MoveShard(namespace="jobs", key=key, target="e2", at_ms=until_ms)
+                move = commands.MoveShard(namespace="jobs", key=key, target="e2", at_ms=expiry_ms)
                 moves.append(asyncio.create_task(store.execute(move)))
 
     store.on_change(move_after_first_batch)
-    set_wall_clock(monkeypatch, until_ms)
+    set_wall_clock(monkeypatch, expiry_ms)
     await until(lambda: not any(cluster.jobs_replica(name).pinned for name in cluster.nodes))
     assert [type(outcome) for outcome in await asyncio.gather(*moves)] == [commands.Applied] * MOVES
     await until(cluster.replicas_are_equal)
@@ -165,9 +165,8 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(
 async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster: DivergingCluster):
     await cluster.start_with_two_executors()
     first_id = cluster.nodes["n1"].store.state.cluster_id
-    await cluster.diverge_by_expiring_pins(
-        restarted=["n2", "n3"]
-    )  # only the order of the events differs
+    # All nodes expire the same eight pins, but n1 records their events in another order.
+    await cluster.diverge_by_expiring_pins(restarted=["n2", "n3"])
     await until(lambda: cluster.leader() in ("n2", "n3"))
     assert cluster.comparison("n1").is_outvoted
     await until(lambda: cluster.nodes["n1"].consensus.status().leader == cluster.leader())
@@ -180,7 +179,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await cluster.transfer_leadership_to("n2")
     await cluster.stop_node("n3")
     await cluster.request("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
-    await cluster.nodes.pop("n2").stop()
+    await cluster.nodes.pop("n2").stop()  # without a transfer of leadership
     terms_led = cluster.nodes["n1"].store.stats.leaderships
     # n1 serves no read from its own state.
     for path in ("/routing", "/shards/k1/owner", "/executors/e1/assignments?incarnation=e1-a", ""):
@@ -198,12 +197,13 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
 
 
 @pytest.mark.usefixtures("_frequent_rounds")
-async def test_three_different_states_all_serve_and_repairs_converge_on_the_leaders(
+async def test_three_different_states_all_serve_and_repairs_converge_on_the_leaders_state(
     cluster: DivergingCluster,
 ):
     await cluster.start_with_two_executors()
     await until(cluster.replicas_are_equal)
-    # Corrupt a replicated table differently on each follower, so that no two nodes agree.
+    # Corrupt `former`, a replicated table, differently on each follower, so that no two nodes
+    # agree.
     for name in ("n2", "n3"):
         cluster.nodes[name].store.state.former[name] = 1.0
     await until(lambda: all(len(cluster.comparison(name).differing) == 2 for name in cluster.nodes))

@@ -75,11 +75,11 @@ async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_si
     old_url = await start_released_web_worker(release_dir, workers, processes)
     # Start a current worker under the same base name as the released one.
     await workers.start("new", name="old")  # requests reach it with via="new"
-    worker = workers["old"]
+    new_worker = workers["old"]  # the lookup is by base name, among the current workers
     # Both workers have the base name "old". The older one holds number 0, and is not taken for
     # dead.
-    assert worker.name == "old-1"
-    assert worker.executor._components.lock.exited_siblings() == {}
+    assert new_worker.name == "old-1"
+    assert new_worker.executor._components.lock.exited_siblings() == {}
     # The released worker still serves "x", whichever worker receives the request.
     assert await serving_worker(workers.http, workers.url("/k/x", via="new")) == "old"
     assert await serving_worker(workers.http, old_url) == "old"

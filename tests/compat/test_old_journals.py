@@ -13,10 +13,7 @@ import shutil
 import pytest
 
 from shard_coordinator import Operator, Router
-from tests.compat.released_programs import (
-    JOBS_NAMESPACE_SETTINGS,
-    ReleasedClients,
-)
+from tests.compat.released_programs import JOBS_NAMESPACE_SETTINGS, ReleasedClients
 from tests.system.cluster import NodeProcesses
 from tests.waiting import until
 

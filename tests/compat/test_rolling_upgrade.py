@@ -78,7 +78,7 @@ async def write_until_snapshot(nodes: NodeProcesses, operator):
 
 
 async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
-    tmp_path, processes, nodes, release_dir, release_version
+    tmp_path, processes, nodes: NodeProcesses, release_dir, release_version
 ):
     released_server = released_node_program(release_dir)
     last = nodes.names[-1]
@@ -125,12 +125,12 @@ async def assert_no_shard_stopped_or_moved(
     # Outlast the 10 s lease: only renewals by upgraded nodes can keep the shards running.
     await asyncio.sleep(11)
     # Every shard is still being written to, and each was started exactly once.
-    written = len(store.accepted_writes())
-    await until(
-        lambda: (
-            {write.shard for write in store.accepted_writes()[written:]} == clients.declared_keys
-        )
-    )
+    writes_before = len(store.accepted_writes())
+
+    def keys_written_since():
+        return {write.shard for write in store.accepted_writes()[writes_before:]}
+
+    await until(lambda: keys_written_since() == clients.declared_keys)
     assert clients.stopped_keys() == []
     assert sorted(clients.started_keys()) == sorted(clients.declared_keys)
     assert store.refused_writes() == []

@@ -12,10 +12,7 @@ import pytest
 from shard_coordinator import Executor, Operator, Router, Switchboard
 from tests.client.callback_log import noop
 from tests.client.cluster import NAMESPACE, InProcessCluster
-from tests.compat.released_programs import (
-    released_executor_command,
-    released_node_program,
-)
+from tests.compat.released_programs import released_executor_command, released_node_program
 from tests.fencing_store import FencingStore
 from tests.system.cluster import NodeProcesses
 from tests.waiting import until

@@ -14,10 +14,7 @@ import pytest
 from tests.asgi import conftest as asgi
 from tests.asgi.sticky_sessions import begin_session, start_sticky_worker
 from tests.asgi.workers import WebWorkers
-from tests.compat.released_programs import (
-    serving_worker,
-    start_released_web_worker,
-)
+from tests.compat.released_programs import serving_worker, start_released_web_worker
 from tests.rig.processes import Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -441,10 +441,8 @@ class RequestMachine(RuleBasedStateMachine):
     @rule(node=nodes, key=keys)
     def look_up(self, node: int, key: str) -> None:
         subpath = f"{self.shard_path(key)}/owner?create=false&consistency=linearizable"
-        if (
-            key in self.model.keys - self.model.parked - self.model.retired
-            and not self.model.open_executors
-        ):
+        is_runnable = key in self.model.keys - self.model.parked - self.model.retired
+        if is_runnable and not self.model.open_executors:
             return  # the lookup would wait two seconds for an owner
         if key in self.model.keys_pinned_to_closed_executors:
             return  # the lookup would wait here too
@@ -514,10 +512,8 @@ class RequestMachine(RuleBasedStateMachine):
     @rule(node=nodes, name=names)
     def empty_a_drained_executor(self, node: int, name: str) -> None:
         """A drained executor that follows its assignments soon owns no shard."""
-        can_drain = (
-            name in self.model.drained and name in self.model.alive and self.model.open_executors
-        )
-        if not can_drain or name in self.model.pins.values():
+        is_draining = name in self.model.drained and name in self.model.alive
+        if not is_draining or not self.model.open_executors or name in self.model.pins.values():
             return
 
         def is_empty() -> bool:

@@ -71,6 +71,7 @@ async def test_queries_return_numbers_for_extreme_loads_and_capacities(
     assert what_if.status == 200, what_if.raw
     metrics = (await api.get("/metrics")).raw.decode().splitlines()
     samples = [line for line in metrics if f'namespace="{namespace_name(ns_path)}"' in line]
+    assert samples
     for sample in samples:
         assert math.isfinite(float(sample.rpartition(" ")[2])), sample
     assert (await api.get("/readyz")).status == 200

@@ -3,6 +3,8 @@
 import ssl
 import subprocess
 import sys
+import textwrap
+from urllib.parse import urlsplit
 
 from tests.rig.nodes import make_certificates
 from tests.system.cluster import NodeProcesses
@@ -11,7 +13,7 @@ API_NAME = "localhost"
 PROGRAM_TIMEOUT_S = 50
 
 
-def run_coordinator_command(*args, **options):
+def run_coordinator_command(*args):
     """Run `shard-coordinator` with these arguments."""
     return subprocess.run(
         [sys.executable, "-m", "coordinator", *args],
@@ -19,7 +21,6 @@ def run_coordinator_command(*args, **options):
         text=True,
         timeout=PROGRAM_TIMEOUT_S,
         check=False,
-        **options,
     )
 
 
@@ -51,7 +52,6 @@ class SecuredNodes(NodeProcesses):
         assert self.tokens[label] not in result.stdout + result.stderr
         self._file_entries[label] = result.stdout
         self.write_tokens_file()
-        return path
 
     def revoke_token(self, label):
         del self._file_entries[label]
@@ -62,23 +62,27 @@ class SecuredNodes(NodeProcesses):
         self.tokens_file.write_text("[tokens]\n" + "".join(self._file_entries.values()) + appended)
         self.tokens_file.chmod(0o640)
 
-    def write_config(self, name):
-        path = super().write_config(name)
-        text, certs = path.read_text(), self.certs
-        bind = self.api_urls[name].replace(f"https://{API_NAME}", "127.0.0.1")
-        text = text.replace(
-            f'bind = "{self.api_urls[name]}"',
-            f'bind = "{bind}"\nadvertised_url = "{self.api_urls[name]}"',
-        )
-        path.write_text(
-            f"{text}[security]\n"
-            f'peer_ca = "{certs}/ca.pem"\npeer_certificate = "{certs}/{name}.pem"\n'
-            f'peer_key = "{certs}/{name}.key"\ntokens_file = "{self.tokens_file}"\n'
-            f'api_certificate = "{certs}/{API_NAME}.pem"\napi_key = "{certs}/{API_NAME}.key"\n'
-            f'api_ca = "{certs}/ca.pem"\n'
-            f'[log]\nlevel = "debug"\nformat = "{self.log_format}"\n'
-        )
-        return path
+    def _sections(self, name):
+        """Return the node's settings that follow `[node]`."""
+        url, certs = self.api_urls[name], self.certs
+        return textwrap.dedent(f"""
+            [api]
+            bind = "127.0.0.1:{urlsplit(url).port}"
+            advertised_url = "{url}"
+            [storage]
+            dir = "{self.journal_dir(name)}"
+            [security]
+            peer_ca = "{certs}/ca.pem"
+            peer_certificate = "{certs}/{name}.pem"
+            peer_key = "{certs}/{name}.key"
+            api_ca = "{certs}/ca.pem"
+            api_certificate = "{certs}/{API_NAME}.pem"
+            api_key = "{certs}/{API_NAME}.key"
+            tokens_file = "{self.tokens_file}"
+            [log]
+            level = "debug"
+            format = "{self.log_format}"
+        """)
 
     @property
     def tls(self):

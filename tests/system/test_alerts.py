@@ -42,9 +42,7 @@ async def running_executors(
         yield executors
 
 
-async def test_draining_a_healthy_fleet_fires_no_alert(
-    tmp_path: Path,
-) -> None:
+async def test_draining_a_healthy_fleet_fires_no_alert(tmp_path: Path) -> None:
     async with (
         LocalCluster(namespace="orders", shard_count=12, policy=LONG_LEASE) as cluster,
         running_executors(cluster, count=4),
@@ -83,9 +81,7 @@ async def test_half_of_a_fleet_gone_silent_fires_mass_failure_and_heartbeats_lat
             cluster.heal(name)
 
 
-async def test_gradual_executor_loss_fires_only_executors_lost(
-    tmp_path: Path,
-) -> None:
+async def test_gradual_executor_loss_fires_only_executors_lost(tmp_path: Path) -> None:
     # Without a poison threshold, the leader parks no shard for the loss of its executors.
     async with (
         LocalCluster(

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import signal
 import time
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -71,7 +72,9 @@ class Workers:
 
 
 @contextlib.asynccontextmanager
-async def running_workers(folder, processes, nodes, command_prefix=lambda _name: []):
+async def running_workers(
+    folder, processes, nodes, command_prefix=lambda _name: []
+) -> AsyncIterator[Workers]:
     """Run two workers that share the shards. `command_prefix` wraps a worker's command."""
     workers = Workers(folder, processes, nodes)
     try:
@@ -93,9 +96,7 @@ async def running_workers(folder, processes, nodes, command_prefix=lambda _name:
         await nodes.close_connections()
 
 
-async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(
-    tmp_path,
-):
+async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(tmp_path):
     async with (
         Processes(tmp_path) as processes,
         running_workers(tmp_path, processes, Nodes(tmp_path, processes)) as workers,

@@ -10,12 +10,13 @@ import contextlib
 import itertools
 import random
 import time
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 import pytest
 
 from shard_coordinator import Executor, Operator, ShardCoordinatorError
-from tests.system.cluster import three_running_nodes
+from tests.system.cluster import NodeProcesses, three_running_nodes
 from tests.waiting import until
 
 NAMESPACE = "moved"
@@ -97,7 +98,9 @@ class RecordingExecutor:
 
 
 @contextlib.asynccontextmanager
-async def cluster_with_two_executors(folder):
+async def cluster_with_two_executors(
+    folder,
+) -> AsyncIterator[tuple[NodeProcesses, Operator, RecordingExecutor, RecordingExecutor]]:
     """Three nodes and two executors, of which the first owns the shard."""
     async with three_running_nodes(folder) as nodes, Operator(nodes.urls) as operator:
         await operator.create_namespace(NAMESPACE, kind="open", policy=POLICY)
@@ -169,9 +172,7 @@ async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, executor_na
 
 
 @pytest.mark.slow
-async def test_a_shard_whose_stop_hangs_is_reassigned_at_lease_expiry_after_a_leader_kill(
-    tmp_path,
-):
+async def test_a_shard_whose_stop_hangs_is_reassigned_at_lease_expiry_after_a_leader_kill(tmp_path):
     async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):
         one.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")

@@ -15,11 +15,7 @@ import signal
 import pytest
 
 from shard_coordinator._support.clock import lease_now_s
-from tests.system.recorded_fleet import (
-    RecordedFleet,
-    assert_exclusive_ownership,
-    running_fleet,
-)
+from tests.system.recorded_fleet import RecordedFleet, assert_exclusive_ownership, running_fleet
 from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(240)

@@ -13,10 +13,7 @@ import pytest
 from coordinator.demo.lookups import Outage
 from shard_coordinator._support.clock import lease_now_s
 from tests.system.cluster import NodeProcesses, three_running_nodes
-from tests.system.recorded_fleet import (
-    RecordedFleet,
-    running_fleet,
-)
+from tests.system.recorded_fleet import RecordedFleet, running_fleet
 from tests.waiting import until
 
 WRITES_RESUME_S = 2.0
@@ -62,9 +59,7 @@ async def test_each_node_is_killed_as_leader_in_turn_and_nothing_moves_or_is_los
         assert all(tenure.ended_at is None for tenure in tenures)
 
 
-async def test_a_node_that_restarted_empty_regains_the_whole_state_and_its_vote(
-    tmp_path,
-):
+async def test_a_node_that_restarted_empty_regains_the_whole_state_and_its_vote(tmp_path):
     async with three_running_nodes(tmp_path) as nodes:
         for number in range(50):
             await nodes.create_namespace_with_retries(f"kept-{number}")

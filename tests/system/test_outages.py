@@ -13,11 +13,7 @@ import pytest
 
 from coordinator.demo.ownership import epoch_faults, overlaps
 from tests.client.cli_run import run_shardctl
-from tests.system.recorded_fleet import (
-    NAMESPACE,
-    RecordedFleet,
-    running_fleet,
-)
+from tests.system.recorded_fleet import NAMESPACE, RecordedFleet, running_fleet
 from tests.waiting import until
 
 LEASE_S = 3.0
@@ -83,8 +79,8 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
         await asyncio.sleep(1.0)
         tenures = fleet.tenures()
         assert overlaps(tenures) == []  # no shard ran on two executors at once
-        # Epochs grow from one tenure of a shard to the next, except that a paused incarnation
-        # resumes at its old epoch.
+        # `epoch_faults` lists the successive tenures of a shard whose epoch did not grow. That is
+        # valid only for a paused incarnation that resumed.
         for earlier, later in epoch_faults(tenures):
             assert earlier.incarnation == later.incarnation
 

@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import random
 import time
+from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 import pytest
@@ -23,10 +24,7 @@ from tests.system.heartbeats import ManualExecutor
 from tests.system.network import Network, NodesInNetwork, needs_network_namespaces
 from tests.waiting import until
 
-pytestmark = [
-    needs_network_namespaces,
-    pytest.mark.timeout(120),
-]
+pytestmark = [needs_network_namespaces, pytest.mark.timeout(120)]
 
 STEP_DOWN_S = 0.45
 """A leader steps down this long after its last follower response: `fallback_timeout_s`."""
@@ -38,7 +36,9 @@ RECOVERY_S = 30.0
 
 
 @contextlib.asynccontextmanager
-async def partitionable_cluster(folder, *, can_delay=False):
+async def partitionable_cluster(
+    folder, *, can_delay=False
+) -> AsyncIterator[tuple[NodesInNetwork, Network, Registers]]:
     """Run three nodes in network namespaces, with clients writing through each.
 
     On exit, check the logs for a term with two leaders.
@@ -57,7 +57,7 @@ async def partitionable_cluster(folder, *, can_delay=False):
     assert election_conflicts(folder, network.names) == []
 
 
-async def assert_recovers_without_lost_writes(nodes, registers):
+async def assert_recovers_without_lost_writes(nodes: NodesInNetwork, registers: Registers):
     await nodes.wait_until_ready(nodes.names, RECOVERY_S)
     assert await registers.find_consistency_errors() == []
     await registers.stop()
@@ -94,9 +94,8 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         while time.monotonic() - partitioned_at < 3.0:
             sent_s = time.monotonic() - partitioned_at
             result = await executor.send_heartbeat(leader)
-            heartbeats.append(
-                TimedHeartbeat(result.status, sent_s, time.monotonic() - partitioned_at)
-            )
+            ended_s = time.monotonic() - partitioned_at
+            heartbeats.append(TimedHeartbeat(result.status, sent_s, ended_s))
             await registers.write(register_index=0, node=leader)
             await asyncio.sleep(0.02)
 
@@ -107,9 +106,8 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         late = [heartbeat for heartbeat in heartbeats if heartbeat.sent_s > stepped_down_s]
         assert max(heartbeat.ended_s - heartbeat.sent_s for heartbeat in late) < SLACK_S
         # It acknowledged no write. Once it had stepped down, it rejected each one definitely.
-        assert leader not in {
-            write.node for write in writes_acknowledged_since(registers, partitioned_at)
-        }
+        acknowledged = writes_acknowledged_since(registers, partitioned_at)
+        assert leader not in {write.node for write in acknowledged}
         rejected = [
             attempt
             for attempt in registers.attempts
@@ -130,7 +128,7 @@ async def test_partitioned_leader_acknowledges_nothing_and_the_majority_continue
         assert await nodes.term_of(leader) - term <= 2
 
 
-async def observe_leaders(nodes, registers, seconds):
+async def observe_leaders(nodes: NodesInNetwork, registers: Registers, seconds):
     """Check twice a second that writes succeed, and return the sequence of leaders."""
     leaders = []
     end = time.monotonic() + seconds

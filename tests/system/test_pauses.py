@@ -11,12 +11,13 @@ import asyncio
 import contextlib
 import signal
 import time
+from collections.abc import AsyncIterator
 
 import pytest
 
 from tests.rig.elections import election_conflicts, leaders_by_term
 from tests.rig.registers import DEFINITE_REFUSALS, Registers
-from tests.system.cluster import three_running_nodes
+from tests.system.cluster import NodeProcesses, three_running_nodes
 from tests.system.heartbeats import ManualExecutor
 from tests.waiting import until
 
@@ -26,7 +27,7 @@ RESPONSE_TIMEOUT_S = 10.0
 
 
 @contextlib.asynccontextmanager
-async def cluster_under_writes(folder):
+async def cluster_under_writes(folder) -> AsyncIterator[tuple[NodeProcesses, Registers]]:
     """Run three nodes with clients writing through each.
 
     On exit, check that no write was lost, that the replicas agree and that no term had two leaders.
@@ -52,21 +53,18 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, pau
 
         nodes.send_signal(leader, signal.SIGSTOP)
         paused_at = time.monotonic()
+        writes, heartbeats = [], []
+
+        def send_to_old_leader():
+            timeout_s = paused_s + RESPONSE_TIMEOUT_S
+            write = registers.write(register_index=0, node=leader, timeout_s=timeout_s)
+            heartbeat = executor.send_heartbeat(leader, timeout_s=timeout_s)
+            writes.append(asyncio.create_task(write))
+            heartbeats.append(asyncio.create_task(heartbeat))
+
         # These requests wait in the paused leader's sockets until it resumes.
-        writes = [
-            asyncio.create_task(
-                registers.write(
-                    register_index=0, node=leader, timeout_s=RESPONSE_TIMEOUT_S + paused_s
-                )
-            )
-            for _ in range(5)
-        ]
-        heartbeats = [
-            asyncio.create_task(
-                executor.send_heartbeat(leader, timeout_s=RESPONSE_TIMEOUT_S + paused_s)
-            )
-            for _ in range(5)
-        ]
+        for _ in range(5):
+            send_to_old_leader()
         # The other two nodes elect a successor and acknowledge writes.
         first_write = await registers.wait_for_write_begun_after(paused_at, ELECTION_MAX_S)
         assert first_write.node in others
@@ -79,16 +77,10 @@ async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, pau
         nodes.send_signal(leader, signal.SIGCONT)
         resumed_at = time.monotonic()
         while time.monotonic() - resumed_at < 1.0:
-            writes.append(
-                asyncio.create_task(
-                    registers.write(register_index=0, node=leader, timeout_s=RESPONSE_TIMEOUT_S)
-                )
-            )
-            heartbeats.append(asyncio.create_task(executor.send_heartbeat(leader)))
+            send_to_old_leader()
             await asyncio.sleep(0.005)
-        attempts, responses = await asyncio.gather(
-            asyncio.gather(*writes), asyncio.gather(*heartbeats)
-        )
+        attempts = await asyncio.gather(*writes)
+        responses = await asyncio.gather(*heartbeats)
 
         # Each heartbeat is rejected or forwarded to the new leader, as the response's term shows.
         # A request forwarded over a link that closed during the pause has an unknown outcome.
@@ -124,9 +116,7 @@ async def test_paused_follower_does_not_delay_writes(tmp_path):
         assert await nodes.term_of(other) == term
 
 
-async def test_nothing_is_acknowledged_until_paused_followers_resume(
-    tmp_path,
-):
+async def test_nothing_is_acknowledged_until_paused_followers_resume(tmp_path):
     async with cluster_under_writes(tmp_path) as (nodes, registers):
         executor = ManualExecutor(nodes)
         await executor.join()

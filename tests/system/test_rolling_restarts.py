@@ -10,6 +10,7 @@ executors report different versions.
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator
 
 import aiohttp
 import pytest
@@ -38,7 +39,9 @@ callers with an old routing table are redirected. Tables lag by milliseconds."""
 
 
 @contextlib.asynccontextmanager
-async def fleet_under_traffic(folder, *, executors, shards=64, policy=POLICY, **executor_settings):
+async def fleet_under_traffic(
+    folder, *, executors, shards=64, policy=POLICY, **executor_settings
+) -> AsyncIterator[tuple[HttpFleet, Traffic]]:
     """Yield a fleet under continuous traffic, and the record of that traffic."""
     async with Processes(folder) as processes:
         nodes = Nodes(folder, processes)

@@ -10,9 +10,7 @@ import shutil
 import pytest
 
 from tests.system.cluster import NodeProcesses
-from tests.system.recorded_fleet import (
-    running_fleet,
-)
+from tests.system.recorded_fleet import running_fleet
 from tests.waiting import until
 
 LEASE_S = 20.0

@@ -9,10 +9,6 @@ rereads changed files by itself.
 `shardctl cluster check` exits with 1 for a warning, and `--check` with 2 for an error.
 """
 
-import asyncio
-import contextlib
-import shutil
-import ssl
 import sys
 from pathlib import Path
 
@@ -20,90 +16,32 @@ import pytest
 
 from coordinator import __main__ as program
 from coordinator.api.auth import credentials
-from coordinator.command import init
-from coordinator.config.settings import load_settings
-from coordinator.consensus.transport import pool
 from coordinator.consensus.transport import tls as raft_tls
 from coordinator.node import InvalidFilesError, Node
 from coordinator.process import Reloader, StartOptions
-from coordinator.provision import authority
 from coordinator.runtime.systemd import Notifier
 from coordinator.validation import validate
-from shard_coordinator import Operator, errors
-from shard_coordinator._support import token_file
 from tests.api.nodes import running_nodes
-from tests.client.cli_run import run_shardctl
-from tests.client.scripted import ok, scripted_server
-from tests.ports import free_ports
 from tests.system.secured import run_coordinator_command
+from tests.validation.node_files import (
+    CONFIG,
+    NODE,
+    add_to_every_token,
+    copy_from_other_cluster,
+    read_settings,
+    read_text,
+    reissue_api_certificate,
+    reissue_raft_certificate,
+    replace_in_file,
+    reported_faults,
+    restore_good_files,
+    run_cluster_check,
+    running_leader,
+    write_node_file,
+)
 from tests.waiting import until
 
-NODE = Path("n1")
-CONFIG = NODE / "node.toml"
 DAY_S = 86_400
-
-
-@pytest.fixture(scope="module")
-def clusters(tmp_path_factory):
-    """The files of two one-node clusters, in `own/` and `other/`."""
-    folder = tmp_path_factory.mktemp("clusters")
-    for name in ("own", "other"):
-        options = ["--config-dir", "n1", "--data-dir", "journal", "--out", str(folder / name)]
-        assert init.main(["localhost", *options]) == 0
-    return folder
-
-
-@pytest.fixture(autouse=True)
-def _work_in_cluster_folder(clusters, tmp_path, monkeypatch):
-    """Work in the folder of a one-node cluster. `other/` has the files of another cluster."""
-    shutil.copytree(clusters / "own", tmp_path, dirs_exist_ok=True)
-    shutil.copytree(clusters / "other/n1", tmp_path / "other")
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(credentials, "CHECK_EVERY_S", 0.02)
-    monkeypatch.setattr(pool, "RELOAD_INTERVAL_S", 0.02)
-    api, raft = free_ports(2)
-    replace_in_file(CONFIG, ":7070", f":{api}")
-    replace_in_file(CONFIG, ":7071", f":{raft}")
-    shutil.copytree(NODE, "good")
-
-
-def replace_in_file(path, old, new):
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new))
-
-
-def read_text(*parts):
-    return Path(*parts).read_text()
-
-
-def write_node_file(name, text):
-    (NODE / name).write_text(text)
-
-
-def copy_from_other_cluster(*names):
-    for name in names:
-        shutil.copy(f"other/{name}", NODE)
-
-
-def reissue_api_certificate(host, *, days, usage=authority.SERVER):
-    """With negative `days`, the certificate has expired."""
-    authority.issue(Path("ca/api-ca.pem"), NODE / "api.pem", [host], usage, days)
-
-
-def reissue_raft_certificate(node_name, *, days):
-    authority.issue(Path("ca/ca.pem"), NODE / "n1.pem", [node_name], authority.PEER, days)
-
-
-def add_to_every_token(field):
-    replace_in_file(NODE / "tokens.toml", '" }', f'", {field} }}')
-
-
-def restore_good_files():
-    shutil.copytree("good", NODE, dirs_exist_ok=True)
-
-
-def read_settings():
-    return load_settings(CONFIG, {})
 
 
 @pytest.fixture
@@ -118,24 +56,6 @@ def run_check_option(monkeypatch, capsys):
         return raised.value.code, capsys.readouterr().err
 
     return run_check_option
-
-
-async def run_cluster_check(node):
-    access = ("--ca-file", "clients/api-ca.pem", "--token-file", "clients/operator.token")
-    arguments = ("--endpoints", node.settings.api_url, *access, "cluster", "check")
-    return await asyncio.to_thread(run_shardctl, *arguments)
-
-
-@contextlib.asynccontextmanager
-async def running_leader():
-    async with running_nodes(read_settings()) as (node,):
-        await until(lambda: node.leader.is_leading)
-        yield node
-
-
-def reported_faults(node):
-    """Return the problems with its files that a node reports to `cluster check`, as one text."""
-    return "; ".join(node.store.stats.config_faults())
 
 
 # Each table maps a case to a function that damages the files, and to the expected message. With
@@ -360,74 +280,3 @@ async def test_check_compares_the_settings_with_the_journal_of_a_running_node(ru
     status, output = run_check_option()
     assert status == 2
     assert "belongs to node 'n1', not 'n2'" in output
-
-
-async def test_cluster_check_says_why_a_node_gave_no_status():
-    reissue_api_certificate("localhost", days=-1)
-    async with running_nodes(read_settings()) as (node,):
-        # A scripted node "a" responds, and lists the real n1 as its peer.
-        nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
-        async with scripted_server(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
-            arguments = ("--endpoints", other.url, "--ca-file", "clients/api-ca.pem")
-            result = await asyncio.to_thread(run_shardctl, *arguments, "cluster", "check")
-    assert result.status == 1
-    assert "no status from n1" in result.out
-    assert "certificate has expired" in result.out
-
-
-async def test_cluster_check_names_a_node_whose_tokens_file_differs():
-    async with running_nodes(read_settings()) as (node,):
-        before = node.store.stats.tokens_id()
-        replace_in_file(NODE / "tokens.toml", "\nrouter =", "\n# router =")
-        await until(lambda: node.store.stats.tokens_id() != before)
-        # `tokens_id` identifies the loaded tokens. "old" is a version that does not report one.
-        ids = {"a": before, "b": node.store.stats.tokens_id(), "c": before, "old": None}
-    nodes = [{"node": name, "api": f"http://127.0.0.1:{free_ports(1)[0]}"} for name in ids]
-    # One scripted endpoint answers as each node in turn, like a load balancer.
-    views = [
-        ok({"node": name, "leader": "a", "nodes": nodes, "tokens_id": tokens_id})
-        for name, tokens_id in ids.items()
-    ]
-    async with scripted_server(*views) as balancer:
-        result = await asyncio.to_thread(
-            run_shardctl, "--endpoints", balancer.url, "cluster", "check"
-        )
-    assert result.status == 1
-    assert "list different tokens: a, c versus b;" in result.out
-
-
-async def test_cluster_check_names_a_removed_token_that_is_still_used(caplog):
-    access = {
-        "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
-        "token": read_text("clients/executor.token").strip(),
-    }
-    async with running_leader() as node, Operator([node.settings.api_url], **access) as client:
-        replace_in_file(NODE / "tokens.toml", "\nexecutor =", "\n# executor =")
-        await until(lambda: "tokens_removed file=n1/tokens.toml labels=executor" in caplog.text)
-        assert not reported_faults(node)
-        with pytest.raises(errors.Unauthenticated):
-            await client.cluster()
-        result = await run_cluster_check(node)
-        assert result.status == 1
-        assert "n1: rejects clients that still use 'executor', which was removed" in result.out
-        restore_good_files()
-        await until(lambda: not reported_faults(node))
-
-
-@pytest.mark.long
-async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatch):
-    monkeypatch.setattr(token_file, "CHECK_INTERVAL_S", 0.0)
-    access = {
-        "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
-        "token_file": shutil.copy("clients/operator.token", NODE / "token"),
-    }
-    async with running_leader() as node, Operator([node.settings.api_url], **access) as operator:
-        await operator.create_namespace("before")
-        # The file becomes empty, an unfilled template, a truncated token, and then a token of the
-        # wrong role.
-        for number, text in enumerate(
-            ("", "<no value>", "shc_cut", read_text("clients/router.token"))
-        ):
-            write_node_file("token", text)
-            # The request succeeds only if the client still has the operator's token.
-            assert (await operator.create_namespace(f"n{number}")).namespace == f"n{number}"
