@@ -97,6 +97,7 @@ def check_limits_on_commit(fail: Callable[[str], None]) -> Iterator[None]:
         roaming = roaming_pools(namespace)
         commit(namespace, changes, revision)
         # After a loss of state, running shards are adopted where they are, whatever the limits.
+        # The event of such an adoption has the detail "held".
         adopts_running_shards = any(event.detail == "held" for event in changes.events)
         if adopts_running_shards:
             return

@@ -1,8 +1,11 @@
 """The cluster's id and epoch counter: bootstrapping, and continuing after log entries were lost.
 
-`ForceNewCluster` and `RecoverCluster` both continue a cluster under a new id. `epoch_base` is the
-lowest epoch that the cluster may then issue, and comes from the leader's clock. An outcome's
-`created` is false if the command was a repeat. `state_with` builds a cluster with the id "cluster".
+Two commands continue a cluster under a new id: `ForceNewCluster` after the other members were lost
+for good, and `RecoverCluster` while they keep running. `epoch_base` is the lowest epoch that the
+cluster may then issue, and comes from the leader's clock.
+
+An outcome's `created` is false if the command was a repeat, and its `resource` is the cluster's id.
+`state.check` is a dry run of a command. `state_with` builds a cluster with the id "cluster".
 """
 
 import pytest
@@ -43,7 +46,7 @@ def test_bootstrap_validates_id_and_epoch(cluster_id: str, epoch_base: int) -> N
 
 
 def test_bootstrap_never_lowers_epoch_counter() -> None:
-    state = ClusterState()
+    state = ClusterState()  # not bootstrapped yet, so its epochs start at 1
     apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=2))
     close_claim_window(state)
     apply_ok(state, cmd.join("e1"))
@@ -130,7 +133,8 @@ def test_a_recovery_changes_the_id_and_skips_epochs_even_if_the_clock_went_back(
     state, first_epoch = ClusterState(), 1 << 30
     apply_ok(state, commands.Bootstrap(cluster_id="first", epoch_base=first_epoch))
     apply_ok(state, commands.RecoverCluster(cluster_id="a", epoch_base=1, at_ms=1))
-    # The clock is behind the counter, so a margin is skipped. Revisions skip ahead too.
+    # The command's id becomes a suffix of the first one. The clock is behind the counter, so a
+    # margin of epochs is skipped. Revisions skip ahead too.
     assert (state.cluster_id, state.next_epoch) == ("first.a", first_epoch + EPOCH_MARGIN)
     assert state.next_revision > RECOVERY_GAP
     # Nodes of all releases must compute the same counters, so these distances must not change.

@@ -106,7 +106,7 @@ def test_invariants_detect_an_event_from_a_future_revision() -> None:
     assert namespace_violations(namespace_of(state)) == [f"event {late.id} has a future revision"]
 
 
-def test_invariants_detect_stale_counters() -> None:
+def test_invariants_detect_an_epoch_and_a_revision_that_their_counters_have_not_passed() -> None:
     state = state_with(executors=1, shards=1)
     state.next_epoch = epoch_of(state, "0")
     state.next_revision = namespace_of(state).revision

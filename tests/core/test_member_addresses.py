@@ -8,7 +8,12 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.commands import Reason
-from coordinator.core.state_machine import MEMBERS_MAX, ClusterState
+from coordinator.core.state_machine import (
+    ADDRESS_CHARS_MAX,
+    MEMBERS_MAX,
+    URL_CHARS_MAX,
+    ClusterState,
+)
 from tests.core.builders import apply_ok, expect_refusal, state_without_namespaces
 from tests.core.invariants import invariant_violations
 
@@ -29,7 +34,7 @@ def test_latest_member_move_wins() -> None:
     assert ClusterState.from_image(state.image()).image() == state.image()
 
 
-def test_the_invariants_cover_the_revision_of_a_move() -> None:
+def test_the_invariant_checks_detect_a_move_whose_revision_the_counter_has_not_passed() -> None:
     state = state_without_namespaces()
     apply_ok(state, move_member_command())
     revision = state.moved["n1"].revision
@@ -51,8 +56,8 @@ def test_member_move_is_idempotent() -> None:
         move_member_command(node=""),
         move_member_command(raft=""),
         move_member_command(api=""),
-        move_member_command(raft="h" * 262),
-        move_member_command(api="h" * 513),
+        move_member_command(raft="h" * (ADDRESS_CHARS_MAX + 1)),
+        move_member_command(api="h" * (URL_CHARS_MAX + 1)),
     ],
 )
 def test_a_move_needs_a_name_an_address_and_a_url_of_bounded_length(
@@ -77,7 +82,7 @@ def test_member_limit_allows_moving_known_members() -> None:
     assert apply_ok(state, move_member_command(node="n1", raft="h:99")).created
 
 
-def test_a_membership_change_forgets_the_members_move() -> None:
+def test_adding_or_removing_a_member_forgets_its_move() -> None:
     state = ClusterState()
     state.apply(move_member_command(node="n1"))
     assert state.apply(commands.ChangeMembers(node="n1")) == commands.Applied(resource="n1")

@@ -36,6 +36,10 @@ FREQUENT_KINDS = (
     *(commands.AssignShards, commands.StartHandoffs, commands.Acknowledge),
 )
 
+# An entry that reuses a key is a retry if its digest is the same, and otherwise a conflict.
+IDEMPOTENCY_KEYS = ("k", "l", "m", "n")
+REQUEST_DIGESTS = ("usual", "usual", "usual", "other")
+
 # The product's limits, lowered so that short histories reach them.
 LIMITS = {
     "core.model.balance_series.PAST_MAX": 1,
@@ -55,6 +59,7 @@ LIMITS = {
     "store.codec.SLICE_RECORDS": 2,
 }
 
+# `with_rare_fields` puts executors in zones that are named after their hosts, h1 and h2.
 POLICIES = (
     Policy(max_shards_per_executor=2),
     Policy(max_memory_per_executor=42, default_shard_memory=2),
@@ -120,7 +125,7 @@ def commands_that_resume_service(state, rng):
     if namespace is None:
         return
     created = namespace.info.created_revision
-    # Closing a claim window can take two commands: one that seals it, and one that closes it.
+    # A claim window may have to be sealed, which stops further claims, before it can be closed.
     for only_seals in (True, False):
         yield commands.CloseWindow(
             namespace=NS, created_revision=created, only_seals=only_seals, at_ms=0
@@ -151,9 +156,9 @@ def random_history(seed, state):
         # This command applies only if it names the current policy version.
         if isinstance(entry, commands.SettleLease) and NS in state.namespaces:
             entry = replace(entry, policy_version=state.namespaces[NS].info.policy_version)
-        # Add an idempotency key. With so few keys and digests, both retries and conflicts occur.
         if rng.random() < 0.1:
-            entry = commands.Once(key=rng.choice("klmn"), digest=rng.choice("ddde"), command=entry)
+            key, request_digest = rng.choice(IDEMPOTENCY_KEYS), rng.choice(REQUEST_DIGESTS)
+            entry = cmd.with_idempotency_key(entry, key, request_digest=request_digest)
         yield entry
 
 

@@ -1,11 +1,11 @@
 """Importing shards from a file, and restoring a namespace from a backup.
 
-An import adds shards, pins and parks to a namespace that keeps running. A row can name a shard's
-preferred owner, and the shard then waits until a deadline for that executor to join.
+An import adds shards, pins and parks to a namespace that keeps running. A row's `executor` is the
+shard's preferred owner, and the shard waits until a deadline for that executor to join.
 
-A restore is `BEGIN_RESTORE`, any number of `RestoreRecords`, and `END_RESTORE`. If the namespace is
-new, its claim window stays open until the end. `World` runs a real controller against simulated
-executors e1, e2, … in virtual time.
+A restore is `BEGIN_RESTORE`, any number of `RestoreRecords`, and `END_RESTORE`. If no shard has an
+owner yet, a claim window is held open until the end. `World` runs a real controller against
+simulated executors e1, e2, … in virtual time, and assigns nothing before it is first run.
 """
 
 from dataclasses import replace

@@ -52,5 +52,5 @@ def test_a_requested_load_checkpoint_starts_soon_unless_one_is_being_written():
     assert checkpoint.next_at == 100.0 + REQUEST_DELAY_S
     # `writing` holds the remaining chunks while a checkpoint is being written.
     checkpoint.writing = iter(())
-    checkpoint.request(now=0.0)
+    checkpoint.request(now=0.0)  # early enough to bring `next_at` forward, were it not ignored
     assert checkpoint.next_at == 100.0 + REQUEST_DELAY_S

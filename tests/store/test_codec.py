@@ -1,8 +1,9 @@
 """Log entries round-trip exactly, and unreadable ones raise `UnknownFormatError`.
 
 An entry is the msgpack of `[format, command name, fields]`; `Once` wraps a command with an
-idempotency key. `FORMAT` is the oldest format, 1. `MalformedError` is the subclass for data that no
-version can read, as opposed to data from a newer version.
+idempotency key. `FORMAT` is the oldest format, 1. A `Formats` is a codec that knows which format
+introduced each command, and `FORMATS` is that of this version. `MalformedError` is the subclass for
+data that no version can read, as opposed to data from a newer version.
 """
 
 import random
@@ -87,6 +88,9 @@ RESUME = commands.ResumeBalancer(namespace=NS)
 def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
     assert (OLD_CODEC.oldest, OLD_CODEC.newest) == (FORMAT, FORMAT)
     assert (NEW_CODEC.oldest, NEW_CODEC.newest) == (FORMAT, FORMAT + 1)
+
+
+def test_this_version_reads_up_to_format_3() -> None:
     assert FORMATS.newest == 3
 
 

@@ -51,6 +51,7 @@ class RecordingMachine(StateMachine):
         return part
 
     def prepare(self, parts):
+        """Like `yield from super().prepare(parts)`, but notes each step and the end."""
         reading = super().prepare(parts)
         while True:
             try:
@@ -93,6 +94,7 @@ async def create_large_namespace(leader):
 
 
 async def write_forever(leader, writes):
+    """Keep committing small commands, and add an item to `writes` for each."""
     for number in itertools.count():
         await commit(leader, cmd.declare_shards(f"more {number}"))
         writes.append(number)

@@ -38,7 +38,7 @@ class FakeLog:
 
     async def propose(self, command):
         FORMATS.encode(command, readable=1)  # raises if the command needs a newer format
-        self.expiry.before_proposal(command)
+        self.expiry.before_proposal(command)  # lets the expiry notice a renewed pin
         await asyncio.sleep(0)
         self.reloaded.apply(command)
         return self.state.apply(command)

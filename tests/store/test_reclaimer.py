@@ -32,7 +32,8 @@ def test_a_namespace_that_is_discarded_is_freed_in_slices_of_bounded_size():
     assert released == len(sample)
 
 
-def test_a_discarded_namespace_stays_readable():
+def test_a_discarded_namespace_stays_readable_for_a_reader_that_still_refers_to_it():
+    """The reclaimer only drops its own references, and never empties a table."""
     state = state_with(executors=2, shards=10)
     namespace = namespace_of(state)
     reclaimer = Reclaimer()

@@ -75,7 +75,7 @@ async def test_a_change_between_batches_loses_no_waiter() -> None:
     routers[-1].end()  # this router disconnects before its batch is woken
     start_handoff(state, "1", target="e1")
     watches.wake(state)
-    watches.wake(state)
+    watches.wake(state)  # a repeated call must not queue a watch twice
     # `_due[NS, False]` is the routers' queue: the second batch, less the router that left, plus the
     # late one.
     assert len(watches._due[NS, False]) == WOKEN_MAX
@@ -137,7 +137,7 @@ async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_pass
     apply_ok(state, cmd.close_incarnation("e3"))
     start_handoff(state, "0", target="e2")
     watches.wake(state)
-    watches.wake(state)
+    watches.wake(state)  # a repeated call does not end the delay
     assert not executor.result.done()
     assert router.result.done()
     if is_failover_finished:

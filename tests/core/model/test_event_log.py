@@ -119,11 +119,10 @@ def test_long_texts_are_cut() -> None:
     assert (len(event.reason), len(event.detail)) == (TEXT_CHARS_MAX, TEXT_CHARS_MAX)
 
 
-def test_snapshot_keeps_events_and_drop_marker() -> None:
+def test_a_snapshot_keeps_the_events_and_the_id_of_the_newest_dropped_one() -> None:
     state = state_with(executors=2, shards=4)
     ring = namespace_of(state).events
-    # `forgotten` is the id of the newest dropped event.
-    ring.forgotten = 3
+    ring.forgotten = 3  # as if the event with this id had been dropped
     restored = NamespaceState.from_image(namespace_of(state).image())
     assert list(restored.events) == all_events(state)
     assert (restored.events.forgotten, restored.events.last_revision) == (3, ring.last_revision)

@@ -4,7 +4,8 @@ Events tell operators what happened in a namespace. `state_with` gives the shard
 executors e1, e2, … in turn. e1 runs on host h1, and its incarnations are e1-1, e1-2 and so on.
 
 With `WARMUP_POLICY`, a handoff's target first warms the shard up. A release is overdue if the owner
-did not stop the shard in time, and the handoff can then be finished without it.
+did not stop the shard in time, and the handoff can then be finished without it. `start_handoff`
+gives the cause "balance" by default, and `state.check` is a dry run of a command.
 """
 
 from dataclasses import replace
@@ -214,7 +215,7 @@ def test_abort_event_has_reason() -> None:
     abort_handoff(state, "0")
     (event,) = events_after_revision(state, revision)
     assert (event.kind, event.executor, event.target) == (EventKind.HANDOFF_ABORTED, "e1", "e2")
-    assert event.detail
+    assert event.detail == "its time is over, or its target closed"
 
 
 def test_failed_warmup_and_cordoned_target_each_emit_a_handoff_abort() -> None:

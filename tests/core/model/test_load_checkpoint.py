@@ -1,6 +1,6 @@
 """Encoding of load chunks, and their assembly into checkpoints.
 
-The leader replicates smoothed shard loads for its successor as a checkpoint of numbered, compressed
+The leader passes smoothed shard loads to the next leader in a checkpoint of numbered, compressed
 chunks. An entry is (shard key, mean load, weight of the observations). The chunks of one checkpoint
 share its start time, `sweep_ms`. `SavedLoads` holds the last complete checkpoint and then the
 partial one that is being written.
@@ -55,7 +55,9 @@ def test_invalid_chunk_yields_no_entries(noise: bytes) -> None:
 def test_truncated_or_oversized_chunk_yields_no_entries() -> None:
     content = pack_chunk([("s", 1.0, 1.0)])
     assert unpack_chunk(content[:-1]) == []
-    assert unpack_chunk(zlib.compress(bytes(8 * CHUNK_BYTES_MAX))) == []
+    # This chunk is well formed, but would expand to far more than a chunk may hold.
+    huge_key = "k" * (8 * CHUNK_BYTES_MAX)
+    assert unpack_chunk(pack_chunk([(huge_key, 1.0, 1.0)])) == []
 
 
 def chunk_command(

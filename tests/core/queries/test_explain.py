@@ -76,7 +76,8 @@ def test_a_new_leader_explains_earlier_moves_from_their_events() -> None:
     key = keys_moved_by_the_balancer(world)[0]
     world.elect_leader()
     explanation = explain_shard(world.run_for(seconds=1), key)
-    # The record of the pass was soft state and is lost. The replicated event has the figures.
+    # The record of the pass was soft state and is lost. The text of the replicated event still has
+    # the figures, and the id of the pass as "(decision ID)".
     assert explanation.decision is None
     assert "(decision " in explanation.here
     assert " in weight and " in explanation.here

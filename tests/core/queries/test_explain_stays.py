@@ -11,7 +11,7 @@ import math
 import pytest
 
 from coordinator.core.controller import messages
-from coordinator.core.model.policy import BalanceBy
+from coordinator.core.model.policy import BalanceBy, Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.planner import RejectionRule
@@ -77,6 +77,7 @@ def test_explanations_and_measured_results_use_shard_counts_if_no_load_is_report
     world = settled_world(executors=1, shards=12, load_of=lambda _key: None).run_for(seconds=20)
     world.add_executor("e2")
     world.run_for(seconds=1)
+    # An operator requests a rebalance, which the balancer treats as urgent.
     world.soft_state.balancer.request_rebalance(world.now)
     key = next(iter(world.namespace.owned("e1")))
     assert "urgent rebalance" in explain_shard(world, key).stays
@@ -85,9 +86,9 @@ def test_explanations_and_measured_results_use_shard_counts_if_no_load_is_report
     # The other executor is now rejected because it has just as many shards.
     (rejected,) = explain_shard(world, key).elsewhere
     assert rejected.rule is RejectionRule.NOT_COLDER
-    # A pass's record holds the balance that was measured after its moves: six shards each.
-    measured_balance = world.soft_state.balancer.decisions.all()[0].realised.figures
-    assert measured_balance.hottest_utilisation == 6
+    # The record of a pass holds, as `realised`, the balance that was measured after its moves.
+    newest_pass, *_older = world.soft_state.balancer.decisions.all()
+    assert newest_pass.realised.figures.hottest_utilisation == 6  # half of the 12 shards
 
 
 # Operator actions.
@@ -147,8 +148,8 @@ def test_an_unassigned_shard_waits_for_an_executor() -> None:
 @pytest.mark.parametrize(
     ("is_recovering", "delay_s"),
     [
-        pytest.param(False, 5, id="waiting for more executors to join"),
-        pytest.param(True, 10, id="claim window of one lease"),
+        pytest.param(False, Policy().initial_hold_s, id="waiting for more executors to join"),
+        pytest.param(True, Policy().lease_ttl_s, id="claim window of one lease"),
     ],
 )
 def test_the_first_assignment_starts_at_the_announced_time(is_recovering, delay_s):

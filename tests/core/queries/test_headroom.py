@@ -21,6 +21,7 @@ from tests.core.builders import (
 )
 
 NOW = 100.0
+HEARTBEAT_INTERVAL_S = 2.0
 
 
 def predict_drain(
@@ -29,14 +30,17 @@ def predict_drain(
     load_per_shard: dict[str, float] | None = None,
     are_capacities_declared: bool = True,
 ) -> Headroom:
-    """`load_per_shard` gives, by executor, the load of each of its shards. The default is 0."""
+    """Predict a drain on a new leader, to which every executor has just reported its loads.
+
+    `load_per_shard` gives, by executor, the load of each of its shards. The default is 0.
+    """
     namespace = namespace_of(state)
     soft = Controller(state, now=0.0).soft_state(namespace, now=0.0)
     for executor, record in namespace.executors.items():
         soft.leases.renew(executor, record.incarnation, ttl_s=10.0, received_at=NOW)
         owned = list(namespace.owned(executor))
         loads = dict.fromkeys(owned, (load_per_shard or {}).get(executor, 0.0))
-        for reported_at in (NOW - 2.0, NOW):
+        for reported_at in (NOW - HEARTBEAT_INTERVAL_S, NOW):
             soft.loads.record_loads(executor, loads, owned, reported_at)
     if are_capacities_declared:
         soft.reports.declared_capacity.update(namespace.executors)
@@ -65,9 +69,8 @@ def test_drained_load_goes_to_the_remaining_executors() -> None:
 
 def test_overload_means_exceeding_the_high_mark_or_capacity() -> None:
     loads = {"e1": 0.45, "e2": 0.3, "e3": 0.3}
-    assert predict_drain(
-        state_with(executors=3, shards=6), "e1", load_per_shard=loads
-    ).overload == (
+    unmarked = state_with(executors=3, shards=6)
+    assert predict_drain(unmarked, "e1", load_per_shard=loads).overload == (
         "its 2 shards would bring the 2 remaining executors from 70% to 105% of their"
         " capacity, above 100%"
     )
@@ -84,6 +87,7 @@ def test_loads_in_another_unit_have_no_limit_without_a_mark() -> None:
     loads = {"e1": 300.0, "e2": 20.0}
     result = predict_drain(state_with(executors=2, shards=4), "e1", load_per_shard=loads)
     assert (result.mark, result.overload) == (None, "")
+    # A `high_mark` in that unit sets a limit. The message shows 500 times the capacity in percent.
     marked = state_with(executors=2, shards=4, policy=balancer_policy(high_mark=500.0))
     assert "above 50000%" in predict_drain(marked, "e1", load_per_shard=loads).overload
 
@@ -93,6 +97,9 @@ def test_draining_the_last_executor_is_an_overload_only_if_it_has_shards() -> No
     assert (result.executors, result.mean_after) == (0, 0.0)
     assert result.overload == "no other executor can take its 2 shards"
     assert predict_drain(state_with(executors=2, shards=0), "e1", "e2").overload == ""
+
+
+def test_draining_an_unknown_executor_of_an_empty_fleet_is_no_overload() -> None:
     result = predict_drain(state_without_executors(shards=2), "e1")
     assert (result.shards, result.mean_before, result.overload) == (0, 0.0, "")
 
@@ -133,7 +140,7 @@ def test_a_moving_shard_counts_toward_its_target() -> None:
 
 def test_only_shards_both_on_and_pinned_to_the_drained_executor_count_as_pinned() -> None:
     state = state_with(executors=2, shards=4)
-    # e1 owns shards 0 and 2. Only shard 0 counts.
+    # Shard 0 counts. Shard 2 is on e1 but pinned elsewhere, and the unpinned 1 is moving to e1.
     apply_ok(state, cmd.pin("0", "e1"))
     apply_ok(state, cmd.pin("2", "e2"))
     apply_ok(state, cmd.move_shard("1", target="e1"))

@@ -10,6 +10,8 @@ Its `needs_attention` says whether an operator should act, and `retry_in_s` when
 - `failover/…`: failover is paused because half of the executors or more went silent.
 - `saturated/…`: executors are at their capacity, and balancing will not help.
 
+`rebalance_obstacle` is the reason why a rebalance that an operator requests would move nothing.
+
 `World` runs a real controller against the simulated executors e1, e2, … in virtual time. By default
 it has three executors and 12 shards, each with a load of 1.
 """
@@ -73,7 +75,7 @@ def running_world(*, executors=3, shards=12, capacity=100.0, **options):
 
 
 @pytest.mark.parametrize("reason", sorted({*messages.SKIPS, *messages.BLOCKS, "quiet"}))
-def test_remedies_name_real_commands(reason):
+def test_the_advice_for_every_skipped_or_blocked_pass_names_real_commands(reason):
     assert_advice_uses_real_commands(reason)
 
 
@@ -111,14 +113,14 @@ def test_stale_loads_need_attention_after_a_minute():
     assert holds_by_name(world)["skipped/stale_data"].needs_attention
 
 
-def test_lasting_overload_keeps_smoothed_loads_that_agree_with_recent_reports():
+def test_a_lasting_overload_is_a_hold_and_does_not_discard_accurate_smoothed_loads():
     world = running_world(capacity=20.0)
     # Pinning all shards to e1 overloads it for good.
     for key in world.namespace.shards:
         world.apply_command(cmd.pin(key, "e1"))
     world.run_for(seconds=240)
-    # During a lasting overload, the leader discards smoothed loads that are out of date. This one
-    # was kept, because the time over which it was measured is still about the whole 240 s.
+    # During a lasting overload, the leader discards smoothed loads that disagree with recent
+    # reports. That would reset `measured_s`, the time over which a shard's load has been measured.
     assert world.soft_state.loads.measured_s("0") > 230
     assert "blocked/pinned" in holds_by_name(world)
 
@@ -168,6 +170,7 @@ def test_failover_without_room_announces_no_time(crashed_count):
     ("setting", "value"), [("mass_failure_hold_s", None), ("on_lease_loss", LeaseLoss.CONTINUE)]
 )
 def test_an_indefinite_hold_names_its_setting(setting, value):
+    """With either setting, only an operator can end the pause of a failover."""
     world = running_world(executors=6, policy=Policy(**{setting: value}))
     crash_executors(world, count=3)
     assert setting in run_until_hold(world, "failover/indefinite").message
@@ -217,7 +220,9 @@ def test_an_undeclared_capacity_is_never_full():
 
 @pytest.mark.parametrize("by", [BalanceBy.AUTO, BalanceBy.COUNT])
 def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
-    world = running_world(policy=fast_balancing_policy(by=by, mode=BalancerMode.OFF))
+    policy = fast_balancing_policy(by=by, mode=BalancerMode.OFF)
+    world = running_world(policy=policy, capacity=100.0)
+    # The four shards of e1 rise to a total load of 120.
     keys = set(world.namespace.owned("e1"))
     world.load_of = lambda key: 30.0 if key in keys else 1.0
     world.run_until(lambda _: world.soft_state.is_saturated(world.namespace, "e1"), within_s=60)

@@ -66,7 +66,7 @@ def test_balance_status_describes_the_reported_loads() -> None:
     report_loads(state, soft, load_of=lambda key: 1.0 + int(key))
     status = balance_status(namespace_of(state), soft, NOW, AT_MS)
     assert status.figures.total == pytest.approx(21.0)  # 1 + 2 + ... + 6
-    assert (status.figures.hottest, status.figures.coldest) == ("e3", "e1")
+    assert (status.figures.hottest, status.figures.coldest) == ("e3", "e1")  # 3 + 6 and 1 + 4
     assert set(status.capacities) == {"e1", "e2", "e3"}
     # "listening" means that the new leader is still collecting loads.
     assert (status.unmeasured, status.in_flight, status.skipped) == (0, 0, "listening")

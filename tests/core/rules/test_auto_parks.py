@@ -1,8 +1,9 @@
 """Automatic parks of poison shards are distinguished from an operator's parks.
 
 The leader retries only its own parks. No stored field says who parked a shard, so
-`Shard.is_auto_parked` infers it from the shard's cause, strikes and note. `ParkPoison` is the
-leader's park, and `poison_note` is the note that the leader writes for given strikes.
+`Shard.is_auto_parked` infers it from the shard's strikes and the cause of its last move. Only if
+its last owner died or left must its note also match `poison_note`, which is the note that the
+leader writes for given strikes. `ParkPoison` is the leader's park, and `cmd.park` an operator's.
 """
 
 from dataclasses import replace

@@ -111,14 +111,18 @@ def test_window_blocks_placements_and_moves() -> None:
     apply_ok(state, cmd.move_shard("0", target="e2"))
 
 
-def test_close_window_is_idempotent_and_checks_namespace() -> None:
+def test_a_close_for_another_namespace_of_the_same_name_is_refused() -> None:
+    state = recovering_state()
+    # Namespaces of one name are distinguished by the revision that created them.
+    created = namespace_of(state).info.created_revision
+    other = commands.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
+    assert expect_refusal(state, other).reason is Reason.CONFLICT
+
+
+def test_closing_the_window_again_changes_nothing() -> None:
     state = recovering_state()
     namespace = namespace_of(state)
     apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
-    # A command for another namespace of the same name, created at another revision, is refused.
-    created = namespace.info.created_revision
-    other = commands.CloseWindow(namespace=NS, created_revision=created + 1, at_ms=AT_MS)
-    assert expect_refusal(state, other).reason is Reason.CONFLICT
     close_claim_window(state)
     assert namespace.info.window is None
     revision = namespace.revision
@@ -396,7 +400,7 @@ def test_a_claim_of_a_higher_epoch_overrides_an_old_table() -> None:
     assert (owners_by_key(state)["0"], epoch_of(state, "0")) == ("e2", table_epoch + 501)
 
 
-def test_stale_table_beats_lower_claims_and_accepts_equal_ones() -> None:
+def test_neither_a_lower_claim_nor_the_owners_equal_one_changes_a_stale_table() -> None:
     state = state_with_stale_table()
     before = {key: record.epoch for key, record in namespace_of(state).shards.items()}
     apply_ok(state, cmd.adopt_claims("e2", ("0", before["0"] - 1)))
@@ -452,6 +456,7 @@ def test_deleted_namespace_records_are_bounded() -> None:
     for number in range(NAMESPACES_MAX + 1):
         apply_ok(state, cmd.create_namespace(name=f"n{number}"))
         apply_ok(state, commands.DeleteNamespace(namespace=f"n{number}"))
-    # `former` holds the longest lease of each namespace that was deleted while it could be in use.
+    # Each namespace was deleted during its claim window, when executors may still hold leases.
+    # `former` remembers the longest such lease, by namespace name.
     assert len(state.former) == NAMESPACES_MAX
     assert "n0" not in state.former

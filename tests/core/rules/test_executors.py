@@ -174,9 +174,9 @@ def test_a_shard_parked_meanwhile_stays_parked_when_the_owner_restarts() -> None
 def test_successor_cannot_acknowledge_for_predecessor() -> None:
     state = state_with_waiting_successor()
     start_handoff(state, "0", target="e2")
-    claim = [("0", epoch_of(state, "0"))]
+    shard_0 = [("0", epoch_of(state, "0"))]
     outcome = apply_ok(
-        state, cmd.acknowledge("e1", incarnation="e1-2", released=claim, failed=claim)
+        state, cmd.acknowledge("e1", incarnation="e1-2", released=shard_0, failed=shard_0)
     )
     assert outcome.count == 0
     assert shard_record(state, "0").state is ShardState.RELEASING
@@ -233,7 +233,7 @@ def test_evicted_executor_owns_shards_until_lease_expires() -> None:
     assert owners_by_key(state)["0"] == "e1"
     assert expect_refusal(state, cmd.move_shard("1", target="e1")).reason is Reason.CONFLICT
     # The leader closes the incarnation when its lease has expired.
-    new_owners = [("0", "e2"), ("1", "e2")]
+    new_owners = [("0", "e2"), ("1", "e2")]  # shard 1 is not e1's, so its placement is ignored
     apply_ok(state, cmd.close_incarnation("e1", new_owners=new_owners, cause=CloseCause.EVICTED))
     assert owners_by_key(state) == {"0": "e2", "1": "e2"}
 
@@ -281,7 +281,7 @@ def test_successor_of_evicted_incarnation_waits() -> None:
     assert duties_by_key(state, "e1", incarnation="e1-2") == {"0": "run"}
 
 
-def test_evicted_successor_frees_inherited_shards() -> None:
+def test_an_evicted_successor_inherits_nothing_but_its_outgoing_handoff_completes() -> None:
     state = state_with_waiting_successor()
     start_handoff(state, "1", target="e2")
     apply_ok(state, cmd.evict("e1"))
@@ -311,7 +311,7 @@ def test_shards_without_a_new_owner_become_unassigned() -> None:
     assert unassigned_keys(state) == ["2"]
 
 
-def test_placement_on_ineligible_executor_frees_shard() -> None:
+def test_a_lost_shard_stays_unassigned_if_its_planned_owner_is_cordoned() -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, cmd.cordon("e2"))
     apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2"), ("1", "e2")]))
@@ -387,7 +387,7 @@ def test_a_drained_or_leaving_successor_still_inherits() -> None:
         assert duties_by_key(state, "e1", incarnation="e1-2") == {"0": "run", "1": "run"}
 
 
-def test_release_to_waiting_successor_frees_shard() -> None:
+def test_a_shard_released_to_a_waiting_successor_becomes_unassigned() -> None:
     state = state_with(executors=2, shards=2)
     start_handoff(state, "0", target="e2")
     # The handoff's target restarts, and cannot receive shards while it waits for its predecessor.

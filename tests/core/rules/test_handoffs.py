@@ -159,9 +159,13 @@ def test_policy_change_does_not_affect_open_handoff() -> None:
         apply_ok(state, cmd.set_policy(policy))
         assert (duties_by_key(state, "e1"), duties_by_key(state, "e2")) == before
     assert duties_by_key(warm, "e2") == {"0": "prepare"}
-    # A park does end the warm-up.
-    apply_ok(warm, cmd.park("0"))
-    assert duties_by_key(warm, "e2") == {}
+
+
+def test_a_park_takes_a_shard_from_a_target_that_has_warmed_it_up() -> None:
+    state = state_in_handoff(warmup=True)
+    apply_ok(state, cmd.acknowledge("e2", prepared=[("0", epoch_of(state, "0"))]))
+    apply_ok(state, cmd.park("0"))
+    assert duties_by_key(state, "e2") == {}
 
 
 # Ignored acknowledgements.
@@ -180,10 +184,10 @@ def test_an_acknowledgement_repeated_or_late_changes_nothing() -> None:
 
 def test_only_owner_can_release() -> None:
     state = state_in_handoff()
-    claim = [("0", epoch_of(state, "0"))]
-    assert apply_ok(state, cmd.acknowledge("e2", released=claim)).count == 0
-    outcome = apply_ok(state, cmd.acknowledge("e3", released=claim, prepared=claim, failed=claim))
-    assert outcome.count == 0
+    shard_0 = [("0", epoch_of(state, "0"))]
+    assert apply_ok(state, cmd.acknowledge("e2", released=shard_0)).count == 0
+    from_bystander = cmd.acknowledge("e3", released=shard_0, prepared=shard_0, failed=shard_0)
+    assert apply_ok(state, from_bystander).count == 0
     assert shard_record(state, "0").executor == "e1"
 
 
@@ -197,17 +201,17 @@ def test_unrequested_release_is_ignored() -> None:
 
 def test_only_the_targets_first_acknowledgement_of_a_warm_up_counts() -> None:
     state = state_in_handoff(warmup=True)
-    claim = [("0", epoch_of(state, "0"))]
-    assert apply_ok(state, cmd.acknowledge("e3", prepared=claim)).count == 0
-    assert apply_ok(state, cmd.acknowledge("e2", prepared=[*claim, *claim])).count == 1
+    shard_0 = ("0", epoch_of(state, "0"))
+    assert apply_ok(state, cmd.acknowledge("e3", prepared=[shard_0])).count == 0
+    assert apply_ok(state, cmd.acknowledge("e2", prepared=[shard_0, shard_0])).count == 1
     assert shard_record(state, "0").state is ShardState.RELEASING
 
 
 def test_acknowledgement_for_deleted_shard_is_ignored() -> None:
     state = state_with(executors=1, shards=0)
-    claim = [("9", 1)]
-    outcome = apply_ok(state, cmd.acknowledge("e1", released=claim, prepared=claim, failed=claim))
-    assert outcome.count == 0
+    missing = [("9", 1)]
+    command = cmd.acknowledge("e1", released=missing, prepared=missing, failed=missing)
+    assert apply_ok(state, command).count == 0
 
 
 # Failures.
@@ -324,7 +328,7 @@ def test_park_cancels_handoff(*, warmup: bool) -> None:
     assert shard_record(state, "0").executor is None
 
 
-def test_unpark_during_release_frees_shard() -> None:
+def test_a_shard_unparked_during_its_release_still_stops_and_becomes_unassigned() -> None:
     state = state_in_handoff()
     apply_ok(state, cmd.park("0"))
     assert apply_ok(state, cmd.unpark("0")).count == 1

@@ -25,6 +25,7 @@ from tests.core.builders import (
 )
 from tests.core.command_builders import AT_MS, NS
 
+# Three of four executors are silent. `executors` is only a sample of them, for display.
 RAISE_ALARM = commands.RaiseMassFailure(
     namespace=NS, silent=3, total=4, executors=("e1", "e2"), at_ms=AT_MS
 )

@@ -2,8 +2,8 @@
 
 A crash adds a strike to every shard of the executor. With `withhold_at=n`, shards that reach n
 crashes are suspects: they are left without an owner, for the leader to place. A strike is fresh if
-the shard was reassigned since its previous one. `namespace.strikes` holds the keys of the shards
-with strikes.
+it is the shard's first, or the shard was reassigned since its previous one. `namespace.strikes`
+holds the keys of the shards with strikes.
 
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. Incarnations of e1 are
 named e1-1, e1-2 and so on. In a restart in place, the new incarnation knows that its predecessor is
@@ -83,7 +83,7 @@ def test_a_successor_that_waited_inherits_with_a_strike() -> None:
     assert strike_executors(state, "0") == ["e1"]
 
 
-def test_suspects_are_freed_instead_of_inherited() -> None:
+def test_suspects_are_left_unassigned_instead_of_inherited() -> None:
     state = state_with(executors=2, shards=4)
     crash_executor(state, "e2")
     apply_ok(state, cmd.move_shard("1", target="e1"))

@@ -54,6 +54,7 @@ from tests.core.random_histories import (
 
 SHARDS = 7
 NOW = 1000.0
+FAR_FUTURE = NOW + 1e6
 
 
 @pytest.fixture(autouse=True)
@@ -102,7 +103,7 @@ def run_leader(
 
 def new_leader_without_balancing(state: ClusterState) -> Controller:
     controller = Controller(state, NOW)
-    controller.soft_state(namespace_of(state), NOW).balancer.next_pass_at = NOW + 1e6
+    controller.soft_state(namespace_of(state), NOW).balancer.next_pass_at = FAR_FUTURE
     return controller
 
 
@@ -231,7 +232,7 @@ def test_eviction_during_transfer_frees_all_shards() -> None:
     assert len(unassigned_keys(state)) == SHARDS
 
 
-def test_second_close_continues_removal() -> None:
+def test_an_eviction_and_a_second_close_during_a_removal_only_apply_its_next_batch() -> None:
     state = state_with_all_shards_on_e1()
     apply_ok(state, cmd.close_incarnation("e1"))
     apply_ok(state, cmd.evict("e1"))
@@ -278,7 +279,8 @@ def test_continue_without_removal_is_refused() -> None:
     assert expect_refusal(state, cmd.continue_removal("e1")).reason is Reason.CONFLICT
 
 
-def test_heartbeats_do_not_have_to_wait_if_no_removal_is_in_progress() -> None:
+def test_a_heartbeat_does_not_wait_if_its_incarnation_is_not_being_closed() -> None:
+    """The leader requires `WAIT` only while a command that closes the incarnation is in flight."""
     state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)

@@ -2,7 +2,8 @@
 
 An executor that leaves with `back_within_s` has its shards kept, without an owner, for its next
 incarnation. The return window is that time, capped by the policy. The executor first announces that
-it is leaving, and then its incarnation is closed; `leave_for_restart` does both, announcing 30 s.
+it is leaving, and then its incarnation is closed with `reserve_s`, the time for which to keep the
+shards. `leave_for_restart` does both, with 30 s.
 
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on host
 h1. Its incarnations are named e1-1, e1-2 and so on. An outcome's `count` is the number of shards
@@ -69,6 +70,7 @@ def test_announced_restart_does_not_drain() -> None:
     record = namespace.executors["e1"]
     assert not namespace.is_draining(record)
     assert not namespace.accepts(record)
+    # It keeps its shards and gets no new ones, so the API shows it as cordoned.
     assert namespace.status_of(record) == "cordoned"
     assert namespace.return_window_s(record) == 10
 
@@ -201,7 +203,7 @@ def test_return_on_drained_host_gets_nothing() -> None:
 # Reservations that expire or are cancelled.
 
 
-def test_expiry_frees_shards() -> None:
+def test_the_shards_of_an_expired_reservation_can_be_assigned_to_others() -> None:
     state = state_with_e1_restarting()
     assert apply_ok(state, cmd.end_reservation("e1")).count == 2
     assert unassigned_keys(state) == E1_KEYS
@@ -243,7 +245,10 @@ def test_drain_during_restart_applies_after_return() -> None:
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert not namespace_of(state).accepts(namespace_of(state).executors["e1"])
     apply_ok(state, cmd.undrain("e1"))
-    # A name with neither an executor nor a reservation cannot be drained.
+
+
+def test_a_name_with_neither_an_executor_nor_a_reservation_cannot_be_drained() -> None:
+    state = state_with_e1_restarting()
     assert expect_refusal(state, cmd.drain("e7")).reason is Reason.EXECUTOR_NOT_FOUND
 
 

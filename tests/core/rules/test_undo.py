@@ -316,7 +316,8 @@ def test_a_dry_run_of_an_undo_changes_nothing() -> None:
     state = state_with(executors=2, shards=2)
     event = apply_action(state, cmd.pin("0", "e1"))
     before = state.image()
-    assert state.check(undo_command(event)) == commands.Applied(resource="0")
+    dry_run_outcome = state.check(undo_command(event))
+    assert dry_run_outcome == commands.Applied(resource="0")
     assert state.image() == before
 
 
@@ -324,7 +325,8 @@ def test_undo_without_effect_is_refused() -> None:
     state = state_with(executors=2, shards=2)
     event = apply_action(state, cmd.park("0"))
     acknowledge_release(state, "0")
-    # Unpark the shard directly, so that no later event blocks the undo.
+    # Unpark the shard without a command, whose event would block the undo. That means changing its
+    # record, and adding its key to `placeable`, the index of unassigned shards.
     namespace_of(state).shards["0"] = shard_record(state, "0").replace(
         fate=None, state=ShardState.VACANT
     )

@@ -25,7 +25,9 @@ def with_changes_applied(old_set, changes, namespace, executor):
     return sorted(unchanged + delta)
 
 
-@pytest.mark.parametrize("limit", [70, assignments.LOGGED_KEYS_MAX])
+@pytest.mark.parametrize(
+    "limit", [70, assignments.LOGGED_KEYS_MAX], ids=["at most three entries", "default"]
+)
 def test_deltas_match_full_sets_in_random_histories(monkeypatch, limit):
     monkeypatch.setattr(assignments, "LOGGED_KEYS_MAX", limit)
     non_empty_deltas = 0

@@ -41,8 +41,8 @@ CONTEXT = PoisonContext(
     parked=0,
     running=1000,
     failing=1,  # shards that are unassigned after a failed start
-    executors=50,
-    open_executors=3,  # executors that can receive shards
+    executors=50,  # all executors; the more there are, the less likely a coincidence of crashes is
+    open_executors=3,  # executors that can receive shards, on which a failing start can be tried
     crashes=Counter("abc"),
 )
 
@@ -149,6 +149,7 @@ def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
 
 
 def test_failed_starts_on_eight_of_fifty_executors_are_enough_to_park_a_shard() -> None:
+    """A shard is tried on every open executor before it is parked, but on at most eight."""
     context = replace(CONTEXT, open_executors=50)
     assert (
         failed_start_exemption(shard_with_failed_starts("abcdefg"), context)
@@ -161,9 +162,11 @@ def test_failed_starts_on_eight_of_fifty_executors_are_enough_to_park_a_shard() 
     ("failed_on", "context_changes", "reason"),
     [
         ("ab", {}, ParkExemption.BELOW_THRESHOLD),
+        # The third open executor has not been tried.
         ("aab", {}, ParkExemption.ONE_PLACE),
-        # Over 1 % of the shards fail, or over half as many as are running.
+        # Over 1 % of the 1,000 shards fail to start.
         ("abc", {"failing": 11}, ParkExemption.OTHERS_FAIL),
+        # The failing shards, including this one, are over half as many as the running ones.
         ("abc", {"shards": 4, "failing": 2, "running": 3}, ParkExemption.OTHERS_FAIL),
         ("abc", {"shards": 1, "running": 0}, ParkExemption.OTHERS_FAIL),
         ("abc", {"parked": 10}, ParkExemption.LIMIT),

@@ -113,5 +113,6 @@ def test_every_change_of_an_executors_assignments_wakes_its_poll() -> None:
                 wakes += is_woken
                 assignment_changes += is_changed
             before = after
-    # Spurious wake-ups are allowed for unregistered executors and targets without warm-up.
+    # Some wake-ups are needless: those of unregistered executors, and of handoff targets that need
+    # not warm the shard up. Their number must stay bounded.
     assert assignment_changes <= wakes <= 3 * assignment_changes

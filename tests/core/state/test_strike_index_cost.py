@@ -49,7 +49,7 @@ def most_calls_in_three_steps(state: ClusterState) -> int:
     return max(call_counts)
 
 
-def test_twice_as_many_shards_with_strikes_cost_a_step_almost_no_more_calls() -> None:
+def test_over_twice_as_many_shards_with_strikes_cost_a_step_almost_no_more_calls() -> None:
     calls_with_few = most_calls_in_three_steps(state_after_crash(shards=4_000))
     calls_with_many = most_calls_in_three_steps(state_after_crash(shards=9_000))
     assert calls_with_many < 1.2 * calls_with_few
