@@ -25,6 +25,7 @@ async def create_uneven_namespace(api: ApiClient, **balancer_policy: Any) -> str
     """Create e1 to e3 on the hosts h1 to h3. e1 owns k0 to k5, and the others one shard each.
 
     Every shard has a load of 1. The balancer is off unless `balancer_policy` sets another mode.
+    A `join_ramp_ratio` of 1 lets the new executors receive their full share at once.
     """
     balancer = {"mode": "off", **balancer_policy}
     ns_path = await api.create_namespace(balancer=balancer, join_ramp_ratio=1.0)
@@ -40,15 +41,19 @@ async def create_uneven_namespace(api: ApiClient, **balancer_policy: Any) -> str
 
 
 async def report_lasting_event_loop_lag(api: ApiClient, ns_path: str, executor: str) -> None:
-    """Report a lag of 0.5 s in three more heartbeats of an executor of an uneven namespace."""
+    """Make an executor of `create_uneven_namespace` report a lag of 0.5 s in three heartbeats.
+
+    After three such reports in a row, the leader counts the executor as saturated.
+    """
+    lag = {"event_loop_lag_s": 0.5}
     for sequence in (3, 4, 5):
-        await _report_unit_loads(api, ns_path, executor, sequence, {"event_loop_lag_s": 0.5})
+        await _report_unit_loads(api, ns_path, executor, sequence, process=lag)
 
 
 async def _report_unit_loads(
     api: ApiClient, ns_path: str, executor: str, sequence: int, process: Any = None
 ) -> None:
-    """Send a heartbeat with a load of 1 for each of the executor's shards."""
+    """Send a heartbeat with a load of 1 for each shard, and `process` as its process signals."""
     owned = (await api.get(f"{ns_path}/shards?executor={executor}")).body["shards"]
     shards = {shard["key"]: {"epoch": shard["epoch"], "load": 1.0} for shard in owned}
     response = await api.heartbeat(
@@ -58,6 +63,7 @@ async def _report_unit_loads(
 
 
 def _host_of(executor: str) -> str:
+    """Return "h1" for "e1", and so on."""
     return executor.replace("e", "h")
 
 
@@ -84,7 +90,10 @@ async def create_namespace_with_pinned_loads(
 async def build_shard_report(
     api: ApiClient, ns_path: str, load_by_key: Mapping[str, float]
 ) -> dict[str, dict[str, float]]:
-    """Return a heartbeat's `shards` with these loads. Looks up each shard to learn its epoch."""
+    """Return a heartbeat's `shards` with these loads.
+
+    Each shard is looked up to learn its epoch, which creates it if it is new.
+    """
     report = {}
     for key, load in load_by_key.items():
         owner = await api.look_up_owner(ns_path, quote(key, safe=""))
@@ -96,6 +105,7 @@ def skip_balancer_warm_up(leader: Node, ns_path: str) -> None:
     """Make a pass due now. A leader would first collect loads for at least one lease."""
     namespace = leader.store.state.namespaces[namespace_name(ns_path)]
     balancer = leader.leader.current().soft_state(namespace, now=0.0).balancer
+    # `tuning_from` is the time from which the leader trusts its loads enough for small corrections.
     balancer.next_pass_at = balancer.tuning_from = 0.0
     leader.leader.wake()
 
@@ -105,6 +115,7 @@ async def create_namespace_with_owned_shard(api: ApiClient) -> str:
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     await api.look_up_owner(ns_path, "7")
-    # The fast path accepts only a Host that the ordinary path has seen. Raw requests use this one.
+    # The fast path accepts only a Host header that the ordinary path has seen. Prepare it for the
+    # header that the requests of raw_http.py send.
     await api.get(ns_path, Host="127.0.0.1")
     return ns_path

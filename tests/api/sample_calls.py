@@ -10,8 +10,9 @@ from typing import Any, get_args
 from shard_coordinator import calls, protocol, views
 from shard_coordinator.calls import Call
 
-SHARD_EPOCH = protocol.EpochRef("a", 1)
+SHARD_EPOCH = protocol.EpochRef(key="a", epoch=1)
 NS = "ns"
+PAGE_TOKEN = "Mg"
 POOL = views.Pool("europe", prefixes=("eu/",), zones=("eu-west",))
 NAMESPACE_WITH_POOL = views.NamespaceView(
     namespace=NS, kind="open", policy=views.Policy(pools=(POOL,))
@@ -24,7 +25,10 @@ SAMPLES: dict[str, list[Call[Any]]] = {
             protocol.Heartbeat(
                 incarnation="i",
                 sequence=1,
-                shards={"a": protocol.HeldShard(1, 0.5), "b": protocol.HeldShard(2)},
+                shards={
+                    "a": protocol.HeldShard(epoch=1, load=0.5),
+                    "b": protocol.HeldShard(epoch=2),
+                },
                 status="leaving",
                 joining=True,
                 host="h",
@@ -33,7 +37,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
                 capacity=2.0,
                 version="v",
                 labels={"k": "v"},
-                process=protocol.ProcessSignals(0.1, 0.2, 3),
+                process=protocol.ProcessSignals(cpu_cores=0.1, event_loop_lag_s=0.2, backlog=3),
             ),
         )
     ],
@@ -42,7 +46,12 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         calls.acks(
             NS,
             "e",
-            protocol.Acks("i", [SHARD_EPOCH], [SHARD_EPOCH], [protocol.FailedStart("a", 1, "why")]),
+            protocol.Acks(
+                incarnation="i",
+                released=[SHARD_EPOCH],
+                prepared=[SHARD_EPOCH],
+                failed=[protocol.FailedStart(key="a", epoch=1, error="boom")],
+            ),
         )
     ],
     "deregister": [calls.deregister(NS, "e", "i")],
@@ -53,12 +62,12 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         calls.routing(NS, after="c:1", wait_s=0.25),
     ],
     "create_namespace": [
-        calls.create_namespace(NS, "fixed", 8, {"balancer": {"mode": "off"}}),
-        calls.create_namespace(NS, "open", None, None),
+        calls.create_namespace(NS, "fixed", shard_count=8, policy={"balancer": {"mode": "off"}}),
+        calls.create_namespace(NS, "open", shard_count=None, policy=None),
     ],
     "namespaces": [calls.namespaces()],
     "namespace": [calls.namespace(NS)],
-    "change_policy": [calls.change_policy(NS, {"lease_ttl_s": 9.0}, '"1"')],
+    "change_policy": [calls.change_policy(NS, {"lease_ttl_s": 9.0}, if_match='"1"')],
     "delete_namespace": [calls.delete_namespace(NS, force=True)],
     "executors": [calls.executors(NS, host="h", status="drained")],
     "executor": [calls.executor(NS, "e")],
@@ -85,11 +94,11 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "set_pool": [calls.set_pool(NAMESPACE_WITH_POOL, POOL, "why")],
     "delete_pool": [calls.delete_pool(NAMESPACE_WITH_POOL, "europe", "why")],
     "drains": [calls.drains(NS)],
-    "drain": [calls.drain(NS, "d-1")],
+    "drain": [calls.drain(NS, drain_id="d-1")],
     "shards": [
-        calls.shards(NS, executor="e", state="owned", sort="load", limit=5, page="Mg"),
+        calls.shards(NS, executor="e", state="owned", sort="load", limit=5, page=PAGE_TOKEN),
     ],
-    "shard": [calls.shard(NS, "a/b"), calls.shard(NS, "a", "2026-11-30T03:10:00Z")],
+    "shard": [calls.shard(NS, "a/b"), calls.shard(NS, "a", at="2026-11-30T03:10:00Z")],
     "shard_verb": [
         calls.shard_verb(NS, "a", "drain", {"reason": "why"}),
         calls.shard_verb(NS, "a", "undrain", {"reason": "why"}),
@@ -106,7 +115,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         calls.balance_verb(NS, "pause", reason="why", expires_in_s=5.0),
         calls.balance_verb(NS, "resume", reason="why", expires_in_s=None),
     ],
-    "balance_plan": [calls.balance_plan(NS, "tight")],
+    "balance_plan": [calls.balance_plan(NS, level="tight")],
     "what_if": [
         calls.what_if(NS),
         calls.what_if(
@@ -117,9 +126,9 @@ SAMPLES: dict[str, list[Call[Any]]] = {
             policy={"balancer": {"stop_gap": 0.05}},
         ),
     ],
-    "capacity": [calls.capacity(NS, "8-16"), calls.capacity(NS, None)],
+    "capacity": [calls.capacity(NS, executors="8-16"), calls.capacity(NS, executors=None)],
     "balance_history": [calls.balance_history(NS)],
-    "decision": [calls.decision(NS, "17")],
+    "decision": [calls.decision(NS, decision_id="17")],
     "events": [
         calls.events(NS),
         calls.events(
@@ -136,16 +145,16 @@ SAMPLES: dict[str, list[Call[Any]]] = {
             limit=5,
         ),
     ],
-    "undo": [calls.undo(NS, 4097, "why")],
+    "undo": [calls.undo(NS, event=4097, reason="why")],
     "mass_failure": [calls.mass_failure(NS)],
     "proceed_mass_failure": [calls.proceed_mass_failure(NS, "why")],
     "cluster": [calls.cluster()],
     "transfer_leadership": [calls.transfer_leadership("n2"), calls.transfer_leadership(None)],
-    "raise_epoch_floor": [calls.raise_epoch_floor(7, "why")],
+    "raise_epoch_floor": [calls.raise_epoch_floor(above=7, reason="why")],
     "remove_member": [calls.remove_member("n2")],
     "move_member": [
-        calls.move_member("n2", "http://h", "h:1"),
-        calls.move_member("n2", "http://h", None),
+        calls.move_member("n2", api="http://h", raft="h:1"),
+        calls.move_member("n2", api="http://h", raft=None),
     ],
     "dry_run": [calls.dry_run(calls.retire_shard(NS, "a"))],
 }

@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl
 import msgspec
 import pytest
 
-from coordinator.api.dispatch.route import Route
+from coordinator.api.dispatch.route import LeaderForwarding, Route
 from coordinator.api.http.problems import Problem
 from coordinator.api.schemas.actions import DryRunResponse
 from coordinator.api.schemas.data_plane import HeartbeatRequest
@@ -71,12 +71,15 @@ def test_node_accepts_the_clients_request(name: str, call: Call[Any]):
 
 
 @pytest.mark.parametrize(("name", "call"), ALL_CALLS)
-def test_client_call_options_match_the_route(name: str, call: Call[Any]):
+def test_a_call_has_an_idempotency_key_only_if_its_route_accepts_one(name: str, call: Call[Any]):
+    """The kit sends a key if `is_mutation` is set, and a route accepts it if `is_action` is set."""
+    assert route_of_call(call).is_action or not call.is_mutation, name
+
+
+@pytest.mark.parametrize(("name", "call"), ALL_CALLS)
+def test_the_client_knows_which_writes_only_the_leader_serves(name: str, call: Call[Any]):
     route = route_of_call(call)
-    # Every mutation of the kit is an operator action on the node.
-    assert route.is_action or not call.is_mutation, name
-    # The kit must know which writes only the leader can serve.
-    is_leader_only_write = route.leader.value == "must" and route.method != "GET"
+    is_leader_only_write = route.leader is LeaderForwarding.REQUIRED and route.method != "GET"
     assert call.needs_leader or not is_leader_only_write, name
 
 
@@ -90,7 +93,7 @@ def structs_in(kind: Any) -> list[type[msgspec.Struct]]:
 def missing_fields(kit_type: Any, node_type: Any, parent_path: str) -> list[str]:
     """Return the paths of the fields that the kit reads and the node does not send."""
     if kit_type in (views.Policy, views.BalancerPolicy, views.HandoffPolicy):
-        return []  # fields with defaults may come from newer nodes
+        return []  # every field of a policy has a default in the kit, so a node may omit it
     node_fields = {field.name: field for field in msgspec.structs.fields(node_type)}
     missing_paths = []
     for field in msgspec.structs.fields(kit_type):
@@ -112,6 +115,7 @@ def test_the_node_sends_every_field_the_client_reads(name: str, call: Call[Any])
     if call.answer is type(None):  # the kit expects no body
         assert 204 in route.statuses, name
         return
+    # A dry run returns a preview in place of the route's usual response.
     node_type = DryRunResponse if name == "dry_run" else route.response
     assert missing_fields(call.answer, node_type, call.answer.__name__) == []
 

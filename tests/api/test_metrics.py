@@ -3,6 +3,9 @@
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace. `api.join` and `api.heartbeat` simulate executors. A scrape's `value` takes a metric's
 name without the common prefix, and returns None if the series is absent.
+
+`build_shard_report` returns the `shards` of a heartbeat with the given loads. It looks up each key,
+which creates and assigns the shard if it is new.
 """
 
 import asyncio
@@ -32,7 +35,7 @@ class ClockAheadByHalfALease(SystemClock):
         return super().monotonic() + 31.0
 
 
-async def test_executor_load_is_absent_when_unknown(
+async def test_executor_load_and_lag_are_exported_only_while_they_are_known(
     api: ApiClient, node: Node, monkeypatch: pytest.MonkeyPatch
 ):
     ns_path = await api.create_namespace(lease_ttl_s=60)
@@ -43,7 +46,6 @@ async def test_executor_load_is_absent_when_unknown(
     await api.join(ns_path, "e2")
     assert (await api.look_up_owner(ns_path, "c"))["executor"] == "e2"
     await api.join(ns_path, "e3")
-    await asyncio.sleep(0.05)  # a mean needs a nonzero interval
     lag = {"event_loop_lag_s": 0.125}
     response = await api.heartbeat(ns_path, "e1", sequence=2, shards=report, process=lag)
     assert response.status == 200
@@ -62,16 +64,22 @@ async def test_executor_load_is_absent_when_unknown(
     # The load of an executor without shards is known to be 0.
     assert metrics.value("executor_load", namespace=name, executor="e3") == 0.0
 
-    assert metrics.value("lease_seconds", namespace=name) == 60.0
-    # The smallest remaining fraction of any lease. The bound allows for a slow test machine.
-    assert 0.4 < metrics.value("lease_left_min_ratio", namespace=name) <= 1.0
-
     # The last load of a silent executor is stale, so it is not exported.
     monkeypatch.setattr(node.app[APP_CONTEXT].metrics, "_clock", ClockAheadByHalfALease())
     metrics = await scrape_metrics(api)
     assert metrics.value("executor_load", **e1) is None
     assert metrics.value("executors_silent", namespace=name) == 3
     assert metrics.value("heartbeat_age_max_seconds", namespace=name) >= 30.0
+
+
+async def test_lease_length_and_smallest_remaining_fraction_are_exported(api: ApiClient):
+    ns_path = await api.create_namespace(lease_ttl_s=60)
+    name = namespace_name(ns_path)
+    await api.join(ns_path, "e1", "e2")
+    metrics = await scrape_metrics(api)
+    assert metrics.value("lease_seconds", namespace=name) == 60.0
+    # The leases have just begun. The lower bound allows for a slow test machine.
+    assert 0.4 < metrics.value("lease_left_min_ratio", namespace=name) <= 1.0
 
 
 async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
@@ -81,7 +89,6 @@ async def test_fleet_metrics_match_the_balance_route(api: ApiClient):
     for executor, loads in (("e1", {"a": 0.1, "b": 0.2}), ("e2", {"c": 0.1})):
         await api.join(ns_path, executor)  # each new shard goes to the executor that just joined
         report = await build_shard_report(api, ns_path, loads)
-        await asyncio.sleep(0.02)  # a mean needs a nonzero interval
         assert (await api.heartbeat(ns_path, executor, sequence=2, shards=report)).status == 200
     await api.join(ns_path, "e3")
     assert (await api.post(f"{ns_path}/executors/e3/drain")).body["state"] == "drained"
@@ -104,7 +111,6 @@ async def test_executors_needed_requires_a_high_mark(api: ApiClient):
     for ns_path in (marked, plain):
         await api.join(ns_path, "e1")
         shards = await build_shard_report(api, ns_path, {"0": 0.6, "1": 0.6})
-        await asyncio.sleep(0.02)  # a mean needs a nonzero interval
         assert (await api.heartbeat(ns_path, "e1", sequence=2, shards=shards)).status == 200
     metrics = await scrape_metrics(api)
     # A load of 1.2 on executors of capacity 1 that are to be half full.
@@ -129,7 +135,7 @@ async def test_requests_are_timed_by_route_except_long_polls(api: ApiClient):
     assert metrics.value("http_request_seconds_bucket", route=route, le="+Inf") == before + 1
 
 
-async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: ApiClient):
+async def test_raft_commits_and_controller_steps_are_timed(api: ApiClient):
     before = await scrape_metrics(api)
     await api.create_namespace()
     after = await scrape_metrics(api)
@@ -139,12 +145,16 @@ async def test_commits_and_steps_are_timed_and_node_gauges_are_consistent(api: A
         "leader_step_seconds_count",
     ):
         assert after.value(name) > before.value(name), name
-    assert after.value("raft_leader_changes_total") == 1
-    assert after.value("raft_members") == 1
-    assert after.value("raft_applied_index") <= after.value("raft_commit_index")
-    assert 1 <= after.value("http_connections") <= after.value("http_connections_max")
+
+
+async def test_a_single_node_exports_its_raft_state_and_connection_limits(api: ApiClient):
+    metrics = await scrape_metrics(api)
+    assert metrics.value("raft_leader_changes_total") == 1
+    assert metrics.value("raft_members") == 1
+    assert metrics.value("raft_applied_index") <= metrics.value("raft_commit_index")
+    assert 1 <= metrics.value("http_connections") <= metrics.value("http_connections_max")
     # The default limit on open long polls.
-    assert after.value("watch_waiters_max") == 10_000
+    assert metrics.value("watch_waiters_max") == 10_000
 
 
 async def test_unassigned_shards_are_counted_and_timed(api: ApiClient):
@@ -212,7 +222,7 @@ async def test_scrape_size_is_bounded(api: ApiClient, monkeypatch: pytest.Monkey
         await api.get(f"{ns_path}/shards/{'k' * 200}{number}/owner?create=false")
         await api.get(f"/nowhere/{number}")
     text = (await api.get("/metrics")).text
-    # One namespace and at most five executors add series. The keys and paths add none.
+    # One namespace and at most five executors add fewer than 200 lines. Keys and paths add none.
     assert len(text.splitlines()) - before < 200
     assert "kkkk" not in text
     assert "nowhere" not in text
@@ -241,9 +251,13 @@ def series_of(metrics: Metrics, namespace: str) -> set[str]:
     return {name for name in series if 'namespace="' not in name or f'"{namespace}"' in name}
 
 
-async def test_batched_and_threaded_scrape_has_the_same_series(
+async def test_a_scrape_in_batches_and_a_thread_loses_no_series(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
+    """A large scrape reads executors in batches, and encodes its samples in a thread.
+
+    The test lowers both thresholds, so that five executors make a large scrape.
+    """
     ns_path = await api.create_namespace("fixed", shard_count=8, lease_ttl_s=60)
     name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2", "e3", "e4", "e5")

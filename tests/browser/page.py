@@ -69,6 +69,11 @@ async def wait_until_live(tab: Tab) -> None:
     await wait_for_script(tab, "document.querySelectorAll('#executors tr').length > 0")
 
 
+async def wait_for_capacity_table(tab: Tab) -> None:
+    """Wait for the table of capacity estimates, which the page requests separately."""
+    await wait_for_script(tab, "document.querySelectorAll('#capacity tr').length > 0")
+
+
 async def wait_for_script(tab: Tab, script: str, value: Any = None) -> None:
     """Wait until a script returns true. The page's CSP blocks `wait_for_function`."""
     await until(lambda: tab.page.evaluate(script, value), TIMEOUT_S)

@@ -16,7 +16,7 @@ from tests.waiting import until
 LARGE_NAMESPACE = "large"
 LEASE_S = 120.0
 HEARTBEAT_S = 15.0
-CONCURRENCY = 16
+CONCURRENT_REQUESTS_MAX = 16
 
 
 @contextlib.asynccontextmanager
@@ -61,7 +61,7 @@ class SimulatedExecutors:
         self._session, self._executors_url = session, executors_url
         self._sequence = 0
         self._rng = random.Random(11)
-        self._slots = asyncio.Semaphore(CONCURRENCY)
+        self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
 
     async def keep_alive(self, names: list[str]) -> None:
         while True:
@@ -78,7 +78,7 @@ class SimulatedExecutors:
 
     async def _report(self, name: str) -> None:
         async with (
-            self._slots,
+            self._request_slots,
             self._session.get(
                 f"{self._executors_url}/{name}/assignments?incarnation={name}"
             ) as response,
@@ -95,14 +95,16 @@ class SimulatedExecutors:
         await self._heartbeat(name, self._sequence, shards=shards)
 
     async def _heartbeat(self, name: str, sequence: int, **fields: Any) -> None:
-        body = {"incarnation": name, "sequence": sequence, "host": f"h{name[-3:]}", **fields}
+        host = f"h{name[-3:]}"  # "e0777" runs on "h777"
+        body = {"incarnation": name, "sequence": sequence, "host": host, **fields}
         if fields.get("joining"):
-            body.setdefault("shards", {})
-        await until(lambda: self._is_accepted(name, body), TIMEOUT_S)
+            body.setdefault("shards", {})  # a new executor reports that it runs no shards
+        await until(lambda: self._try_heartbeat(name, body), TIMEOUT_S)
 
-    async def _is_accepted(self, name: str, body: dict[str, Any]) -> bool:
+    async def _try_heartbeat(self, name: str, body: dict[str, Any]) -> bool:
+        """Send a heartbeat once. Return False if it must be sent again."""
         async with (
-            self._slots,
+            self._request_slots,
             self._session.post(f"{self._executors_url}/{name}/heartbeat", json=body) as response,
         ):
             if response.status == HTTPStatus.SERVICE_UNAVAILABLE:  # between two leaders

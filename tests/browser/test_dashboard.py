@@ -6,7 +6,11 @@ are "executor-1" to "executor-6", and its shards "route-000" to "route-089".
 `open_tab(url)` opens a browser tab, whose `page` is Playwright's and whose `errors` come from its
 console. `read_table(tab, id)` returns a table as `{first cell: {heading: text}}`. `#map` is the
 canvas that draws each executor's shards, and `#chart` is the history of utilisation. `axe_source`
-is the script of the accessibility checker axe-core.
+is the script of the accessibility checker axe-core. Tabs that run it bypass the page's Content
+Security Policy.
+
+A *tile* is a summary at the top of the page. `#tile-NAME` is its main value, and `#tile-NAME-more`
+is the line of detail below it.
 """
 
 import asyncio
@@ -30,6 +34,7 @@ from tests.browser.page import (
     find_accessibility_violations,
     read_table,
     read_text,
+    wait_for_capacity_table,
     wait_for_script,
     wait_until_live,
 )
@@ -57,7 +62,7 @@ def format_number(value: float) -> str:
     return "0" if value == 0 else f"{value:#.3g}".rstrip(".")
 
 
-async def test_values_match_the_api(
+async def test_utilisation_executors_and_nodes_match_the_api(
     open_tab: OpenTab, cluster: Cluster, save_screenshot: SaveScreenshot
 ):
     tab = await open_tab(cluster.nodes.urls[0])
@@ -74,23 +79,20 @@ async def test_values_match_the_api(
     await until(page_matches_api, 30.0)
     balance = await cluster.get_json(f"{NS_PATH}/balance")
     # The table of executors, and the totals.
-    rows = await tab.page.locator("#executors tr").all_inner_texts()
-    shards_column = 5
-    cells_by_row = [row.split("\t") for row in rows]
-    displayed_shards = {cells[0]: int(cells[shards_column]) for cells in cells_by_row}
+    rows = await read_table(tab, "executors")
+    displayed_shards = {name: int(row["Shards"]) for name, row in rows.items()}
     assert displayed_shards == {item["executor"]: item["shards"] for item in balance["executors"]}
     assert await read_text(tab, "#tile-shards") == "90"
     assert await read_text(tab, "#tile-executors") == "6"
     # The leader, and the table of nodes.
     status = await cluster.get_json("/v1/cluster")
     assert await read_text(tab, "#tile-leader") == status["leader"]
-    nodes = await tab.page.locator("#nodes tr").all_inner_texts()
-    node_names = [row.split("\t")[0].removesuffix(" (connected)") for row in nodes]
+    node_names = [name.removesuffix(" (connected)") for name in await read_table(tab, "nodes")]
     assert node_names == ["n1", "n2", "n3"]
     # The map's description for screen readers names the hottest executor.
     map_label = await tab.page.get_attribute("#map", "aria-label")
     assert balance["hottest_executor"] in (map_label or "")
-    await wait_for_script(tab, "document.querySelectorAll('#capacity tr').length > 0")
+    await wait_for_capacity_table(tab)
     assert tab.errors == []
     # This namespace has no pools or ceilings, so their parts of the page are hidden.
     for name in ("pools-card", "executors-pool", "executors-memory", "capacity-waiting"):
@@ -98,12 +100,16 @@ async def test_values_match_the_api(
     await save_screenshot(tab.page, "small-light")
 
 
+def leave_request_pending(_route: Any) -> None:
+    """Playwright holds an intercepted request until its handler continues or answers it."""
+
+
 async def test_a_move_arrives_by_long_poll(open_tab: OpenTab, cluster: Cluster):
     tab = await open_tab(cluster.nodes.urls[1])
     await wait_until_live(tab)
     await tab.page.wait_for_selector("#events tr")
     # Hold back every request but the long poll, so that only it can deliver the move.
-    await tab.page.route(lambda url: "wait=" not in url, lambda _: None)
+    await tab.page.route(lambda url: "wait=" not in url, handler=leave_request_pending)
     shard = await cluster.operator.shard(NAMESPACE, "route-001")
     target = "executor-1" if shard.executor != "executor-1" else "executor-2"
     await cluster.operator.move_shard(NAMESPACE, "route-001", to=target, reason="to see it")
@@ -130,7 +136,7 @@ async def test_drain_shows_progress_author_and_reason(open_tab: OpenTab, cluster
     assert tab.errors == []
 
 
-async def test_holds_show_their_remedy_and_clear(
+async def test_disabled_balancing_and_a_mass_failure_are_shown_as_holds_with_a_remedy(
     open_tab: OpenTab, tmp_path: Path, save_screenshot: SaveScreenshot
 ):
     async with cluster_with_load(tmp_path, executors=6, shards=90, lease_ttl_s=10.0) as cluster:
@@ -174,8 +180,9 @@ async def test_history_survives_a_reload(open_tab: OpenTab, cluster: Cluster):
     await wait_for_script(tab, "document.querySelectorAll('#chart-rows tr').length > 2")
     line = await tab.page.get_attribute("path.line.hottest", "d")
     assert line is not None
-    # The SVG path has one M or L command per point. The first point predates the reload.
-    assert len(re.findall(r"[ML]", line)) >= len(points) - 1
+    points_drawn = len(re.findall(r"[ML]", line))  # an SVG path has one M or L command per point
+    # The chart lacks at most one of the points that the cluster recorded before the reload.
+    assert points_drawn >= len(points) - 1
     assert datetime.fromisoformat(points[0]["at"]).timestamp() < started_at
     assert tab.errors == []
 
@@ -191,17 +198,16 @@ async def test_request_rate_is_bounded(open_tab: OpenTab, cluster: Cluster):
     # That is a little over two requests per second, and the limit is four.
     assert len(requested) < 4 * (time.monotonic() - started_at), requested
     long_polls = [url for url in requested if "wait=" in url]
-    assert len(long_polls) <= 2
+    assert len(long_polls) <= 2  # each waits for up to 25 s, unless an event ends it
     # The page never downloads the list of shards.
     assert not any("/shards" in item for item in requested)
 
 
-async def test_the_map_chart_search_and_all_controls_work_by_keyboard(
+async def test_arrow_keys_select_a_shard_on_the_map_and_enter_opens_its_details(
     open_tab: OpenTab, cluster: Cluster, save_screenshot: SaveScreenshot
 ):
     tab = await open_tab(cluster.nodes.urls[0])
     await wait_until_live(tab)
-    # Arrow keys move through the map, and Enter opens the selected shard's details.
     await tab.page.focus("#map")
     await tab.page.keyboard.press("ArrowRight")
     first = await read_text(tab, "#map-readout")
@@ -218,18 +224,34 @@ async def test_the_map_chart_search_and_all_controls_work_by_keyboard(
     await save_screenshot(tab.page, "shard-light")
     await tab.page.keyboard.press("Escape")
     assert not await tab.page.is_visible("#detail")
-    # Arrow keys also read values from the chart.
+    assert tab.errors == []
+
+
+async def test_arrow_keys_read_values_from_the_chart(open_tab: OpenTab, cluster: Cluster):
+    tab = await open_tab(cluster.nodes.urls[0])
+    await wait_until_live(tab)
+    # The legend shows a number once the chart has a point.
+    await wait_for_script(tab, "/[0-9]/.test(document.querySelector('#now-hottest').textContent)")
     await tab.page.focus("#chart")
     await tab.page.keyboard.press("ArrowLeft")
     assert "hottest" in await read_text(tab, "#chart-readout")
-    # A search for an unknown key opens an error.
+    assert tab.errors == []
+
+
+async def test_a_search_for_an_unknown_key_shows_an_error(open_tab: OpenTab, cluster: Cluster):
+    tab = await open_tab(cluster.nodes.urls[0])
+    await wait_until_live(tab)
     await tab.page.fill("#find-key", "no-such-shard")
     await tab.page.press("#find-key", "Enter")
     await tab.page.wait_for_selector("#detail[open] [role=alert]")
     assert "no-such-shard" in await read_text(tab, "#detail-body")
-    await tab.page.keyboard.press("Escape")
-    # Every control is reachable with Tab.
-    await tab.page.focus(".skip")
+    assert tab.errors_except("404") == []  # from the search
+
+
+async def test_the_tab_key_reaches_the_controls(open_tab: OpenTab, cluster: Cluster):
+    tab = await open_tab(cluster.nodes.urls[0])
+    await wait_until_live(tab)
+    await tab.page.focus(".skip")  # the "Skip to content" link, which is first on the page
     await tab.page.evaluate(
         "window.reached = []; addEventListener('focusin', event => reached.push(event.target.id))"
     )
@@ -238,7 +260,7 @@ async def test_the_map_chart_search_and_all_controls_work_by_keyboard(
     reached = await tab.page.evaluate("reached")
     for name in ("namespace", "chart", "map", "find-key", "executors-filter", "events-kind"):
         assert name in reached
-    assert tab.errors_except("404") == []  # from the search for no-such-shard
+    assert tab.errors == []
 
 
 async def test_html_in_a_shard_key_is_shown_as_text(open_tab: OpenTab, cluster: Cluster):
@@ -271,7 +293,7 @@ async def test_axe_finds_no_serious_violations(
 ):
     tab = await open_tab(cluster.nodes.urls[0], dark=dark, bypass_csp=True)
     await wait_until_live(tab)
-    await wait_for_script(tab, "document.querySelectorAll('#capacity tr').length > 0")
+    await wait_for_capacity_table(tab)
     await save_screenshot(tab.page, f"small-{'dark' if dark else 'light'}")
     await tab.page.evaluate(axe_source)
     assert await find_accessibility_violations(tab) == []
@@ -316,7 +338,7 @@ async def test_failover_to_another_node_and_total_outage(
         await cluster.nodes.kill(other)
         await tab.page.wait_for_selector("#status.lost")
         await tab.page.wait_for_selector("#banner:has-text('lost contact with the leader')")
-        await tab.page.wait_for_selector("#fleet.stale")
+        await tab.page.wait_for_selector("#fleet.stale")  # the namespace's data is dimmed
         await save_screenshot(tab.page, "no-leader-light")
         # With the last node gone, the page says so.
         await cluster.nodes.kill(connected)
@@ -371,8 +393,9 @@ async def test_a_large_fleet_is_paged_and_keeps_responses_and_the_page_small(
         assert list(await read_table(tab, "heaviest")) == [
             shard["key"] for shard in listed["shards"]
         ]
-        # The responses and the page are bounded.
+        # For a fleet of this size, the page requests a balancing plan only on a click.
         await tab.page.wait_for_selector("#plan-text:has-text('Click Calculate')")
+        # No response is large, none lists all shards, and the page has few elements.
         assert max(sizes.values()) < 1_000_000, sizes
         assert not any(path.endswith("/shards") for path in sizes)
         assert await tab.page.locator("*").count() < 3_000
@@ -381,6 +404,7 @@ async def test_a_large_fleet_is_paged_and_keeps_responses_and_the_page_small(
 
 
 def size_by_path(response: Any) -> dict[str, int]:
+    """Return `{path: bytes}` for a response of the API with a known length, or else `{}`."""
     path = response.url.partition("/v1/")[2]
     length = response.headers.get("content-length")
     return {path.partition("?")[0]: int(length)} if path and length else {}

@@ -33,6 +33,8 @@ from tests.waiting import until
 
 pytestmark = BROWSER_MARKS
 
+PHONE_WIDTH = 390
+
 
 async def wait_for_health(tab: Tab, *, n1: str, n2: str, n3: str) -> None:
     """Wait until the Health cell of each node contains the given text."""
@@ -47,8 +49,8 @@ async def wait_for_health(tab: Tab, *, n1: str, n2: str, n3: str) -> None:
 async def test_an_empty_cluster_shows_the_faults_of_every_node(
     open_tab: OpenTab, tmp_path: Path, save_screenshot: SaveScreenshot
 ):
-    # n1 and n2 share a tokens file with the token "wall". n3 has its own copy.
-    shared_tokens = write_tokens_file(tmp_path, wall={"role": "viewer"})
+    # n1 and n2 share a tokens file with one token, labelled "viewer". n3 has its own copy.
+    shared_tokens = write_tokens_file(tmp_path, viewer={"role": "viewer"})
     n3_tokens_path = tmp_path / "n3.toml"
     n3_tokens_path.write_text(shared_tokens.path.read_text())
     n3_tokens_path.chmod(0o600)
@@ -56,8 +58,8 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
     n3 = replace(n3, security=replace(n3.security, tokens_file=str(n3_tokens_path)))
     async with running_nodes(n1, n2, n3) as nodes:
         await until(lambda: all(node.consensus.status().leader for node in nodes), TIMEOUT_S)
-        tab = await open_tab(n1.api_url, width=390)
-        await tab.page.fill("#token", shared_tokens["wall"])
+        tab = await open_tab(n1.api_url, width=PHONE_WIDTH)
+        await tab.page.fill("#token", shared_tokens["viewer"])
         await tab.page.press("#token", "Enter")
         await tab.page.wait_for_selector("#empty")
         await wait_for_health(tab, n1="no faults", n2="no faults", n3="no faults")
@@ -75,12 +77,16 @@ async def test_an_empty_cluster_shows_the_faults_of_every_node(
         # the nodes whose tokens differ from its own.
         shared_tokens.add("new", role="viewer")
         await wait_for_health(
-            tab, n1="tokens than n3", n2="tokens than n3", n3="tokens than n1, n2"
+            tab,
+            n1="different tokens than n3",
+            n2="different tokens than n3",
+            n3="different tokens than n1, n2",
         )
         assert tab.errors_except("401") == []
 
-        # Comment out the page's token on n3. That node's rejection does not cause a prompt.
-        n3_tokens_path.write_text(shared_tokens.path.read_text().replace('"wall"', "# "))
+        # Comment out the line of the page's token on n3. That node then rejects the page, which
+        # shows its health as unknown and does not prompt for another token.
+        n3_tokens_path.write_text(shared_tokens.path.read_text().replace('"viewer" =', "# "))
         await wait_for_health(tab, n1="no faults", n2="no faults", n3="unknown")
         assert await tab.page.is_hidden("#login")
 
@@ -91,20 +97,24 @@ async def test_divergence_is_shown(
     monkeypatch: pytest.MonkeyPatch,
     save_screenshot: SaveScreenshot,
 ):
+    """The test makes n3 diverge through a bug of earlier releases.
+
+    Eight pins are due to expire, and the log entry of those releases does not name them. If it may
+    expire only four, a node that restarted from a snapshot picks other pins than the rest.
+    """
     # Nodes compare their states every second.
     monkeypatch.setattr(divergence, "INTERVAL_S", 1.0)
     monkeypatch.setattr(divergence, "RETRY_S", 0.2)
-    # One log entry expires only 4 of the 8 pins that are due below. With the bug, a node that
-    # restarted from a snapshot picks other pins than the rest.
     monkeypatch.setattr(expiry, "EXPIRED_MAX", 4)
     cluster = DivergingCluster(tmp_path)
     try:
         await cluster.start_with_two_executors()
-        # Reproduce a bug of an earlier release, after which n3's state differs from the others'.
         await cluster.diverge_by_expiring_pins(restarted=["n3"])
         await until(lambda: cluster.comparison("n3").is_outvoted, TIMEOUT_S)
         tab = await open_tab(cluster.settings["n1"].api_url)
-        await wait_for_health(tab, n1="state than n3", n2="state than n3", n3="is outvoted")
+        await wait_for_health(
+            tab, n1="different state than n3", n2="different state than n3", n3="is outvoted"
+        )
         await tab.page.wait_for_selector("#status.bad")
         await save_screenshot(tab.page, "diverged-light")
     finally:

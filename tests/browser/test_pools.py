@@ -1,16 +1,23 @@
 """How the dashboard shows pools, ceilings and the shards that wait for room, in Chromium.
 
-The tests share a real cluster. Pool `eu` has 17 shards and room for 10 + 4. The default pool runs
-the 16 `us` shards, and the 2 of the pool `batch`, which has no executor and lets them run anywhere.
-The only shard of `acme` has nowhere to run. Its key, and one zone's name, contain HTML that the
-page must show as text. Every shard counts as 100 units of memory.
+The tests share a real cluster with four pools:
 
-In the table of pools, "Needed" counts the executors that the pool's shards require under the
-ceilings and the policy's highest utilisation, and "Waiting" the shards without room.
+- `eu` has 17 shards. Its two executors have ceilings of 10 and 4 shards, so 3 shards wait.
+- `acme` has one shard and no executor, so that shard waits too.
+- `batch` has 2 shards and no executor, but lets its shards run anywhere.
+- The default pool has three executors. They run the 16 `us` shards and the 2 of `batch`.
+
+The key of the shard of `acme`, and one zone's name, contain HTML that the page must show as text.
+Every shard counts as 100 units of memory.
+
+In the table of pools, "Available" counts the executors that accept shards, "Needed" those that the
+pool's shards would require under the ceilings and the policy's highest utilisation, and "Waiting"
+the shards without room.
 
 `open_tab(url)` opens a browser tab, whose `page` is Playwright's and whose `errors` come from its
 console. `read_table(tab, id)` returns a table as `{first cell: {heading: text}}`. `axe_source` is
-the script of the accessibility checker axe-core.
+the script of the accessibility checker axe-core. Tabs that run it bypass the page's Content
+Security Policy.
 """
 
 from collections.abc import AsyncIterator
@@ -70,13 +77,13 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         async with running_executors(cluster, options_by_name):
             try:
                 await cluster.operator.declare_shards(NAMESPACE, KEYS)
-                await until(lambda: _is_placed(cluster), TIMEOUT_S)
+                await until(lambda: _only_shards_without_room_are_vacant(cluster), TIMEOUT_S)
                 yield cluster
             finally:
                 await cluster.operator.change_policy(NAMESPACE, {"pools": []})
 
 
-async def _is_placed(cluster: Cluster) -> bool:
+async def _only_shards_without_room_are_vacant(cluster: Cluster) -> bool:
     body = await cluster.get_json(f"/v1/namespaces/{NAMESPACE}/balance/placement")
     # Three shards of `eu` and the one of `acme` cannot be placed.
     return bool(body["vacant"] == 4 and body["unmeasured"] == 0)
@@ -102,6 +109,7 @@ async def test_pools_show_waiting_shards_with_their_reason(
     assert pools["eu"]["Notes"].endswith(f" and 2 more wait: {full}.")
     assert await read_text(tab, "#tile-shards-more") == "4 unassigned (4 without room)"
     assert HTML_KEY in await read_text(tab, "#holds")
+    # The capacity estimates gain a "Waiting" column, and simulate the loss of the largest zone.
     await tab.page.wait_for_selector("#capacity-waiting")
     # That zone runs 18 shards, and 4 wait already.
     assert f"Without the largest zone, {HTML_ZONE}, 22 shards would wait" in await read_text(
@@ -114,7 +122,8 @@ async def test_pools_show_waiting_shards_with_their_reason(
     assert await read_text(tab, "#detail-title") == f"Shard {HTML_KEY}"
     assert "no executor of pool 'acme' accepts shards" in await read_text(tab, "#detail-body")
     assert "Pool\nacme" in await read_text(tab, "#detail .facts")
-    assert await tab.page.locator("img, b").count() == 1  # the logo
+    # The HTML in the key and the zone created no element. The only match is the logo.
+    assert await tab.page.locator("img, b").count() == 1
     assert tab.errors == []
 
 
@@ -162,6 +171,7 @@ async def test_misplaced_shards_are_shown_until_the_rule_is_removed(
     await cluster.operator.change_policy(NAMESPACE, stricter)
     await tab.page.wait_for_selector("#pools .bad:has-text('16 shards run in another pool until')")
     await tab.page.wait_for_selector("#pools .bad:has-text('1 executor is above a ceiling')")
+    # eu-a still runs 10 shards, because no other executor of its pool has room.
     assert await read_text(tab, "#executors td.bad") == "10 of 8"
     await save_screenshot(tab.page, "misplaced-dark")
     await cluster.operator.change_policy(NAMESPACE, LIMITS)

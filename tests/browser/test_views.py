@@ -7,7 +7,8 @@ pinned to it, and their loads. With a capacity of 2, the utilisation of `e1` is 
 
 `open_tab(url)` opens a browser tab, whose `page` is Playwright's and whose `errors` come from its
 console. `read_table(tab, id)` returns a table as `{first cell: {heading: text}}`. `axe_source` is
-the script of the accessibility checker axe-core.
+the script of the accessibility checker axe-core. Tabs that run it bypass the page's Content
+Security Policy.
 """
 
 from collections.abc import AsyncIterator
@@ -31,6 +32,7 @@ from tests.browser.page import (
     find_overflowing_elements,
     read_table,
     read_text,
+    wait_for_capacity_table,
     wait_for_script,
     wait_until_live,
 )
@@ -57,7 +59,10 @@ async def api() -> AsyncIterator[ApiClient]:
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def url(api: ApiClient) -> str:
-    """The page of a namespace with `LOADS`, capacities of 2, and `old` drained."""
+    """The page of a namespace with `LOADS`, capacities of 2, and `old` drained.
+
+    The drain's reason has a number after right-to-left text, which the page must keep in order.
+    """
     name = namespace_name(await create_namespace_with_pinned_loads(api, LOADS, capacity=2.0))
     async with Operator(api.base_url) as operator:
         await operator.drain_executor(name, "old", reason=f"{HEBREW} 42")
@@ -67,7 +72,7 @@ async def url(api: ApiClient) -> str:
 async def open_dashboard(open_tab: OpenTab, url: str, **options) -> Tab:
     tab = await open_tab(url, **options)
     await wait_until_live(tab)
-    await wait_for_script(tab, "document.querySelectorAll('#capacity tr').length > 0")
+    await wait_for_capacity_table(tab)
     return tab
 
 
@@ -77,7 +82,9 @@ async def read_bar_widths(tab: Tab) -> list[str]:
     )
 
 
-async def test_column_labels_are_centered(open_tab: OpenTab, url: str):
+async def test_map_labels_show_name_and_utilisation_and_are_centered_at_any_width(
+    open_tab: OpenTab, url: str
+):
     tab = await open_dashboard(open_tab, url)
     names = tab.page.locator("#map-names li")
     assert await names.all_text_contents() == [
@@ -87,6 +94,7 @@ async def test_column_labels_are_centered(open_tab: OpenTab, url: str):
         "old drained",
     ]
     for width in (1360, 360):
+        # On the narrow screen, the labels turn vertical.
         await tab.page.set_viewport_size({"width": width, "height": 800})
         await wait_for_script(
             tab,
@@ -134,7 +142,7 @@ LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-async def test_a_drained_executor_has_its_own_colour_and_a_label(
+async def test_a_drained_executor_has_its_own_colour_in_its_badge_and_on_the_map(
     open_tab: OpenTab, url: str, save_screenshot: SaveScreenshot, *, dark: bool
 ):
     tab = await open_dashboard(open_tab, url, dark=dark)
@@ -150,6 +158,10 @@ async def test_a_drained_executor_has_its_own_colour_and_a_label(
     drawn = await tab.page.locator("#map").evaluate(LAST_COLUMN_COLOUR)
     assert drawn == pytest.approx(expected, abs=8)  # the tint's transparency rounds the colour
     await save_screenshot(tab.page, f"views-{'dark' if dark else 'light'}")
+
+
+async def test_a_drained_executor_can_be_selected_on_the_map(open_tab: OpenTab, url: str):
+    tab = await open_dashboard(open_tab, url)
     await tab.page.focus("#map")
     # Move to the last column, that of the drained executor.
     for _ in LOADS:
@@ -229,29 +241,30 @@ async def test_narrow_page_is_accessible(open_tab: OpenTab, url: str, axe_source
     assert await find_accessibility_violations(tab) == []
 
 
-FIND_REORDERED_TEXT = """() => {
+FIND_REORDERED_TEXT = r"""() => {
+  // Any character but those of the scripts before Hebrew, dashes, quotes and the like, and "→".
+  const mayReorder = /[^\0-\u058f\u2010-\u2027→]/;
+  // Printable ASCII, and the first letters of HEBREW and ARABIC.
+  const mustRunLeftToRight = /[!-~\u05e9\u0645]/g;
   const found = [], range = document.createRange();
   for (const parent of document.querySelectorAll("td, dd, li, p, h2, code")) {
-    if (parent.closest("#map-names") || !/[^\\0-\\u058f\\u2010-\\u2027→]/.test(parent.textContent)) continue;
+    if (parent.closest("#map-names") || !mayReorder.test(parent.textContent)) continue;
     const walker = document.createTreeWalker(parent, NodeFilter.SHOW_TEXT);
     let last = null;
     while (walker.nextNode()) {
-      for (const { index } of walker.currentNode.data.matchAll(/[!-~\\u05e9\\u0645]/g)) {
+      for (const { index } of walker.currentNode.data.matchAll(mustRunLeftToRight)) {
         range.setStart(walker.currentNode, index);
         range.setEnd(walker.currentNode, index + 1);
         const box = range.getBoundingClientRect();
-        if (last && Math.abs(box.top - last.top) < 5 && box.left < last.left) found.push(parent.textContent);
+        const isOnSameLine = last && Math.abs(box.top - last.top) < 5;
+        if (isOnSameLine && box.left < last.left) found.push(parent.textContent);
         last = box;
       }
     }
   }
   return found;
-}"""  # noqa: E501
-"""Returns the text of each element that a right-to-left key has reordered.
-
-It examines the elements with characters beyond the left-to-right scripts. On one line, each ASCII
-character and the first letter of `HEBREW` or `ARABIC` must not be left of the previous one.
-"""
+}"""
+"""Returns the text of each element in which a character is drawn left of the one before it."""
 
 
 async def test_right_to_left_keys_do_not_reorder_their_surroundings(
@@ -277,7 +290,7 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
         assert await tab.page.evaluate(FIND_REORDERED_TEXT) == []
     assert f"shard inspect '{HEBREW}'" in await read_text(tab, "#detail .command code")
     await save_screenshot(tab.page, "right-to-left")
-    # The invisible override character is shown as its code.
+    # The page wraps the invisible override character in a <bdi> element that shows its code.
     displayed = await tab.page.locator("#heaviest bdi[data-code]").last.evaluate(
         "control => getComputedStyle(control, '::before').content"
     )
