@@ -88,9 +88,10 @@ def _executor_violations(namespace: NamespaceState, record: Executor) -> list[st
 
 
 def _shard_violations(namespace: NamespaceState, shard: Shard) -> list[str]:
-    """In a handoff, the target may first warm the shard up (PREPARING), which sets `is_warm`.
+    """Check that the fields of a shard's record agree with its state.
 
-    The owner then stops it (RELEASING), and the shard is `overdue` if that takes too long.
+    In a handoff, the target may first warm the shard up (PREPARING), which sets `is_warm`. The
+    owner then stops it (RELEASING), and the shard is `overdue` if that takes too long.
     """
     needs_owner = shard.state is ShardState.OWNED or shard.state in HANDOFF_STATES
     is_moving = shard.target is not None

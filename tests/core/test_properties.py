@@ -17,8 +17,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.core import commands
+from coordinator.core.model.shard import Fate
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import encode_snapshot
+from tests.core import command_builders as cmd
 from tests.core.any_commands import any_entry, entry_strategy
 from tests.core.builders import namespace_of
 from tests.core.invariants import invariant_violations
@@ -94,13 +96,14 @@ def test_changes_raise_revision_and_refusals_change_nothing() -> None:
 def test_no_shard_is_lost_unless_it_is_retired() -> None:
     for seed in range(HISTORY_COUNT):
         state = history_start_state()
-        retiring: set[str] = set()
         for command in random_commands(seed, state):
-            before = set(namespace_of(state).shards)
+            before = dict(namespace_of(state).shards)
             state.apply(command)
+            # A shard is deleted by its retirement if it has no owner, and otherwise once it stops.
+            retired = {key for key, shard in before.items() if shard.fate is Fate.RETIRED}
             if isinstance(command, commands.RetireShard):
-                retiring.add(command.key)
-            assert before - set(namespace_of(state).shards) <= retiring
+                retired.add(command.key)
+            assert before.keys() - set(namespace_of(state).shards) <= retired, (seed, command)
 
 
 # Epochs and owners.
@@ -168,15 +171,16 @@ def replay_in_subprocess(hex_entries: list[str], hash_seed: str) -> dict:
 
 
 def test_replicas_with_different_hash_seeds_have_the_same_snapshot_and_outcomes() -> None:
-    # `state` only serves to resolve placeholders. The replicas all start empty.
-    state = history_start_state()
-    pick = random.Random(0).choice
+    state, pick = ClusterState(), random.Random(0).choice
+    log = [commands.Bootstrap(cluster_id="cluster", epoch_base=1_000), cmd.create_namespace()]
+    log += [any_entry(pick) for _ in range(1_500)]
     hex_entries: list[str] = []
-    for _ in range(1_500):
-        entry = resolve_placeholders(any_entry(pick), state)
+    for unresolved in log:
+        entry = resolve_placeholders(unresolved, state)
         hex_entries.append(encode_entry(entry).hex())
         state.apply(entry)
     first = replay_in_subprocess(hex_entries, hash_seed="1")
     assert replay_in_subprocess(hex_entries, hash_seed="2") == first
     assert replay_entries(hex_entries) == first
-    assert any(outcome.startswith("Applied") for outcome in first["outcomes"])
+    # The log must contain enough entries that succeed.
+    assert sum(outcome.startswith("Applied") for outcome in first["outcomes"]) > 300

@@ -165,13 +165,14 @@ def test_idempotency_keys_are_bounded() -> None:
 
 
 def test_image_round_trip() -> None:
-    state = state_with(executors=2, shards=3)
-    declare = cmd.with_idempotency_key(cmd.declare_shards("0"), key="k")
+    state = state_with(executors=2, shards=3, kind=OPEN)
+    declare = cmd.with_idempotency_key(cmd.declare_shards("new"), key="k")
     state.apply(declare)
     restored = ClusterState.from_image(state.image())
     assert restored.image() == state.image()
-    # The three shards took one epoch each, counted from `EPOCH_BASE`.
+    # The three assigned shards took one epoch each, counted from `EPOCH_BASE`.
     assert restored.next_epoch == EPOCH_BASE + 3
     assert restored.remembers("k")
-    assert restored.apply(declare) == commands.Applied()
+    # A retry gets the stored outcome, although the shard exists by now.
+    assert restored.apply(declare) == commands.Applied(count=1, created=True)
     assert ClusterState.from_image(ClusterState().image()).cluster_id is None

@@ -177,16 +177,27 @@ def test_restoring_into_a_running_namespace_opens_no_claim_window_and_applies_at
     assert shard_record(state, "0").state is ShardState.RELEASING
 
 
-def test_a_restore_keeps_the_drain_of_an_absent_executor_and_skips_an_expired_cordon(monkeypatch):
-    fields = {"kind": TargetKind.EXECUTOR, "target": "e9", "reason": "", "by": "", "since_ms": 1}
-    state, drain = state_without_executors(), Drain(id="d1", **fields)
-    expired_cordon = Cordon(**fields, until_ms=NOW_MS - 1)
-    apply_ok(state, restore_command(drains=(drain,), cordons=(expired_cordon,)))
-    # A second drain of the same executor does not replace the first.
+def action_fields(executor: str) -> dict:
+    """The fields of a drain or cordon of this executor."""
+    return {"kind": TargetKind.EXECUTOR, "target": executor, "reason": "", "by": "", "since_ms": 1}
+
+
+def test_a_restore_keeps_the_first_drain_of_an_absent_executor():
+    state, drain = state_without_executors(), Drain(id="d1", **action_fields("e9"))
+    apply_ok(state, restore_command(drains=(drain,)))
     apply_ok(state, restore_command(drains=(replace(drain, id="d2"),)))
     assert list(namespace_of(state).drains.values()) == [drain]
+
+
+def test_a_restore_skips_an_expired_cordon():
+    state = state_without_executors()
+    apply_ok(state, restore_command(cordons=(Cordon(**action_fields("e9"), until_ms=NOW_MS - 1),)))
     assert not namespace_of(state).cordons
-    # Restored drains count towards the limit on drains.
+
+
+def test_restored_drains_count_towards_the_limit_on_drains(monkeypatch):
     monkeypatch.setattr(admin, "TARGETS_MAX", 1)
-    more = restore_command(drains=(replace(drain, target="e8"),))
-    assert expect_refusal(state, more).reason is Reason.QUOTA_EXCEEDED
+    state = state_without_executors()
+    apply_ok(state, restore_command(drains=(Drain(id="d1", **action_fields("e1")),)))
+    one_more = restore_command(drains=(Drain(id="d2", **action_fields("e2")),))
+    assert expect_refusal(state, one_more).reason is Reason.QUOTA_EXCEEDED

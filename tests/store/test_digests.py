@@ -1,14 +1,7 @@
 """Nodes detect a diverged replica by comparing digests (hashes) of their state.
 
-In each *round*, all nodes hash their state at the same *marker* entry of the log. A digest has two
-hashes: `records` for what ownership depends on, and `history` for events, past owners (`tenures`)
-and the stored outcomes of idempotent requests (`once`). `state.image()` copies a state, and
-`state.view()` gives the same content lazily.
-
-A node whose digest differs from that of a majority is *outvoted* and stops serving. If nodes served
-different records, the cluster then needs a *recovery*, which gives it a new id and makes clients
-start over. `Comparison("n1")` is what node n1 concludes: `differing` lists the nodes whose digest
-differs from its own, and `is_outvoted` is about n1 itself.
+In each round, all nodes hash their state at the same log entry, the marker. A digest has two
+hashes: `records` covers what ownership depends on, and `history` covers the rest.
 """
 
 from dataclasses import replace
@@ -35,6 +28,7 @@ def digest_of(image):
 
 
 def test_digest_of_a_view_ignores_later_changes():
+    """`image()` copies a state at once, and `view()` reads the same content lazily."""
     state = state_with(executors=3, shards=12)
     expected, view = digest_of(state.image()), state.view()
     apply_ok(state, cmd.pin("0", "e1"))
@@ -45,6 +39,7 @@ def test_digest_of_a_view_ignores_later_changes():
 def test_history_is_hashed_apart_from_records():
     image = state_with(executors=3, shards=12).image()
     (namespace,), full = image.namespaces, digest_of(image)
+    # History is the events, the past owners (`tenures`) and the idempotency table (`once`).
     for changed in (
         replace(image, namespaces=(replace(namespace, events=namespace.events[::-1]),)),
         replace(image, namespaces=(replace(namespace, tenures=namespace.tenures[1:]),)),
@@ -85,6 +80,10 @@ def test_a_marker_fits_the_oldest_log_format_starts_a_round_and_changes_nothing(
     assert machine.state.image() == before
 
 
+# Comparing digests. `Comparison("n1")` holds what node n1 concludes from the reports of a round.
+# If its own digest differs from that of a majority, n1 is outvoted and stops serving.
+
+
 def run_round(comparison, cluster_id="first", outvoted=(), **digests):
     """Run a round with these digests by node. `outvoted` nodes had already stopped serving."""
     comparison.begin("round", cluster_id)
@@ -94,7 +93,7 @@ def run_round(comparison, cluster_id="first", outvoted=(), **digests):
 
 
 @pytest.mark.parametrize(
-    ("digests", "differing", "is_outvoted"),
+    ("digests", "nodes_unlike_n1", "is_n1_outvoted"),
     [
         ({"n1": A, "n2": A, "n3": A}, [], False),
         ({"n1": A, "n2": A, "n3": B}, ["n3"], False),
@@ -105,9 +104,9 @@ def run_round(comparison, cluster_id="first", outvoted=(), **digests):
         ({"n2": B, "n3": B}, [], False),  # n1 has no digest of its own yet
     ],
 )
-def test_only_a_majority_of_voters_outvotes(digests, differing, is_outvoted):
+def test_only_a_majority_of_voters_outvotes(digests, nodes_unlike_n1, is_n1_outvoted):
     comparison = run_round(Comparison("n1"), **digests)
-    assert (comparison.differing, comparison.is_outvoted) == (differing, is_outvoted)
+    assert (comparison.differing, comparison.is_outvoted) == (nodes_unlike_n1, is_n1_outvoted)
 
 
 def test_an_outvoted_node_stays_outvoted_until_it_agrees_with_a_majority():
@@ -123,6 +122,7 @@ def test_a_differing_peer_is_remembered_for_one_round_in_which_it_does_not_repor
 
 
 def test_recovery_waits_until_the_differing_node_is_out_of_service_and_happens_once():
+    """If nodes served different records, a recovery makes clients start over under a new id."""
     comparison = Comparison("n1")
     run_round(comparison, n1=A, n2=B, n3=C)
     assert not comparison.needs_recovery(cluster_id="first")  # there is no majority

@@ -41,5 +41,9 @@ def test_a_discarded_namespace_stays_readable_for_a_reader_that_still_refers_to_
     while reclaimer:
         reclaimer.work()
     assert sorted(namespace.shards) == [str(number) for number in range(10)]
+
+
+def test_a_reclaimer_without_work_does_nothing():
+    reclaimer = Reclaimer()
+    reclaimer.work()
     assert not reclaimer
-    reclaimer.work()  # nothing is left to do

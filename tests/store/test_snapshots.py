@@ -131,9 +131,13 @@ def test_snapshot_parts_ignore_changes_made_after_they_began() -> None:
     state = state_with(executors=2, shards=3 * SLICE_RECORDS)
     before = snapshot_parts(state)
     parts = encode_snapshot(state.view())
-    first_parts = [next(parts) for _ in range(6)]  # some of the shards are written, others are not
-    for key in ("0", str(SLICE_RECORDS), str(3 * SLICE_RECORDS - 1)):
-        apply_ok(state, cmd.park(key))
+    # Write up to the first of the three parts with shards.
+    first_parts = [next(parts)]
+    while unpack(first_parts[-1])[0] != "shards":
+        first_parts.append(next(parts))
+    written_shard, *_, unwritten_shard = namespace_of(state).image().shards
+    apply_ok(state, cmd.park(written_shard.key))
+    apply_ok(state, cmd.park(unwritten_shard.key))
     assert [*first_parts, *parts] == before
     assert snapshot_parts(state) != before
 

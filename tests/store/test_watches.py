@@ -12,6 +12,7 @@ import asyncio
 
 import pytest
 
+from coordinator.core.commands import DeleteNamespace
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
@@ -53,8 +54,8 @@ async def test_many_routers_are_woken_in_batches_and_no_executor_waits_behind_th
 async def test_executors_with_many_shards_are_woken_one_by_one_without_delaying_routers() -> None:
     state, watches = state_with(executors=3, shards=3 * SHARDS_MAX), Watches()
     executors = [begin_watch(watches, (NS, name), state) for name in ("e1", "e2", "e3")]
-    # Each executor's shards fill a batch. The three handoffs change the assignments of all three.
     routers = begin_watches(watches, ROUTERS, state, count=2)
+    # Each executor's shards fill a batch. The three handoffs change the assignments of all three.
     for key, target in (("0", "e2"), ("1", "e3"), ("2", "e1")):
         start_handoff(state, key, target=target)
     watches.wake(state)
@@ -88,17 +89,22 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
     state, watches = state_with(executors=3, shards=3), Watches()
     # The handoff below is from e1 to e2, so it does not concern e3.
     executor = begin_watch(watches, (NS, "e3"), state)
-    # This topic's namespace does not exist, as after a deletion.
-    gone = begin_watch(watches, ("elsewhere", None), state)
     events = begin_watch(watches, (NS, EVENTS), state)
     start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert not executor.result.done()
-    assert gone.result.done(), "its namespace was deleted"
     # The handoff added an event.
     assert events.result.done()
     watches.close()
     assert executor.result.result() is False
+
+
+async def test_a_watch_wakes_when_its_namespace_is_deleted() -> None:
+    state, watches = state_with(executors=1, shards=1), Watches()
+    router = begin_watch(watches, ROUTERS, state)
+    apply_ok(state, DeleteNamespace(namespace=NS, force=True))
+    watches.wake(state)
+    assert router.result.done()
 
 
 async def test_a_change_before_the_timeout_is_reported_despite_a_late_wakeup() -> None:

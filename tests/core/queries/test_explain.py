@@ -91,11 +91,19 @@ def test_a_manual_move_is_explained_with_the_reason_that_the_operator_gave() -> 
     key = keys_on_e1(world)[0]
     world.apply_command(replace(cmd.move_shard(key, target="e2"), reason="noisy neighbour"))
     run_until_owner_is(world, key, "e2")
-    explanation = explain_shard(world, key)
-    assert explanation.here == "an operator moved it here from e1: noisy neighbour"
-    # The history is bounded, and lists the newest event first.
-    assert len(explanation.events) <= EVENTS_MAX
-    assert explanation.events[0].id > explanation.events[-1].id
+    assert explain_shard(world, key).here == "an operator moved it here from e1: noisy neighbour"
+
+
+def test_the_history_of_a_shard_is_bounded_and_lists_the_newest_event_first() -> None:
+    world = settled_world()
+    key = keys_on_e1(world)[0]
+    # Each move adds at least one event.
+    for target in ["e2", "e1"] * EVENTS_MAX:
+        world.apply_command(cmd.move_shard(key, target=target))
+        run_until_owner_is(world, key, target)
+    ids = [event.id for event in explain_shard(world, key).events]
+    assert len(ids) == EVENTS_MAX
+    assert ids == sorted(ids, reverse=True)
 
 
 def test_a_parked_shard_is_explained() -> None:

@@ -73,19 +73,27 @@ def test_balancing_by_load_does_not_move_a_shard_that_reports_none() -> None:
     assert rejected.rule is RejectionRule.UNMEASURED
 
 
-def test_explanations_and_measured_results_use_shard_counts_if_no_load_is_reported() -> None:
+def world_rebalancing_without_loads() -> World:
+    """e1 has 12 shards that report no load. e2 has joined, and an operator requests a rebalance."""
     world = settled_world(executors=1, shards=12, load_of=lambda _key: None).run_for(seconds=20)
     world.add_executor("e2")
     world.run_for(seconds=1)
-    # An operator requests a rebalance, which the balancer treats as urgent.
     world.soft_state.balancer.request_rebalance(world.now)
-    key = next(iter(world.namespace.owned("e1")))
-    assert "urgent rebalance" in explain_shard(world, key).stays
+    return world
 
-    world.run_for(seconds=120)
-    # The other executor is now rejected because it has just as many shards.
-    (rejected,) = explain_shard(world, key).elsewhere
+
+def test_a_requested_rebalance_is_explained_as_urgent() -> None:
+    assert "urgent rebalance" in explain_shard(world_rebalancing_without_loads(), "0").stays
+
+
+def test_without_loads_an_executor_with_as_many_shards_is_ruled_out() -> None:
+    world = world_rebalancing_without_loads().run_for(seconds=120)
+    (rejected,) = explain_shard(world, "0").elsewhere
     assert rejected.rule is RejectionRule.NOT_COLDER
+
+
+def test_without_loads_the_result_of_a_pass_is_measured_in_shards() -> None:
+    world = world_rebalancing_without_loads().run_for(seconds=120)
     # The record of a pass holds, as `realised`, the balance that was measured after its moves.
     newest_pass, *_older = world.soft_state.balancer.decisions.all()
     assert newest_pass.realised.figures.hottest_utilisation == 6  # half of the 12 shards

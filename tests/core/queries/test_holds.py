@@ -113,16 +113,16 @@ def test_stale_loads_need_attention_after_a_minute():
     assert holds_by_name(world)["skipped/stale_data"].needs_attention
 
 
-def test_a_lasting_overload_is_a_hold_and_does_not_discard_accurate_smoothed_loads():
+def test_a_lasting_overload_does_not_discard_accurate_smoothed_loads():
+    """In an overload, the leader may discard only smoothed loads that recent reports contradict."""
     world = running_world(capacity=20.0)
     # Pinning all shards to e1 overloads it for good.
     for key in world.namespace.shards:
         world.apply_command(cmd.pin(key, "e1"))
     world.run_for(seconds=240)
-    # During a lasting overload, the leader discards smoothed loads that disagree with recent
-    # reports. That would reset `measured_s`, the time over which a shard's load has been measured.
-    assert world.soft_state.loads.measured_s("0") > 230
     assert "blocked/pinned" in holds_by_name(world)
+    # The shard's smoothed load still rests on the reports of the whole run.
+    assert world.soft_state.loads.measured_s("0") > 230
 
 
 def test_pins_block_a_pass():

@@ -1,9 +1,11 @@
 """Automatic parks of poison shards are distinguished from an operator's parks.
 
-The leader retries only its own parks. No stored field says who parked a shard, so
-`Shard.is_auto_parked` infers it from the shard's strikes and the cause of its last move. Only if
-its last owner died or left must its note also match `poison_note`, which is the note that the
-leader writes for given strikes. `ParkPoison` is the leader's park, and `cmd.park` an operator's.
+The leader retries only its own parks, which it makes with `ParkPoison`. `cmd.park` is an operator's
+park. No stored field says who parked a shard, so `Shard.is_auto_parked` has to infer it.
+
+An operator's park normally leaves the shard with the cause OPERATOR. If the owner dies or leaves
+before it has stopped the shard, the cause does not show who parked it. The park then counts as
+automatic only if it has the note that the leader writes for the shard's strikes, `poison_note`.
 """
 
 from dataclasses import replace
@@ -59,6 +61,7 @@ def test_an_operators_park_replaces_an_automatic_one_only_if_the_command_says_so
 
 @pytest.mark.parametrize("owner_behaviour", ["no owner", "releases", "crashes", "fails to start"])
 def test_an_operators_park_with_the_leaders_note_is_not_automatic(owner_behaviour):
+    """A crash hides the park's cause, but adds a strike, so the copied note no longer matches."""
     state = state_after_failed_start()
     if owner_behaviour != "no owner":
         assign_shards(state, ("0", "e2"))

@@ -323,6 +323,12 @@ def test_claimed_parked_shard_is_released() -> None:
     assert shard_record(state, "0").state == ShardState.RELEASING
     assert shard_record(state, "0").executor == "e1"
     assert duties_by_key(state, "e1") == {"0": "release"}
+
+
+def test_a_claimed_parked_shard_can_be_unparked() -> None:
+    state = recovering_state()
+    apply_ok(state, cmd.park("0"))
+    apply_ok(state, cmd.adopt_claims("e1", ("0", OLD_EPOCH)))
     apply_ok(state, cmd.unpark("0"))
     # A shard's `fate` is set while it is parked or being retired.
     assert shard_record(state, "0").fate is None
@@ -392,7 +398,7 @@ def test_claim_does_not_supersede_waiting_successor() -> None:
 # Stale tables.
 
 
-def test_a_claim_of_a_higher_epoch_overrides_an_old_table() -> None:
+def test_a_claim_of_a_higher_epoch_overrides_a_stale_table() -> None:
     state = state_with_stale_table()
     table_epoch = epoch_of(state, "0")
     assert owners_by_key(state) == {"0": "e1", "1": "e2"}

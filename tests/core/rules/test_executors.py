@@ -182,6 +182,26 @@ def test_successor_cannot_acknowledge_for_predecessor() -> None:
     assert shard_record(state, "0").state is ShardState.RELEASING
 
 
+def test_a_drained_or_leaving_successor_still_inherits() -> None:
+    for action in (
+        cmd.drain("e1"),
+        cmd.update_profile("e1", incarnation="e1-2", status=ExecutorStatus.LEAVING),
+    ):
+        state = state_with_waiting_successor()
+        apply_ok(state, action)
+        apply_ok(state, cmd.inherit_shards("e1"))
+        assert duties_by_key(state, "e1", incarnation="e1-2") == {"0": "run", "1": "run"}
+
+
+def test_a_shard_released_to_a_waiting_successor_becomes_unassigned() -> None:
+    state = state_with(executors=2, shards=2)
+    start_handoff(state, "0", target="e2")
+    # The handoff's target restarts, and cannot receive shards while it waits for its predecessor.
+    apply_ok(state, cmd.join("e2", incarnation="e2-2"))
+    assert acknowledge_release(state, "0").count == 1
+    assert unassigned_keys(state) == ["0"]
+
+
 # Profile updates.
 
 
@@ -193,34 +213,6 @@ def test_profile_update_is_idempotent() -> None:
     apply_ok(state, cmd.update_profile("e1", zone="b"))
     assert namespace.executors["e1"].profile.zone == "b"
     assert namespace.revision == revision
-
-
-@pytest.mark.parametrize(
-    ("ending", "cause"),
-    [
-        (cmd.join("e1", incarnation="e1-2"), "superseded"),
-        (cmd.evict("e1"), "evicted"),
-        (cmd.close_incarnation("e1"), "expired"),
-        (cmd.close_incarnation("e1", cause=CloseCause.LEFT), "left"),
-    ],
-)
-def test_a_closed_incarnation_is_refused_with_the_cause_of_its_end(
-    ending: Command, cause: str
-) -> None:
-    state = state_with(executors=2, shards=2)
-    apply_ok(state, ending)
-    for command in (
-        cmd.update_profile("e1", zone="b"),
-        cmd.acknowledge("e1", released=[("0", epoch_of(state, "0"))]),
-    ):
-        outcome = expect_refusal(state, command)
-        assert (outcome.reason, outcome.cause) == (Reason.INCARNATION_CLOSED, cause)
-
-
-def test_unknown_incarnation_is_reported_expired() -> None:
-    state = state_with(executors=1, shards=0)
-    assert expect_refusal(state, cmd.update_profile("e1", incarnation="other")).cause == "expired"
-    assert expect_refusal(state, cmd.acknowledge("e9")).cause == "expired"
 
 
 # Eviction.
@@ -314,7 +306,7 @@ def test_shards_without_a_new_owner_become_unassigned() -> None:
 def test_a_lost_shard_stays_unassigned_if_its_planned_owner_is_cordoned() -> None:
     state = state_with(executors=2, shards=2)
     apply_ok(state, cmd.cordon("e2"))
-    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2"), ("1", "e2")]))
+    apply_ok(state, cmd.close_incarnation("e1", new_owners=[("0", "e2")]))
     assert owners_by_key(state) == {"0": None, "1": "e2"}
 
 
@@ -367,6 +359,34 @@ def test_only_a_current_incarnation_that_is_not_waiting_can_be_closed(incarnatio
     assert expect_refusal(state_with_waiting_successor(), close).reason is Reason.CONFLICT
 
 
+@pytest.mark.parametrize(
+    ("ending", "cause"),
+    [
+        (cmd.join("e1", incarnation="e1-2"), "superseded"),
+        (cmd.evict("e1"), "evicted"),
+        (cmd.close_incarnation("e1"), "expired"),
+        (cmd.close_incarnation("e1", cause=CloseCause.LEFT), "left"),
+    ],
+)
+def test_a_closed_incarnation_is_refused_with_the_cause_of_its_end(
+    ending: Command, cause: str
+) -> None:
+    state = state_with(executors=2, shards=2)
+    apply_ok(state, ending)
+    for command in (
+        cmd.update_profile("e1", zone="b"),
+        cmd.acknowledge("e1", released=[("0", epoch_of(state, "0"))]),
+    ):
+        outcome = expect_refusal(state, command)
+        assert (outcome.reason, outcome.cause) == (Reason.INCARNATION_CLOSED, cause)
+
+
+def test_unknown_incarnation_is_reported_expired() -> None:
+    state = state_with(executors=1, shards=0)
+    assert expect_refusal(state, cmd.update_profile("e1", incarnation="other")).cause == "expired"
+    assert expect_refusal(state, cmd.acknowledge("e9")).cause == "expired"
+
+
 def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(namespace_module, "CLOSED_MAX", 3)
     state = state_with(executors=1, shards=0)
@@ -374,23 +394,3 @@ def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         apply_ok(state, cmd.join("e1", incarnation=f"e1-{number}"))
     # e1-7 is current. Of the six incarnations before it, the last three are remembered.
     assert list(namespace_of(state).closed) == [("e1", "e1-4"), ("e1", "e1-5"), ("e1", "e1-6")]
-
-
-def test_a_drained_or_leaving_successor_still_inherits() -> None:
-    for action in (
-        cmd.drain("e1"),
-        cmd.update_profile("e1", incarnation="e1-2", status=ExecutorStatus.LEAVING),
-    ):
-        state = state_with_waiting_successor()
-        apply_ok(state, action)
-        apply_ok(state, cmd.inherit_shards("e1"))
-        assert duties_by_key(state, "e1", incarnation="e1-2") == {"0": "run", "1": "run"}
-
-
-def test_a_shard_released_to_a_waiting_successor_becomes_unassigned() -> None:
-    state = state_with(executors=2, shards=2)
-    start_handoff(state, "0", target="e2")
-    # The handoff's target restarts, and cannot receive shards while it waits for its predecessor.
-    apply_ok(state, cmd.join("e2", incarnation="e2-2"))
-    assert acknowledge_release(state, "0").count == 1
-    assert unassigned_keys(state) == ["0"]

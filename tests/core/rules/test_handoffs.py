@@ -60,12 +60,18 @@ def test_assignment_issues_increasing_epochs() -> None:
 
 
 def test_stale_placement_is_skipped() -> None:
-    state = state_with(executors=2, shards=3, are_placed=False)
+    state = state_with(executors=3, shards=3, are_placed=False)
     assign_shards(state, ("0", "e1"))
     apply_ok(state, cmd.cordon("e2"))
     before = epoch_of(state, "0")
-    # Skipped: an owned shard, an unknown shard, a cordoned executor and a repeated placement.
-    outcome = assign_shards(state, ("0", "e2"), ("9", "e1"), ("1", "e2"), ("2", "e1"), ("2", "e1"))
+    outcome = assign_shards(
+        state,
+        ("0", "e3"),  # the shard has an owner
+        ("9", "e1"),  # the shard does not exist
+        ("1", "e2"),  # the executor is cordoned
+        ("2", "e1"),  # the only valid placement
+        ("2", "e1"),  # a repeat
+    )
     assert outcome.count == 1
     assert owners_by_key(state) == {"0": "e1", "1": None, "2": "e1"}
     assert epoch_of(state, "0") == before
@@ -337,7 +343,7 @@ def test_a_shard_unparked_during_its_release_still_stops_and_becomes_unassigned(
     assert unassigned_keys(state) == ["0"]
 
 
-def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_ends_the_drain() -> None:
+def test_a_handoff_to_a_drained_target_leaves_the_shard_unassigned_and_the_target_drained() -> None:
     state = state_in_handoff()
     apply_ok(state, cmd.drain("e2"))
     assert executor_status(state, "e2") == "draining"
@@ -393,4 +399,6 @@ def test_a_move_is_refused_during_a_handoff_and_against_a_pin_cordon_or_park() -
 def test_a_shard_being_retired_cannot_be_moved() -> None:
     state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
     apply_ok(state, cmd.retire("0"))
-    assert expect_refusal(state, cmd.move_shard("0", target="e1")).reason is Reason.SHARD_PARKED
+    refusal = expect_refusal(state, cmd.move_shard("0", target="e2"))
+    # Parked and retired shards are refused for the same reason. Only the text differs.
+    assert (refusal.reason, refusal.detail) == (Reason.SHARD_PARKED, "shard '0' is retired")

@@ -102,7 +102,7 @@ def test_proceed_and_end_without_alarm_change_nothing() -> None:
     assert state.image() == before
 
 
-def test_new_alarm_keeps_given_up_flags() -> None:
+def test_an_alarm_raised_after_a_proceed_pauses_failover_again_and_keeps_given_up_flags() -> None:
     state = state_with(executors=4, shards=4)
     apply_ok(state, RAISE_ALARM)
     apply_ok(state, proceed_command("e1"))

@@ -28,7 +28,6 @@ from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import CloseCause
 from coordinator.core.rules import removal
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking.heartbeat import RequiredAction
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,
@@ -279,13 +278,14 @@ def test_continue_without_removal_is_refused() -> None:
     assert expect_refusal(state, cmd.continue_removal("e1")).reason is Reason.CONFLICT
 
 
-def test_a_heartbeat_does_not_wait_if_its_incarnation_is_not_being_closed() -> None:
-    """The leader requires `WAIT` only while a command that closes the incarnation is in flight."""
+def test_the_heartbeats_of_other_executors_are_accepted_during_a_removal() -> None:
     state = state_with_all_shards_on_e1()
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    required_action = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1"))
-    assert required_action is not RequiredAction.WAIT
+    command = cmd.close_incarnation("e1")
+    controller.record_outcome(command, state.apply(command), state, NOW)
+    # None means that the heartbeat is neither refused nor made to wait.
+    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat("e2")) is None
 
 
 # Random command sequences.

@@ -98,7 +98,7 @@ def test_policy_caps_return_window(
     assert namespace.is_draining(record) is should_drain
 
 
-def test_unannounced_leave_reserves_nothing() -> None:
+def test_an_executor_that_leaves_without_announcing_a_return_reserves_nothing() -> None:
     state = state_with(executors=2, shards=4)
     apply_ok(state, cmd.announce_leaving("e1"))
     apply_ok(state, cmd.close_incarnation("e1", cause=CloseCause.LEFT, reserve_s=30.0))
@@ -245,6 +245,7 @@ def test_drain_during_restart_applies_after_return() -> None:
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     assert not namespace_of(state).accepts(namespace_of(state).executors["e1"])
     apply_ok(state, cmd.undrain("e1"))
+    assert namespace_of(state).accepts(namespace_of(state).executors["e1"])
 
 
 def test_a_name_with_neither_an_executor_nor_a_reservation_cannot_be_drained() -> None:

@@ -231,7 +231,8 @@ def test_the_loads_of_ended_shards_are_dropped_without_waiting_for_a_balancing_p
     state = state_with_temporary_shards("a")
     controller = Controller(state, now=0.0)
     soft = controller.soft_state(namespace_of(state), now=0.0)
-    # Ten shards have ended, but the leader still has their loads. Only "a" exists.
+    # A step drops loads only if shards have ended and it has over twice as many loads as shards.
+    # Here it has eleven loads, and only the shards "0" and "a" exist.
     ended_keys = [f"ended-{number}" for number in range(10)]
     soft.stats.ended_total["idle"] = len(ended_keys)
     loads = dict.fromkeys(["a", *ended_keys], 1.0)

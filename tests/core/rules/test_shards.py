@@ -53,6 +53,7 @@ def test_declaring_beyond_max_shards_declares_nothing() -> None:
     assert expect_refusal(state, cmd.declare_shards("a", "b", "c")).reason is Reason.QUOTA_EXCEEDED
     apply_ok(state, cmd.declare_shards("a", "b"))
     assert "room for 0" in expect_refusal(state, cmd.declare_shards("c")).detail
+    # With a limit below the number of shards, the reported room is not negative.
     apply_ok(state, cmd.set_policy(Policy(max_shards=1)))
     assert "room for 0" in expect_refusal(state, cmd.declare_shards("c")).detail
 

@@ -335,6 +335,20 @@ def test_undo_without_effect_is_refused() -> None:
 
 
 @pytest.mark.parametrize("build_command", [cmd.drain, cmd.cordon])
+@pytest.mark.parametrize("first_until_ms", [None, UNDO_MS])
+def test_a_repeated_action_changes_nothing_unless_it_replaces_the_expiry_with_another(
+    build_command, first_until_ms
+):
+    state = state_with(executors=1, shards=0)
+    first = replace(build_command("e1"), until_ms=first_until_ms, replaces_expiry=True)
+    apply_ok(state, first)
+    before = state.image()
+    apply_ok(state, first)
+    apply_ok(state, replace(first, until_ms=2 * UNDO_MS, reason="longer", replaces_expiry=False))
+    assert state.image() == before
+
+
+@pytest.mark.parametrize("build_command", [cmd.drain, cmd.cordon])
 @pytest.mark.parametrize(
     ("first_until_ms", "is_restored"), [(None, True), (UNDO_MS + 1, True), (UNDO_MS, False)]
 )
@@ -352,10 +366,6 @@ def test_undo_of_a_changed_expiry_restores_the_first_one_unless_it_has_passed(
     extension = replace(first, until_ms=2 * UNDO_MS, reason="longer")
     apply_ok(state, first)
     original = records[target]
-    for without_effect in (first, replace(extension, replaces_expiry=False)):
-        apply_ok(state, without_effect)
-        assert records[target] is original
-
     event = apply_action(state, extension)
     assert records[target] == replace(original, until_ms=2 * UNDO_MS)
     apply_undo(state, event)
