@@ -445,7 +445,7 @@ class World:
 
     def _extend_lease(self, executor: SimExecutor, rejected: Iterable[str]) -> None:
         """Extend the lease, except on rejected claims and on shards whose stop is overdue."""
-        # A shard that was not renewed stays unrenewed for its epoch, despite later responses.
+        # Once a shard is left out, later renewals omit it too, until it starts under a new epoch.
         for key in (*self.namespace.overdue_of(executor.name), *rejected):
             if key in executor.running:
                 executor.unrenewed_until.setdefault(key, executor.lease_end)

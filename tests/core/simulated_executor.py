@@ -89,7 +89,10 @@ class SimExecutor:
 
     @property
     def lease_end(self) -> float:
-        """The world's time at which its own clock, less a safety margin, ends the lease."""
+        """When it considers its lease ended, in the world's time.
+
+        It shortens the lease by a safety margin, and measures it on its own fast or slow clock.
+        """
         return self.lease_renewed_at + self.lease_length_s * (1 - CLOCK_ERROR) / self.clock_rate
 
     def has_lease(self, now: float) -> bool:

@@ -1,8 +1,8 @@
 """When the leader loop pauses between controller steps, so that other tasks can run.
 
-Each function gets the commands of one step. A step that only writes a load checkpoint is
+A step is represented by the tuple of its commands. One that only writes a load checkpoint is
 *background* work, and is always followed by a pause. Any other step with commands is *busy*, and is
-followed by one only after `BUSY_STEPS_MAX` in a row. An *idle* step has no commands.
+followed by a pause only after `BUSY_STEPS_MAX` in a row. An *idle* step has no commands.
 """
 
 import pytest

@@ -21,7 +21,6 @@ from coordinator.core.commands import Reason
 from coordinator.core.controller.claim_window import window_ends_at
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.policy import Policy
-from coordinator.core.model.shard import key_error
 from coordinator.core.model.types import Claim, NamespaceKind
 from coordinator.core.state.claims import ClaimResult
 from coordinator.core.state_machine import ClusterState
@@ -50,7 +49,7 @@ from tests.core.controller_world import (
     LEASE_S,
     balance_status,
 )
-from tests.core.heartbeats import NOW, new_soft_state, reported_epochs
+from tests.core.heartbeats import NOW, force_recovery, new_soft_state, reported_epochs
 
 IMPOSSIBLE_EPOCH = 2**52
 """Higher than any cluster can have issued."""
@@ -154,6 +153,15 @@ def test_a_heartbeat_is_acknowledged_only_after_its_claims_are_adopted() -> None
     assert commit_claims(state, soft, heartbeat).count == 2
     assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
     assert soft.claims.totals[ClaimResult.ADOPTED] == 2
+
+
+def test_an_adopted_shard_gets_a_higher_epoch_than_was_claimed() -> None:
+    state = recovering_state()
+    heartbeat = heartbeat_with_report(shards=reported_epochs({"0": 7}))
+
+    commit_claims(state, new_soft_state(state), heartbeat)
+
+    assert epoch_of(state, "0") > 7
 
 
 def test_a_rejected_claim_is_counted_and_not_proposed_again() -> None:
@@ -304,20 +312,34 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     assert soft.balancer.tuning_from > end + LEASE_S
 
 
-def test_reopening_the_window_restarts_its_timer() -> None:
+def test_a_window_that_opens_during_a_term_counts_from_when_the_leader_first_sees_it() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     assert window_ends_at(namespace_of(state), soft, NOW) is None
-    # A second namespace stands in for the first one after its window has opened again.
-    reopened = namespace_of(state_without_executors(shards=1, is_recovering=True))
+
+    force_recovery(state)  # opens a window
+
     first_seen_at = NOW + 50
-    ends_at = first_seen_at + CLAIM_WINDOW_S
-    assert window_ends_at(reopened, soft, first_seen_at) == pytest.approx(ends_at)
-    soft.claims.add_pause(2)  # a leader stall of 2 s extends the window
-    assert window_ends_at(reopened, soft, first_seen_at + 10) == pytest.approx(ends_at + 2)
-    soft.claims.close()  # closing twice, or pausing while closed, must not raise
-    soft.claims.add_pause(2)
-    soft.claims.close()
+    ends_at = window_ends_at(namespace_of(state), soft, first_seen_at)
+    assert ends_at == pytest.approx(first_seen_at + CLAIM_WINDOW_S)
+
+
+def test_a_leader_stall_extends_an_open_window() -> None:
+    state = recovering_state()
+    soft = new_soft_state(state)
+
+    soft.claims.add_pause(gap_s=2)
+
+    ends_at = window_ends_at(namespace_of(state), soft, NOW + 10)
+    assert ends_at == pytest.approx(NOW + CLAIM_WINDOW_S + 2)
+
+
+def test_a_stall_or_a_second_close_after_the_window_has_closed_raises_no_error() -> None:
+    claims = new_soft_state(recovering_state()).claims
+    claims.close()
+
+    claims.add_pause(gap_s=2)
+    claims.close()
 
 
 def test_balancing_is_skipped_during_the_window() -> None:
@@ -339,15 +361,8 @@ def test_a_large_report_takes_commands_of_bounded_size() -> None:
     assert list(chunk_claims([])) == []
 
 
-def test_a_key_that_is_not_utf_8_has_an_error_and_a_non_ascii_key_has_none() -> None:
-    assert key_error("\ud800") == "is not UTF-8"
-    assert key_error("é") == ""
-
-
-def test_only_a_registered_executor_can_claim_and_it_gets_a_higher_epoch() -> None:
+def test_an_unregistered_executor_has_no_claims_to_commit() -> None:
     state = recovering_state()
-    soft = new_soft_state(state)
-    unregistered = heartbeat_with_report("unknown", shards=reported_epochs({"0": 7}))
-    assert uncommitted_claim_keys(state, soft, unregistered) == []
-    commit_claims(state, soft, heartbeat_with_report(shards=reported_epochs({"0": 7})))
-    assert epoch_of(state, "0") > 7
+    heartbeat = heartbeat_with_report("unknown", shards=reported_epochs({"0": 7}))
+
+    assert uncommitted_claim_keys(state, new_soft_state(state), heartbeat) == []

@@ -159,15 +159,20 @@ def test_leader_changes_during_a_deploy_add_no_moves(seed: int) -> None:
 
 
 def test_a_rollback_moves_shards_to_the_previous_version() -> None:
-    world = world_at_v1(executors=6, shards=30)
-    for name in ("e1", "e2"):
-        restart_gracefully(world, name, version="v2", back_within_s=0, down_s=2)
-    restart_gracefully(world, "e1", version="v1", back_within_s=0, down_s=2)
+    """Versions have no order. The version to which an executor last changed is preferred."""
+    world = world_at_v1(executors=6, shards=60)
+    for name in ("e1", "e2", "e3"):
+        restart_gracefully(world, name, version="v2", back_within_s=20, down_s=2)
+    restart_gracefully(world, "e1", version="v1", back_within_s=20, down_s=2)
     since = world.now
+
     restart_gracefully(world, "e2", version="v1", back_within_s=0, down_s=2)
-    # e2 was the last executor on v2. Its shards went to the others, which run v1.
-    assert "e2" not in {move.target for move in moves_since(world, since)}
-    assert moves_since(world, since) != []
+
+    # All of the others had ten shards, but e3 still runs v2 and gets none of those of e2.
+    assert {move.target for move in moves_since(world, since)} == {"e1", "e4", "e5", "e6"}
+
+    # The fleet is balanced again once the rollback is complete.
+    restart_gracefully(world, "e3", version="v1", back_within_s=0, down_s=2)
     world.run_for(seconds=60)
     assert world.shard_count_gap <= 1
 
@@ -292,17 +297,26 @@ def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
     assert "e4" not in {move.source for move in moves}
 
 
-def test_handoffs_leave_no_shard_unowned_and_the_last_executor_keeps_its_shards() -> None:
+def test_the_handoffs_of_a_leaving_executor_leave_no_shard_unowned() -> None:
     world = world_at_v1(executors=3, shards=12)
     since = world.now
+
     world.executors["e1"].announce_leaving()
     world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=5)
+
     assert None not in world.new_owners_since(since)
+
+
+def test_a_leaving_executor_keeps_its_shards_if_the_others_are_leaving_or_drained() -> None:
+    world = world_at_v1(executors=3, shards=12)
+    world.executors["e1"].announce_leaving()
     world.apply_command(cmd.drain("e2"))
-    world.run_until(lambda w: w.executor_status("e2") == "drained", within_s=5)
+    world.run_until(lambda w: w.shard_counts["e3"] == 12 and w.is_settled(), within_s=10)
     since = world.now
+
     world.executors["e3"].announce_leaving()
     world.run_for(seconds=20)
+
     assert world.shards_moved_since(since) == []
     assert set(world.owners.values()) == {"e3"}
     assert all(world.executors_running(key) == ["e3"] for key in world.owners)

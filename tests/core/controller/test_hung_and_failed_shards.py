@@ -124,7 +124,8 @@ def test_a_shard_that_fails_to_start_is_tried_on_every_other_executor() -> None:
         world.executors[name].fails_to_start = {"0"}
     world.run_until_settled(within_s=10)
     assert world.owners["0"] == "e4"
-    assert len(assignment_times(world, "0")) <= 4  # at most once per executor
+    tried = [change.owner for change in world.owner_changes if change.key == "0" and change.owner]
+    assert tried == ["e1", "e2", "e3", "e4"]
 
 
 @pytest.mark.parametrize("executors", [1, 3])

@@ -18,7 +18,6 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.policy import BalancerMode, Policy
-from coordinator.core.model.types import NamespaceKind
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,
@@ -43,7 +42,6 @@ def test_a_new_leader_grants_leases_to_superseded_incarnations_too() -> None:
 
 def test_an_unseen_superseded_incarnation_expires() -> None:
     state = state_with(executors=1, shards=0)
-    apply_ok(state, cmd.create_namespace(NamespaceKind.FIXED, shard_count=1, name="unrelated"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # After the leader's term began, e2 joins, gets a shard and restarts, all without a heartbeat.

@@ -268,9 +268,9 @@ def test_every_shard_has_a_new_epoch_when_the_claim_window_closes(
     assert min(shard.epoch for shard in world.namespace.shards.values()) >= NEW_EPOCH_BASE
 
 
-@pytest.mark.parametrize("is_deleted_before", [True, False])
+@pytest.mark.parametrize("is_deleted_before_recovery", [True, False])
 @pytest.mark.parametrize("is_stopping", [True, False])
-def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_stopping):
+def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before_recovery, is_stopping):
     """A late heartbeat claims the shard, as still stopping or as stopped after a lost lease."""
     state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
     namespace = namespace_of(state)
@@ -281,12 +281,13 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before, is_st
         else heartbeat_with_report(last_held={"0": retired_epoch})
     )
     apply_ok(state, cmd.retire("0"))
-    if is_deleted_before:
+    if is_deleted_before_recovery:
         acknowledge_release(state, "0")  # which deletes a retired shard
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
+    # At the window's first heartbeat, the leader notes which shards have ended or are stopping.
     soft.record_heartbeat(namespace, heartbeat_with_report("e2"))
-    if not is_deleted_before:
+    if not is_deleted_before_recovery:
         acknowledge_release(state, "0")
     assert soft.validate_heartbeat(namespace, late_heartbeat) is None
     soft.record_heartbeat(namespace, late_heartbeat)

@@ -99,12 +99,10 @@ def test_a_silent_executor_that_responds_again_in_time_loses_nothing() -> None:
 def test_a_leader_stall_expires_no_executor() -> None:
     world = World(executors=2, shards=8, policy=NO_BALANCING).run_until_settled()
     before, epochs = world.owners, world.epochs
-    controller = world.controller
-    world.lose_leader()
-    world.now += 12.0  # the same leader resumes after a pause longer than a lease
-    world.controller = controller
-    assert controller is not None
-    controller.record_stall(12.0)
+
+    world.now += 12.0  # nothing runs for longer than a lease
+    assert world.controller is not None
+    world.controller.record_stall(12.0)
     # The leader steps before any heartbeat arrives, so only the recorded stall saves the leases.
     for executor in world.executors.values():
         executor.next_heartbeat_at = world.now + 1.5

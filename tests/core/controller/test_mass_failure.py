@@ -433,7 +433,7 @@ def test_a_second_outage_is_held_again() -> None:
     assert world.owners == owners
 
 
-def test_new_silent_executors_raise_the_alarm_again() -> None:
+def test_a_second_outage_is_held_although_the_first_failover_is_still_pending() -> None:
     world = settled_world()
     world.partition(*executor_range(1, 6))
     world.run_for(2 * LEASE_S)

@@ -34,6 +34,7 @@ def check_every_assignment():
 
 
 def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
+    """The leader replicates each shard's memory with `RecordMemory`, whenever it changes much."""
     world = world_with_executors(["e1", "e2"], shards=4, max_memory_per_executor=100)
     large_on_e1, small_on_e1 = world.keys_owned_by("e1")
     large_on_e2, small_on_e2 = world.keys_owned_by("e2")

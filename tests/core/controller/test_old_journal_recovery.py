@@ -40,10 +40,14 @@ def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     namespace = namespace_of(state)
     close = commands.CloseWindow(namespace=NS, created_revision=1, at_ms=1)
     seal = replace(close, only_seals=True)
-    # Closing the window has no effect before it is sealed.
-    for command in (RECOVER, close, seal):
-        apply_ok(state, command)
-        assert namespace.info.window is not None
+    apply_ok(state, RECOVER)
+    assert namespace.info.window is not None
+
+    apply_ok(state, close)
+    assert namespace.info.window is not None  # it cannot be closed before it is sealed
+    apply_ok(state, seal)
+    assert namespace.info.window.is_sealed
+
     # Claims are refused, from a known executor and from a joining one.
     expect_refusal(state, cmd.adopt_claims("e1", ("1", LOST_EPOCH)))
     assert expect_refusal(state, replace(cmd.join("new"), claimed=LOST_EPOCH)).cause == "expired"

@@ -1,16 +1,11 @@
 """Incremental balancing passes: slice sizes, and state changes between slices.
 
 A pass first collects the planner's input, then plans, one slice per controller step. While slices
-remain, a step returns no commands and asks to be woken at once. An incremental computation is a
-generator that yields the work done in each slice. The input's `holdings` lists each executor's
-shards, those that may not move (`holds`), and the executors that a shard must avoid (`bans`).
+remain, a step returns no commands and asks to be woken at once.
 
 `LargeNamespace` has a controller whose pass is due at `PASS_AT`, and 6,000 shards whose loads were
-reported 2 s before. Shard n belongs to e2 if n % 4 is 2, to e3 if it is 3, and otherwise to e1.
-
-`balancer.running_pass` is the unfinished pass. `last_pass` is the latest finished one, whose
-`skipped` says why it planned nothing. `build_fleet` returns the load and shard count of each
-executor, and `placeable` holds the unassigned shards.
+reported 2 s before. They are dealt out to e1, e1, e2 and e3 in turn, so e1 has half of them: "0"
+and "1" are on e1, "2" is on e2, and "3" is on e3.
 """
 
 from dataclasses import replace
@@ -77,6 +72,7 @@ def moves_of(step: Step) -> list[Move]:
 
 
 def planner_input_of(large: LargeNamespace):
+    """The input for a pass. Its `holdings` has each executor's shards, and the limits on moves."""
     return run_to_completion(build_planner_input(large.namespace, large.soft, PASS_AT))
 
 
@@ -104,6 +100,7 @@ def test_a_sliced_plan_equals_the_unsliced_plan() -> None:
 
 
 def test_slice_size_is_bounded() -> None:
+    """An incremental computation is a generator that yields the work done in each slice."""
     large = LargeNamespace()
     computations: list[Incremental[object]] = [
         build_planner_input(large.namespace, large.soft, PASS_AT)
@@ -135,7 +132,9 @@ def test_a_lost_executors_shards_are_reassigned_and_left_out_of_the_running_pass
         assert not {key for key, _ in moves_of(step)} & lost_keys
         for command in step.commands:
             apply_ok(large.state, command)
-        if large.soft.balancer.last_pass is not None and not large.namespace.placeable:
+        has_pass_ended = large.soft.balancer.last_pass is not None
+        unassigned_shards = large.namespace.placeable
+        if has_pass_ended and not unassigned_shards:
             break
     assert large.soft.balancer.running_pass is None
     assert not large.namespace.placeable
@@ -202,6 +201,7 @@ def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
 
 
 def test_the_fleet_totals_follow_handoffs_and_removals() -> None:
+    """`build_fleet` returns the total load and the shard count of each executor."""
     large = LargeNamespace()
     before = build_fleet(large.namespace, large.soft, PASS_AT)
     assert build_fleet(large.namespace, large.soft, PASS_AT) == before
@@ -290,7 +290,7 @@ def test_incremental_totals_match_a_recount() -> None:
     acknowledge_release(large.state, "2")
     apply_ok(large.state, cmd.park("3"))
     expire_and_remove(large.state, "e3")
-    assign_shards(large.state, ("6", "e1"), ("7", "e2"))
+    assert assign_shards(large.state, ("7", "e2"), ("11", "e1")).count == 2  # both were on e3
     incremental = build_fleet(large.namespace, large.soft, PASS_AT)
     # Discard the running totals, so that the next call counts from scratch.
     large.soft.totals = ExecutorTotals(large.soft.loads, large.soft.reports.steady)

@@ -87,7 +87,7 @@ def test_many_expiries_are_spread_over_steps() -> None:
     assert len(namespace.owned("e5")) == len(KEYS)
 
 
-def test_a_large_executor_is_closed_in_its_own_step() -> None:
+def test_the_shards_of_one_large_executor_are_reassigned_over_several_steps() -> None:
     state = large_state(executors=2, placed=True, extra_on_e0=3 * PLANNED_MAX)
     namespace = namespace_of(state)
     assert len(namespace.owned("e0")) > 3 * PLANNED_MAX

@@ -132,7 +132,8 @@ def test_poison_is_found_by_bisection_when_one_executor_is_up_at_a_time(
     make_poisonous(world, "7")
     world.run_until(has_parked_shard, within_s=200)
     assert parked_keys(world) == ["7"]
-    # Crashes this far apart need 100 times stronger evidence, like 100 times as many shards.
+    # Crashes this far apart may be unrelated, so the leader accepts a chance match 100 times less
+    # often. That takes as many crashes as a search among 100 times as many shards.
     assert total_crashes(world) <= crashes_max(executors=2, shards=100 * 40)
     world.run_until_settled()
 

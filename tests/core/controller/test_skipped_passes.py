@@ -31,7 +31,7 @@ from tests.core.builders import (
     state_without_executors,
 )
 from tests.core.command_builders import NS
-from tests.core.controller_world import ReportedShard, World, balance_status, fast_balancing_policy
+from tests.core.controller_world import World, balance_status, fast_balancing_policy
 from tests.core.heartbeats import AT_MS, NOW, build_heartbeat, new_soft_state, reported_loads
 
 
@@ -111,19 +111,33 @@ def test_a_new_leader_waits_half_a_horizon_before_fine_tuning(
     assert with_owners.balancer.next_pass_at == NOW + policy.lease_ttl_s
 
 
-@pytest.mark.parametrize("hold", ["pinned", "cooling", "unmeasured", "parked", "moving"])
-def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
-    """Shard 0 is on the overloaded e1, but `hold` names a reason why it may not move."""
+@pytest.mark.parametrize(
+    ("hold", "expected_moves"),
+    [
+        (None, {"0", "2"}),
+        ("pinned", {"2"}),
+        ("cooling", {"2"}),
+        ("unmeasured", {"2"}),
+        ("parked", {"2"}),
+        ("moving", {"2"}),
+    ],
+)
+def test_balancing_skips_held_shards_and_moves_others(
+    hold: str | None, expected_moves: set[str]
+) -> None:
+    """Only "0" and "2" can relieve the overloaded e1. `hold` is a reason why "0" may not move."""
     # One shard of sixty may be unmeasured without the loads as a whole being stale.
     state = state_with(executors=2, shards=60, policy=balancer_policy(move_budget_ratio=1.0))
     namespace = namespace_of(state)
+    for key in sorted(namespace.shards.keys() - {"0", "2"}):
+        apply_ok(state, cmd.pin(key, namespace.shards[key].executor))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace, NOW)
     for executor, load in (("e1", 3.0), ("e2", 1.0)):
-        reported = {key: ReportedShard(epoch=1, load=load) for key in namespace.owned(executor)}
+        loads = dict.fromkeys(namespace.owned(executor), load)
         if hold == "unmeasured":
-            reported.pop("0", None)
-        soft.record_heartbeat(namespace, build_heartbeat(executor, shards=reported))
+            loads.pop("0", None)
+        soft.record_heartbeat(namespace, build_heartbeat(executor, shards=reported_loads(loads)))
     match hold:
         case "pinned":
             apply_ok(state, cmd.pin("0", "e1"))
@@ -135,8 +149,8 @@ def test_balancing_skips_held_shards_and_moves_others(hold: str) -> None:
             start_handoff(state, "0", target="e2", cause=Cause.OPERATOR)
     # Make a pass due now, without the new leader's usual wait.
     soft.balancer.next_pass_at = soft.balancer.tuning_from = NOW
+
     step = controller.step(state, NOW, AT_MS)
+
     starts = [command for command in step.commands if isinstance(command, StartHandoffs)]
-    moved_keys = [move.key for start in starts for move in start.moves]
-    assert moved_keys
-    assert "0" not in moved_keys
+    assert {move.key for start in starts for move in start.moves} == expected_moves

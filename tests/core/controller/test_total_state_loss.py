@@ -139,14 +139,9 @@ def test_shards_return_to_their_owners_although_commands_and_outcomes_get_lost()
 
 def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
     """Balancing is on, but the new leader has seen the loads for too short a time to act."""
-    loads = {str(number): 10.0 if number < 4 else 1.0 for number in range(16)}
-    world = World(
-        executors=4,
-        shards=16,
-        policy=NO_BALANCING,
-        load_of=lambda key: loads[key],
-    )
-    world.run_until_settled(within_s=20)
+    world = World(executors=4, shards=16, policy=NO_BALANCING).run_until_settled()
+    heavy_keys = world.keys_owned_by("e1")
+    world.load_of = lambda key: 10.0 if key in heavy_keys else 1.0
     apply_ok(world.state, cmd.set_policy(fast_balancing_policy(mode=BalancerMode.ON)))
     before = world.owners
     world.lose_cluster_state()
@@ -154,6 +149,9 @@ def test_a_recovered_fleet_is_not_balanced_on_a_short_sample() -> None:
     assert world.namespace.info.window is None
     assert world.owners == before
     assert not world.leader_commands(commands.StartHandoffs)
+
+    # With a longer sample, it does relieve e1.
+    world.run_until(lambda w: w.owners != before, within_s=30)
 
 
 def test_the_claim_window_and_initial_hold_overlap() -> None:

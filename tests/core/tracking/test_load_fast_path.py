@@ -39,32 +39,55 @@ def test_the_fast_path_matches_the_general_path(reported) -> None:
         assert fast.take_changed() == general.take_changed()
 
 
-def test_the_fast_path_rejects_irregular_reports() -> None:
+def tracker_after_one_report() -> LoadTracker:
+    """Executor "e" has reported a load of 1 for "a" and 2 for "b", at time 2."""
     tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
-    # Nothing was reported before.
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=0.0)
     tracker.record_loads("e", {"a": 1.0, "b": 2.0}, owned=["a", "b"], now=2.0)
-    # A load is missing or invalid.
-    for loads in ([1.0, None], [1.0, -1.0], [1.0, float("inf")], [1.0, float("nan")]):
-        assert not tracker.record_same_shards("e", ("a", "b"), loads, now=4.0)
-    # The keys differ from the last report in order or number.
-    assert not tracker.record_same_shards("e", ("b", "a"), [1.0, 2.0], now=4.0)
-    assert not tracker.record_same_shards("e", ("a",), [1.0], now=4.0)
+    return tracker
+
+
+def test_the_fast_path_rejects_a_first_report() -> None:
+    tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
+
+    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=0.0)
+
+
+@pytest.mark.parametrize(
+    ("keys", "loads"),
+    [
+        pytest.param(("a", "b"), [9.0, None], id="missing load"),
+        pytest.param(("a", "b"), [9.0, -1.0], id="negative load"),
+        pytest.param(("a", "b"), [9.0, float("inf")], id="infinite load"),
+        pytest.param(("a", "b"), [9.0, float("nan")], id="not a number"),
+        pytest.param(("b", "a"), [9.0, 9.0], id="another order"),
+        pytest.param(("a",), [9.0], id="fewer shards"),
+    ],
+)
+def test_the_fast_path_rejects_an_irregular_report_and_records_nothing(keys, loads) -> None:
+    tracker = tracker_after_one_report()
+
+    assert not tracker.record_same_shards("e", keys, loads, now=4.0)
     assert tracker.smoothed("a") == 1.0
-    tracker.take_changed()  # clears the record of changes
-    # A report at the time of the previous one is accepted and changes nothing, but it cannot add
-    # a shard ("c").
-    assert tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=2.0)
-    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0, 3.0], now=2.0, gained=["c"])
-    assert tracker.take_changed() == set()
-    # A shard of the block was forgotten.
+
+
+def test_the_fast_path_rejects_a_report_after_one_of_its_shards_was_forgotten() -> None:
+    tracker = tracker_after_one_report()
     tracker.forget("b")
+
     assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=6.0)
 
 
+def test_a_report_at_the_time_of_the_previous_one_changes_nothing_and_cannot_add_a_shard() -> None:
+    tracker = tracker_after_one_report()
+    tracker.take_changed()  # clears the record of changes
+
+    assert tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0], now=2.0)
+    assert not tracker.record_same_shards("e", ("a", "b"), [1.0, 2.0, 3.0], now=2.0, gained=["c"])
+    assert tracker.take_changed() == set()
+
+
 def test_a_moved_shard_joins_the_block_of_its_new_owner() -> None:
-    tracker = LoadTracker(horizon_s=60.0, interval_s=2.0)
-    tracker.record_loads("e", {"a": 1.0, "b": 2.0}, owned=["a", "b"], now=2.0)
+    tracker = tracker_after_one_report()
     tracker.record_loads("f", {"b": 4.0, "c": 3.0}, owned=["b", "c"], now=3.0)
     # "b" has left the block of "e", so only "f" can use the fast path.
     assert not tracker.record_same_shards("e", ("a", "b"), [9.0, 9.0], now=4.0)

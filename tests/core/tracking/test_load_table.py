@@ -88,7 +88,7 @@ def test_a_block_total_is_the_sum_of_its_means(changes) -> None:
                 table.remove(subject)
             case "put_block":
                 # Give the shards of one block different weights.
-                weights = [0.5 if key < "s2" else value / 100.0 for key in subject]
+                weights = [0.5 if key in KEYS[::2] else value / 100.0 for key in subject]
                 table.put_block(tuple(subject), [value] * len(subject), weights, ended=value)
             case "update":
                 for load_block in table.blocks():

@@ -6,9 +6,7 @@ clock error) and looks for *evidence*: an epoch, incarnation, lease or cursor th
 can explain. Evidence starts a recovery.
 
 `check_heartbeat` returns whether the lease may be renewed, and `guard.evidence` describes the
-evidence, or is empty. A heartbeat's `last_held` has the epochs of shards that were stopped after a
-lost lease, and its `lease_s` is the length of the executor's last lease. A *run* is one ownership
-of a shard.
+evidence, or is empty.
 
 `state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
 of e1 are e1-1, e1-2 and so on.
@@ -60,7 +58,11 @@ def state_and_guard_after_restart():
 
 
 def heartbeat_of_e1(state, **changes):
-    """A heartbeat during the hold in which e1 reports shard "0" under its current epoch."""
+    """A heartbeat during the hold in which e1 reports shard "0" under its current epoch.
+
+    `changes` are fields of the heartbeat. `last_held` has the epochs of the shards that were
+    stopped after a lost lease, and `lease_s` is the length of the executor's last lease.
+    """
     usual = Heartbeat(
         executor="e1",
         incarnation="e1-1",
@@ -89,7 +91,11 @@ def test_assignments_and_planning_wait_for_one_lease():
     controller = Controller(state, now=-5.0, paused_until=guard.hold_ends)
     assert not controller.step(state, now=10.0, at_ms=0).commands
     assert controller.step(state, now=10.2, at_ms=0).commands
-    # Once the node accepts its state as current, there is no hold at any time.
+
+
+def test_there_is_no_hold_once_the_node_trusts_its_state_to_be_current():
+    _, guard = state_and_guard_after_restart()
+
     guard.trust()
     assert not guard.holds(NS, now=0.0)
 
@@ -151,9 +157,10 @@ def recreate_namespace(state):
 
 @pytest.mark.parametrize("is_stopping", [True, False])
 @pytest.mark.parametrize(
-    "end_run", [move_shard, retire_shard, retire_and_declare_again, park_shard, recreate_namespace]
+    "end_ownership",
+    [move_shard, retire_shard, retire_and_declare_again, park_shard, recreate_namespace],
 )
-def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping):
+def test_an_ownership_that_ended_before_the_restart_is_no_evidence(end_ownership, is_stopping):
     """e1 still reports shard "0": as running if its stop hangs, or else in `last_held`."""
     state = state_with(executors=2, shards=2, kind=NamespaceKind.OPEN)
     guard = RestartGuard(has_journal=True)
@@ -161,7 +168,7 @@ def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping
         late_heartbeat = heartbeat_of_e1(state)
     else:
         late_heartbeat = heartbeat_of_e1(state, shards={}, last_held={"0": epoch_of(state, "0")})
-    end_run(state)
+    end_ownership(state)
     guard.begin(state, now=0.0)
     assert guard.check_heartbeat(namespace_of(state), late_heartbeat)
     assert not guard.evidence(state)
@@ -172,7 +179,7 @@ def test_a_run_that_ended_before_the_restart_is_no_evidence(end_run, is_stopping
     [("e1", 100, False), ("e2", 100, True), ("e1", 2, False), ("e1", 1, False)],
     ids=["the former owner", "another executor", "two records kept", "one record kept"],
 )
-def test_a_run_since_the_restart_is_evidence_only_if_another_executor_reports_it(
+def test_an_epoch_issued_since_the_restart_is_evidence_only_if_another_executor_reports_it(
     executor, history_size, is_evidence, monkeypatch
 ):
     """Shard "0" ran on e1, so only a report from e2 is evidence.

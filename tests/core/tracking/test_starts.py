@@ -154,10 +154,14 @@ def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
         executor.fails_to_start.clear()
     world.run_for(2 * delay_s + 2)
     assert world.executors_running("0")
-    # After MEMORY_S, the search for due retries forgets the park. There is then none to postpone.
-    world.soft_state.parks.take_due(world.namespace, world.now + parks.MEMORY_S)
-    world.soft_state.parks.postpone("0", world.now)
-    assert world.soft_state.parks.retry_at("0") is None
+    # Long after the retry, the next search for due retries drops the record of the park.
+    retries = world.soft_state.parks
+    retries.take_due(world.namespace, world.now + parks.MEMORY_S)
+    assert retries.retry_at("0") is None
+
+    # Postponing the retry of a shard without such a record does not schedule one.
+    retries.postpone("0", world.now)
+    assert retries.retry_at("0") is None
 
 
 def test_retrying_a_poison_shard_costs_one_crash():
