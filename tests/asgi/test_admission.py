@@ -17,7 +17,8 @@ from tests.client.handles import running_shard
 
 @pytest.mark.parametrize("is_granted", [True, False])
 async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_granted):
-    shard, shard_state, _ = running_shard()
+    shard, shard_state, _clock = running_shard()
+    # These are the shards of one worker. None of the arguments affects admission.
     shards = LocalShards(
         state=None,
         limits=TimeLimits(finish_timeout_s=None, leave_timeout_s=30.0),

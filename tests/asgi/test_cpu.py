@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.parametrize("via", ["a", "b"])
 async def test_a_backlog_of_cpu_bound_requests_lets_other_tasks_run(workers: WebWorkers, via):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     # The handler records "handler ran", and schedules a callback that records "loop iterated".
     path = "/k/x/burn-cpu-on-loop?cpu_s=0.03"

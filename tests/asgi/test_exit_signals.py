@@ -1,7 +1,8 @@
 """How a web worker learns that its server is about to exit, in time to stop its shards.
 
 `ExitSignals` intercepts signals and notifies the worker. It can delay them, so that they do not end
-the process before the shards have saved their state.
+the process before the shards have saved their state. It delays SIGTERM and SIGINT if the server
+runs no ASGI lifespan (`has_lifespan=False`), because such a server would not wait for the stops.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from shard_coordinator.asgi.signals import ExitSignals
 
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
 def test_only_the_socket_that_accepted_the_request_is_watched(family, monkeypatch, tmp_path):
-    """A server that recycles a worker sends no signal, so the worker watches for this to close."""
+    """To recycle a worker, a server sends no signal, but closes its listening socket."""
     monkeypatch.chdir(tmp_path)
     is_unix = family == socket.AF_UNIX
     with (
@@ -28,7 +29,9 @@ def test_only_the_socket_that_accepted_the_request_is_watched(family, monkeypatc
     ):
         client.connect(server.getsockname())
         with server.accept()[0]:
-            listeners = find_listeners({"server": None if is_unix else server.getsockname()})
+            # Some servers leave the address of a Unix socket out of the request's ASGI scope.
+            scope = {"server": None if is_unix else server.getsockname()}
+            listeners = find_listeners(scope)
         (listener,) = listeners
         assert listener.descriptor == server.fileno()
         assert not listener.is_closed
@@ -57,7 +60,7 @@ async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_sec
 ):
     """`ExitSignals` notifies the worker at once, which calls `release` after its shards stop."""
     notified = asyncio.Event()
-    with contextlib.closing(ExitSignals(notified.set, has_lifespan=False)) as signals:
+    with contextlib.closing(ExitSignals(notify=notified.set, has_lifespan=False)) as signals:
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
             signal.raise_signal(number)
         await notified.wait()
@@ -69,7 +72,7 @@ async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_sec
 
 
 async def test_a_forked_child_delays_no_signal(server_signals, monkeypatch):
-    with contextlib.closing(ExitSignals(pytest.fail, has_lifespan=False)):
+    with contextlib.closing(ExitSignals(notify=pytest.fail, has_lifespan=False)):
         with monkeypatch.context() as patch:
             patch.setattr(os, "getpid", os.getppid)  # another PID, as after a fork
             signal.raise_signal(signal.SIGTERM)
@@ -89,7 +92,7 @@ def raised_signals(monkeypatch):
 async def test_a_hangup_that_would_end_the_process_is_delayed_until_the_close(raised_signals):
     notified = asyncio.Event()
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    with contextlib.closing(ExitSignals(notified.set, has_lifespan=True)):
+    with contextlib.closing(ExitSignals(notify=notified.set, has_lifespan=True)):
         assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
         os.kill(os.getpid(), signal.SIGHUP)
         await notified.wait()
@@ -101,7 +104,7 @@ async def test_a_hangup_that_would_end_the_process_is_delayed_until_the_close(ra
 @pytest.mark.parametrize("handler", [signal.SIG_IGN, lambda *_: None], ids=["ignored", "handled"])
 async def test_a_hangup_that_the_server_ignores_or_handles_is_left_alone(handler, raised_signals):
     signal.signal(signal.SIGHUP, handler)
-    with contextlib.closing(ExitSignals(pytest.fail, has_lifespan=True)):
+    with contextlib.closing(ExitSignals(notify=pytest.fail, has_lifespan=True)):
         assert signal.getsignal(signal.SIGHUP) is handler
     assert raised_signals == []
     assert signal.getsignal(signal.SIGHUP) is handler

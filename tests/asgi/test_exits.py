@@ -7,7 +7,7 @@ supported server.
 `workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
 receives a request, and `workers.events` lists what the shards and handlers of all workers did.
 `workers[NAME]` is the middleware's internal `Worker`. The route `/stream` never ends, and `/slow`
-waits like a long poll.
+waits like a long poll. A stream's `kind` is its media type.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ async def test_endless_responses_of_many_shards_share_one_wait_at_exit(
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 2.0)
     # 60 shards stop two at a time. If each waited 2 s for its stream, the exit would run out of
     # time before all had stopped.
-    await workers.start("a", max_concurrent_callbacks=2)  # one wait per stop would take 60 s
+    await workers.start("a", max_concurrent_callbacks=2)
     urls = [workers.url(f"/k/{key}/stream?kind=application/x-ndjson", via="a") for key in range(60)]
     streams = await asyncio.gather(*map(workers.http.get, urls))
     await workers.stop("a")  # no signal: the server only closes its socket, as when it recycles
@@ -47,7 +47,7 @@ async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fa
 ):
     # For this long after an exit signal, the worker keeps its shards and serves requests.
     monkeypatch.setattr(worker, "_LAST_REQUESTS_S", 3.0)
-    await workers.start("a", owning="x", timeout_s=600)  # a wait for an owner would hang
+    await workers.start("a", owning_key="x", timeout_s=600)  # a wait for an owner would hang
     workers["a"]._leave()  # as a signal does, before the server closes its socket
     await asyncio.sleep(0.3)
     # The readiness probe fails at once, while the shard still serves.
@@ -60,7 +60,7 @@ async def test_the_last_worker_serves_requests_just_after_the_signal_and_then_fa
 async def test_an_exiting_worker_ends_the_endless_requests_that_it_forwards(
     workers: WebWorkers, monkeypatch
 ):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
     # How long this worker lets a GET go without a response before it cancels it.
@@ -93,7 +93,8 @@ async def test_a_synchronous_state_generator_starts_and_stops_in_one_thread(work
 @pytest.mark.timeout(240)
 @pytest.mark.usefixtures("dev_node")
 async def test_open_streams_do_not_keep_a_server_process_from_exiting(servers: Servers, http):
-    app = "tests.asgi.service:create_sharded_app"  # its stream begins with "data: web"
+    """The servers run as processes. The first one gets the key "x", and the second forwards."""
+    app = "tests.asgi.service:create_sharded_app"  # its stream sends "data: web" and then waits
     streams, sockets = {}, {}
     for name in ("owner", "forwarder"):
         await servers.start_uvicorn(name, free_port(), app, "--factory")

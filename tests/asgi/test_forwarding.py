@@ -274,7 +274,10 @@ LITESTAR_CASES = [
 
 
 async def start_owner_and_forwarder(workers: WebWorkers, install, prefix=""):
-    """Start workers "a" and "b". The first request, to "a", makes it the owner of the key "x"."""
+    """Start workers "a" and "b". The first request, to "a", makes it the owner of the key "x".
+
+    `install(events, options)` returns an application whose middleware has these options.
+    """
 
     async def state(shard):
         yield f"state of {shard.key}"

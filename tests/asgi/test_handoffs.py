@@ -26,7 +26,7 @@ via_owner_and_via_other_worker = pytest.mark.parametrize("via", ["a", "b"])
 
 @via_owner_and_via_other_worker
 async def test_a_handoff_finishes_requests_and_holds_new_ones(workers: WebWorkers, via):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     slow = asyncio.create_task(workers.get_json("/k/x/slow", via=via))
     await workers.wait_for_event("slow request began")
@@ -53,7 +53,7 @@ async def test_a_handoff_finishes_requests_and_holds_new_ones(workers: WebWorker
 
 @via_owner_and_via_other_worker
 async def test_a_handoff_ends_streams_and_websockets(workers: WebWorkers, via, monkeypatch):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     monkeypatch.setattr(exchange, "STREAM_GRACE_S", 0.1)
     async with (
@@ -66,7 +66,7 @@ async def test_a_handoff_ends_streams_and_websockets(workers: WebWorkers, via, m
         assert (socket.protocol, await socket.receive_bytes()) == ("chat", "a:é".encode())
         await workers.begin_handoff("x", to="b")
         assert (await socket.receive()).data == aiohttp.WSCloseCode.SERVICE_RESTART
-        assert await event_stream.read() == b"\n"  # ends cleanly
+        assert await event_stream.read() == b"\n"  # the rest of that event, and then a clean end
         with pytest.raises(aiohttp.ClientPayloadError):  # must not look complete
             await download.read()
     assert await workers.who_serves("/k/x", via=via) == "b"
@@ -76,7 +76,7 @@ async def test_a_handoff_ends_streams_and_websockets(workers: WebWorkers, via, m
 
 async def test_a_move_ends_long_polls_and_waits_for_writes(workers: WebWorkers, monkeypatch):
     monkeypatch.setattr(exchange, "POLL_GRACE_S", 0.1)
-    await workers.start("a", owning="x", finish_timeout_s=None)
+    await workers.start("a", owning_key="x", finish_timeout_s=None)
     await workers.start("b")
 
     body_may_end = asyncio.Event()
@@ -116,7 +116,8 @@ async def test_a_request_that_never_ends_is_cancelled_before_the_stop(workers: W
 async def test_a_shard_stops_after_the_timeout_even_inside_an_in_use_block(
     workers: WebWorkers, caplog
 ):
-    await workers.start("a", owning="x", finish_timeout_s=0.1)
+    await workers.start("a", owning_key="x", finish_timeout_s=0.1)
+    # An `in_use` block normally makes the shard's stop wait until the block ends.
     with workers["a"].executor.owned("x").in_use():
         await workers.operator.drain_shard(NAMESPACE, "x", reason="test")
         await workers.wait_for_event("shard stopped")
@@ -124,7 +125,7 @@ async def test_a_shard_stops_after_the_timeout_even_inside_an_in_use_block(
 
 
 async def test_a_parked_shard_gets_503_without_waiting(workers: WebWorkers):
-    await workers.start("a", owning="x", timeout_s=600)  # a wait for an owner would hang
+    await workers.start("a", owning_key="x", timeout_s=600)  # a wait for an owner would hang
     await workers.operator.drain_shard(NAMESPACE, "x", reason="test")  # parks it
     await workers.wait_for_event("shard stopped")
     response = await workers.get("/k/x", via="a")
@@ -135,7 +136,7 @@ async def test_a_parked_shard_gets_503_without_waiting(workers: WebWorkers):
 
 @via_owner_and_via_other_worker
 async def test_a_shard_that_is_being_retired_is_created_again(workers: WebWorkers, via):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     slow = asyncio.create_task(workers.get_json("/k/x/slow", via="a"))
     await workers.wait_for_event("slow request began")

@@ -48,23 +48,24 @@ def test_a_worker_without_a_temporary_folder_uses_shared_memory_or_says_what_it_
 
     monkeypatch.setattr(tempfile, "gettempdir", read_only)
     monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path))
-    WorkerNumber("a").close()
+    WorkerNumber("shop").close()
     Credentials().server_context()
-    # The key pair has left no file. Only the lock file of "a" number 0 remains.
-    assert [path.name for path in tmp_path.glob("*/*")] == ["a+0"]
+    # The key pair has left no file. Only the lock file of worker 0 of "shop" remains.
+    assert [path.name for path in tmp_path.glob("*/*")] == ["shop+0"]
     monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path / "missing"))
     with pytest.raises(OSError, match=r"need a writable folder .* set TMPDIR"):
-        WorkerNumber("a")
+        WorkerNumber("shop")
 
 
 def test_a_proof_of_identity_is_valid_only_from_its_sender_to_its_recipient():
     a, b, c = Credentials(), Credentials(), Credentials()
-    # An address contains the fingerprint of its owner's key. Hosts and ports are arbitrary here.
-    proof = a.proof_for(b.address("::1", 2))
-    assert b.accepts(proof, a.address("::1", 1))
-    assert not c.accepts(proof, a.address("::1", 1))  # another recipient
-    assert not b.accepts(proof, c.address("::1", 3))  # another sender
-    assert not any(b.accepts(invalid, a.address("::1", 1)) for invalid in ("", "é", proof[1:]))
+    # An address contains the fingerprint of its owner's key. Its host and port do not matter here.
+    address_a, address_b, address_c = a.address("::1", 1), b.address("::1", 2), c.address("::1", 3)
+    proof = a.proof_for(address_b)
+    assert b.accepts(proof, address_a)
+    assert not c.accepts(proof, address_a)  # another recipient
+    assert not b.accepts(proof, address_c)  # another sender
+    assert not any(b.accepts(invalid, address_a) for invalid in ("", "é", proof[1:]))
 
 
 def test_a_worker_advertises_a_loopback_address_only_if_all_nodes_are_on_loopback(monkeypatch):
@@ -85,7 +86,7 @@ def test_a_worker_advertises_a_loopback_address_only_if_all_nodes_are_on_loopbac
 async def test_a_link_between_workers_needs_the_registered_key_pair_on_both_sides(
     workers: WebWorkers,
 ):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     address = (await workers.operator.executor(NAMESPACE, executor_name("a"))).address
     assert address.startswith("wss://127.0.0.1:")

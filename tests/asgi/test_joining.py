@@ -22,6 +22,7 @@ from tests.waiting import until
 
 @pytest.mark.long
 async def test_a_server_without_a_lifespan_joins_at_the_first_request(workers: WebWorkers):
+    # Under uvicorn without a lifespan, the middleware accepts no `state` generator.
     await workers.start("a", lifespan="off", state=None)
     await asyncio.gather(workers.get_json("/k/x", via="a"), workers.get_json("/k/x", via="a"))
     assert len(await workers.operator.executors(NAMESPACE)) == 1
@@ -29,7 +30,7 @@ async def test_a_server_without_a_lifespan_joins_at_the_first_request(workers: W
 
 @pytest.mark.long
 async def test_an_evicted_worker_stops_its_shards_and_joins_again(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     evicted = workers["a"].executor
     await workers.operator.evict_executor(NAMESPACE, executor_name("a"), reason="test")
@@ -41,7 +42,7 @@ async def test_an_evicted_worker_stops_its_shards_and_joins_again(workers: WebWo
 
 @pytest.mark.long
 async def test_a_superseded_worker_takes_another_name(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     # Another executor joins under the name of worker "b".
     async with Executor(
@@ -79,7 +80,7 @@ async def test_a_worker_does_not_join_if_its_application_fails_to_start():
 @pytest.mark.long
 async def test_a_mounted_application_with_state_is_refused(workers: WebWorkers, caplog):
     """A mounted application gets no lifespan events, so its state would not be saved at exit."""
-    parent, app = FastAPI(), workers.build_app("a")
+    parent, app = FastAPI(), workers.build_app("a")  # which has no middleware yet
     options = workers.join_options("a")
     app.add_middleware(
         ShardMiddleware, key="/k/{key}", state=workers.record_start_and_stop, **options

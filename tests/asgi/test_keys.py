@@ -56,9 +56,11 @@ async def test_a_fixed_namespace_hashes_the_key_to_one_of_its_shards(workers: We
     await workers.start("a", namespace="few", shard_count=3, key=read_user, state=state)
 
     body = await workers.get_json("/k/ignored", via="a", headers={"x-user": "042"})
+    # The key function returns the number 42, which is hashed as the text "42".
     assert body["state"] == f"state of {shard_for('42', 3)}"
     without_header = await workers.get("/k/ignored", via="a")
     assert without_header.status == 400
 
     await workers.stop("a")
+    # The only worker ran all three shards, because those of a fixed namespace need no request.
     assert workers.events == ["shard stopped"] * 3 + ["app shut down"]

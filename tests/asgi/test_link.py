@@ -30,7 +30,8 @@ class RecordingSocket:
         self.receive = asyncio.Event().wait
 
     async def send_bytes(self, data):
-        self.batches.append([payload for _, _, payload in msgspec.msgpack.decode(data)])
+        frames = msgspec.msgpack.decode(data)
+        self.batches.append([payload for _request_number, _kind, payload in frames])
 
 
 @pytest.mark.parametrize(
@@ -60,10 +61,11 @@ async def test_only_a_busy_link_waits_for_the_next_iteration(busy_s, batches, mo
 async def test_a_request_sent_to_a_worker_that_is_not_the_owner_is_retried_at_the_owner(
     workers: WebWorkers, body, monkeypatch
 ):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     await workers.start("c")
     sender, non_owner = workers["b"], workers["c"]
+    # Wait until b and c know of each other, and c knows the real owner.
     await until(lambda: non_owner.name in sender.router.executors())
     await until(lambda: sender.name in non_owner.router.executors())
     await until(lambda: non_owner.router.owner("x"))
@@ -78,7 +80,7 @@ async def test_a_request_sent_to_a_worker_that_is_not_the_owner_is_retried_at_th
 
 @pytest.mark.long
 async def test_a_request_for_a_known_owner_skips_the_retry_loop(workers: WebWorkers, monkeypatch):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     await workers.get_json("/k/x", via="b")  # opens the link
     await until(lambda: workers["b"].router.owner("x"))
@@ -89,13 +91,13 @@ async def test_a_request_for_a_known_owner_skips_the_retry_loop(workers: WebWork
 
 @pytest.mark.long
 async def test_a_lost_link_gives_502_without_a_retry(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     slow = asyncio.create_task(workers.get("/k/x/slow", via="b"))
     await workers.wait_for_event("slow request began")
     # Close the link while it carries the request.
-    (link,) = workers["b"].peers._links.values()
-    await link.result()._socket.close()
+    (link_future,) = workers["b"].peers._links.values()
+    await link_future.result()._socket.close()
     assert (await slow).status == 502
     assert await workers.who_serves("/k/x", via="b") == "a"
     assert workers.events == ["shard started", "slow request began"]

@@ -152,12 +152,15 @@ class Service:
     async def _move(self, key, name):
         async with asyncio.timeout(WAIT_S):
             while (shard := await self.operator.shard(NAMESPACE, key)).executor != name:
-                if shard.next is None:
+                if shard.next is None:  # no handoff is in progress
                     await self.operator.move_shard(NAMESPACE, key, to=name, reason="test")
                 await asyncio.sleep(0.2)
 
     async def begin_work(self, key):
-        """Begin the kind of work that the key is named after, and leave it open."""
+        """Begin the kind of work that the key is named after, and leave it open.
+
+        A WebSocket, a stream and a background task each increment the key's counter once.
+        """
         kind = key.partition("-")[0]
         match kind:
             case "poll":
@@ -167,6 +170,7 @@ class Service:
             case "background":
                 async with self.http.get(self.url(f"/k/{key}/background")) as response:
                     await response.read()
+                # A background task makes this increment later, while the shard is stopping.
                 self.acknowledged[key] += 1
             case "websocket":
                 socket = await self.http.ws_connect(self.url(f"/k/{key}/websocket"))

@@ -30,14 +30,16 @@ async def test_the_owner_sees_the_original_request(workers: WebWorkers, via):
     async def state(shard):
         yield f"state of {shard.key}"
 
-    await workers.start("a", owning="x", state=state)
+    await workers.start("a", owning_key="x", state=state)
     await workers.start("b", state=state)
     headers = [
         ("x-tag", "1"),
         ("x-tag", "2"),
         ("x-forwarded-for", "192.0.2.7"),
-        ("x-worker", executor_name("a")),
+        ("x-worker", executor_name("a")),  # used between workers; a client's has no effect
     ]
+    # Each application has its worker's name as its title and in its lifespan state. The client's
+    # address comes from x-forwarded-for, which uvicorn applies.
     assert await workers.get_json("/k/x?q=%26", via=via, headers=headers) == {
         "worker": "a",
         "app_title": "a",
@@ -52,7 +54,7 @@ async def test_the_owner_sees_the_original_request(workers: WebWorkers, via):
 
 @via_owner_and_via_other_worker
 async def test_a_key_is_optional_percent_decoded_and_validated(workers: WebWorkers, via):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     # This route has no key, and responds with the name of the worker that serves it.
     assert await workers.get_json("/plain", via=via) == via
@@ -63,7 +65,7 @@ async def test_a_key_is_optional_percent_decoded_and_validated(workers: WebWorke
 
 
 async def test_bodies_of_any_size_arrive_whole(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     for size, options in [(0, {}), (9, {}), (9, {"expect100": True}), (10**6, {"chunked": True})]:
         body = random.randbytes(size)
@@ -74,7 +76,7 @@ async def test_bodies_of_any_size_arrive_whole(workers: WebWorkers):
 
 
 async def test_a_stalled_client_pauses_only_its_own_stream(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     activity = workers["a"].executor.owned("x").activity  # measures how long "x" is idle
     async with workers.open_response("/k/x/stream?size=100000&pause_s=0", via="b"):
@@ -93,7 +95,7 @@ async def test_a_stalled_client_pauses_only_its_own_stream(workers: WebWorkers):
 async def test_a_request_that_reached_the_application_is_not_retried(
     workers: WebWorkers, via, caplog
 ):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     # 421 and `Misdirected` normally mean a wrong owner, but here the application produces them.
     assert (await workers.get("/k/x/bytes?count=1&status=421", via=via)).status == 421
@@ -103,7 +105,7 @@ async def test_a_request_that_reached_the_application_is_not_retried(
 
 
 async def test_a_clients_close_code_reaches_the_owner(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     socket = await workers.open_websocket("/k/x/ws", via="b")
     await socket.close(code=4001)

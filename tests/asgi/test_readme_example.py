@@ -136,7 +136,7 @@ async def test_no_request_fails_during_a_scale_out_drain_restart_and_election(
             # Every key is now served by a new process.
             assert not before & traffic.owner_pids()
 
-            # Kill the coordinator's leader.
+            # Kill the coordinator's leader. A request for a new key needs its successor.
             await nodes.kill(await nodes.wait_for_leader())
             async with http.post(f"{servers.urls['a']}/count/new") as response:
                 assert response.status == 200

@@ -85,8 +85,11 @@ async def test_a_pinned_key_that_was_rejected_loads_its_state_once_and_saves_it(
         workers.events.append("saved")
 
     await workers.start("a", state=state)
+    # Importing the shard with a pin starts it without any request.
     await workers.operator.import_shards(NAMESPACE, [ShardRecord("x", pin=executor_name("a"))])
-    assert [(await workers.get("/k/x", via="a")).status for _ in range(4)] == [410, 503, 200, 200]
+    # Each request for a rejected shard runs the generator again, until it yields.
+    statuses = [(await workers.get("/k/x", via="a")).status for _ in range(4)]
+    assert statuses == [410, 503, 200, 200]
     await workers.stop("a")
     assert workers.events == ["loaded", "saved", "app shut down"]
 

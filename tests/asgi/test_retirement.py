@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 async def test_requests_wait_for_room_below_max_shards_and_for_idle_shards_to_be_recreated(
     workers: WebWorkers,
 ):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     # Ten keys compete for four shards, so some requests must wait until an idle shard is retired.
     await workers.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5, "max_shards": 4})
@@ -43,7 +43,7 @@ async def test_requests_wait_for_room_below_max_shards_and_for_idle_shards_to_be
 
 
 async def test_an_open_websocket_keeps_its_shard(workers: WebWorkers):
-    await workers.start("a", owning="x")
+    await workers.start("a", owning_key="x")
     await workers.start("b")
     async with workers.open_websocket("/k/x/ws", via="b"):
         await workers.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5})

@@ -35,6 +35,7 @@ async def rewrite_headers(sticky, *, request=(), response=(), scheme="http") -> 
     scope, sent = {"headers": encode(request), "scheme": scheme}, asyncio.Queue()
     session = SessionId(sticky, scope)
     session.worker = TAG
+    # Creating the `SessionId` removed the tags from `scope`. This `send` adds them to a response.
     send = session.tagging(sent.put)
     await send({"type": "http.response.start", "headers": encode(response)})
     return Rewritten(session.tags, values(scope), values(sent.get_nowait()))
@@ -96,6 +97,10 @@ def test_wrong_options_are_explained():
     for name in ("", "a b", "a=b", "é", 7):
         with pytest.raises(ValueError, match="needs a name"):
             Sticky(cookie=name)
-    for options in ({"shard_count": 4}, {"state": lambda _: (yield)}):
+
+    def state(_shard):
+        yield
+
+    for options in ({"shard_count": 4}, {"state": state}):
         with pytest.raises(ValueError, match="not shards"):
             ShardMiddleware(None, namespace="n", key=BY_COOKIE, **options)

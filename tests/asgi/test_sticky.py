@@ -44,8 +44,8 @@ def test_cpu_load_outweighs_session_count():
 
 
 @pytest.fixture(autouse=True)
-def patient_load_requests(monkeypatch):
-    """A worker that is late in reporting its load gets no sessions, as on a busy machine."""
+def long_timeout_for_load_requests(monkeypatch):
+    """Keep a slow test machine from making a worker report its load too late to get sessions."""
     monkeypatch.setattr("shard_coordinator.asgi.sessions._SURVEY_TIMEOUT_S", 20.0)
 
 
@@ -67,6 +67,10 @@ async def start_two_workers(workers: WebWorkers):
 async def is_session_known(workers: WebWorkers, session: Session, *, via):
     body = await workers.get_json("/session", via=via, headers=session.headers)
     return body["is_known"]
+
+
+async def wait_for_equal_routing_tables(workers: WebWorkers):
+    await until(lambda: workers["a"].router.cursor == workers["b"].router.cursor)
 
 
 async def wait_until_out_of_service(workers: WebWorkers, name, *, seen_by):
@@ -140,6 +144,7 @@ async def test_the_listening_socket_is_found_even_if_the_first_request_came_with
 async def test_a_browser_follows_a_rotated_cookie(workers: WebWorkers):
     for name in "ab":
         await start_sticky_worker(workers, name, BY_COOKIE)
+    # From here on, `workers` sends its requests with a client that keeps cookies.
     async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as workers.http:
         # Even before a session exists, the middleware's own cookie keeps the browser on one worker.
         (worker,) = {await workers.get_json("/plain", via=via) for via in "abab"}
@@ -159,7 +164,7 @@ async def test_a_session_does_not_pass_to_a_replacement_with_the_same_name(worke
 
     await start_sticky_worker(workers, "b")
     assert workers["b"].name == executor_name("b")
-    await until(lambda: workers["a"].router.cursor == workers["b"].router.cursor)
+    await wait_for_equal_routing_tables(workers)
     # A cordoned worker gets only its own sessions, so this one would go there if it were its own.
     await workers.operator.cordon_executor(NAMESPACE, executor_name("b"), reason="test")
     await wait_until_out_of_service(workers, "b", seen_by="a")
@@ -169,11 +174,11 @@ async def test_a_session_does_not_pass_to_a_replacement_with_the_same_name(worke
 @pytest.mark.long
 async def test_all_workers_route_a_forged_id_alike_as_an_unknown_session(workers: WebWorkers):
     await start_two_workers(workers)
-    await until(lambda: workers["a"].router.cursor == workers["b"].router.cursor)
-    # The application gets the id without an unknown tag, but with a malformed one.
+    await wait_for_equal_routing_tables(workers)
+    # A well-formed tag is removed, even if it names no worker. A malformed id is left unchanged.
     malformed_ids = ["w~", "b-0~x", "w123456789abcdef~x", "x" * 5000]
-    seen_by_sent = {"w0123456789abcdef~x": "x"} | {sent: sent for sent in malformed_ids}
-    for sent, seen in seen_by_sent.items():
+    sent_and_seen_ids = [("w0123456789abcdef~x", "x"), *((sent, sent) for sent in malformed_ids)]
+    for sent, seen in sent_and_seen_ids:
         via_a = await workers.get_json("/session", via="a", headers={"x-session": sent})
         via_b = await workers.get_json("/session", via="b", headers={"x-session": sent})
         assert via_a == via_b

@@ -23,17 +23,17 @@ def counter_app(saved, **options):
     """An application that counts requests per key, and stores each final count in `saved`."""
 
     def counting(shard):
-        counter = [0]
+        counter = {"count": 0}
         yield counter
-        saved[shard.key] = counter[0]
+        saved[shard.key] = counter["count"]
 
     app = FastAPI()
     app.add_middleware(ShardMiddleware, namespace="c", key="/c/{name}", state=counting, **options)
 
     @app.get("/c/a")
     async def count(request: Request):
-        request.state.shard_state[0] += 1
-        return request.state.shard_state[0]
+        request.state.shard_state["count"] += 1
+        return request.state.shard_state["count"]
 
     app.get("/plain")(lambda: "plain")
     return app
@@ -43,6 +43,7 @@ def counter_app(saved, **options):
 def test_the_shard_node_fixture_overrides_the_users_node_and_token(tmp_path, monkeypatch, request):
     monkeypatch.setenv("SHARDCTL_LOCAL_DIR", str(tmp_path / "real"))
     monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(tmp_path / "missing"))
+    # The fixture is set up only now, after the user's own environment.
     request.getfixturevalue("shard_node")
     for options in ({}, {"endpoints": "local://"}):
         saved = {}

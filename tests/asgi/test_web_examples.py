@@ -1,8 +1,10 @@
 """The examples of docs/web.md for Django, Flask and periodic saves, under real web servers.
 
 Each example counts requests per key. `/count/KEY` returns the count and, as "worker", the PID of
-the worker process. `servers` starts and stops web server processes by name, in `servers.folder`,
-and `dev_node` is an operator client of their coordinator node.
+the worker process. The Flask example ships with the kit, and has `/counters/KEY` instead.
+
+`servers` starts and stops web server processes by name, in `servers.folder`, and `dev_node` is an
+operator client of their coordinator node. `write_examples` saves a page's code blocks as files.
 """
 
 import asyncio
@@ -70,7 +72,7 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
 
     async def has_arrived(key, executor):
         shard = await dev_node.shard("counters", key)
-        return shard.executor == executor and shard.next is None
+        return shard.executor == executor and shard.next is None  # no handoff is in progress
 
     await increment("first")
     await until(has_two_workers, within_s=60)

@@ -70,10 +70,10 @@ class WebWorkers:
         """Return the standard test application, without the middleware."""
         return build_app(name, self.events, self.slow_requests_may_end)
 
-    async def start(self, worker, *, owning=None, lifespan="on", **options):
+    async def start(self, worker, *, owning_key=None, lifespan="on", **options):
         """Start a worker with the standard test application. `options` go to the middleware.
 
-        With `owning`, request that key, so that the first worker to start becomes its owner.
+        With `owning_key`, request that key, so that the first worker to start becomes its owner.
         """
         defaults = self.join_options(worker) | {
             "key": "/k/{key}",
@@ -84,8 +84,8 @@ class WebWorkers:
         app = self.build_app(worker)
         app.add_middleware(ShardMiddleware, **defaults | options)
         await self.serve(worker, app, lifespan=lifespan)
-        if owning is not None:
-            assert await self.who_serves(f"/k/{owning}", via=worker) == worker
+        if owning_key is not None:
+            assert await self.who_serves(f"/k/{owning_key}", via=worker) == worker
 
     async def serve(self, name, app, **options):
         """Serve any ASGI application as the worker `name`. `options` go to uvicorn."""

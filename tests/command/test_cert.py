@@ -26,8 +26,9 @@ SCRIPT = Path(__file__).parents[2] / "configs" / "certs.sh"
 def initial_folder(tmp_path_factory):
     """A folder written by `init` for three hosts."""
     out = tmp_path_factory.mktemp("init") / "cluster"
-    hosts = ["a.example", "192.0.2.2", "[2001:db8::3]:8000", "--name", "LB.example"]
-    assert init.main([*hosts, "--config-dir", ".", "--out", str(out)]) == 0
+    hosts = ["a.example", "192.0.2.2", "[2001:db8::3]:8000"]
+    extra_name = ["--name", "LB.example"]  # is added to every API certificate
+    assert init.main([*hosts, *extra_name, "--config-dir", ".", "--out", str(out)]) == 0
     return out
 
 
@@ -169,6 +170,7 @@ def test_a_kubernetes_folder_is_renewed(capsys):
 
 
 def run_script(*nodes):
+    """Issue Raft certificates for these nodes in `cluster/certs`. The first run creates a CA."""
     command = [SCRIPT, "cluster/certs", *nodes]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 

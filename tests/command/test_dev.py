@@ -70,7 +70,7 @@ async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, capl
 
 
 class RestartableNode:
-    """A development node on which one executor runs the shard "acme"."""
+    """A development node that keeps its port and its journal's folder across restarts."""
 
     def __init__(self, settings):
         self._settings, self._stack = settings, contextlib.AsyncExitStack()
@@ -93,6 +93,7 @@ class RestartableNode:
 
 @pytest.fixture
 async def node(settings):
+    """A node on which one executor runs the shard "acme". The executor outlives its restarts."""
     node, started = RestartableNode(settings), asyncio.Queue()
     await node.start()
     async with new_executor(settings, started):

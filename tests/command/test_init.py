@@ -49,12 +49,7 @@ async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
     assert all((tmp_path / f"cluster/n{number}/journal").is_dir() for number in (1, 2, 3))
 
 
-def test_settings_have_the_hosts_files_are_private_and_a_second_run_changes_nothing(
-    tmp_path, capsys
-):
-    def read_files():
-        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-
+def test_each_nodes_settings_have_its_host_and_the_data_folder():
     # Hosts in every accepted form, and a folder name that needs escaping in TOML.
     assert main(["A.example,192.0.2.1:8000", "[2001:db8::1]", "--data-dir", '/a "b"\\é']) == 0
     nodes = [load_settings(f"cluster/n{number}/node.toml", {}) for number in (1, 2, 3)]
@@ -64,6 +59,13 @@ def test_settings_have_the_hosts_files_are_private_and_a_second_run_changes_noth
         ("https://[2001:db8::1]:7070", "[::]:7071"),
     ]
     assert nodes[0].storage.dir == '/a "b"\\é'
+
+
+def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
+    def read_files():
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    assert main(["a.example", "b.example", "c.example"]) == 0
     before = read_files()
     assert {path.stat().st_mode & 0o777 for path in before} == {0o600}
     # No node's folder has a CA's key.
@@ -85,7 +87,7 @@ def test_settings_have_the_hosts_files_are_private_and_a_second_run_changes_noth
         ("--kubernetes shards --image a#b", "needs --image"),
         ("--kubernetes Shards --image x", "not a Kubernetes namespace"),
         ("a --kubernetes shards --image x", "takes no hosts"),
-        ("a b A:7071", "at least 2 apart"),
+        ("a b A:7071", "at least 2 apart"),  # "a" already uses 7070 and 7071
         ("a b c$d", "not a DNS name"),
         ("a b 192.0.2.300", "not a DNS name"),
         ("a b http://c", "is not HOST[:PORT]"),

@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]
 
 @pytest.mark.long
 async def test_twenty_processes_get_one_node(folder):
+    # The program forks 19 children. All 20 processes then print the ID of the cluster they reach.
     program = """
 import asyncio, os
 from shard_coordinator import Operator
@@ -116,7 +117,7 @@ async def test_an_unused_node_ends_and_its_successor_has_its_state(folder, monke
         assert (await operator.cluster()).cluster_id == cluster_id
         namespace = await operator.namespace("jobs")
         assert not namespace.recovering
-        # The namespace got the local node's default policy.
+        # The namespace got the local node's default policy, which never pauses failover.
         assert namespace.policy.mass_failure_hold_s == 0
         await operator.declare_shards("jobs", ["acme"])
         assert (await started.get()).key == "acme"

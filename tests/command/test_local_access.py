@@ -38,7 +38,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="a second user needs root
 
 
 def test_local_is_never_a_default_or_one_of_several_endpoints():
-    assert "local://" not in read_endpoints({}, has_tls=False)
+    assert "local://" not in read_endpoints(environ={}, has_tls=False)
     assert parse_endpoints(" LOCAL:// ") == ("local://",)
     with pytest.raises(ValueError, match="cluster of its own"):
         parse_endpoints("local://,10.0.0.1")

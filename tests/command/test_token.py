@@ -143,6 +143,7 @@ def test_check_validates_the_tokens_file_without_echoing_secrets(
         return raised.value.code
 
     assert exit_status_of_check(f"[tokens]\n{entry_line}\n") == 0
+    # The secret itself is pasted where an entry belongs.
     assert exit_status_of_check(f'[tokens]\n{entry_line}\n"spare" = "{token}"\n') == 2
     output = capsys.readouterr().err
     assert "tokens.spare: must be a table" in output

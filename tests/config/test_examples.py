@@ -103,6 +103,7 @@ def test_every_documented_default_is_the_default():
     assert uncommented.log == defaults.log
     assert uncommented.security.insecure == defaults.security.insecure
     assert uncommented.api.bind == defaults.api.bind
+    # The policy of the example namespace "tasks" sets only default values.
     as_shipped = load_settings(CONFIGS / "node-1.toml", environ={})
     assert merged(Policy(), as_shipped.namespaces["tasks"].policy) == Policy()
     # `cooldown_s` is unset by default, so the file shows the value that then takes effect.

@@ -77,7 +77,7 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
 
 
 @pytest.mark.parametrize(
-    ("path", "written", "value"),
+    ("path", "in_toml", "value"),
     [
         ("lease_ttl_s", '"20s"', 20),
         ("lease_ttl_s", "1m30s", 90),
@@ -92,10 +92,10 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
         ("handoff.warmup", '"no"', False),
     ],
 )
-def test_toml_environment_and_flags_read_a_value_alike(path, written, value):
-    text = written.strip('"')
+def test_toml_environment_and_flags_read_a_value_alike(path, in_toml, value):
+    text = in_toml.strip('"')  # variables and flags need no quotes
     variable = f"SHARD_COORDINATOR__NAMESPACES__A__POLICY__{path.replace('.', '__').upper()}"
-    from_file = parse_settings(f"{NODE}{POLICY}{path} = {written}", environ={})
+    from_file = parse_settings(f"{NODE}{POLICY}{path} = {in_toml}", environ={})
     from_variable = parse_settings(NODE + POLICY, environ={variable: text})
     from_shardctl_set = msgspec.convert(parse_policy((f"{path}={text}",)), PolicyFields)
     get_field = attrgetter(path)
@@ -129,6 +129,7 @@ def test_a_tilde_is_the_home_folder_unless_a_journal_is_already_there(tmp_path, 
 def test_a_variable_with_single_underscores_is_matched_to_its_setting(path):
     right = f"SHARD_COORDINATOR__{path}"
     wrong = right.replace("__", "_")
+    # Kubernetes sets SHARD_COORDINATOR_PORT, which matches no setting and must not be reported.
     assert misspelled_variables([wrong, right, "SHARD_COORDINATOR_PORT"]) == {wrong: right}
 
 

@@ -64,12 +64,13 @@ def test_all_errors_are_reported_at_once_with_their_paths():
         "namespaces.A.policy.lease_ttl_s",
         "namespaces.A.policy.balancer.moed",
         "namespaces.A.policy.balancer.start_gap",
-        "node.peers.n1",
-        "api.advertised_url",
-        "api.bind",
-        "namespaces.A",
-        "namespaces.A.shard_count",
-        "namespaces.b.shard_count",
+        # The errors above are unknown keys and invalid types or ranges. Further checks follow.
+        "node.peers.n1",  # not HOST:PORT
+        "api.advertised_url",  # required with a wildcard address
+        "api.bind",  # exposed without TLS and tokens
+        "namespaces.A",  # not a valid name
+        "namespaces.A.shard_count",  # required for a fixed namespace
+        "namespaces.b.shard_count",  # not allowed for an open one
     ]
     assert "limits.watch_waiter: unknown key; did you mean watch_waiters?" in errors
 

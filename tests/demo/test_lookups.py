@@ -13,7 +13,7 @@ from coordinator.demo.ownership import by_key, tenures_of
 from tests.demo.activities import activity
 
 # Executor "a" hands shard "k" over to "b" at time 10.
-HANDOFF = by_key(
+HANDOFF_TENURES = by_key(
     tenures_of(
         [
             activity("start", "a", at=0.0, key="k", epoch=1, lease_until=3.0),
@@ -24,7 +24,7 @@ HANDOFF = by_key(
     )
 )
 # Executor "a" crashes at time 20, and "b" starts its shard at 23.
-AFTER_CRASH = by_key(
+CRASH_TENURES = by_key(
     tenures_of(
         [
             activity("start", "a", at=0.0, key="k", epoch=1, lease_until=3.0),
@@ -55,26 +55,27 @@ def classify_one(lookup, tenures, *, crashes=(), outages=()):
 
 
 def test_a_lookup_of_the_running_owner_and_epoch_is_correct():
-    assert classify_one(lookup_at(5.0, executor="a", epoch=1), HANDOFF) == "correct"
-    assert classify_one(lookup_at(20.0, executor="b", epoch=2), HANDOFF) == "correct"
+    assert classify_one(lookup_at(5.0, executor="a", epoch=1), HANDOFF_TENURES) == "correct"
+    assert classify_one(lookup_at(20.0, executor="b", epoch=2), HANDOFF_TENURES) == "correct"
 
 
 def test_a_lookup_without_an_owner_is_lost():
-    assert classify_one(lookup_at(5.0), HANDOFF) == "lost"
-    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF) == "lost"
+    assert classify_one(lookup_at(5.0), HANDOFF_TENURES) == "lost"
+    assert classify_one(lookup_at(5.0, key="unknown"), HANDOFF_TENURES) == "lost"
 
 
 def test_another_executor_or_another_epoch_is_misdirected():
-    assert classify_one(lookup_at(5.0, executor="b", epoch=2), HANDOFF) == "misdirected"
-    assert classify_one(lookup_at(5.0, executor="a", epoch=9), HANDOFF) == "misdirected"
+    assert classify_one(lookup_at(5.0, executor="b", epoch=2), HANDOFF_TENURES) == "misdirected"
+    assert classify_one(lookup_at(5.0, executor="a", epoch=9), HANDOFF_TENURES) == "misdirected"
 
 
 def test_the_previous_owner_is_correct_only_within_the_handoff_window():
     assert (
-        classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, executor="a", epoch=1), HANDOFF) == "correct"
+        classify_one(lookup_at(10.0 + HANDOFF_S - 0.1, executor="a", epoch=1), HANDOFF_TENURES)
+        == "correct"
     )
     assert (
-        classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, executor="a", epoch=1), HANDOFF)
+        classify_one(lookup_at(10.0 + HANDOFF_S + 0.1, executor="a", epoch=1), HANDOFF_TENURES)
         == "misdirected"
     )
 
@@ -82,29 +83,36 @@ def test_the_previous_owner_is_correct_only_within_the_handoff_window():
 def test_a_leader_outage_extends_the_handoff_window():
     # The lookup is 0.4 s too late. Only an outage during the handoff, here of 0.6 s, covers that.
     late = lookup_at(10.0 + HANDOFF_S + 0.4, executor="a", epoch=1)
-    assert classify_one(late, HANDOFF, outages=[Outage(since=9.9, until=10.5)]) == "correct"
-    assert classify_one(late, HANDOFF, outages=[Outage(since=40.0, until=40.6)]) == "misdirected"
+    assert classify_one(late, HANDOFF_TENURES, outages=[Outage(since=9.9, until=10.5)]) == "correct"
+    assert (
+        classify_one(late, HANDOFF_TENURES, outages=[Outage(since=40.0, until=40.6)])
+        == "misdirected"
+    )
 
 
 def test_a_stale_table_counts_as_misdirected_for_each_lookup():
     # One record stands for 60 lookups in a local routing table, from time 9 to 15.
     lookup = Lookup(since=9.0, until=15.0, key="k", executor="a", epoch=1, way="table", count=60)
-    assert classify([lookup], HANDOFF).misdirected == 60
+    assert classify([lookup], HANDOFF_TENURES).misdirected == 60
 
 
 def test_lookups_may_name_a_crashed_executor_or_none_within_its_lease():
     # The shards of a crashed executor must be reassigned within its lease plus LEASE_SLACK_S.
     deadline = CRASH.at + CRASH.lease_s + LEASE_SLACK_S
-    assert classify_one(lookup_at(21.0), AFTER_CRASH, crashes=[CRASH]) == "excused"
+    assert classify_one(lookup_at(21.0), CRASH_TENURES, crashes=[CRASH]) == "excused"
     assert (
-        classify_one(lookup_at(deadline - 0.1, executor="a", epoch=1), AFTER_CRASH, crashes=[CRASH])
+        classify_one(
+            lookup_at(deadline - 0.1, executor="a", epoch=1), CRASH_TENURES, crashes=[CRASH]
+        )
         == "excused"
     )
     assert (
-        classify_one(lookup_at(deadline + 0.1, executor="a", epoch=1), AFTER_CRASH, crashes=[CRASH])
+        classify_one(
+            lookup_at(deadline + 0.1, executor="a", epoch=1), CRASH_TENURES, crashes=[CRASH]
+        )
         == "misdirected"
     )
-    assert classify_one(lookup_at(deadline + 0.1), AFTER_CRASH, crashes=[CRASH]) == "lost"
+    assert classify_one(lookup_at(deadline + 0.1), CRASH_TENURES, crashes=[CRASH]) == "lost"
 
 
 def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
@@ -132,7 +140,7 @@ def test_a_crash_does_not_excuse_lookups_of_other_shards():
 
 
 def test_a_wrong_lookup_is_reported_with_its_context():
-    (example,) = classify([lookup_at(5.0, executor="b", epoch=2)], HANDOFF).examples
+    (example,) = classify([lookup_at(5.0, executor="b", epoch=2)], HANDOFF_TENURES).examples
     # The text names the kind of lookup, the key and the time, and then the wrong result.
     assert "http k 5.000" in example
     assert "b epoch 2" in example

@@ -98,6 +98,7 @@ def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
         [
             activity("start", "a", at=0.0, key="k", epoch=1, lease_until=3.0),
             activity("lease", "a", at=1.0, lease_until=4.0),
+            # After the pause, a record whose lease ends at its own time means that it has expired.
             activity("lease", "a", at=16.0, lease_until=16.0),
             activity("stop", "a", at=16.1, key="k", epoch=1, lease_until=16.1),
             activity("start", "b", at=5.0, key="k", epoch=2),
@@ -111,6 +112,7 @@ def test_a_paused_executor_is_valid_until_its_last_known_lease_end():
 def test_an_overlap_with_an_earlier_but_not_the_last_tenure_is_found():
     activities = [
         activity("start", "a", at=0.0, key="k", epoch=1),
+        # "a" runs the shard throughout, so it overlaps "c" although "b" came between them.
         activity("start", "b", at=1.0, key="k", epoch=2, lease_until=1.5),
         activity("stop", "b", at=1.5, key="k", epoch=2, lease_until=1.5),
         activity("start", "c", at=2.0, key="k", epoch=3),

@@ -82,16 +82,17 @@ def test_a_clean_run_passes_and_reports_its_measurements():
     assert result.lookups == 42
     assert result.lost_lookups == 0
     assert result.overlaps == 0
-    # The only move is that of "k" after the crash. It counts in the total alone.
+    # The only move is that of "k" after the crash. It counts in the total, but not in `moves`,
+    # which covers balancing, nor in the counts of the other steps.
     assert result.moves == 0
     assert result.moves_before_drain == 0
     assert result.moves_total == 1
     assert result.moves_after_leader_loss == 0
     assert result.moves_explained == 1
     assert (result.example_shard, result.example_why) == ("k", EXPLANATION)
-    # The crash recovery took 3 s: from the kill at time 10 to the start of "k" at 13.
     assert result.drains_completed == 1
     assert result.failover_s == 0.2
+    # The crash recovery took 3 s: from the kill at time 10 to the start of "k" at 13.
     assert result.crash_recovery_s == 3.0
 
 

@@ -20,19 +20,15 @@ from tests.docs.pages import (
 )
 from tests.docs.parsers import NODE_PARSER, SUBCOMMAND_PARSERS, arguments_of, subcommands_of
 
+# "shardctl" counts anywhere outside a name or path. "shard-coordinator" also names a user and an
+# image, so it must begin a line, a comment or a quotation, or follow "bin/" or a shell prompt.
+COMMAND_START = r"""(?<![\w./-])(?=shardctl)|^[ #]*|[`"'>]|bin/|\$ """
+QUOTED_ARGUMENT = r"""(?<=[ =])(?:"[^"\n]*"|'[^'\n]*')"""
+# Anything but a line end, a quote, a shell operator or the start of a comment.
+PLAIN_CHARACTER = r"""[^\n`"'|&;<>()#\\]"""
 COMMAND = re.compile(
-    r"""
-    (?: (?<![\w./-])(?=shardctl)           # "shardctl" counts anywhere outside a name or path.
-      | ^[ #]* | [`"'>] | bin/ | \$\       # "shard-coordinator" also names a user and an image, so
-    )                                      # it must begin a line or quotation, or look executed.
-    (
-      (?:shardctl|shard-coordinator)\      # The program, followed by
-      (?: (?<=[ =])(?:"[^"\n]*"|'[^'\n]*')  # quoted arguments and
-        | [^\n`"'|&;<>()\#\\]              # anything up to a shell operator, comment or quote.
-      )+
-    )
-    """,
-    re.VERBOSE | re.MULTILINE,
+    f"(?:{COMMAND_START})((?:shardctl|shard-coordinator) (?:{QUOTED_ARGUMENT}|{PLAIN_CHARACTER})+)",
+    re.MULTILINE,
 )
 SHELL_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|\S)+""")
 # `${variable}` or `<placeholder>`, but not an HTML tag that precedes a command.

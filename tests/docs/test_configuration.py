@@ -60,16 +60,16 @@ POLICY_PREFIX = "namespaces.NAME.policy."
 
 def read_comments():
     """The comment lines above each key of the example file, by dotted path."""
-    comments, section, pending = {}, "", []
+    comments, section, comment_lines = {}, "", []
     for line in (ROOT / "configs" / "node-1.toml").read_text().splitlines():
         if match := re.fullmatch(r"\[(.+)\]", line):
             section = re.sub(r"^namespaces\.\w+", "namespaces.NAME", match[1])
-        elif match := re.match(r"(?:# )?(\w+) = ", line):
-            comments.setdefault(f"{section}.{match[1]}", pending)
+        elif match := re.match(r"(?:# )?(\w+) = ", line):  # a key, which may be commented out
+            comments.setdefault(f"{section}.{match[1]}", comment_lines)
         elif line.startswith("#"):
-            pending.append(line[2:])
+            comment_lines.append(line[2:])
             continue
-        pending = []
+        comment_lines = []
     return comments
 
 

@@ -22,7 +22,7 @@ from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.waiting import until
 
-NODE = shutil.which("node")
+NODE_JS = shutil.which("node")
 EXAMPLE = ROOT / "docs" / "examples" / "executor.mjs"
 KEYS = {"0", "1", "2", "3"}
 TIMEOUT_S = 60
@@ -30,7 +30,7 @@ TIMEOUT_S = 60
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(300),
-    pytest.mark.skipif(NODE is None, reason="needs Node.js (the node command)"),
+    pytest.mark.skipif(NODE_JS is None, reason="needs Node.js (the node command)"),
 ]
 
 
@@ -65,7 +65,7 @@ class ExampleExecutors:
         # The leader comes first, so that killing it forces the executor to change nodes.
         leader = self.nodes.api_urls[await self.nodes.wait_for_leader()]
         urls = sorted(self.nodes.urls, key=lambda url: url != leader)
-        argv = [NODE, str(EXAMPLE), "jobs", name or label, *urls]
+        argv = [NODE_JS, str(EXAMPLE), "jobs", name or label, *urls]
         process = await self.processes.start(label, argv, has_output=True)
         self.readers.append(asyncio.create_task(self._read(label, process.stdout)))
         await until(lambda: self.events(label, "joined"), within_s=TIMEOUT_S)
@@ -111,6 +111,7 @@ class ExampleExecutors:
 
 @pytest.fixture
 async def examples(tmp_path, monkeypatch):
+    # Make the nodes take their ports from the range that is reserved for this test run.
     monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes)

@@ -23,7 +23,7 @@ from shard_coordinator import shard_for
 from tests.docs.pages import ROOT
 
 PAGE = (ROOT / "docs" / "protocol.md").read_text()
-NODE = shutil.which("node")
+NODE_JS = shutil.which("node")
 
 
 def table_rows(first_heading):
@@ -47,12 +47,12 @@ def test_vectors_match_the_kit(key, count, shard):
     assert shard_for(key, count) == shard
 
 
-@pytest.mark.skipif(NODE is None, reason="needs Node.js (the node command)")
+@pytest.mark.skipif(NODE_JS is None, reason="needs Node.js (the node command)")
 def test_vectors_match_the_javascript_example():
     (code,) = re.findall(r"```js\n(.*?)```", PAGE, re.DOTALL)
     code += f"for (const [key, n] of {json.dumps(VECTORS)}) console.log(shardFor(key, n));"
     output = subprocess.check_output(
-        [NODE, "--input-type=module"], input=code, text=True, timeout=50
+        [NODE_JS, "--input-type=module"], input=code, text=True, timeout=50
     )
     assert output.split() == [shard for _, _, shard in VECTORS]
 

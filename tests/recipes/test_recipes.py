@@ -63,7 +63,7 @@ async def test_mcp_sessions_keep_their_state(service):
     async with contextlib.AsyncExitStack() as stack:
         counters = [await stack.enter_async_context(mcp_counter(service)) for _ in range(24)]
         await assert_counts_to_6_through_a_scale_out(service, counters)
-    # Every original worker created sessions, so they were really spread.
+    # The MCP library logs each new session. Every original worker has some, so they were spread.
     for name in ("w0", "w1", "w2"):
         assert "Created new" in service.servers.read_log(name)
 
@@ -124,6 +124,7 @@ async def gradio_counter(service):
 
 
 def page_counter(page, within_s=60):
+    """Each increment clicks "Count" in the browser, and waits for the field "Total" to change."""
     total = page.get_by_label("Total")
 
     async def count():
@@ -150,6 +151,7 @@ async def test_gradio_sessions_keep_their_state(service, open_page):
 
 async def test_gradio_loses_sessions_without_the_middleware(service, open_page):
     await service.run_recipe("Gradio", has_middleware=False)
+    # In a browser, the total is either wrong or never changes.
     with pytest.raises((AssertionError, TimeoutError)):
         await assert_counts_to_6_through_a_scale_out(
             service, [page_counter(await open_page(service.url), within_s=5)]
@@ -166,7 +168,8 @@ async def test_nicegui_pages_keep_their_state_across_a_reconnect(service, open_p
     for page in pages:
         await page.wait_for_function("window.did_handshake")
     await assert_counts_to_6_through_a_scale_out(service, list(map(page_counter, pages)))
-    for page in pages:  # the new connection must find the page's state
+    # Break each page's connection. The new one must find the page's state, and count on from 6.
+    for page in pages:
         await page.evaluate("window.did_handshake = false; window.socket.io.engine.close()")
         await page.wait_for_function("window.did_handshake")
         assert await page_counter(page)() == 7

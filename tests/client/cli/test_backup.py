@@ -18,6 +18,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 async def test_a_deleted_namespace_is_restored(shardctl, operator, namespace, tmp_path):
     shards_csv, backup = tmp_path / "shards.csv", tmp_path / "cluster.backup"
+    # The apostrophe, which an export also writes, keeps a spreadsheet from running the key `=1+1`.
     shards = "key,executor,load,pinned\n2,e1,0.1,true\n10,e2,1234.567,false\n'=1+1,,,false\n"
     shards_csv.write_text(shards)
     await shardctl(f"shard import {shards_csv}")

@@ -70,9 +70,13 @@ async def test_a_namespace_lost_in_a_restart_is_reported_with_its_remedy(caplog)
 @pytest.mark.parametrize(
     ("responders", "expected"),
     [(["a", "a", "b", "a", "c"], "OK: 3 nodes"), (["a", "b"], "WARNING: no status from c")],
+    ids=["every node in the end", "never c"],
 )
 async def test_nodes_behind_a_load_balancer_are_reached_through_it(responders, expected):
-    """No node is reachable at its own URL. The balancer picks `responders` in order."""
+    """No node is reachable at its own URL, so the command repeats its request to the balancer.
+
+    The balancer picks `responders` in order, and then keeps picking the last.
+    """
     nodes = [{"node": name, "api": f"http://127.0.0.1:{free_port()}"} for name in "abc"]
     responses = [ok({"node": name, "leader": "a", "nodes": nodes}) for name in responders]
     async with scripted_server(*responses) as balancer:
@@ -83,6 +87,7 @@ async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported(
     def node_entries(names):
         return [{"node": name} for name in names]
 
+    # The member "c" was removed while "b" was cut off, so only "b" still lists it.
     cut_off = ok({"node": "b", "has_quorum": False, "nodes": node_entries("abc")})
     leader = ok({"node": "a", "leader": "a", "nodes": node_entries("ab")})
     async with scripted_server(leader) as a, scripted_server(cut_off) as b:

@@ -27,7 +27,7 @@ async def test_the_cluster_is_shown_and_checked(shardctl, monkeypatch):
 async def test_the_only_node_cannot_transfer_its_leadership(shardctl, option):
     result = await shardctl(f"cluster transfer-leader {option}")
     assert result.status == cli_errors.CONFLICT
-    assert "is not connected" in result.err
+    assert "the target peer is not connected" in result.err
 
 
 async def test_the_only_node_cannot_be_moved(shardctl):

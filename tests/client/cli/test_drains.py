@@ -98,7 +98,7 @@ async def test_a_repeated_action_replaces_the_expiry_only_once_every_node_is_upg
 ):
     node = cluster.nodes["n1"]
     if not is_upgraded:
-        # As if some node still ran an older release, whose log format cannot change an expiry.
+        # As if some node could read only log format 2, in which no entry can change an expiry.
         monkeypatch.setattr(type(node.consensus), "format_for_all", 2)
     command = f"executor {action} --host h1 --reason r"
     await shardctl(f"{command} --expires-in 1h")
@@ -155,5 +155,6 @@ async def test_the_suggestion_prefers_a_hosts_full_name_to_a_merely_similar_one(
 
 
 async def test_a_value_may_look_like_a_global_option_and_a_choice_may_be_in_capitals(shardctl):
+    # `--profile` is a global option, but here it is the value of `--reason`.
     result = await shardctl("executor drain --reason --profile -o JSON --host h1")
     assert result.json["reason"] == "--profile"

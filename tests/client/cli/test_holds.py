@@ -35,8 +35,8 @@ async def test_balance_now_needs_the_balancer_on_and_supports_dry_run_and_wait(
         assert "would rebalance" in (await shardctl("balance now --dry-run")).err
         assert (await operator.balance(namespace)).urgent is None
         result = await shardctl("balance now --wait -o json")
-        # The rebalance has ended. With no loads reported, it went by shard count, so the metric
-        # from load-based plans is absent.
+        # The rebalance has ended. With no loads reported, it went by shard count, so
+        # `fleet_load_floor`, a metric that only load-based plans set, is absent.
         assert result.status == 0
         assert result.json["urgent"] is None
         assert result.json["by"] == "count"
@@ -95,9 +95,9 @@ async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metri
         assert f'hold{{kind="skipped",namespace="{namespace}"}} 0.0' in text
 
 
-@pytest.mark.parametrize("options", [{}, {"capacity": 2.0}], ids=["no capacity", "capacity"])
+@pytest.mark.parametrize("has_capacity", [False, True])
 async def test_load_is_printed_as_a_percentage_only_if_a_capacity_is_declared(
-    shardctl, new_executor, operator, namespace, options
+    shardctl, new_executor, operator, namespace, has_capacity
 ):
     async def start(shard):
         shard.set_load(18.0)
@@ -105,10 +105,10 @@ async def test_load_is_printed_as_a_percentage_only_if_a_capacity_is_declared(
     async def is_measured():
         return all(executor.load for executor in await operator.executors(namespace))
 
-    common = {"on_start": start, **options}
+    options = {"capacity": 2.0} if has_capacity else {}
     async with (
-        new_executor("e1", **common),
-        new_executor("e2", **common),
+        new_executor("e1", on_start=start, **options),
+        new_executor("e2", on_start=start, **options),
     ):
         await operator.declare_shards(namespace, ["a", "b"])
         await until(is_measured)
@@ -121,5 +121,6 @@ async def test_load_is_printed_as_a_percentage_only_if_a_capacity_is_declared(
             result = await shardctl(line)
             assert result.status == 0
             # A load of 18 on a capacity of 2 is 900%, and both shards together are 1800%.
-            assert ("00%" in result.out + result.err) == bool(options), line
-        assert (await operator.capacity(namespace)).has_capacity == bool(options)
+            has_percentage = "00%" in result.out + result.err
+            assert has_percentage == has_capacity, line
+        assert (await operator.capacity(namespace)).has_capacity == has_capacity

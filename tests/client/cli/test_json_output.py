@@ -41,7 +41,8 @@ READ_COMMANDS = [
 REQUIRED_FIELDS = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", "mode": "on"}
 
 
-FIELD_OVERRIDES = {  # fields whose type differs between responses
+# Further fields that only one group of commands needs, by the group's name.
+FIELDS_BY_GROUP = {
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
     "events": {"id": 7},
@@ -52,7 +53,7 @@ def response_body(command_group, items_field):
     """Build a response with unusual spacing and a field that the client does not know."""
     values = {
         **REQUIRED_FIELDS,
-        **FIELD_OVERRIDES.get(command_group, {}),
+        **FIELDS_BY_GROUP.get(command_group, {}),
         "new_in_a_later_version": {"ä": [1.50, None]},
     }
     if items_field is not None:

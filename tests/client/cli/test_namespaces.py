@@ -30,7 +30,8 @@ async def test_a_namespace_is_created_listed_updated_shown_and_deleted(shardctl)
         "namespace update grid --set balancer.mode=off --set lease_ttl_s=5 --reason 'a quiet night'"
     )
     assert (changed.status, changed.out) == (0, "")
-    actions = await shardctl("-n grid events list -n grid --orders -o jsonl")  # operator actions
+    # `-n` may be repeated, and the last one counts. `--orders` selects operator actions.
+    actions = await shardctl("-n grid events list -n grid --orders -o jsonl")
     assert json.loads(actions.lines[-1])["reason"] == "a quiet night"
     result = await shardctl("namespace show grid")
     assert ["policy.balancer.mode", "off"] in result.rows
@@ -78,6 +79,7 @@ async def test_lookup_and_status_of_a_fixed_namespace(shardctl):
     assert result.lines == [shard_for("acme", 12), shard_for("42", 12)]
     status = await shardctl("status -n dozen")
     assert status.lines[0].startswith("1 of 1 nodes reachable, leader ")
+    # The table of namespaces has its first row in the fourth line.
     # The columns begin with name, kind, shards, executors and balancer mode.
     # The row ends with the imbalance (none yet), and the numbers of open and finished drains.
     assert status.rows[3] == ["dozen", "fixed", "12", "0", "on", "-", "0", "0"]

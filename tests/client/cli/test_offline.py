@@ -57,9 +57,15 @@ def test_a_global_option_may_follow_the_command():
         "profile", "-ojson", "show", "--request-timeout", "1m30s", "--endpoints=a"
     ).json
     assert (result["request_timeout"]["value"], result["endpoints"]["value"]) == (90, "a")
+
+
+def test_an_incomplete_or_unknown_option_after_the_command_is_an_error():
     assert "'--profile' requires an argument" in run_shardctl("cluster", "status", "--profile").err
-    assert run_shardctl("--version").out == f"shardctl {run_shardctl('version').out}"
     assert "No such option" in run_shardctl("cluster", "status", "--unknown").err
+
+
+def test_the_version_option_prints_the_same_version_as_the_command():
+    assert run_shardctl("--version").out == f"shardctl {run_shardctl('version').out}"
 
 
 def test_group_without_a_subcommand_prints_help():

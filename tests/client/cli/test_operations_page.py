@@ -39,7 +39,8 @@ _VOLATILE = (
     (r"\bevent \d+", "event N"),
     (r"\b\d{12,16}\b", "EPOCH"),
     (r"\b\d+\.\d+s\b", "AGE"),
-    (r"\(matching-\d\)|matching-\d(?=:)|matching-\d(?= would)", "WHICH"),  # ties between executors
+    # All executors have equal loads, so any of them may be named in these places.
+    (r"\(matching-\d\)|matching-\d(?=:)|matching-\d(?= would)", "EXECUTOR"),
     (r"[ \t]+", " "),
 )
 
@@ -113,7 +114,8 @@ async def example_fleet(cluster, operator):
 
 def example_executor(cluster, name, number, is_set_up):
     async def start(shard):
-        # The first executor starts with every shard, and must not look saturated afterwards.
+        # The first executor to join gets every shard until the setup moves them. It reports no
+        # load for those of other executors, because that would remain in its smoothed load.
         if OWNER_BY_KEY[shard.key] == name or is_set_up.is_set():
             shard.set_load(LOAD_BY_KEY[shard.key])
 

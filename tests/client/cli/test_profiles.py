@@ -116,6 +116,7 @@ def test_config_directory_follows_xdg(monkeypatch, tmp_path):
 
 def test_profile_files_may_have_a_byte_order_mark(write_config):
     directory = write_config("\ufeff" + TWO_PROFILES.replace("\n", "\r\n"))
+    # The file "current" names the selected profile.
     (directory / "current").write_text("prod\r\n", encoding="utf-8-sig")
     assert resolved_settings()["namespace"] == ("orders", "profile")
     (directory / "config.toml").write_text(TWO_PROFILES, encoding="utf-16")
@@ -139,6 +140,7 @@ def test_profile_values_are_read_like_flags(write_config, monkeypatch):
     assert resolved["no_header"] == (False, "profile")
     assert resolved["request_timeout"] == (2.0, "profile")
     assert resolved_settings("--profile", "c")["no_header"] == (True, "profile")
+    # A number is accepted where the flag takes text.
     assert ["b", "7070"] in run_shardctl("profile", "list").rows
 
 

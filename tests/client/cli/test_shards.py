@@ -146,10 +146,12 @@ async def test_the_at_option_shows_a_past_owner(shardctl, new_executor, operator
 @pytest.mark.parametrize("command", ["export", "export -o jsonl", "list -o json", "list -o jsonl"])
 async def test_a_terminal_gets_no_control_characters(shardctl, monkeypatch, command):
     await shardctl("shard declare a")
+    # The reason has escape sequences that would set a terminal's title and clear its screen.
     await shardctl("shard drain a --reason 'x\x1b]0;title\x07\x9b2J'")
     # A pipe gets the control character unchanged, and a terminal gets it escaped.
     assert "\x9b" in (await shardctl(f"shard {command}")).out
     monkeypatch.setattr("tests.client.cli_run.OutputStream", FakeTerminal)
     out = (await shardctl(f"shard {command}")).out
     assert "\\u009b2J" in out
-    assert out.replace("\n", "").lstrip("\ufeff").isprintable()
+    byte_order_mark = "\ufeff"  # begins a CSV export that is not plain ASCII
+    assert out.replace("\n", "").lstrip(byte_order_mark).isprintable()

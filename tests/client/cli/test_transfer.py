@@ -138,9 +138,9 @@ async def test_an_export_replaces_an_export_but_not_a_backup(shardctl, tmp_path,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
 async def test_an_interrupted_import_says_how_many_rows_were_applied(
-    cluster, operator, namespace, tmp_path, number
+    cluster, operator, namespace, tmp_path, signal_number
 ):
     file = tmp_path / "shards.csv"
     file.write_text("key\n" + "\n".join(map(str, range(30_000))))
@@ -148,9 +148,10 @@ async def test_an_interrupted_import_says_how_many_rows_were_applied(
     async with shardctl_process(
         cluster.endpoints[0], f"-n {namespace} shard import {file}"
     ) as process:
+        # Interrupt the command as soon as the node has applied its first batch.
         while not shards:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
-        process.send_signal(number)
+        process.send_signal(signal_number)
         _, err = await process.communicate()
     assert process.returncode == cli_errors.INTERRUPTED
     # The rows that exist are those reported as applied, plus at most those reported as possible.

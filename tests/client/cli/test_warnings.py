@@ -3,6 +3,8 @@
 `shardctl` runs a command line against a real node, in the test's own `namespace`, and returns its
 exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err`). `new_executor`
 creates a real executor there. The namespace has a lease of 1.5 s, and its balancer is off.
+In each case, the executor e1 in the zone "eu" runs the shards "a" and "b". A result's `warnings`
+are the lines of stderr that begin with "warning:".
 """
 
 from typing import NamedTuple
@@ -20,24 +22,25 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 class Case(NamedTuple):
     command: str
     warning: str  # a part of the last warning
-    after: str = ""  # a command that has run before
+    earlier_command: str = ""
     warning_count: int = 1
 
 
 CASES = [
     Case("pool set eu --prefix eu/ --zone typo", "no executor accepts shards in pool 'eu'"),
+    # This pool takes the only executor away from the pool "default", which has all other shards.
     Case("pool set eu --prefix eu/ --zone eu", "no executor accepts shards in pool 'default'"),
     Case("namespace update {namespace} --set max_shards_per_executor=1", "leaves room for 1"),
     Case("namespace create {namespace} --set lease_ttl_s=60", "to apply lease_ttl_s 1.5 -> 60"),
     Case(
         "executor cordon e1 --expires-in 1h",
         "replaces its expiry (never)",
-        after="executor cordon e1",
+        earlier_command="executor cordon e1",
     ),
     Case(
         "executor drain e1 --reason r",
         "replaces its expiry (20",  # the start of a date
-        after="executor drain e1 --reason r --expires-in 1h --force --yes",
+        earlier_command="executor drain e1 --reason r --expires-in 1h --force --yes",
     ),
     Case("executor undrain e1", "had no drain"),
     Case("executor uncordon e1", "had no cordon"),
@@ -45,16 +48,21 @@ CASES = [
     Case(
         "executor uncordon e1",
         "still covers e1",
-        after="executor cordon --zone eu",
+        earlier_command="executor cordon --zone eu",
         warning_count=2,
     ),
     Case(
-        "executor undrain --zone eu", "still covers e1", after="executor cordon e1", warning_count=2
+        "executor undrain --zone eu",
+        "still covers e1",
+        earlier_command="executor cordon e1",
+        warning_count=2,
     ),
     Case("shard unpin a", "was not pinned"),
     Case("shard undrain a", "was not parked"),
-    Case("shard pin a --to e1", "stays parked", after="shard park a --reason r"),
-    Case("balance resume", "while balancer.mode is off", after="balance pause --reason r"),
+    Case("shard pin a --to e1", "stays parked", earlier_command="shard park a --reason r"),
+    Case(
+        "balance resume", "while balancer.mode is off", earlier_command="balance pause --reason r"
+    ),
     Case("backup abandon --yes", "no restore was holding"),
 ]
 
@@ -67,8 +75,8 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
     await shardctl("shard declare a b")
     async with new_executor("e1", zone="eu") as executor:
         await until(lambda: len(executor.running()) == 2)
-        if case.after:
-            assert (await shardctl(case.after)).status == 0
+        if case.earlier_command:
+            assert (await shardctl(case.earlier_command)).status == 0
         dry_run = await shardctl(f"{command} --dry-run")
         real_run = await shardctl(command)
     assert (dry_run.status, real_run.status) == (0, 0)

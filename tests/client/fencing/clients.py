@@ -98,12 +98,13 @@ async def open_aiomysql(db: Database, autocommit, row_type):
 
 @contextlib.asynccontextmanager
 async def open_sqlalchemy(db: Database, autocommit, driver, form):
+    """`form` selects what the fence gets: a "connection", a "session" or a "scoped" session."""
     is_async = "async" in driver or "aio" in driver
     options = {"isolation_level": "AUTOCOMMIT"} if autocommit else {}
     if is_async:
         engine = sqlalchemy_async.create_async_engine(db.sqlalchemy_url(driver), **options)
         sessions = sqlalchemy_async.async_sessionmaker(engine)
-        scoped = sqlalchemy_async.async_scoped_session(sessions, lambda: 0)
+        scoped = sqlalchemy_async.async_scoped_session(sessions, scopefunc=lambda: 0)
     else:
         engine = sqlalchemy.create_engine(db.sqlalchemy_url(driver), **options)
         sessions = orm.sessionmaker(engine)

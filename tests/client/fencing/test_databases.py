@@ -62,6 +62,7 @@ def test_an_old_snapshot_does_not_admit_the_previous_owner(db: Database, isolati
     # The first read takes the transaction's snapshot, before the successor is admitted.
     old.execute("SELECT * FROM jobs")
     db.admit_and_commit(token(epoch=7))
+    # At its stricter levels, PostgreSQL itself aborts a transaction that meets a newer row.
     aborts = db.kind == "postgresql" and isolation != "READ COMMITTED"
     with pytest.raises(psycopg.errors.SerializationFailure if aborts else FencedOut):
         db.fence.admit(old, token(epoch=5))
@@ -160,15 +161,15 @@ def test_the_migration_keeps_epochs_and_separates_keys(db: Database, charset):
 @run_on_databases("postgresql", "mariadb")
 def test_a_truncated_key_is_an_error(db: Database):
     with pytest.raises(ValueError, match="must fit"):
-        db.admit_and_commit(
-            token(epoch=5, key="x" * 256 + " ")
-        )  # both servers silently drop excess spaces
+        # Both servers silently drop spaces beyond the column's 256 characters.
+        db.admit_and_commit(token(epoch=5, key="x" * 256 + " "))
 
 
 @run_on_databases("mariadb")
 def test_a_truncated_epoch_is_an_error(db: Database):
     recreate_fence_table(db, RELEASED_SCHEMA.replace("BIGINT", "INT"))
     with pytest.raises(ValueError, match="BIGINT"):
+        # Without a strict SQL mode, MariaDB silently stores the largest INT instead.
         db.admit_and_commit(token(epoch=2**50), db.connect(sql_mode=""))
 
 
@@ -180,5 +181,6 @@ def test_psycopg_pipeline_mode_rejects_a_lower_epoch_and_needs_a_transaction(
     connection = db.connect(autocommit=autocommit)
     with connection.pipeline(), connection.transaction():
         db.fence.admit(connection.cursor(), token(epoch=7))
+    # With autocommit, no transaction is open here, which `admit` reports as a RuntimeError.
     with pytest.raises(RuntimeError if autocommit else FencedOut), connection.pipeline():
         db.fence.admit(connection.cursor(), token(epoch=5))

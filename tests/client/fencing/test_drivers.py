@@ -54,9 +54,8 @@ async def test_autocommit_needs_an_explicit_transaction(db: Database, open_clien
 async def test_mixing_up_admit_and_admit_async_names_the_right_one(db: Database, open_client):
     async with open_client(db, autocommit=False) as client:
         if client.is_async:
-            await client.execute(
-                "SELECT 1"
-            )  # leaves a row count that looks like a successful update
+            # This leaves a row count that looks like that of a successful update.
+            await client.execute("SELECT 1")
             wrong_method, advice = client.fence.admit, r"fence\.admit_async\("
         else:
             wrong_method, advice = client.fence.admit_async, r"fence\.admit\("

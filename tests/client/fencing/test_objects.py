@@ -201,7 +201,7 @@ class S3:
     def put_object(self, *, Bucket, Key, Body, IfMatch=None, IfNoneMatch=None):  # noqa: N803
         assert Bucket == "rooms"
         assert (IfMatch is None) == (IfNoneMatch == "*")
-        if Body == b"epoch 9\nforbidden":
+        if Body.endswith(b"forbidden"):  # lets a test cause an error other than a conflict
             raise self.exceptions.ClientError("AccessDenied")
         if not self.bucket.put(Key, Body, IfMatch):
             raise self.exceptions.ClientError("PreconditionFailed")

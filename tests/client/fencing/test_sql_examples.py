@@ -75,9 +75,8 @@ def test_the_idle_timeout_unblocks_the_successor_of_a_paused_owner(db: Database)
     cursor.execute(BLOCKS[f"{db.kind}_timeout"].replace("10", "1"))
     db.fence.admit(cursor, token(epoch=5))
     cursor.execute("INSERT INTO jobs VALUES ('a', 'late')")
-    db.admit_and_commit(
-        token(epoch=7)
-    )  # waits for the row lock until the server ends the paused transaction
+    # This waits for the row lock until the server ends the paused transaction.
+    db.admit_and_commit(token(epoch=7))
     with pytest.raises((psycopg.Error, pymysql.OperationalError)):
         paused.commit()
     assert db.execute("SELECT * FROM jobs") == []

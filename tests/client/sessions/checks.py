@@ -19,7 +19,10 @@ from tests.client.sessions.model import (
 
 
 def warnings_and_differences(result):
-    """Return the warnings, and a restore's lines "NAMESPACE: CHANGE", with "!" if destructive."""
+    """Return the warnings in stderr, and the differences that a restore lists there.
+
+    A difference is "! NAMESPACE: CHANGE" if it is destructive, and otherwise has a space for "!".
+    """
     return re.findall(r"^(?:warning:|[! ] \S+:) .*", result.err, re.MULTILINE)
 
 
@@ -94,6 +97,8 @@ class Step:
         assert self.dry_run.status == self.result.status, "the dry run had another exit code"
         if not self.had_fault:  # a fault may cause other warnings
             assert warnings_and_differences(self.dry_run) == warnings_and_differences(self.result)
+        # A restore that stops a shard or overwrites what an operator set must announce that.
+        # Removing the mark of an unfinished restore does not count.
         has_overwritten_a_fact = any(
             self.facts_before.get(fact) and fact.subject != "restore"
             for fact in self.actual_changes

@@ -155,6 +155,7 @@ class SessionCluster:
 
     @property
     def leader(self):
+        """The leading node, or None."""
         return next((node for node in self.nodes if node.leader.is_leading), None)
 
     @property
@@ -228,7 +229,9 @@ class SessionCluster:
             not (record.evicted or record.predecessor) for record in served.executors.values()
         )
         owned_keys = {name: set(served.owned(name)) for name in ZONE_BY_EXECUTOR}
-        soft_state = self.leader.leader.current().soft_state(served, 0)
+        leader_loop = self.leader.leader
+        controller = leader_loop.current()
+        soft_state = controller.soft_state(served, now=0)
         return (
             len(applied_indexes) == 1  # all nodes have applied the same entries
             and soft_state.idle_revision == served.revision  # the controller found nothing to do

@@ -116,6 +116,7 @@ def import_saved_file(draw: Draw):
     for namespace, subject, key in saved:
         if namespace == source_namespace and subject in {"shard", "park"}:
             effect[draw.fact(subject, key)] = True
+            # The shard gets its saved pin, or loses its pin if it had none.
             effect[draw.fact("pin", key)] = saved.get(Fact(namespace, "pin", key))
     return Plan(file, effect)
 
@@ -138,11 +139,16 @@ def plan_restore(cluster, file, *, replace):
         if fact.namespace in saved_namespaces and is_cleared_by_restore(fact, replace=replace):
             effect.setdefault(fact, None)
         elif fact.subject in {"drain", "cordon", "pause"}:
-            effect.pop(fact, None)  # a newer action keeps its expiry
+            # This action is in force and stays so, with its current expiry, not the saved one.
+            effect.pop(fact, None)
     return Plan(f"{file} --replace" if replace else file, effect)
 
 
 def is_cleared_by_restore(fact: Fact, *, replace):
+    """Whether a restore removes this fact if the backup lacks it.
+
+    `--replace` removes operator actions too, and the shards of a namespace without executors.
+    """
     if fact.subject in {"policy", "pool", "restore"}:
         return True
     has_executors = fact.namespace == SERVED_NAMESPACE
@@ -200,7 +206,7 @@ def pause(draw: Draw):
 def undo(draw: Draw):
     """Undo one of the latest three actions. Its plan was recorded when the action was taken."""
     latest_plans = draw.cluster.undo_plans[draw.namespace][-3:]
-    return draw.rng.choice(latest_plans or [Plan("1")])  # with none, expect no effect
+    return draw.rng.choice(latest_plans or [Plan("1")])  # with none, undo event 1 to no effect
 
 
 def raise_epoch_floor(draw: Draw):
@@ -228,7 +234,7 @@ def add_or_move_member(draw: Draw):
 
 def add_member(draw: Draw):
     plan = add_or_move_member(draw)
-    draw.has_typo = False  # any new name is valid
+    draw.has_typo = False  # a misspelt name is a valid name for a new member
     return plan
 
 

@@ -96,6 +96,8 @@ class Session:
             draw = Draw(seed, self.cluster, initial_facts)  # the same choices in each attempt
             plan = COMMANDS[name](draw)
             result = await self.run_command(name, plan, draw.namespace, fault, write_number)
+            # A misspelt name must give an error or a warning. That is not checked if the namespace
+            # is the misspelt name, or after a fault.
             if draw.has_typo and draw.namespace in NAMESPACES and not fault:
                 is_noticed = result.status != errors.DONE or warnings_and_differences(result)
                 assert is_noticed, "a misspelt name was accepted silently"
@@ -141,7 +143,7 @@ class Session:
                 self.record_saved_file(
                     plan.saves_file, namespace if name == "shard export" else None
                 )
-                files_before.pop(plan.saves_file, None)
+                files_before.pop(plan.saves_file, None)  # the only file that may change
         assert read_files(files_before) == files_before, "another saved file changed"
         if name not in WRITES_BY_BATCHED_COMMAND:
             self.record_undo_plans(step, namespace, cluster.action_event_ids() - events_before)

@@ -23,9 +23,9 @@ async def test_a_version_1_backup_restores():
         # including a cordon of the host h2.
         await operator.restore_backup(VERSION_1_BACKUP)
         assert await operator.export_shards("tenants") == [
-            ShardRecord("acme", "e1", 0.5, pin="e1", pin_reason="cache"),
+            ShardRecord("acme", executor="e1", load=0.5, pin="e1", pin_reason="cache"),
             ShardRecord("bad", parked="crashes"),
-            ShardRecord("zoë/1", "e2", 0.25),
+            ShardRecord("zoë/1", executor="e2", load=0.25),
         ]
         assert (await operator.namespace("sessions")).shard_count == 2
         policy = (await operator.namespace("tenants")).policy

@@ -5,7 +5,7 @@ it also removes actions that the backup lacks.
 
 `LocalCluster` is an in-process coordinator on virtual time. `cluster.place({key: executor})`
 creates shards and moves them there, and `cluster.elect()` replaces the leader. `drain_shard` parks
-a shard.
+a shard. `restore_with_hook` awaits `before_request(call)` before each HTTP request of a restore.
 """
 
 import asyncio
@@ -34,7 +34,8 @@ def items_by_change(summary):
 
 async def fetch_backup_contents(operator):
     """Everything in a backup, except for times, owners and loads."""
-    backup = await operations.fetch_backup(sender_with_hook(operator, lambda _: asyncio.sleep(0)))
+    send = sender_with_hook(operator, before_request=lambda _: asyncio.sleep(0))  # an empty hook
+    backup = await operations.fetch_backup(send)
     return Contents.of(backup, backup.saved_at)
 
 
@@ -153,7 +154,7 @@ async def test_a_namespace_in_its_claim_window_is_compared_only_if_it_is_small(
 async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after):
     """Restore an older backup, then a newer one with `replace`.
 
-    The second restore is interrupted after `fails_after` writes, and repeated.
+    The second restore is interrupted after `fails_after` writes, unless that is None, and repeated.
     """
     older, newer = tmp_path / "older", tmp_path / "newer"
     async with LocalCluster() as cluster:

@@ -40,8 +40,8 @@ async def test_an_import_places_pinned_shards_before_others_can_fill_their_execu
     ):
         await cluster.settle()
         # The leader gets time to place each batch before the next arrives.
-        send = sender_with_hook(cluster.operator(), lambda _: cluster.advance(1))
-        for _ in range(2):
+        send = sender_with_hook(cluster.operator(), before_request=lambda _: cluster.advance(1))
+        for _ in range(2):  # a repeated import must not be refused, although e1 is full by then
             await operations.import_shards(send, NAMESPACE, rows, join_timeout_s=1, dry_run=False)
         # The pinned shards come last in `rows`, yet they got all three places on e1.
         assert cluster.owners() == dict.fromkeys("abc", "e1")

@@ -93,9 +93,8 @@ async def test_epochs_end_above_those_of_the_backup(backup_file, is_same_cluster
         # Epochs derive from the clock at 2**20 per second, so this backup is ten minutes ahead.
         ahead = saved.next_epoch + 600 * 2**20
         cluster_id = saved.cluster_id if is_same_cluster else "old"
-        write_backup(
-            backup_file, Backup(cluster_id, saved.saved_at, ahead, saved.parts), force=True
-        )
+        edited = Backup(cluster_id, saved_at=saved.saved_at, next_epoch=ahead, parts=saved.parts)
+        write_backup(backup_file, edited, force=True)
         summary = await operator.restore_backup(backup_file)
         # The higher epochs are listed as a difference only for a backup of another cluster.
         lists_epochs = any("epochs" in difference.change for difference in summary.differences)

@@ -52,7 +52,10 @@ async def test_a_refused_or_failed_save_keeps_the_earlier_file(backup_file, monk
     ("has_election", "shards", "parked"), [(False, 1200, 0), (True, 1300, 1300)]
 )
 async def test_backup_shows_one_point_in_time(has_election, shards, parked):
-    """A change during the read is absent, or complete if an election made the read start again."""
+    """A change during the read is absent, or complete if an election made the read start again.
+
+    The cluster has 1,200 shards. The change, just before page 2 is read, leaves 1,300, all parked.
+    """
     has_changed = False
 
     async def add_and_park_shards_once(call):
@@ -75,6 +78,7 @@ async def test_backup_shows_one_point_in_time(has_election, shards, parked):
 
 async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
     async def get(path, page=None):
+        """Request the first page, or the one with this token. Send it once, without retries."""
         call = calls.read(path, Page).with_query(page=page)
         return json.loads((await cluster.operator().connection.once(call, timeout_s=1)).body)
 
@@ -98,6 +102,7 @@ async def test_paged_reads_are_repeatable_bounded_and_tied_to_their_path():
 async def test_unfinished_exports_do_not_block_a_backup(backup_file):
     async with LocalCluster(shard_count=2) as cluster:
         operator = cluster.operator()
+        # Request only the first page of an export, as often as the node allows open reads.
         export = calls.read(f"/v1/namespaces/{NAMESPACE}/export", Page)
         for _ in range(READS_MAX):
             await operator.connection.once(export, timeout_s=1)
