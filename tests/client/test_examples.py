@@ -33,11 +33,8 @@ on_session_loop = pytest.mark.asyncio(loop_scope="session")
 
 
 @contextlib.asynccontextmanager
-async def run_program(*command, exits_cleanly=True):
-    """Run a program that must stay alive during the block.
-
-    With `exits_cleanly`, it then gets SIGTERM and must exit with status 0. Otherwise it is killed.
-    """
+async def run_program(*command, stop_signal=signal.SIGTERM):
+    """Run a program that must stay alive during the block, and exit with status 0 on SIGTERM."""
     process = await asyncio.create_subprocess_exec(
         *map(str, command), stdout=asyncio.subprocess.PIPE
     )
@@ -46,21 +43,22 @@ async def run_program(*command, exits_cleanly=True):
         assert process.returncode is None
     finally:
         with contextlib.suppress(ProcessLookupError):
-            process.send_signal(signal.SIGTERM if exits_cleanly else signal.SIGKILL)
+            process.send_signal(stop_signal)
         async with asyncio.timeout(20):
             status = await process.wait()
-    assert status == 0 or not exits_cleanly
+    if stop_signal is signal.SIGTERM:
+        assert status == 0
 
 
 @contextlib.asynccontextmanager
-async def run_two_processes(cluster, example, folder, *, check_clean_exit=False):
+async def run_two_processes(cluster, example, folder, *, stop_b_with=signal.SIGKILL):
     """Run an example as the executors "a" and "b", and yield their two URLs."""
     command = [sys.executable, "-m", f"shard_coordinator.examples.{example}"]
     command += ["--endpoints", ",".join(cluster.endpoints), "--folder", folder]
     async with (
         # "a" exits last. It is killed, because it would wait in vain for a handoff target.
-        run_program(*command, "--name", "a", exits_cleanly=False) as a,
-        run_program(*command, "--name", "b", exits_cleanly=check_clean_exit) as b,
+        run_program(*command, "--name", "a", stop_signal=signal.SIGKILL) as a,
+        run_program(*command, "--name", "b", stop_signal=stop_b_with) as b,
     ):
         async with asyncio.timeout(40):
             first_lines = [await process.stdout.readline() for process in (a, b)]
@@ -99,7 +97,7 @@ async def has_joined(operator, namespace, name):
 async def test_the_rate_limit_holds_across_all_servers(cluster, create_namespace, tmp_path):
     operator = await create_namespace("limits", shard_count=64)
     async with (
-        run_two_processes(cluster, "rate_limiter", tmp_path, check_clean_exit=True) as urls,
+        run_two_processes(cluster, "rate_limiter", tmp_path, stop_b_with=signal.SIGTERM) as urls,
         aiohttp.ClientSession() as http,
     ):
         for caller in ("alice", "bob"):
@@ -195,9 +193,9 @@ async def test_every_job_is_done_and_the_tenant_with_the_longest_jobs_has_the_hi
 async def test_a_shell_script_can_be_an_executor(cluster, create_namespace, tmp_path):
     operator = await create_namespace("shell", lease_ttl_s=10, heartbeat_interval_s=2)
     log_file = tmp_path / "calls.log"
-    # The executor calls this program to start and stop a shard. It logs its name and arguments.
+    # The executor calls this program with "start KEY EPOCH" or "stop KEY EPOCH", which it logs.
     work = tmp_path / "work.sh"
-    work.write_text(f'#!/bin/sh\necho "$(basename "$0") $*" >> {log_file}\n')
+    work.write_text(f'#!/bin/sh\necho "$*" >> {log_file}\n')
     work.chmod(0o755)
     await operator.declare_shards("shell", ["orders", "a shard/with more"])
     script = FOLDER / "executor.sh"
@@ -210,7 +208,7 @@ async def test_a_shell_script_can_be_an_executor(cluster, create_namespace, tmp_
         await until(lambda: len(logged_calls()) == 2)
         owner = await operator.shard("shell", "orders")
         assert owner.executor == "sh-1"
-        assert f"work.sh start orders {owner.epoch}" in logged_calls()
+        assert f"start orders {owner.epoch}" in logged_calls()
         async with run_program("sh", script, cluster.endpoints[0], "shell", "sh-2", work):
             await until(lambda: has_joined(operator, "shell", "sh-2"))
             await operator.move_shard("shell", "orders", "sh-2", reason="test")
@@ -220,16 +218,13 @@ async def test_a_shell_script_can_be_an_executor(cluster, create_namespace, tmp_
                 return view if view.executor == "sh-2" and view.epoch > owner.epoch else None
 
             new_owner = await until(moved)
-            await until(lambda: f"work.sh start orders {new_owner.epoch}" in logged_calls())
+            await until(lambda: f"start orders {new_owner.epoch}" in logged_calls())
             stop, start = f"stop orders {owner.epoch}", f"start orders {new_owner.epoch}"
             # The old owner stopped the shard before the new one started it.
-            assert logged_calls().index(f"work.sh {stop}") < logged_calls().index(
-                f"work.sh {start}"
-            )
+            assert logged_calls().index(stop) < logged_calls().index(start)
     # On SIGTERM both scripts stopped every shard and left the namespace.
-    assert sum(" start " in line for line in logged_calls()) == sum(
-        " stop " in line for line in logged_calls()
-    )
+    actions = [line.split()[0] for line in logged_calls()]
+    assert actions.count("start") == actions.count("stop")
     assert await operator.executors("shell") == []
 
 
@@ -242,7 +237,8 @@ async def test_a_shell_executor_that_gets_sigterm_during_a_request_stops_its_sha
     log_file = tmp_path / "calls.log"
     programs = {
         "work": f'echo "$1 $2" >> {log_file}',
-        # Once the shard has started, this `curl` sends the script SIGTERM before each request.
+        # This wrapper precedes the real `curl` in PATH. Once the shard's start has created the log
+        # file, it sends SIGTERM to its parent, the executor, before each request.
         "curl": f'[ ! -e {log_file} ] || kill $PPID; exec {shutil.which("curl")} "$@"',
     }
     for name, text in programs.items():

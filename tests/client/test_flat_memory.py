@@ -77,6 +77,7 @@ def count_items(*roots):
             class_name = type(value).__name__
             stack += [(getattr(value, name, None), f"{class_name}.{name}") for name in names]
         else:
+            # The contents of a container, or of an object without attributes, keep its label.
             stack += [(item, label) for item in gc.get_referents(value)]
     return counts
 

@@ -164,29 +164,32 @@ async def web_server(*_, **__):
     return Response(200, {}, b"ok\n")
 
 
-async def cluster_with_other_tokens(_method, path, **_):
-    """Another cluster, which rejects the client's token."""
+async def other_cluster_that_rejects_the_token(_method, path, **_):
     if path in ("/livez", "/readyz"):
         return Response(200, {"x-cluster-hash": "other"}, b"ok\n")
     return error_response(401, "unauthenticated")
 
 
-async def other_cluster(method, path, **options):
-    """Another cluster, which accepts the token but lacks the namespace."""
+async def other_cluster_without_the_namespace(method, path, **options):
+    """Accepts the client's token, and identifies itself as the cluster "other"."""
     if path in ("/livez", "/readyz"):
-        return await cluster_with_other_tokens(method, path, **options)
+        return await other_cluster_that_rejects_the_token(method, path, **options)
     headers = {"x-cluster-id": "other", "x-leader": "https://old1", "x-members": "https://old1"}
     return Response(404, headers, error_response(404, "namespace_not_found").body)
 
 
-@pytest.mark.parametrize("other_server", [web_server, cluster_with_other_tokens, other_cluster])
+@pytest.mark.parametrize(
+    "other_server",
+    [web_server, other_cluster_that_rejects_the_token, other_cluster_without_the_namespace],
+)
 async def test_a_reused_address_of_a_member_gets_no_token(other_server):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, members=[*OLD, *NEW])
-        # Four of the six advertised addresses now belong to another server, all but old1 and new3.
         hosts.balancer_targets = itertools.repeat("old1")
+        # Of the six advertised addresses, only old1 and new3 still belong to this cluster.
         hosts.handlers_by_host = dict.fromkeys(["old2", "old3", "new1", "new2"], other_server)
         async with run_clients(hosts, ["service"]) as assert_clients_work:
+            # The load balancer's only target dies, so the clients must look for another member.
             hosts.fail_over(dead="old1", new_leader="new3")
             await assert_clients_work()
         # The token went only to the load balancer and the two real members.
@@ -194,7 +197,9 @@ async def test_a_reused_address_of_a_member_gets_no_token(other_server):
 
 
 @pytest.mark.parametrize("endpoints", [["old1"], ["service"], OLD])
-@pytest.mark.parametrize("other_server", [cluster_with_other_tokens, other_cluster])
+@pytest.mark.parametrize(
+    "other_server", [other_cluster_that_rejects_the_token, other_cluster_without_the_namespace]
+)
 async def test_another_cluster_at_an_address_in_use_stops_no_shard(other_server, endpoints):
     async with LocalCluster(policy=POLICY) as cluster:
         hosts = Hosts(cluster, members=OLD)
@@ -222,31 +227,40 @@ async def test_a_tls_client_does_not_fall_back_to_members_with_plain_http():
         assert set(hosts.token_recipients) == {"old1"}
 
 
-@pytest.mark.parametrize(("has_former_node", "attempts"), [(False, 1), (True, 10)])
-async def test_a_client_switches_to_a_new_cluster_when_its_former_cluster_is_gone_or_leaderless(
-    has_former_node, attempts
-):
+async def test_a_client_switches_to_a_new_cluster_at_once_if_no_former_node_is_left():
+    async with LocalCluster() as cluster:
+        hosts = Hosts(cluster, members=OLD)
+        operator = Operator("https://service", **hosts.client_options())
+        await operator.cluster()
+
+        hosts.handlers_by_host = dict.fromkeys(
+            ["service", *OLD], other_cluster_without_the_namespace
+        )
+        with pytest.raises(errors.NotFound):
+            await operator.namespaces()
+        assert operator.connection.cluster_id == "other"
+
+
+async def test_a_client_switches_to_a_new_cluster_if_the_former_nodes_stay_without_a_leader():
     async with LocalCluster() as cluster:
         hosts = Hosts(cluster, members=OLD)
         operator = Operator("https://service", **hosts.client_options())
         former_id = (await operator.cluster()).cluster_id
-        # By the headers of this response, a client recognizes a node of the former cluster.
-        probe = await hosts.send_to_node("GET", "/livez", headers={}, body=None, timeout_s=1)
+        # The headers of this response identify a node as one of the former cluster.
+        livez = await hosts.send_to_node("GET", "/livez", headers={}, body=None, timeout_s=1)
 
-        async def leaderless(_method, path, **_):
-            """A surviving node of the former cluster, which is alive but has no leader."""
-            if path in ("/livez", "/readyz"):
-                return Response(200 if path == "/livez" else 503, probe.headers)
+        async def leaderless_former_node(_method, path, **_):
+            if path == "/livez":
+                return Response(200, livez.headers)
+            if path == "/readyz":
+                return Response(503, livez.headers)
             return Response(503, {"x-cluster-id": former_id}, error_response(503, "no_leader").body)
 
-        hosts.handlers_by_host = dict.fromkeys(
-            OLD, leaderless if has_former_node else other_cluster
-        )
-        hosts.handlers_by_host["service"] = other_cluster
-        # While a node of the former cluster still responds, the client needs several attempts.
-        for _ in range(attempts):
+        hosts.handlers_by_host = dict.fromkeys(OLD, leaderless_former_node)
+        hosts.handlers_by_host["service"] = other_cluster_without_the_namespace
+        # The client first gives the former nodes a few seconds to elect a leader.
+        for _ in range(10):
             with contextlib.suppress(errors.ShardCoordinatorError):
                 await operator.namespaces()
             await asyncio.sleep(1)
-        # The client has adopted the ID that `other_cluster` sends.
         assert operator.connection.cluster_id == "other"

@@ -1,12 +1,9 @@
 """The kit with frozen nodes, unreachable leader addresses and errors from proxies.
 
-A *frozen* node accepts requests but never responds, so only a timeout reveals it. The tests run on
-virtual time. Clients start at the first endpoint that they are given.
-
-`LocalCluster` is an in-process coordinator, which `Network` serves under the addresses `LEADER` and
-`FOLLOWER`. Its responses name `LEADER` in the header `x-leader`. A client normally probes such an
-advertised address before it sends requests there. `router.is_stale` means that the last poll failed
-or is overdue. `transfer_leadership` serves as an arbitrary write.
+A *frozen* node accepts requests but never responds, so only a timeout reveals it. Nodes advertise
+the leader's address in the header `x-leader`, and a client normally probes that address before it
+sends requests there. The tests run on virtual time, and `LocalCluster` is an in-process
+coordinator.
 """
 
 import asyncio
@@ -26,7 +23,11 @@ LEADER, FOLLOWER = "http://leader:7070", "http://follower:7070"
 
 
 class Network:
-    """Gives one node several addresses. Responses from frozen addresses never arrive."""
+    """A transport that serves one node as both `LEADER` and `FOLLOWER`.
+
+    Responses from the addresses in `frozen` never arrive. The clients that this class creates start
+    at the first endpoint that they are given.
+    """
 
     def __init__(self, cluster):
         self.cluster, self.inner = cluster, cluster.transport()
@@ -81,8 +82,7 @@ async def test_long_polls_switch_from_a_frozen_follower_to_the_leader_within_a_l
             assert "b" in executor.running()
             assert router.owner("b") is not None
             assert not router.is_stale
-            # With both nodes frozen, the router also notices within a lease that its table is
-            # stale.
+            # With both nodes frozen, the router marks its table as stale within a lease.
             network.frozen.add(LEADER)
             await asyncio.sleep(0.85 * lease_s)
             assert router.is_stale
@@ -94,7 +94,7 @@ async def test_a_router_that_starts_on_a_frozen_node_is_ready_within_a_lease():
         network = Network(cluster)
         network.frozen.add(FOLLOWER)
         async with network.new_router(FOLLOWER, LEADER) as router:
-            await router.ready(timeout_s=10)
+            await router.ready(timeout_s=10)  # the default lease
             assert not router.is_stale
 
 
@@ -125,11 +125,13 @@ class ScriptedTransport:
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_a_client_with_a_tls_context_follows_the_leader_without_probing_it_first():
+async def test_a_client_that_may_use_a_certificate_follows_the_leader_without_a_probe():
+    # A client with a TLS context and no token may authenticate by certificate. Followers cannot
+    # forward its requests, so they respond with "no_leader" and the leader's address.
     redirect = Response(503, {"x-leader": LEADER}, error_response(503, "no_leader").body)
     transport = ScriptedTransport(redirect, Response(200, {}, b"{}"))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    await Operator(FOLLOWER, transport=transport, tls=tls).transfer_leadership()
+    await Operator(FOLLOWER, transport=transport, tls=tls).transfer_leadership()  # any write
     # The request after the redirect is the write itself, not a probe.
     assert transport.urls[1:] == [f"{LEADER}/v1/cluster/transfer-leadership"]
 

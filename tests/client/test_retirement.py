@@ -48,7 +48,7 @@ async def test_an_idle_shard_ends_and_returns_with_a_higher_epoch():
         assert await b.send_request("room") > epoch
 
 
-async def test_no_shard_ends_without_a_ttl_and_exempt_shards_outlive_a_ttl_set_later():
+async def test_a_ttl_that_is_set_later_spares_declared_imported_pinned_and_parked_shards():
     async with two_processes() as (cluster, service, a, _):
         operator = cluster.operator()
         for key in ("room", "pinned", "parked", "declared later"):
@@ -57,14 +57,19 @@ async def test_no_shard_ends_without_a_ttl_and_exempt_shards_outlive_a_ttl_set_l
         await operator.import_shards("test", [ShardRecord("imported")])
         await operator.pin_shard("test", "pinned", cluster.owners()["pinned"], reason="test")
         await operator.drain_shard("test", "parked", reason="test")  # parks it
+
+        # Without a TTL, even "room" keeps running, although only a lookup created it.
         await cluster.advance(60)
-        before = {key: shard.epoch for key, shard in service.running_shards.items()}
-        # Only "room" may end. Declared, imported, pinned and parked shards are exempt.
-        del before["room"]
+        assert "room" in service.running_shards
+        spared_epochs = {
+            key: service.running_shards[key].epoch
+            for key in ("declared", "declared later", "imported", "pinned")
+        }
+
         await operator.change_policy("test", TTL_POLICY)
         await cluster.advance(10 * TTL_S)
-        assert {key: shard.epoch for key, shard in service.running_shards.items()} == before
-        assert await a.send_request("declared") == before["declared"]
+        assert {key: shard.epoch for key, shard in service.running_shards.items()} == spared_epochs
+        assert await a.send_request("declared") == spared_epochs["declared"]
         assert a.router.is_parked("parked")
         # The exemption ends with the pin.
         await operator.unpin_shard("test", "pinned")
@@ -158,7 +163,7 @@ async def test_idle_shards_serve_through_an_outage_and_a_finish_survives_it():
         # The TTL has passed, but the idle shard cannot be retired without the coordinator.
         assert await a.send_request("room", timeout_s=0.5) == epoch
         cluster.up()
-        # "job" is now retired, while the last call keeps "room" for another TTL.
+        # "job" is now retired. "room" stays, because it served a request less than a TTL ago.
         await cluster.until(lambda: list(cluster.owners()) == ["room"], within_s=TTL_S)
 
 

@@ -36,18 +36,18 @@ def snapshot(revision, epoch, cluster="c1", moving_to=None, **headers):
     return ok(body, **headers)
 
 
-async def test_the_poll_timeout_grows_with_the_table(monkeypatch):
+async def test_the_timeout_for_retrying_a_failed_poll_grows_with_the_table(monkeypatch):
+    # A retry may return the whole table, so its timeout is a base value plus a time per shard.
     monkeypatch.setattr("shard_coordinator.router._REFRESH_TIMEOUT_S", 0.05)
     monkeypatch.setattr("shard_coordinator.router._TIMEOUT_PER_SHARD_S", 20.0)
 
-    # The retry after the 503 takes 0.2 s: beyond the base timeout, within that for one shard.
-    async def slow(request):
-        await asyncio.sleep(0.2)
+    async def slow_retry(request):
+        await asyncio.sleep(0.2)  # longer than the base value alone
         return snapshot(revision=6, epoch=6)(request)
 
     async with (
         scripted_server(
-            snapshot(revision=5, epoch=5), problem(503, "recovering"), slow, never_respond
+            snapshot(revision=5, epoch=5), problem(503, "recovering"), slow_retry, never_respond
         ) as node,
         Router([node.url], namespace="jobs") as router,
     ):
@@ -104,13 +104,17 @@ async def test_a_304_from_a_leaderless_node_switches_nodes():
         await wait_for_epoch(router, 6)
 
 
-def set_endpoints(router, *urls):
-    """Replace the endpoints of a running router, and make the first one its current node.
-
-    A refresh switches to the next node, if there is one, because the current one may be behind.
-    """
+def send_refreshes_to(router, node):
+    """Replace the endpoints of a running router. Its open long poll stays where it is."""
     endpoints = router._connection._endpoints
-    endpoints._urls, endpoints._queue = urls, list(urls)
+    endpoints._urls, endpoints._queue = (node.url,), [node.url]
+
+
+def add_endpoint(router, node):
+    """Give a running router a second node. A refresh prefers it, as the first may be behind."""
+    endpoints = router._connection._endpoints
+    endpoints._urls = (*endpoints._urls, node.url)
+    endpoints._queue.append(node.url)
 
 
 async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
@@ -121,7 +125,7 @@ async def test_a_misdirected_call_refreshes_the_table_once_for_all_callers():
     ):
         await router.ready(timeout_s=5)
         await until(lambda: len(polled_node.requests) == 2)  # the long poll is open
-        set_endpoints(router, polled_node.url, refresh_node.url)
+        add_endpoint(router, refresh_node)
         owners = await asyncio.gather(*(router.misdirected("a", epoch=5) for _ in range(10)))
         assert {owner.epoch for owner in owners} == {7}
         assert len(refresh_node.requests) == 1
@@ -138,7 +142,7 @@ async def test_refreshes_are_rare_even_if_every_call_is_misdirected():
     ):
         await router.ready(timeout_s=5)
         await until(lambda: len(polled_node.requests) == 2)  # the long poll is open
-        set_endpoints(router, refresh_node.url)
+        send_refreshes_to(router, refresh_node)
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         for _ in range(4):
@@ -174,7 +178,7 @@ async def test_misdirected_returns_as_soon_as_the_table_changes():
     ):
         await router.ready(timeout_s=5)
         await until(lambda: len(polled_node.requests) == 2)  # the long poll is open
-        set_endpoints(router, polled_node.url, refresh_node.url)
+        add_endpoint(router, refresh_node)
         task = asyncio.create_task(router.misdirected("a", epoch=5))
         await until(lambda: len(refresh_node.requests) == 1)  # the refresh hangs at the other node
         assert not task.done()

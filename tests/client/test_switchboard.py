@@ -153,16 +153,22 @@ async def test_a_request_for_an_unserved_shard_times_out(cluster, start_process)
     cluster.heal("a")
 
 
-async def test_a_forwarded_request_is_not_forwarded_again(cluster, start_process):
-    a = await start_process("a")
-    b = await start_process("b", start_s=0.3)
+async def test_a_forwarded_request_is_rejected_instead_of_forwarded_again(cluster, start_process):
+    await start_process("a")
+    b = await start_process("b")
     await cluster.place({"orders": "a"})
     with pytest.raises(Misdirected):
         await b.switchboard.owned("orders")
+
+
+async def test_a_forwarded_request_waits_for_a_shard_that_is_starting(cluster, start_process):
+    a = await start_process("a")
+    b = await start_process("b", start_s=0.3)
+    await cluster.place({"orders": "a"})
     moved = asyncio.create_task(cluster.move("orders", "b"))
     await cluster.advance(0.1)
-    assert b.executor.owned("orders") is None
-    # The shard is still starting on "b", so the request waits for it there.
+    assert b.executor.owned("orders") is None  # its start is still running
+
     shard = await b.switchboard.owned("orders", timeout_s=2)
     assert shard.may_act()
     await moved

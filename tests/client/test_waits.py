@@ -20,6 +20,9 @@ from tests.client.transports import CountingTransport
 PROCESS_NAMES = ("a", "b", "c")
 ROUNDING_S = 1e-6
 SWITCHBOARD_RETRY_S = 0.01  # its first delay after an owner has rejected a request
+# An executor's polls for assignments are rate-limited, unless a request is waiting for a shard.
+POLL_BURST = 8
+POLLS_PER_S = 50
 
 
 class Result(NamedTuple):
@@ -80,15 +83,15 @@ async def service():
 @pytest.mark.parametrize("start_s", [0.0, 0.033])
 async def test_a_first_request_waits_only_for_the_start(service, start_s):
     service.start_s = start_s
-    # An executor's polls are normally limited to bursts of 8. That must not delay these requests.
-    for number in range(40):
+    request_count = 5 * POLL_BURST  # enough to reach the rate limit, if it applied
+    for number in range(request_count):
         result = await service.send_request(f"k{number}", via="a")
         assert result.waited_s == pytest.approx(start_s, abs=ROUNDING_S)
-    assert service.transport.requests_by_route["owner"] == 40  # one lookup per key
+    assert service.transport.requests_by_route["owner"] == request_count  # one lookup per key
 
 
 async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rate(service):
-    # Polls for these waiting requests skip the rate limit. That must not disable it afterwards.
+    # These requests first make the polls skip the rate limit, which must apply again afterwards.
     for number in range(60):
         await service.send_request(f"requested{number}", via="a")
     service.transport.requests_by_route.clear()
@@ -96,12 +99,9 @@ async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rat
     for number in range(200):
         await service.cluster.declare(f"declared{number}")
     took_s = service.cluster.now() - began_at
-    # Each executor may poll 8 times at once and then 50 times per second. They reach at least half
-    # of that rate.
-    executors, burst, polls_per_s = len(PROCESS_NAMES), 8, 50
-    polls = service.transport.requests_by_route["assignments"]
-    assert polls <= executors * (burst + polls_per_s * took_s)
-    assert polls > executors * polls_per_s * took_s / 2
+    polls_per_executor = service.transport.requests_by_route["assignments"] / len(PROCESS_NAMES)
+    assert polls_per_executor <= POLL_BURST + POLLS_PER_S * took_s
+    assert polls_per_executor > POLLS_PER_S * took_s / 2
 
 
 @pytest.mark.parametrize("caller", PROCESS_NAMES, ids=["old owner", "new owner", "neither"])

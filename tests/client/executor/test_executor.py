@@ -166,7 +166,10 @@ async def test_a_failed_callback_logs_its_shard(
 
     await operator.declare_shards(namespace, ["a"])
     async with new_executor("e1", **{callback: fail}) as executor:
-        await until(lambda: executor.running() or "callback_failed" in caplog.text)
+        if callback == "on_start":
+            await until(lambda: "callback_failed" in caplog.text)
+        else:
+            await until(executor.running)  # the stop then fails when the executor exits
     assert "callback_failed callback=fail namespace=jobs shard=a" in caplog.messages
 
 
@@ -293,7 +296,9 @@ async def test_loads_can_come_from_a_single_callback(new_executor, operator, nam
         await wait_for_reported_load(operator, namespace, "a", load=0.5)
 
 
-async def test_a_failing_loads_callback_does_not_delay_heartbeats(new_executor):
+async def test_a_loads_callback_that_hangs_and_then_raises_does_not_affect_the_lease(
+    new_executor, caplog
+):
     callback_may_end = threading.Event()
 
     def loads():
@@ -303,7 +308,10 @@ async def test_a_failing_loads_callback_does_not_delay_heartbeats(new_executor):
     async with new_executor("e1", loads=loads) as executor:
         await asyncio.sleep(1.2 * LEASE_S)
         assert executor.lease_state is LeaseState.CONNECTED
+
         callback_may_end.set()
+        await until(lambda: "loads_failed" in caplog.text)
+        assert executor.lease_state is LeaseState.CONNECTED
 
 
 # Leases

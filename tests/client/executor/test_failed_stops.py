@@ -108,41 +108,45 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
 class OlderNode(FakeCoordinator):
     """A scripted coordinator that rejects the newer fields "stopping" and "failed_stops".
 
-    An executor may send those only after a response with `release_timeout_s`. With `is_advertised`,
-    responses have it, as if they came from a newer node that led a moment ago.
+    An executor takes `release_timeout_s` in a response as the sign that the leader knows those
+    fields. With `seems_newer`, responses carry that sign anyway. This imitates the moment at which
+    an older node has just replaced a newer leader.
     """
 
-    def __init__(self, virtual_time, *, is_advertised):
+    def __init__(self, virtual_time, *, seems_newer):
         super().__init__(virtual_time)
-        self.is_advertised = is_advertised
+        self.seems_newer = seems_newer
 
     async def request(self, method, url, *, body, **options):
         if {"stopping", "failed_stops"} & json.loads(body or b"{}").keys():
-            assert self.is_advertised
+            assert self.seems_newer, "sent a newer field without the sign"
             return error_response(422, "invalid")
         return await super().request(method, url, body=body, **options)
 
     def _ok(self, body):
         """Build each successful response."""
-        return super()._ok(body | {"release_timeout_s": 30} if self.is_advertised else body)
+        if self.seems_newer:
+            body = body | {"release_timeout_s": 30}
+        return super()._ok(body)
 
 
-@pytest.mark.parametrize("is_advertised", [False, True])
+@pytest.mark.parametrize("seems_newer", [False, True])
 async def test_failed_stops_are_acknowledged_as_releases_to_a_node_that_rejects_the_newer_fields(
-    virtual_time, is_advertised
+    virtual_time, seems_newer
 ):
     async def stop(_shard):
         await asyncio.sleep(1.5)
         raise OSError("disk full")
 
-    fake = OlderNode(virtual_time, is_advertised=is_advertised)
+    fake = OlderNode(virtual_time, seems_newer=seems_newer)
     fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
     async with fake.new_executor(on_stop=stop, max_concurrent_callbacks=1) as executor:
         await until(executor.running)
         fake.assign(a=to_release(epoch=5), b=to_release(epoch=6))
         await asyncio.sleep(0.1)
-        # An older node's release timeout also runs while a stop is queued. Once it stops renewing
-        # the shards, both stops must run at once, despite the limit of one callback.
+        # The stop of one shard is running, and that of the other is queued. An older node does not
+        # know about the queue, so it times out both releases and stops renewing both shards. The
+        # executor must then begin the queued stop, despite its limit of one callback.
         fake.not_renewed = ["a", "b"]
         await asyncio.sleep(1.6)  # time for one stop of 1.5 s, but not for two in turn
         assert {shard["key"] for ack in fake.acks for shard in ack["released"]} == {"a", "b"}

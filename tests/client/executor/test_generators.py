@@ -209,7 +209,7 @@ async def test_both_halves_of_a_synchronous_generator_share_a_thread_and_a_conte
     ):
         await cluster.until(lambda: len(a.running()) == len(keys))
     assert sorted(saved) == sorted(keys)
-    assert len(threads) == 8  # enough for four starts and four stops
+    assert len(threads) == 8  # the thread pool has twice `max_concurrent_callbacks`
     for thread in threads:
         thread.join(30)
         assert not thread.is_alive()

@@ -1,11 +1,10 @@
 """What heartbeats tell the leader about an executor's capacity and its unfinished starts.
 
-The `starting` field is newer than the released API, so an executor must stop sending it to a leader
-of an older release. The tests run a real node on virtual time.
+The field `starting` lists the shards whose start is queued or running. It is newer than the
+released API, so an executor sends it only to a leader that responds with `accepts_starting`.
 
-`starting` lists the shards whose start is queued or running. A node that knows the field says so
-with `accepts_starting` in its response. A `LoadRecorder` measures load in CPU cores, and so implies
-a capacity of one core. `on_lease` is called with each new lease state; the default lease is 10 s.
+The tests run a real node on virtual time, with a lease of 10 s. `on_lease` is called with each new
+lease state.
 """
 
 import asyncio
@@ -78,7 +77,7 @@ class DowngradableTransport:
     [
         ({}, False, 1.0),  # an undeclared capacity counts as 1
         ({"capacity": 1.0}, True, 1.0),
-        ({"recorder": LoadRecorder()}, True, 1.0),
+        ({"recorder": LoadRecorder()}, True, 1.0),  # it measures CPU, and implies one core
         ({"recorder": LoadRecorder(), "capacity": 4}, True, 4.0),
     ],
 )

@@ -109,7 +109,9 @@ async def test_an_unknown_close_cause_ends_the_executor(fake):
         (503, "recovering"),
     ],
 )
-async def test_a_rejected_heartbeat_is_retried_after_joining(fake, callback_log, status, reason):
+async def test_an_executor_that_has_joined_retries_rejected_heartbeats_and_keeps_its_shards(
+    fake, callback_log, status, reason
+):
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor(callback_log) as executor:
         await until(executor.running)
@@ -118,6 +120,16 @@ async def test_a_rejected_heartbeat_is_retried_after_joining(fake, callback_log,
         fake.heartbeat_override = None
         await until(lambda: executor.lease_state is LeaseState.CONNECTED)
         assert callback_log.names_for("a") == ["start"]
+
+
+async def test_a_shard_that_is_not_renewed_is_stopped(fake):
+    fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
+    async with fake.new_executor() as executor:
+        await until(lambda: len(executor.running()) == 2)
+        fake.not_renewed = ["a"]  # heartbeat responses exclude it from the lease
+        await until(lambda: set(executor.running()) == {"b"})
+        await until(lambda: fake.acks)
+        assert fake.acks[0]["released"] == [{"key": "a", "epoch": 5}]
 
 
 # Clock jumps
@@ -164,13 +176,3 @@ async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_start
         assert LeaseState.LOST in states
         fake.heartbeat_override = None
         await until(lambda: set(executor.running()) == {"a", "b"})
-
-
-async def test_a_shard_that_is_not_renewed_is_stopped(fake):
-    fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
-    async with fake.new_executor() as executor:
-        await until(lambda: len(executor.running()) == 2)
-        fake.not_renewed = ["a"]  # heartbeat responses exclude it from the lease
-        await until(lambda: set(executor.running()) == {"b"})
-        await until(lambda: fake.acks)
-        assert fake.acks[0]["released"] == [{"key": "a", "epoch": 5}]

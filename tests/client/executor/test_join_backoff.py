@@ -12,6 +12,8 @@ from shard_coordinator.transport import TransportFailed
 from tests.client.fake_coordinator import FakeCoordinator
 from tests.client.transports import route_of
 
+OUTAGE_S = 200
+
 
 @pytest.fixture
 async def fake(virtual_time):
@@ -21,7 +23,7 @@ async def fake(virtual_time):
 
 
 async def count_failing_heartbeats(fake, monkeypatch, *, has_timed_out):
-    """Fail every request for 200 s, and count the heartbeats."""
+    """Fail every request for `OUTAGE_S`, and count the heartbeats."""
     routes = []
 
     async def fail(_method, url, **_options):
@@ -30,7 +32,7 @@ async def count_failing_heartbeats(fake, monkeypatch, *, has_timed_out):
 
     with monkeypatch.context() as patch:
         patch.setattr(fake, "request", fail)
-        await asyncio.sleep(200)
+        await asyncio.sleep(OUTAGE_S)
     return routes.count("heartbeat")
 
 
@@ -41,12 +43,14 @@ async def test_a_first_join_backs_off_only_after_timeouts(fake, monkeypatch, has
     )
     await asyncio.sleep(0)  # let the task make requests fail before the executor joins
     async with fake.new_executor(join_timeout_s=300):
-        # With the backoff, there are fewer than 80 attempts in 200 s. Without it there are more.
-        has_backed_off = await counting < 80
-        assert has_backed_off is has_timed_out
+        mean_delay_s = OUTAGE_S / await counting
+    if has_timed_out:
+        assert mean_delay_s > 2.5 * fake.heartbeat_interval_s
+    else:
+        assert mean_delay_s <= fake.heartbeat_interval_s
 
 
 async def test_an_executor_that_has_joined_retries_within_its_interval(fake, monkeypatch):
     async with fake.new_executor():
         attempts = await count_failing_heartbeats(fake, monkeypatch, has_timed_out=True)
-        assert attempts >= 200 / fake.heartbeat_interval_s
+        assert attempts >= OUTAGE_S / fake.heartbeat_interval_s

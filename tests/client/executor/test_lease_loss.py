@@ -31,11 +31,14 @@ async def fake(virtual_time):
 
 
 async def begin_outage(fake, executor):
-    """Make every node unreachable, and skip 90 % of the lease in steps, so that retries fail."""
+    """Make every node unreachable, and skip 90 % of the lease.
+
+    The executor continues only if it has seen heartbeats fail, so some are sent between the skips.
+    """
     await until(executor.running)
     fake.is_down = True
     fake.clock.skip(0.3 * LEASE_TTL_S)
-    await asyncio.sleep(0.1)  # some tries fail
+    await asyncio.sleep(0.1)
     fake.clock.skip(0.3 * LEASE_TTL_S)
     await asyncio.sleep(0.1)
     fake.clock.skip(0.3 * LEASE_TTL_S)
@@ -134,14 +137,16 @@ async def test_shards_stop_in_an_outage_under_the_stop_policy(fake, callback_log
 async def test_shards_continue_unless_the_coordinator_itself_refuses_the_heartbeat(
     fake, response, state, contact
 ):
-    """Polls succeed meanwhile, but do not show that their node has heard from a leader lately."""
+    """Polls succeed meanwhile, but only at a node that has no leader.
+
+    A node's response has "x-revision", and in "x-leader-contact-seconds" the time since the node
+    last heard from a leader. That header is missing if it never has.
+    """
     fake.lease_ttl_s = 2.0
     async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await until(executor.running)
         fake.heartbeat_override = response
-        # 304 means no change. The contact header is the time since the node heard from a leader.
-        # A response with "x-revision" but no contact header means that it never has.
-        fake.poll_override = Response(304, {"x-revision": "2", **contact})
+        fake.poll_override = Response(304, {"x-revision": "2", **contact})  # no change
         await asyncio.sleep(1.1 * fake.lease_ttl_s)
         assert executor.lease_state is state
 

@@ -101,7 +101,8 @@ def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
     process, child_pids = start_holder(tmp_path, "--with-children")
     try:
         assert len(child_pids) == 2
-        assert not new_lock(tmp_path).take()  # closing the children's copies did not release it
+        # The children have closed their copies of the lock, and the parent still holds it.
+        assert not new_lock(tmp_path).take()
         kill(process)
         for pid in child_pids:
             os.kill(pid, 0)  # signal 0 raises if the child has exited

@@ -1,11 +1,10 @@
 """How often an executor polls for assignments, which decides what a large fleet costs.
 
-A long poll waits 5 s by default. With a long lease it waits up to a sixth of the handoff's release
-timeout, and at most 20 s. The tests run on virtual time.
+A long poll waits 5 s by default. It may wait up to 20 s, but no longer than half of the lease or a
+sixth of the *release timeout*, the time that an owner has to stop a shard in a handoff.
 
-The *release timeout* is how long an owner may take to stop a shard in a handoff. The tests observe
-polls by wrapping `calls.assignments`, which builds each poll's request. `LocalCluster` is a real
-node, and `FakeCoordinator` is a scripted one.
+The tests run on virtual time, and observe polls by wrapping `calls.assignments`, which builds each
+poll's request. `LocalCluster` is a real node, and `FakeCoordinator` is a scripted one.
 """
 
 import asyncio
@@ -57,10 +56,10 @@ async def test_a_recovering_cluster_can_ask_for_long_pauses(virtual_time):
 async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(
     monkeypatch, polls_per_s, pause_s
 ):
-    """During a claim window, the node asks for a pause of executors / `polls_per_s` seconds.
+    """During a claim window, the node rejects polls and asks for a pause before the next one.
 
-    A low `polls_per_s` makes one executor count as a large fleet. The pause is at least 1 s and at
-    most half of the lease.
+    It chooses the pause so that the whole fleet sends `REJECTED_POLLS_PER_S`, but keeps it between
+    1 s and half of the lease. The test lowers that rate instead of running a large fleet.
     """
     monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", polls_per_s)
     times, build_poll = [], calls.assignments
@@ -79,15 +78,17 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(
     assert pause_s <= times[1] - times[0] <= 1.5 * pause_s + 0.1
 
 
-def test_poll_and_heartbeat_timeouts_grow_only_with_a_long_lease():
+def test_a_polls_timeout_grows_only_if_the_lease_and_the_release_timeout_are_both_long():
     # A poll waits `wait_s` for a change, and its response may take `slack_s` longer.
     default = PollTiming(wait_s=5, slack_s=2)
     assert PollTiming.of(lease_s=10, release_timeout_s=30) == default
     assert PollTiming.of(lease_s=10, release_timeout_s=120) == default
     assert PollTiming.of(lease_s=45, release_timeout_s=30) == default
     assert PollTiming.of(lease_s=45, release_timeout_s=120) == PollTiming(wait_s=20, slack_s=5)
-    # A heartbeat's timeout is a quarter of the lease. It is capped at
-    # 2.5 s or half of the interval, whichever is longer.
+
+
+def test_a_heartbeats_timeout_is_a_quarter_of_the_lease_up_to_a_cap():
+    # The cap is 2.5 s or half of the heartbeat interval, whichever is longer.
     assert attempt_timeout_s(lease_ttl_s=10, interval_s=2) == 2.5
     assert attempt_timeout_s(lease_ttl_s=45, interval_s=2) == 2.5
     assert attempt_timeout_s(lease_ttl_s=45, interval_s=15) == 7.5

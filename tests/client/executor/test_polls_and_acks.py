@@ -96,7 +96,7 @@ async def test_a_rejected_poll_is_retried_and_stops_nothing(fake, response):
 
 
 @pytest.mark.parametrize(("status", "reason"), [(422, "invalid"), (409, "incarnation_closed")])
-async def test_rejected_acknowledgements_are_not_retried_forever(fake, status, reason):
+async def test_a_rejected_acknowledgement_is_not_retried(fake, status, reason):
     fake.assign(a=to_run(epoch=5))
     async with fake.new_executor() as executor:
         await until(executor.running)

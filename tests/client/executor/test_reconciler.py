@@ -259,11 +259,11 @@ def test_an_exhausted_start_is_reported_but_not_retried_after_a_lease_loss():
     assert driver.feed(assigned(revision=8, a=to_run(epoch=9))) == [Start("a", epoch=9)]
 
 
-def test_an_exhausted_start_is_forgotten_with_its_incarnation():
+def test_a_new_incarnation_does_not_report_the_exhausted_start_of_the_old_one():
     driver = driver_after_failed_starts()
-    assert driver.feed(Closed(), renewed(revision=7), assigned(revision=7, a=to_run(epoch=9))) == [
-        Start("a", epoch=9)
-    ]
+    driver.feed(Closed(), renewed(revision=7))
+    assert driver.feed(assigned(revision=7, a=to_run(epoch=5))) == []
+    assert driver.feed(assigned(revision=8, a=to_run(epoch=9))) == [Start("a", epoch=9)]
 
 
 def test_an_exhausted_start_is_retried_under_a_new_epoch():

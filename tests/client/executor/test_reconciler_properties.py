@@ -94,9 +94,8 @@ class ReconcilerModel(RuleBasedStateMachine):
         """Give both reconcilers the event, and check and apply the resulting actions."""
         actions = self.reconciler.step(event, self.now)
         event_with_delta = replace(event, delta=delta) if delta else event
-        assert Counter(self.reconciler_with_deltas.step(event_with_delta, self.now)) == Counter(
-            actions
-        )
+        actions_with_deltas = self.reconciler_with_deltas.step(event_with_delta, self.now)
+        assert Counter(actions_with_deltas) == Counter(actions)  # in any order
         assert self.reconciler_with_deltas.wake_at() == self.reconciler.wake_at()
         for action in actions:
             self.check_and_apply(action)
@@ -135,8 +134,8 @@ class ReconcilerModel(RuleBasedStateMachine):
                 self.final_epochs[key] = max(epoch, self.final_epochs.get(key, -1))
             case Acknowledge(Outcome.FAILED):
                 if self.phase(key) == "stopping":
-                    # A hung stop fails a later assignment. Only after a lost lease can that have
-                    # the same epoch.
+                    # The stop hangs, so the assignment that waits for it is reported as failed.
+                    # That assignment has a higher epoch, or the same one after a lost lease.
                     assert epoch >= self.epochs[key]
                     assert epoch > self.epochs[key] or shard.has_lost_lease
                 self.final_epochs[key] = max(epoch, self.final_epochs.get(key, -1))
@@ -167,10 +166,11 @@ class ReconcilerModel(RuleBasedStateMachine):
         if self.lease_cursor is None or self.lease_cursor.cluster_id != self.cursor.cluster_id:
             self.lease_cursor = self.cursor
         self.is_connected = not is_late
-        # `withheld` drops the keys that were assigned again after this renewal's cursor.
+        # A key counts as overdue unless a set newer than this renewal has assigned it again.
         for key in self.reconciler.withheld(self.cursor, overdue):
             self.overdue_at[key] = self.cursor
         self.feed(Renewed(self.cursor, frozenset(overdue), is_late))
+        # A shard that this renewal excludes must have begun to stop, if it was running.
         for key in overdue & self.overdue_at.keys():
             assert self.phase(key) != "running"
 

@@ -19,7 +19,7 @@ from shard_coordinator.testing import LocalCluster
 
 
 class Service:
-    """An executor's callbacks, and its transport, which records the heartbeats.
+    """Supplies an executor's callbacks, and also acts as its transport to record the heartbeats.
 
     With `is_old_node`, responses lack the fields that older releases do not send.
     """
@@ -97,7 +97,7 @@ async def test_one_heartbeat_in_five_lists_the_shards_and_all_carry_the_backlog(
 
 
 async def test_a_small_change_is_averaged_into_the_periodic_report():
-    loads_by_key = {"0": 1.0}
+    loads_by_key = {"0": 1.0}  # with a `loads` callback, the shards' own 0.1 is not reported
     async with settled_service(loads=lambda: loads_by_key) as service:
         loads_by_key["0"] = 1.05
         await asyncio.sleep(4.5)
@@ -141,7 +141,8 @@ async def test_an_older_node_is_not_sent_connections():
 
 
 async def test_a_nearly_full_executor_always_reports():
-    async with settled_service(capacity=0.45) as service:  # the total load is above 85 % of it
+    # Nearly full means above 85 % of the capacity. The four shards have a load of 0.4 in total.
+    async with settled_service(capacity=0.45) as service:
         await asyncio.sleep(30)
         assert set(service.report_flags) == {True}
 

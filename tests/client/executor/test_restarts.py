@@ -41,7 +41,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @contextlib.asynccontextmanager
 async def executor_process(cluster, namespace, folder):
-    """Run executor e1 in a subprocess that exits when its pipe closes."""
+    """Run executor e1 in a subprocess, which keeps printing the keys that it runs."""
     child = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", EXECUTOR_SCRIPT, cluster.endpoints[0], namespace, str(folder)),
         stdout=asyncio.subprocess.PIPE,

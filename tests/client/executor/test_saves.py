@@ -116,13 +116,13 @@ async def test_keys_that_go_idle_together_are_saved_and_callers_wait_for_one_sav
         assert counters.concurrent_saves_max == 16
 
 
-@pytest.mark.parametrize("has_peer", [False, True])
-async def test_saves_begin_at_once_if_no_executor_remains(has_peer):
+@pytest.mark.parametrize("has_leaving_peer", [False, True])
+async def test_saves_begin_at_once_if_no_executor_remains(has_leaving_peer):
     async with counter_service(save_s=1) as (cluster, counters), counters.new_executor("a") as a:
         await counters.add_used_shards(a, count=4)
         async with contextlib.AsyncExitStack() as stack:
             executors = [a]
-            if has_peer:
+            if has_leaving_peer:
                 executors.append(await stack.enter_async_context(counters.new_executor("b")))
             began_at = cluster.now()
             await asyncio.gather(*(executor.leave() for executor in executors))
@@ -162,14 +162,16 @@ async def test_a_stop_that_waits_after_a_regained_lease_is_not_reported_as_hung(
         counter_service(save_s=2) as (cluster, counters),
         counters.new_executor("a", max_concurrent_callbacks=1, leave_timeout_s=60) as a,
     ):
-        # Twelve stops of 2 s, one at a time, take longer than a lease. Had "a" reported the queued
-        # ones as hung, their shards would have moved to "b".
+        # Twelve stops of 2 s, one at a time, take longer than a lease.
         keys = await counters.add_used_shards(a, count=12)
         async with counters.new_executor("b"):
             cluster.down()
             await cluster.advance(11)  # the lease expires
             cluster.up()
             await cluster.until(lambda: len(owned_shards(a, keys)) == len(keys))
+            # Had "a" reported the queued stops as hung, their shards would have moved to "b".
+            assert cluster.owners() == dict.fromkeys(keys, "a")
+            # `increment` asserts that each shard started again with its saved count.
             for key in keys:
                 await counters.increment(a.owned(key))
 

@@ -46,7 +46,7 @@ async def test_back_within_s_is_announced_and_skips_handoffs(fake, callback_log)
     assert len(fake.deregistrations) == 1
 
 
-async def test_shutdown_finishes_even_if_the_restart_announcement_gets_no_response(
+async def test_shutdown_finishes_even_if_the_restart_announcement_is_never_accepted(
     fake, callback_log
 ):
     fake.assign(a=to_run(epoch=5))
@@ -184,11 +184,14 @@ async def test_a_hung_stop_prevents_deregistration(fake, callback_log):
     assert fake.deregistrations == []
 
 
-async def test_leaving_without_a_coordinator_ends_in_time(fake, callback_log):
+async def test_leaving_stops_the_shards_in_time_although_heartbeats_fail(fake, callback_log):
     fake.assign(a=to_run(epoch=5))
-    async with fake.new_executor(callback_log, leave_timeout_s=0.3) as executor:
+    leave_timeout_s = 0.3
+    async with fake.new_executor(callback_log, leave_timeout_s=leave_timeout_s) as executor:
         await until(executor.running)
         fake.heartbeat_override = error_response(503, "no_leader")
+        began_at = fake.clock()
+    assert fake.clock() - began_at <= leave_timeout_s
     assert callback_log.names_for("a") == ["start", "stop"]
 
 

@@ -1,16 +1,12 @@
 """An executor reports a sibling as exited only if the kernel has released that sibling's lock.
 
-*Siblings* are executors on one machine whose names differ only in their final number. Each holds a
-`MachineLock` file, such as `jobs+e2.lock`, that records its incarnation. `exited_siblings()`
-returns the incarnations, by name, of the files that are no longer locked, so that the leader need
-not wait for their leases. In these tests, closing a lock stands for the death of its process.
+*Siblings* are executors on one machine whose names differ only in their final number. Each locks a
+file, such as `jobs+e2.lock`, and writes its incarnation into it. `exited_siblings()` returns the
+incarnations, by name, in the files that are no longer locked, so that the leader need not wait for
+their leases. In these tests, closing a lock stands for the death of its process.
 
-A record is valid only in the file (inode) to which it was written, and under the same kernel boot
-ID, because a copy is unlocked even while its process lives.
-
-`take()` tries to acquire a lock. After that, `predecessor` is the dead incarnation that the file
-recorded, or "" if there is none. `write(incarnation)` takes the lock if it can, and moves to a new
-file if its own was replaced.
+A copy of the file is unlocked even while its process lives. A `MachineLock` therefore also records
+the file's inode and the kernel's boot ID, and a record counts only if both still match.
 """
 
 import fcntl
@@ -31,8 +27,9 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
 
-# Holds the lock of e2 as the incarnation "i2". One forked child lives until stdin is closed, and
-# another closes its copy of the lock and exits. The script then prints an empty line and waits.
+# Holds the lock of e2 as the incarnation "i2", and forks two children. The first outlives the
+# script, and must not keep the lock held. The second closes its copy of the lock, which must not
+# release it. The script then prints an empty line. It and the first child wait for stdin to close.
 LOCK_HOLDER_SCRIPT = """
 import multiprocessing, os, sys
 from shard_coordinator.executor.name_lock import MachineLock
@@ -105,7 +102,7 @@ def test_a_siblings_check_leaves_the_record_for_the_replacement_to_read(new_lock
     assert new_lock("e1").exited_siblings() == new_lock("e3").exited_siblings() == {"e2": "i2"}
     replacement = new_lock("e2")
     assert replacement.take()
-    assert replacement.predecessor == "i2"
+    assert replacement.predecessor == "i2"  # the incarnation that the file proves dead
 
 
 def test_a_replacement_that_starts_during_a_siblings_check_gets_the_lock_afterwards(
@@ -116,7 +113,7 @@ def test_a_replacement_that_starts_during_a_siblings_check_gets_the_lock_afterwa
         fcntl.flock(check, fcntl.LOCK_SH)  # as `exited_siblings` does
         replacement = new_lock("e2", incarnation="i3")
         assert not replacement.is_held
-    replacement.write("i3")
+    replacement.write("i3")  # each write tries to take the lock again
     replacement.close()
     assert new_lock("e1").exited_siblings() == {"e2": "i3"}
 
@@ -131,7 +128,7 @@ def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(
     if is_copied:
         shutil.copytree(moved, folder)
     assert new_lock("e1").exited_siblings() == {}
-    # Another process named e2 can take the lock at that path, but gets no proof of death.
+    # Another process named e2 can take the lock at that path, but learns of no dead predecessor.
     same_name = new_lock("e2")
     assert same_name.take()
     assert same_name.predecessor == ""
@@ -175,10 +172,13 @@ def test_a_live_holder_is_not_reported_when_its_original_file_is_restored(folder
     assert new_lock("e1").exited_siblings() == {"e2": "i2"}
 
 
-def test_other_files_prove_nothing(folder, new_lock):
-    """A record without inode and boot ID (`NameLock`), a symlink, a FIFO and a folder."""
-    new_lock("e2", incarnation="i2", kind=NameLock).close()
-    new_lock("x", incarnation="i3").close()
+def test_a_record_without_an_inode_and_a_boot_id_proves_nothing(new_lock):
+    new_lock("e2", incarnation="i2", kind=NameLock).close()  # records only the incarnation
+    assert new_lock("e1").exited_siblings() == {}
+
+
+def test_a_symlink_a_fifo_and_a_folder_prove_nothing(folder, new_lock):
+    new_lock("x", incarnation="i3").close()  # a valid record, but not of a sibling
     (folder / "jobs+e3.lock").symlink_to("jobs+x.lock")
     os.mkfifo(folder / "jobs+e4.lock")
     (folder / "jobs+e5.lock").mkdir()

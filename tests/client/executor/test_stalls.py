@@ -34,7 +34,11 @@ class StallLog:
         self.shards = {}
         self.states = []
         self.is_stall_requested = False
-        self.stall_index = None  # the index in `lines` at which the stall ended
+        self.line_count_at_stall = None  # None until the stall has happened
+
+    @property
+    def has_stalled(self):
+        return self.line_count_at_stall is not None
 
     def may_any_shard_act(self):
         return any(shard.may_act() for shard in self.shards.values())
@@ -46,29 +50,30 @@ class StallLog:
     def record(self, callback, shard):
         self.shards[shard.key] = shard
         self.lines.append(f"{callback} {shard.key}")
-        # From the stall until the lease is regained, LOST has been reported and no shard may act.
-        is_after_stall = (
-            self.stall_index is not None and self.states[-1] is not LeaseState.CONNECTED
-        )
-        if is_after_stall and (LeaseState.LOST not in self.states or self.may_any_shard_act()):
-            self.errors.append(f"{callback} {shard.key} ran before the loss took effect")
+        # Check the callbacks between the stall and the return of the lease.
+        if self.has_stalled and self.states[-1] is not LeaseState.CONNECTED:
+            if LeaseState.LOST not in self.states:
+                self.errors.append(f"{callback} {shard.key} ran before LOST was reported")
+            if self.may_any_shard_act():
+                self.errors.append(f"a shard could act during {callback} {shard.key}")
 
     def stall_if_requested(self):
-        if not self.is_stall_requested or self.stall_index is not None:
+        if not self.is_stall_requested or self.has_stalled:
             return
         if not self.may_any_shard_act():
             self.errors.append("no shard could act before the stall")
         self.virtual_time.skip(3 * LEASE_S)
-        self.stall_index = len(self.lines)
+        self.line_count_at_stall = len(self.lines)
         if self.may_any_shard_act():
             self.errors.append("a shard could act right after the stall")
 
     async def wait_for_stall_and_loss(self):
-        await until(lambda: self.stall_index is not None and LeaseState.LOST in self.states)
+        await until(lambda: self.has_stalled and LeaseState.LOST in self.states)
 
     def first_line_after_stall(self):
         """Return the first callback after the stall, ignoring a report of SUSPENDED."""
-        return next(line for line in self.lines[self.stall_index :] if line != "lease suspended")
+        later_lines = self.lines[self.line_count_at_stall :]
+        return next(line for line in later_lines if line != "lease suspended")
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ def test_the_lease_clock_includes_sleep_and_ignores_ntp_where_possible(platform,
         patch.setattr(sys, "platform", platform)
         patch.delattr(time, "CLOCK_BOOTTIME", raising=False)
         patch.delattr(time, "CLOCK_MONOTONIC_RAW", raising=False)
+        # Each clock's ID is its own name, by which the fake `clock_gettime` finds its reading.
         for name in READINGS[platform]:
             patch.setattr(time, name, name, raising=False)
         patch.setattr(time, "clock_gettime", READINGS[platform].__getitem__)
