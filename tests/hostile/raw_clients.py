@@ -93,6 +93,12 @@ class RawClients:
             client.close()
 
 
+def only_server_connection(listener: Listener) -> Any:
+    """Return the aiohttp protocol object that serves the listener's only open connection."""
+    (slot,) = listener._slots
+    return slot._protocol
+
+
 @contextlib.asynccontextmanager
 async def running_listener(
     handler: Any = None, **limits: Any

@@ -17,10 +17,12 @@ import pytest
 from aiohttp import web
 
 from coordinator.api.server.connection import HEADER_BYTES_MAX, HEADERS_MAX, HttpConnection
-from tests.hostile.raw_clients import GET, running_listener
+from tests.hostile.raw_clients import GET, only_server_connection, running_listener
 from tests.waiting import until
 
 NOT_HTTP = b"\x16\x03\r\n\r\n"
+OVERLONG_TEXT = b"a" * 8_200
+"""Longer than the 8 KiB that aiohttp allows for a request line or a header field."""
 
 
 async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
@@ -90,7 +92,7 @@ async def test_slot_is_freed_however_a_connection_ends(data: bytes):
             client.close()
             await until(new_client_is_served)
         await until(lambda: listener.count == 0)
-        # The listener's indexes keep no entry either.
+        # Nothing is left in the listener's counts per address or its list of silent connections.
         assert listener._by_network == {}
         assert listener._silent == {}
 
@@ -111,15 +113,16 @@ async def test_header_timeout_also_applies_to_reused_connections(
 async def test_trickling_bytes_does_not_extend_the_timeout():
     async with running_listener(header_timeout_s=0.3) as (listener, clients):
         client = await clients.connect()
-        await client.send(b"GET / HTTP/1.1\r\n")
+        await client.send(b"GET / HTTP/1.1\r\nA: ")
         await until(lambda: listener.count == 1)
 
-        async def is_disconnected() -> bool:
+        async def send_a_byte_and_check_for_disconnect() -> bool:
+            # Single bytes of one value stay below every size limit, so only the timeout applies.
             with contextlib.suppress(ConnectionError):
-                await client.send(b"A: b\r\n")
+                await client.send(b"a")
             return listener.count == 0
 
-        await until(is_disconnected)
+        await until(send_a_byte_and_check_for_disconnect)
 
 
 async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
@@ -134,7 +137,7 @@ async def test_keep_alive_connection_may_idle_beyond_the_header_timeout():
 @pytest.mark.parametrize(
     "header",
     [
-        b"A: " + b"a" * 8_200 + b"\r\n",
+        b"A: " + OVERLONG_TEXT + b"\r\n",
         b"A: b\r\n" * (HEADERS_MAX + 1),
         b"".join(b"A%d: %s\r\n" % (n, b"a" * 4_000) for n in range(60)),
     ],
@@ -152,6 +155,7 @@ async def test_every_header_limit_is_enforced(header: bytes, earlier_requests: i
                 await client.send(request[start : start + 2_000])
                 await asyncio.sleep(0.001)
         response = await client.read_to_end()
+        # The server responds with 400, or closes the connection without a response.
         assert response == b"" or response.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
         await until(lambda: listener.count == 0)
     assert HEADER_BYTES_MAX == 32_768  # the documented limit, which "total_size" exceeds
@@ -160,7 +164,7 @@ async def test_every_header_limit_is_enforced(header: bytes, earlier_requests: i
 async def test_a_long_request_line_is_refused():
     async with running_listener() as (_, clients):
         client = await clients.connect()
-        response = await client.request(b"GET /" + b"a" * 8_200 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
+        response = await client.request(b"GET /" + OVERLONG_TEXT + b" HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b" 400 " in response.partition(b"\r\n")[0]
 
 
@@ -248,7 +252,7 @@ async def test_pipelined_requests_are_answered_in_order_with_backpressure():
         while received.count(b"HTTP/1.1 200") < 200:
             received += await client.read()
             # The server stops reading while its queue of parsed requests is full.
-            (connection,) = (slot._protocol for slot in listener._slots)
+            connection = only_server_connection(listener)
             assert len(connection._messages) <= connection._max_msg_queue_size
         await sending
     assert order == [f"/{n:03}" for n in range(200)]

@@ -19,7 +19,13 @@ from aiohttp import web
 from coordinator.api.server import connection, throttle
 from coordinator.api.server.connection import LINGER_BYTES
 from coordinator.api.server.listener import Listener
-from tests.hostile.raw_clients import GET, RawClient, RawClients, running_listener
+from tests.hostile.raw_clients import (
+    GET,
+    RawClient,
+    RawClients,
+    only_server_connection,
+    running_listener,
+)
 from tests.waiting import until
 
 GIGABYTE = 1024**3
@@ -61,9 +67,9 @@ async def test_client_receives_the_error_while_its_body_stays_unread():
         response = await client.read_to_end()  # the server half-closes while we still send
         assert response.startswith(b"HTTP/1.1 413 ")
         assert b"Connection: close" in response
-        (protocol,) = (slot._protocol for slot in listener._slots)
-        assert protocol.transport is not None
-        assert not protocol.transport.is_reading()
+        server_transport = only_server_connection(listener).transport
+        assert server_transport is not None
+        assert not server_transport.is_reading()
         assert await send_until_blocked(client) < 16 * 1024 * 1024  # both kernels' buffers
 
 
@@ -81,6 +87,7 @@ async def test_rejected_connection_lingers_only_briefly(
 
 @pytest.mark.parametrize("size", [1, LINGER_BYTES])
 async def test_rejecting_a_small_body_keeps_the_connection_usable(size: int):
+    """The server reads and discards up to `LINGER_BYTES` of a rejected body."""
     async with running_listener(rejecting_handler) as (_, clients):
         client = await clients.connect()
         await client.send(post_header(b"/keep-alive", content_length=size))
@@ -141,7 +148,7 @@ def _low_strike_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(throttle, "STRIKES_MAX", STRIKES_MAX)
 
 
-async def get_throttled(clients: RawClients, source: str) -> None:
+async def cause_throttling_of(clients: RawClients, source: str) -> None:
     """Cause one rejection more than an address is allowed."""
     for _ in range(STRIKES_MAX + 1):
         client = await clients.connect(source)
@@ -159,7 +166,7 @@ async def test_only_new_connections_from_a_throttled_address_wait(caplog: pytest
     async with running_listener(rejecting_handler, suspects_per_s=0.001) as (listener, clients):
         early = await clients.connect(source=THROTTLED_ADDRESS)
         assert b" 200 " in await early.request()
-        await get_throttled(clients, THROTTLED_ADDRESS)
+        await cause_throttling_of(clients, THROTTLED_ADDRESS)
         first_admitted = await clients.connect(source=THROTTLED_ADDRESS)
         assert b" 200 " in await first_admitted.request()  # the next is admitted in 1,000 s
         for _ in range(3):
@@ -169,7 +176,7 @@ async def test_only_new_connections_from_a_throttled_address_wait(caplog: pytest
         other = await clients.connect(source="127.0.0.3")
         assert b" 200 " in await other.request()
         assert b" 200 " in await early.request()  # open connections are unaffected
-    # The throttling is logged once.
+    # The throttling is logged once. The log calls a throttled address a suspect.
     messages = [record.getMessage() for record in caplog.records]
     assert [line for line in messages if "suspect" in line] == ["address_suspect address=127.0.0.2"]
 
@@ -182,7 +189,7 @@ def test_queued_connections_are_admitted_without_data_loss(new_loop: Any):
     async def check_queued_clients_are_served() -> None:
         async with running_listener(rejecting_handler, suspects_per_s=50) as (listener, clients):
             # Each client sends the start of its request while queued, and the rest later.
-            await get_throttled(clients, THROTTLED_ADDRESS)
+            await cause_throttling_of(clients, THROTTLED_ADDRESS)
             queued = [await clients.connect(source=THROTTLED_ADDRESS) for _ in range(5)]
             for client in queued:
                 await client.send(GET[:10])
@@ -199,7 +206,7 @@ def test_queued_connections_are_admitted_without_data_loss(new_loop: Any):
 
 async def connect_queued_client(listener: Listener, clients: RawClients) -> RawClient:
     """Return a queued client of a throttled address, after another one was admitted."""
-    await get_throttled(clients, THROTTLED_ADDRESS)
+    await cause_throttling_of(clients, THROTTLED_ADDRESS)
     first = await clients.connect(source=THROTTLED_ADDRESS)
     assert b" 200 " in await first.request()
     queued = await clients.connect(source=THROTTLED_ADDRESS)

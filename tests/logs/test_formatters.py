@@ -5,14 +5,13 @@ the event name and the fields from the template, and write them as text or JSON.
 forms, or from libraries, stay plain text. `as_text` leaves out a line's time, level and logger.
 """
 
-import contextlib
 import json
 import logging
 
 import pytest
 
 from coordinator.logs.fields import VALUE_CHARACTERS_MAX, clean
-from coordinator.logs.formatters import JsonFormatter, TextFormatter
+from coordinator.logs.formatters import TRACEBACK_CHARACTERS_MAX, JsonFormatter, TextFormatter
 from tests.logs.records import COORDINATOR_LOGGER, LIBRARY_LOGGER, as_json, as_text, make_record
 
 # Events.
@@ -105,7 +104,10 @@ def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
     def raise_at_depth(left: int) -> None:
         if left == 0:
             raise ValueError("Bearer shc_abcDEF-123_456")
-        with contextlib.suppress(KeyError):
+        # Alternate between two lines, because Python abbreviates a run of identical frames.
+        if left % 2:
+            raise_at_depth(left - 1)
+        else:
             raise_at_depth(left - 1)
 
     try:
@@ -114,7 +116,8 @@ def test_a_traceback_is_bounded_and_has_no_credentials_in_it() -> None:
         record = make_record("request_failed route=%s", "/")
         record.exc_info = (type(error), error, error.__traceback__)
     line = JsonFormatter().format(record)
-    assert len(line) < 40_000
+    # The traceback is cut to its limit. JSON escapes and the other fields add a little.
+    assert TRACEBACK_CHARACTERS_MAX < len(line) < 1.2 * TRACEBACK_CHARACTERS_MAX
     assert "ValueError" in line
     assert "shc_abc" not in line
     first, *traceback_lines = TextFormatter().format(record).splitlines()
