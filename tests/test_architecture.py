@@ -110,11 +110,12 @@ def test_importing_the_client_loads_only_its_declared_dependencies() -> None:
     assert third_party - {"shard_coordinator"} <= CLIENT_DEPENDENCIES
 
 
-def test_every_module_can_be_imported() -> None:
+def test_every_module_can_be_imported_and_is_documented() -> None:
     for path in MODULES:
         if path.name != "__main__.py":
             name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-            assert importlib.import_module(name.removesuffix(".__init__")).__doc__
+            module = importlib.import_module(name.removesuffix(".__init__"))
+            assert module.__doc__, name
 
 
 # Source conventions.

@@ -1,15 +1,15 @@
 """Tests that replicas stay equal while pins expire, and that nodes detect replicas that differ.
 
 In each round of comparison, the nodes hash their state at the same log entry and exchange the
-hashes. In a node's `comparison`, `reports` has the hashes, `matches` says for each peer whether its
-hash was equal, and `differing` lists those whose hash was not. A node that differs from a majority
-is outvoted: it stops serving until an operator empties it.
+hashes. A node that differs from a majority is *outvoted*: it stops serving until an operator
+empties it.
+
+The tests cause real divergence with a log entry of earlier releases, which does not name the pins
+that expire. A node then expires them in the order of an index, and that order changes when the node
+restarts from a snapshot. Log format 3 fixes this by naming the pins.
 
 The cluster has the nodes n1 to n3, of which n1 leads at first, and the executors e1 and e2 in the
-namespace "jobs". The tests cause real divergence with a log entry of earlier releases, which does
-not name the pins that expire. A node then expires them in the order of an index, and that order
-changes when the node restarts from a snapshot. Log format 3 names the pins. `FORMATS` is what this
-version can read, and `store.state.format` is the newest format of any applied entry.
+namespace "jobs". Nodes are started with the log formats that they read: `FORMATS` for this version.
 """
 
 import asyncio
@@ -30,6 +30,7 @@ pytestmark = pytest.mark.long
 
 MOVES = 20
 UP_TO_FORMAT_2 = Formats(dict.fromkeys(ALL_COMMANDS, 1), field_format=2)
+"""An earlier version: it reads every command, but not the field of format 3 that names the pins."""
 
 
 @pytest.fixture
@@ -55,6 +56,7 @@ def set_wall_clock(monkeypatch, at_ms):
 @pytest.mark.parametrize(
     ("n3_formats", "pins", "expected_format"),
     [
+        # In each case there are more pins than one log entry expires.
         pytest.param(FORMATS, 6_000, 3, id="all nodes current"),
         pytest.param(UP_TO_FORMAT_2, 1_500, 2, id="one older node"),
     ],
@@ -82,11 +84,12 @@ async def test_moves_while_pins_expire_keep_the_nodes_equal(
                 move = commands.MoveShard(namespace="jobs", key=key, target="e2", at_ms=expiry_ms)
                 moves.append(asyncio.create_task(store.execute(move)))
 
-    store.on_change(move_after_first_batch)
+    store.on_change(move_after_first_batch)  # called after each batch of applied entries
     set_wall_clock(monkeypatch, expiry_ms)
     await until(lambda: not any(cluster.jobs_replica(name).pinned for name in cluster.nodes))
     assert [type(outcome) for outcome in await asyncio.gather(*moves)] == [commands.Applied] * MOVES
     await until(cluster.replicas_are_equal)
+    # The state records the newest format of any applied entry.
     assert store.state.format == expected_format
 
 
@@ -115,8 +118,10 @@ async def test_a_restarted_node_is_compared_before_the_next_interval(
 ):
     monkeypatch.setattr(divergence, "INTERVAL_S", 3_600.0)
     await cluster.start_with_two_executors()
+    # The first round ends when n1 has the hashes of all three nodes.
     await until(lambda: len(cluster.comparison("n1").reports) == 3)
     await cluster.restart_from_snapshot("n3")
+    # Long before the next regular round, n3 finds that its hash matches those of both peers.
     await until(lambda: cluster.comparison("n3").matches == {"n1": True, "n2": True})
 
 
@@ -150,6 +155,7 @@ async def test_an_outvoted_follower_is_out_of_service_until_repaired(
     await cluster.stop_node("n3")
     await cluster.start_node("n3", FORMATS)
     assert cluster.comparison("n3").is_outvoted
+    # It takes part in a new round, and again lists peers whose hashes differ from its own.
     await until(lambda: cluster.comparison("n3").differing)
 
     await cluster.empty_and_restart("n3")
@@ -180,7 +186,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await cluster.stop_node("n3")
     await cluster.request("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
     await cluster.nodes.pop("n2").stop()  # without a transfer of leadership
-    terms_led = cluster.nodes["n1"].store.stats.leaderships
+    terms_led_by_n1 = cluster.nodes["n1"].store.stats.leaderships
     # n1 serves no read from its own state.
     for path in ("/routing", "/shards/k1/owner", "/executors/e1/assignments?incarnation=e1-a", ""):
         assert await cluster.http_status("n1", JOBS + path) == 503
@@ -191,7 +197,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     with contextlib.suppress(TransferFailed):
         await cluster.nodes["n3"].consensus.transfer_leadership("n1")
     await until(lambda: cluster.leader() == "n3")
-    assert cluster.nodes["n1"].store.stats.leaderships == terms_led
+    assert cluster.nodes["n1"].store.stats.leaderships == terms_led_by_n1
     # Only the event history differed, so clients need not read everything again.
     assert cluster.nodes["n3"].store.state.cluster_id == first_id
 

@@ -62,8 +62,8 @@ class NodeProcess:
             except BlockingIOError:
                 return any(message.startswith(prefix) for message in self.messages)
 
-    def has_logged(self, event: str) -> bool:
-        return event.encode() in self.log
+    def has_logged(self, text: str) -> bool:
+        return text.encode() in self.log
 
 
 @asynccontextmanager
@@ -79,7 +79,7 @@ async def running_node(
         notify_socket.setblocking(False)
         notify_socket.bind(str(tmp_path / "notify"))
         process = await asyncio.create_subprocess_exec(
-            # The tether script makes the node exit if this test process dies.
+            # This wrapper script makes the node exit if this test process dies.
             *(sys.executable, "-S", str(DIE_WITH_PARENT_SCRIPT), str(os.getpid())),
             *(sys.executable, "-m", "coordinator", "--config", str(config), *options),
             env={
@@ -115,6 +115,7 @@ async def test_a_node_notifies_ready_watchdog_reloading_and_stopping(tmp_path: P
         ):
             assert response.status == 200, "a ready node responds"
         await until(lambda: node.has_notified("WATCHDOG=1"))
+        # The status line has the node's name, its role and the name of the leader.
         await until(lambda: node.has_notified("STATUS=n1: leader, leader n1, term"))
         node.messages.clear()
         node.process.send_signal(signal.SIGHUP)
@@ -137,7 +138,7 @@ async def test_a_reload_applies_the_log_level_and_refuses_an_invalid_file(
         node.write_settings(level="loud")  # not a log level
         node.process.send_signal(signal.SIGHUP)
         await until(lambda: node.has_logged("reload_refused fault="))
-        assert node.has_logged("log.level")
+        assert node.has_logged("log.level")  # the error names the invalid setting
         # A stop that arrives right after a reload still ends cleanly.
         node.write_settings(level="error")
         node.process.send_signal(signal.SIGHUP)

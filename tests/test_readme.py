@@ -66,11 +66,9 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
             response for response in responses if "reason" in response and "status" in response
         ]
         assert problems == []
-        # The owner before and after the move.
-        assert [response["executor"] for response in responses if "address" in response] == [
-            "e1",
-            "e2",
-        ]
+        # Only the lookups, before and after the move, respond with an owner's address.
+        lookups = [response for response in responses if "address" in response]
+        assert [lookup["executor"] for lookup in lookups] == ["e1", "e2"]
         # The routing table's update announces the move.
         (delta,) = [response for response in responses if response.get("kind") == "delta"]
         # The tour's shard has the key "orders".
@@ -165,14 +163,16 @@ async def test_the_example_executor_regains_its_shards_after_a_crash_within_its_
     for name in ("jobs.db", "locks"):
         program = program.replace(f'"{name}"', repr(str(tmp_path / name)))
     async with Operator(cluster.urls) as operator, Processes(tmp_path) as processes:
-        # A new namespace assigns nothing for one lease, so start with a short one. The 30 s lease
-        # then outlasts the wait: the restart succeeds only through its lock file.
-        policy = {"lease_ttl_s": 30.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.0}
-        short = policy | {"lease_ttl_s": 1.0}
-        await operator.create_namespace("jobs", kind="fixed", shard_count=shard_count, policy=short)
+        # A new namespace assigns nothing for one lease, so start with a short one.
+        policy = {"lease_ttl_s": 1.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.0}
+        await operator.create_namespace(
+            "jobs", kind="fixed", shard_count=shard_count, policy=policy
+        )
         await processes.start("a", (sys.executable, "-c", program, "a"))
         first_run = await wait_for_log_rows(tmp_path, count=shard_count)
-        await operator.change_policy("jobs", policy)
+        # This lease outlasts the wait below. The restarted executor gets its shards in time only
+        # because its lock file proves that the previous process is dead.
+        await operator.change_policy("jobs", {"lease_ttl_s": 30.0})
         await asyncio.sleep(1.0)  # let it renew with the long lease
         await processes.kill("a")
         await processes.start("a", (sys.executable, "-c", program, "a"))

@@ -2,7 +2,7 @@
 
 Each log entry has a format number, and a node's `Formats` says which it can read. The leader uses a
 new format only once every node can read it. The tests invent two versions: `OLD_VERSION` reads
-format 1 (`FORMAT`) and lacks `ResumeBalancer`, and `NEW_VERSION` adds that command in format 2. The
+format 1 and lacks `ResumeBalancer`, and `NEW_VERSION` adds that command in format 2. The
 route `balance/resume` issues it.
 """
 
@@ -14,15 +14,17 @@ import pytest
 from coordinator.consensus import UnknownEntry
 from coordinator.core.commands import ResumeBalancer
 from coordinator.core.state_machine import ClusterState
-from coordinator.store.codec import FORMAT, Formats, encode_snapshot
+from coordinator.store.codec import Formats, encode_snapshot
 from coordinator.store.store import StateMachine
 from tests.mixed_versions import ALL_COMMANDS, OLD_VERSION, MixedVersionCluster
 from tests.waiting import until
 
 NODES = ("n1", "n2", "n3")
 NAMESPACE = "/v1/namespaces/upgraded"
-NEW_VERSION = Formats(dict.fromkeys(ALL_COMMANDS, FORMAT) | {ResumeBalancer: FORMAT + 1})
-NEW_FORMAT_ENTRY = NEW_VERSION.encode(ResumeBalancer(namespace="ns"), FORMAT + 1)
+OLD_FORMAT, NEW_FORMAT = 1, 2
+# `Formats` takes the format that introduced each command.
+NEW_VERSION = Formats(dict.fromkeys(ALL_COMMANDS, OLD_FORMAT) | {ResumeBalancer: NEW_FORMAT})
+NEW_FORMAT_ENTRY = NEW_VERSION.encode(ResumeBalancer(namespace="ns"), NEW_FORMAT)
 
 
 @pytest.fixture
@@ -47,12 +49,12 @@ async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     await check_a_stopped_node_holds_back_the_new_command(cluster)
 
     # With all three nodes upgraded and running, the command succeeds and raises the format.
-    leader = await cluster.transfer_leadership_to(*NODES)
+    leader = await until(cluster.leader)
     assert (await cluster.request(leader, "POST", f"{NAMESPACE}/balance/resume", {})).status == 200
     current = (await cluster.request(leader, "GET", "/v1/cluster")).body
-    assert current["format"] == FORMAT + 1
+    assert current["format"] == NEW_FORMAT
     # Each node reports the oldest and the newest format that it reads.
-    assert [node["formats"] for node in current["nodes"]] == [[FORMAT, FORMAT + 1]] * 3
+    assert [node["formats"] for node in current["nodes"]] == [[OLD_FORMAT, NEW_FORMAT]] * 3
 
     # All nodes hold the same bytes, including those that caught up from a snapshot.
     await until(cluster.replicas_are_equal)
@@ -65,7 +67,8 @@ async def upgrade_one_node_at_a_time(cluster: MixedVersionCluster):
     for upgraded_count, name in enumerate(NODES):
         if upgraded_count > 0:
             # Even an upgraded leader refuses the new command while an old node remains.
-            leader = await cluster.transfer_leadership_to(*NODES[:upgraded_count])
+            upgraded_nodes = NODES[:upgraded_count]
+            leader = await cluster.transfer_leadership_to(*upgraded_nodes)  # to any one of them
             response = await cluster.request(leader, "POST", f"{NAMESPACE}/balance/resume", {})
             assert (response.status, response.reason) == (409, "conflict")
             assert "Upgrade every node first" in response.body["detail"]
@@ -77,12 +80,12 @@ async def upgrade_one_node_at_a_time(cluster: MixedVersionCluster):
         declared = {"keys": [f"while {name} was upgraded"]}
         assert (await cluster.request(name, "POST", f"{NAMESPACE}/shards", declared)).status == 201
         # No entry has used the new format yet, so the cluster still runs on the old one.
-        assert cluster.nodes[name].consensus.status().format_in_force == FORMAT
+        assert cluster.nodes[name].consensus.status().format_in_force == OLD_FORMAT
 
 
 async def check_a_stopped_node_holds_back_the_new_command(cluster: MixedVersionCluster):
     """A node that is down could return with any version."""
-    leader = await cluster.transfer_leadership_to(*NODES)
+    leader = await until(cluster.leader)
     follower = next(name for name in NODES if name != leader)
     await cluster.stop_node(follower)
     assert (await cluster.request(leader, "POST", f"{NAMESPACE}/balance/resume", {})).status == 409
@@ -119,7 +122,7 @@ def test_an_old_version_does_not_apply_newer_entries():
 
 def test_an_old_version_does_not_install_a_newer_snapshot():
     state = ClusterState()
-    state.format = FORMAT + 1
+    state.format = NEW_FORMAT
     with pytest.raises(UnknownEntry, match="snapshot format 2, this version reads 1 to 1"):
         # `prepare` is a generator that decodes a snapshot in slices. Its first slice must fail.
         next(StateMachine(OLD_VERSION).prepare(encode_snapshot(state.image())))

@@ -161,6 +161,7 @@ def test_clients_can_decode_every_node_response(client: Record, node: Record) ->
     assert read.keys() <= sent.keys(), "the client reads a field that no node sends"
     for name in read:
         assert sent[name].json_types <= read[name].json_types, name
+        # A record with `omit_defaults` leaves out the fields that have their default value.
         is_always_sent = sent[name].is_required or not node.__struct_config__.omit_defaults
         if read[name].is_required:
             assert is_always_sent, name

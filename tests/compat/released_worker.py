@@ -10,12 +10,13 @@ from tests.asgi.service import build_app
 
 
 def state(shard):
+    """Provide each shard's state to the application. Nothing needs saving when a shard stops."""
     yield f"state of {shard.key}"
 
 
 if __name__ == "__main__":
     port, namespace, *endpoints = sys.argv[1:]
-    app = build_app("old", [], asyncio.Event())
+    app = build_app(name="old", events=[], gate=asyncio.Event())
     options = {"namespace": namespace, "endpoints": endpoints, "name": "old", "state": state}
     app.add_middleware(ShardMiddleware, key="/k/{key}", **options)
     uvicorn.run(app, port=int(port), ws="websockets-sansio")

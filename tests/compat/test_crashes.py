@@ -35,7 +35,8 @@ from tests.system.cluster import NodeProcesses
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), needs_linux]
 
-# Fixtures of the ASGI tests. `own_worker_numbers` makes each test number its workers from 0.
+# Fixtures of the ASGI tests. `own_worker_numbers` makes each test number its workers from 0, and
+# `http` is an aiohttp session.
 workers, servers, own_worker_numbers = asgi.workers, asgi.servers, asgi.own_worker_numbers
 http = asgi.http
 
@@ -73,13 +74,14 @@ async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_si
     workers: WebWorkers, processes: Processes, release_dir
 ):
     old_url = await start_released_web_worker(release_dir, workers, processes)
-    # Start a current worker under the same base name as the released one.
-    await workers.start("new", name="old")  # requests reach it with via="new"
-    new_worker = workers["old"]  # the lookup is by base name, among the current workers
-    # Both workers have the base name "old". The older one holds number 0, and is not taken for
-    # dead.
-    assert new_worker.name == "old-1"
-    assert new_worker.executor._components.lock.exited_siblings() == {}
+    # Start a server called "new", whose worker runs the current code under the same base name.
+    base_name = "old"
+    await workers.start("new", name=base_name)
+    new_worker = workers[base_name]
+    # The released worker still holds number 0, and the new one does not list it as exited.
+    assert new_worker.name == f"{base_name}-1"
+    name_lock = new_worker.executor._components.lock
+    assert name_lock.exited_siblings() == {}
     # The released worker still serves "x", whichever worker receives the request.
     assert await serving_worker(workers.http, workers.url("/k/x", via="new")) == "old"
     assert await serving_worker(workers.http, old_url) == "old"

@@ -59,5 +59,6 @@ def test_export_file_is_read_whole(name):
 
 @pytest.mark.parametrize("name", EXCHANGES)
 async def test_workers_send_the_recorded_frames(name):
+    """Forward a fixed HTTP request or WebSocket over a link, and compare what both ends send."""
     recorded = read_fixture("link.msgpack.gz", "0.2.0")[name]
     assert lost_or_changed_values(recorded, await exchange_frames(name)) == []

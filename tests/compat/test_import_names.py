@@ -65,6 +65,10 @@ def test_released_modules_run_as_programs(module):
 
 
 def test_star_imports_work_with_only_the_checkout_root_on_the_path():
+    """An installation also puts the folder `client/` on the path, so the script removes it.
+
+    `Router` comes from the first import, and the module `objects` from the second.
+    """
     script = (
         "import sys; sys.path = [path for path in sys.path if not path.endswith('/client')]\n"
         "from client import *; from client.fencing import *; print(objects.__name__, Router)"

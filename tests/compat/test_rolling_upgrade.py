@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2}
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
+"""The Python arguments that run the current server, with frequent log compaction."""
 
 
 @pytest.fixture(params=["journal", "memory"])
@@ -68,7 +69,7 @@ async def write_until_snapshot(nodes: NodeProcesses, operator):
     before = await until(lambda: nodes.cluster_view(leader))
 
     async def has_snapshot():
-        for _ in range(10):
+        for _ in range(10):  # add log entries without changing the state
             await operator.create_namespace("scratch")
             await operator.delete_namespace("scratch")
         status = await nodes.cluster_view(leader)

@@ -34,7 +34,7 @@ def release_version():
 async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
     tmp_path, processes, release_dir, caplog
 ):
-    async def finish(shard):
+    async def finish_and_return_epoch(shard):
         shard.finish()
         return shard.epoch
 
@@ -48,16 +48,18 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
         # A switchboard calls its first function if the shard is local, as it always is here, and
         # its second to forward the call.
         switchboard = Switchboard(executor, router)
-        epochs = {await switchboard.call("job", finish, noop, timeout_s=60) for _ in range(3)}
-    # A retired shard would have come back under a higher epoch. The executor logged the refusal.
+        epochs = set()
+        for _ in range(3):
+            epochs.add(await switchboard.call("job", finish_and_return_epoch, noop, timeout_s=60))
+    # Had a call retired the shard, the next would have created it again under a higher epoch.
     assert len(epochs) == 1
-    assert "shard_not_finished" in caplog.text
+    assert "shard_not_finished" in caplog.text  # the executor's warning about the refusal
 
 
 async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, processes, release_dir):
     cluster = InProcessCluster(node_count=1)
     await cluster.start()
-    # This executor's shards keep writing to the store that is opened below.
+    # This executor's shards write every `pause_s` seconds to the store that is opened below.
     command = released_executor_command(
         release_dir, tmp_path, name="old", urls=cluster.endpoints, namespace=NAMESPACE, pause_s=0.1
     )
@@ -71,9 +73,8 @@ async def test_a_released_executor_keeps_its_shards_under_a_ttl(tmp_path, proces
                 await operator.change_policy(NAMESPACE, policy)
                 await processes.start("old", command)
                 owner = await router.lookup("room", timeout_s=60)
-                await until(
-                    store.accepted_writes, within_s=60
-                )  # the first write shows that the shard runs
+                # The first write shows that the shard runs.
+                await until(store.accepted_writes, within_s=60)
                 await asyncio.sleep(2)  # four times the idle timeout
                 assert (await operator.shard(NAMESPACE, "room")).epoch == owner.epoch
     finally:

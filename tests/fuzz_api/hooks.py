@@ -43,6 +43,7 @@ UNEXPRESSIBLE_REJECTIONS: Final = (
 """Error details of correct rejections that a schema cannot express."""
 
 counts: Counter[str] = Counter()
+"""The numbers of cases, of responses by status, and of failures that were not findings."""
 findings: list[dict[str, Any]] = []
 
 
@@ -108,7 +109,8 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
 
 
 @atexit.register
-def report() -> None:
+def write_report() -> None:
+    """Write the counts and findings to the file that `__main__.py` reads."""
     path = os.environ.get("FUZZ_API_REPORT")
     if path:
         Path(path).write_text(json.dumps({"counts": counts, "findings": findings}))

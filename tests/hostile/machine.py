@@ -20,7 +20,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from tests.api.responses import ApiResponse
 from tests.hostile.model import ExecutorProcess, Model, RoutingTable
-from tests.hostile.strategies import ROUTES_WITH_A_BODY, epochs, invalid_bodies, keys, names, nodes
+from tests.hostile.strategies import (
+    ROUTES_WITH_A_BODY,
+    epochs,
+    executor_names,
+    invalid_bodies,
+    node_indexes,
+    shard_keys,
+)
 from tests.hostile.threaded_cluster import ThreadedCluster
 
 WAIT_TIMEOUT_S = 30.0
@@ -31,21 +38,25 @@ class RequestMachine(RuleBasedStateMachine):
 
     cluster: ClassVar[ThreadedCluster]
     counts: ClassVar[Counter[str]] = Counter()
+    """The numbers of "sequences" and "requests", and of responses by error reason or status."""
     on_progress: ClassVar[Callable[[int], None]] = staticmethod(lambda _: None)
     """Called with the number of completed sequences."""
 
     def __init__(self) -> None:
         super().__init__()
         self.model = Model()
-        self.incarnations = 0
+        self.incarnations_started = 0
         self.namespace_path = ""
         self.router_table = RoutingTable()
 
-    @initialize(chosen=st.lists(keys, min_size=1, max_size=6), executors=st.sets(names, min_size=1))
-    def create_namespace(self, chosen: list[str], executors: set[str]) -> None:
+    @initialize(
+        keys=st.lists(shard_keys, min_size=1, max_size=6),
+        executors=st.sets(executor_names, min_size=1),
+    )
+    def create_namespace(self, keys: list[str], executors: set[str]) -> None:
         """Create a namespace with some shards and executors."""
         self.namespace_path = self.cluster.create_namespace()
-        self.declare_shards(node=0, chosen=chosen)
+        self.declare_shards(node=0, keys=keys)
         for name in sorted(executors):
             self.start_executor(node=0, name=name)
 
@@ -97,12 +108,12 @@ class RequestMachine(RuleBasedStateMachine):
 
     # Executors.
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def start_executor(self, node: int, name: str) -> None:
         """Start an executor. Any previous process of that name is dead."""
         before = self.model.alive.get(name)
-        self.incarnations += 1
-        process = ExecutorProcess(f"i-{self.incarnations}")
+        self.incarnations_started += 1
+        process = ExecutorProcess(f"i-{self.incarnations_started}")
         predecessor = {} if before is None else {"predecessor_dead": before.incarnation}
         response = self.send_heartbeat(node, name, process, joining=True, **predecessor)
         assert response.status == 200, response.raw
@@ -112,7 +123,7 @@ class RequestMachine(RuleBasedStateMachine):
         self.model.alive[name] = process
         self.check_executor_status(name, response)
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def heartbeat_again(self, node: int, name: str) -> None:
         """Send the next heartbeat of a running executor."""
         process = self.model.alive.get(name)
@@ -132,7 +143,7 @@ class RequestMachine(RuleBasedStateMachine):
             assert status == ("cordoned" if name in self.model.cordoned else "active")
         assert response.body["not_renewed"] == []
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def follow_assignments(self, node: int, name: str) -> None:
         """Start and stop shards as assigned, and report it."""
         process = self.model.alive.get(name)
@@ -167,16 +178,17 @@ class RequestMachine(RuleBasedStateMachine):
         return entries
 
     def acknowledge(
-        self, node: int, name: str, process: ExecutorProcess, **fields: Any
+        self, node: int, name: str, process: ExecutorProcess, **entries_by_kind: Any
     ) -> ApiResponse:
+        """Acknowledge assignments. Each keyword, such as `released`, takes a list of them."""
         claims = {
             kind: [{"key": entry["key"], "epoch": entry["epoch"]} for entry in entries]
-            for kind, entries in fields.items()
+            for kind, entries in entries_by_kind.items()
         }
         body = {"incarnation": process.incarnation, **claims}
         return self.request(node, "POST", f"/executors/{name}/acks", body)
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def leave(self, node: int, name: str) -> None:
         process = self.model.alive.get(name)
         incarnation = "nobody" if process is None else process.incarnation
@@ -189,7 +201,7 @@ class RequestMachine(RuleBasedStateMachine):
 
     # Forged requests.
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def replay_an_old_heartbeat(self, node: int, name: str) -> None:
         process = self.model.alive.get(name)
         if process is None or process.sequence < 2:
@@ -204,16 +216,16 @@ class RequestMachine(RuleBasedStateMachine):
             assert response.reason == "stale_sequence"
 
     @rule(
-        node=nodes,
-        choice=st.integers(0, 20),
+        node=node_indexes,
+        index=st.integers(0, 20),
         action=st.sampled_from(["heartbeat", "join", "ack", "poll", "leave"]),
     )
-    def send_from_a_closed_incarnation(self, node: int, choice: int, action: str) -> None:
+    def send_from_a_closed_incarnation(self, node: int, index: int, action: str) -> None:
         """Every request from a closed incarnation is rejected with its close cause."""
         if not self.model.closed:
             return
         closed = sorted(self.model.closed)
-        name, incarnation = closed[choice % len(closed)]
+        name, incarnation = closed[index % len(closed)]
         process = ExecutorProcess(incarnation, sequence=9)
         match action:
             case "heartbeat" | "join":
@@ -234,7 +246,7 @@ class RequestMachine(RuleBasedStateMachine):
         assert (response.status, response.reason) == (409, "incarnation_closed"), response.raw
         assert response.body["cause"] == self.model.closed[name, incarnation]
 
-    @rule(node=nodes, name=names, key=keys, epoch=epochs)
+    @rule(node=node_indexes, name=executor_names, key=shard_keys, epoch=epochs)
     def claim_an_invented_epoch(self, node: int, name: str, key: str, epoch: int) -> None:
         """Reporting a shard under an invented epoch changes no ownership."""
         process = self.model.alive.get(name)
@@ -248,9 +260,9 @@ class RequestMachine(RuleBasedStateMachine):
         self.assert_same_owners(before, self.read_table())
 
     @rule(
-        node=nodes,
-        name=names,
-        key=keys,
+        node=node_indexes,
+        name=executor_names,
+        key=shard_keys,
         epoch=epochs,
         kind=st.sampled_from(["released", "prepared"]),
     )
@@ -266,7 +278,7 @@ class RequestMachine(RuleBasedStateMachine):
         assert response.status == 200, response.raw
         self.assert_same_owners(before, self.read_table())
 
-    @rule(node=nodes, name=names, key=keys)
+    @rule(node=node_indexes, name=executor_names, key=shard_keys)
     def acknowledge_for_another(self, node: int, name: str, key: str) -> None:
         """Acknowledge with the correct epoch, but from an executor that is not the owner."""
         process = self.model.alive.get(name)
@@ -285,7 +297,7 @@ class RequestMachine(RuleBasedStateMachine):
             assert after.owners.get(key) == owned, key
 
     @rule(
-        node=nodes,
+        node=node_indexes,
         route=st.sampled_from(ROUTES_WITH_A_BODY),
         data=invalid_bodies,
         # JSON is drawn most often.
@@ -299,21 +311,26 @@ class RequestMachine(RuleBasedStateMachine):
 
     # Operators.
 
-    @rule(node=nodes, chosen=st.lists(keys, min_size=1, max_size=4))
-    def declare_shards(self, node: int, chosen: list[str]) -> None:
-        if self.model.retired & set(chosen):
+    @rule(node=node_indexes, keys=st.lists(shard_keys, min_size=1, max_size=4))
+    def declare_shards(self, node: int, keys: list[str]) -> None:
+        if self.model.retired & set(keys):
             return  # the shard exists until its owner has stopped it
-        new_keys = set(chosen) - self.model.keys
-        response = self.request(node, "POST", "/shards", {"keys": chosen})
+        new_keys = set(keys) - self.model.keys
+        response = self.request(node, "POST", "/shards", {"keys": keys})
         assert response.status == (201 if new_keys else 200), response.raw
         assert response.body["created"] == len(new_keys)
-        assert response.body["existing"] == len(set(chosen)) - len(new_keys)
+        assert response.body["existing"] == len(set(keys)) - len(new_keys)
         self.model.keys |= new_keys
 
-    @rule(node=nodes, name=names, verb=st.sampled_from(["cordon", "uncordon", "drain", "undrain"]))
+    @rule(
+        node=node_indexes,
+        name=executor_names,
+        verb=st.sampled_from(["cordon", "uncordon", "drain", "undrain"]),
+    )
     def act_on_executor(self, node: int, name: str, verb: str) -> None:
         response = self.request(node, "POST", f"/executors/{name}/{verb}", {"reason": "model"})
         is_alive = name in self.model.alive
+        # The executors that have the kind of mark, cordon or drain, which the verb sets or clears.
         marked = self.model.cordoned if "cordon" in verb else self.model.drained
         if not is_alive:
             # An absent executor gets no new cordon or drain, but an earlier one may remain.
@@ -323,7 +340,8 @@ class RequestMachine(RuleBasedStateMachine):
             assert response.status in {200, 202, 404}, response.raw
         elif response.reason == "would_overload":
             assert verb == "drain"
-            assert not self.model.open_executors - {name}, "others may be given its shards"
+            # The drain may be refused only if no other executor can take the shards.
+            assert self.model.open_executors <= {name}
             return
         else:
             assert response.status in {200, 202}, response.raw
@@ -332,7 +350,7 @@ class RequestMachine(RuleBasedStateMachine):
         else:
             marked.discard(name)
 
-    @rule(node=nodes, key=keys, verb=st.sampled_from(["drain", "undrain", "unpin"]))
+    @rule(node=node_indexes, key=shard_keys, verb=st.sampled_from(["drain", "undrain", "unpin"]))
     def act_on_shard(self, node: int, key: str, verb: str) -> None:
         response = self.request(node, "POST", f"{self.shard_path(key)}/{verb}", {})
         if key not in self.model.keys:
@@ -350,7 +368,7 @@ class RequestMachine(RuleBasedStateMachine):
             case _:
                 self.model.pins.pop(key, None)
 
-    @rule(node=nodes, key=keys, name=names)
+    @rule(node=node_indexes, key=shard_keys, name=executor_names)
     def pin(self, node: int, key: str, name: str) -> None:
         response = self.request(node, "POST", f"{self.shard_path(key)}/pin", {"executor": name})
         if key not in self.model.keys:
@@ -361,7 +379,7 @@ class RequestMachine(RuleBasedStateMachine):
             assert response.status in {200, 202}, response.raw
             self.model.pins[key] = name
 
-    @rule(node=nodes, key=keys, name=names)
+    @rule(node=node_indexes, key=shard_keys, name=executor_names)
     def move(self, node: int, key: str, name: str) -> None:
         response = self.request(node, "POST", f"{self.shard_path(key)}/move", {"to": name})
         if key not in self.model.keys:
@@ -378,7 +396,7 @@ class RequestMachine(RuleBasedStateMachine):
             is_there = owner is not None and owner.executor == name
             assert response.reason == "conflict" or is_there, response.raw
 
-    @rule(node=nodes, key=keys)
+    @rule(node=node_indexes, key=shard_keys)
     def retire(self, node: int, key: str) -> None:
         response = self.request(node, "DELETE", self.shard_path(key))
         if key not in self.model.keys:
@@ -393,7 +411,7 @@ class RequestMachine(RuleBasedStateMachine):
         else:
             self.model.retired.add(key)
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def evict(self, node: int, name: str) -> None:
         response = self.request(node, "POST", f"/executors/{name}/evict", {"force": True})
         if name not in self.model.alive:
@@ -403,12 +421,12 @@ class RequestMachine(RuleBasedStateMachine):
         assert response.body["evicted"]
         self.model.close_incarnation(name, "evicted")
 
-    @rule(node=nodes, other=nodes, key=keys, number=st.integers(0, 3))
+    @rule(node=node_indexes, other=node_indexes, key=shard_keys, number=st.integers(0, 3))
     def repeat_with_idempotency_key(self, node: int, other: int, key: str, number: int) -> None:
         """A retry with the same idempotency key returns the first result, on any node."""
         if key in self.model.retired:
             return
-        # The same arguments give the same key.
+        # A later step with the same `number` and shard uses this idempotency key again.
         idempotency_key = f"{self.namespace_path} {number} {key}".encode().hex()[:128]
         headers = {"Idempotency-Key": idempotency_key}
         first = self.request(node, "POST", "/shards", {"keys": [key]}, headers=headers)
@@ -421,7 +439,7 @@ class RequestMachine(RuleBasedStateMachine):
         if response.status == 200:  # else it was retired since the key was first used
             self.model.keys.add(key)
 
-    @rule(node=nodes, name=names, key=keys, data=st.data())
+    @rule(node=node_indexes, name=executor_names, key=shard_keys, data=st.data())
     def dry_run_an_action(self, node: int, name: str, key: str, data: st.DataObject) -> None:
         """A dry run causes no server error. The model is not updated, so it must change nothing."""
         actions = (
@@ -438,7 +456,7 @@ class RequestMachine(RuleBasedStateMachine):
 
     # Routers.
 
-    @rule(node=nodes, key=keys)
+    @rule(node=node_indexes, key=shard_keys)
     def look_up(self, node: int, key: str) -> None:
         subpath = f"{self.shard_path(key)}/owner?create=false&consistency=linearizable"
         is_runnable = key in self.model.keys - self.model.parked - self.model.retired
@@ -456,7 +474,7 @@ class RequestMachine(RuleBasedStateMachine):
             assert response.body["key"] == key
             assert response.body["executor"] in self.model.alive
 
-    @rule(node=nodes)
+    @rule(node=node_indexes)
     def follow_routing_table(self, node: int) -> None:
         """Update a router's copy of the table. It never goes back, whichever node responds."""
         after = quote(self.router_table.cursor, safe="")
@@ -484,7 +502,7 @@ class RequestMachine(RuleBasedStateMachine):
                 self.model.retired.discard(key)
         self.model.check_and_record(self.read_table())
 
-    @rule(node=nodes)
+    @rule(node=node_indexes)
     def wait_until_runnable_shards_have_owners(self, node: int) -> None:
         """Every runnable shard soon has an owner, and assignments match ownership."""
         if not self.model.open_executors:
@@ -509,7 +527,7 @@ class RequestMachine(RuleBasedStateMachine):
         ending = self.model.parked | self.model.retired  # still stopping, but no longer routed
         return {key: owner for key, owner in owners.items() if key not in ending} == before.owners
 
-    @rule(node=nodes, name=names)
+    @rule(node=node_indexes, name=executor_names)
     def empty_a_drained_executor(self, node: int, name: str) -> None:
         """A drained executor that follows its assignments soon owns no shard."""
         is_draining = name in self.model.drained and name in self.model.alive

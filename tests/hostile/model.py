@@ -69,7 +69,7 @@ class Model:
     parked: set[str] = field(default_factory=set)
     pins: dict[str, str] = field(default_factory=dict)
     """The executor of each pinned shard."""
-    epochs: dict[str, Ownership] = field(default_factory=dict)
+    last_seen: dict[str, Ownership] = field(default_factory=dict)
     """The last observed owner and epoch of every key ever seen."""
 
     @property
@@ -90,13 +90,13 @@ class Model:
         for key, (owner, epoch) in table.owners.items():
             assert key in self.keys, f"{key!r} was never declared"
             assert owner in self.alive, f"{key!r} belongs to {owner}, who is gone"
-            before = self.epochs.get(key)
+            before = self.last_seen.get(key)
             if before is not None:
                 old_owner, old_epoch = before
                 assert epoch >= old_epoch, f"the epoch of {key!r} fell from {old_epoch} to {epoch}"
                 if owner != old_owner:
                     assert epoch > old_epoch, f"{key!r} changed hands under one epoch {epoch}"
-            self.epochs[key] = Ownership(owner, epoch)
+            self.last_seen[key] = Ownership(owner, epoch)
         epochs = [epoch for _, epoch in table.owners.values()]
         assert len(epochs) == len(set(epochs)), "one epoch was given twice"
         assert table.parked <= self.parked, "a key is parked without a park request"

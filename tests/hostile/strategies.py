@@ -19,9 +19,9 @@ KEYS = (
 )
 """Keys that incorrect escaping in a path, header or log would corrupt."""
 
-names = st.sampled_from(NAMES)
-keys = st.sampled_from(KEYS)
-nodes = st.integers(0, NODES - 1)
+executor_names = st.sampled_from(NAMES)
+shard_keys = st.sampled_from(KEYS)
+node_indexes = st.integers(0, NODES - 1)
 epochs = st.integers(0, EPOCH_MAX)
 invalid_bodies = st.one_of(
     st.binary(min_size=1, max_size=40).filter(lambda data: b"{" not in data),  # {} is valid

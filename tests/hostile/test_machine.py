@@ -18,9 +18,8 @@ pytestmark = pytest.mark.long
 def test_random_request_sequences_match_the_model():
     with ThreadedCluster() as cluster:
         RequestMachine.cluster = cluster
+        # This raises on any mismatch with the model.
         run_sequences(sequences=4, first_seed=20_261, steps=20)
-    # `run_sequences` raises on any mismatch with the model. This checks that all four sequences
-    # ran.
     assert RequestMachine.counts["sequences"] >= 4
 
 
@@ -62,10 +61,11 @@ def test_model_applies_routing_deltas():
         },
         moving={"a": "e2"},
     )
+    # The handoff of "a" has ended, "b" was parked and "d" retired.
     body = {
         "kind": "delta",
         "cursor": "c:2",
-        "owners": {"a": ["e2", 8]},
+        "owners": {"a": ["e2", 8]},  # the executor and the epoch
         "moving": {},
         "parked": ["b"],
         "removed": ["d"],

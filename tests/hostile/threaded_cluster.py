@@ -27,7 +27,7 @@ POLICY = {
     "lease_ttl_s": 600,
     "balancer": {"mode": "off"},
     "poison_threshold": None,  # never park a shard automatically
-    "return_window_s": 0,
+    "return_window_s": 0,  # never reserve shards for an executor that leaves
 }
 """Prevents background changes: no lease expires, and shards move only on request."""
 

@@ -71,10 +71,10 @@ def wait_for(condition: Callable[[], bool], within_s: float = BOOT_WITHIN_S) -> 
 
 
 class BootedDebian:
-    """Runs commands in a booted Debian container, whose systemd has the process ID `init`."""
+    """Runs commands in a booted Debian container."""
 
-    def __init__(self, init: int) -> None:
-        self._init = init
+    def __init__(self, systemd_pid: int) -> None:
+        self._systemd_pid = systemd_pid
 
     def execute(self, script: str, within_s: float = BOOT_WITHIN_S) -> str:
         return run(*self._nsenter_prefix(), "bash", "-ec", script, within_s=within_s).strip()
@@ -97,7 +97,9 @@ class BootedDebian:
         wait_for(lambda: self.unit_property(name) == value, within_s)
 
     def _nsenter_prefix(self) -> list[str]:
-        return ["nsenter", f"--target={self._init}", "-m", "-n", "-p", "-u", "-i", "-r"]
+        """Return the prefix that runs a command in the container's namespaces and root folder."""
+        namespaces = ["--mount", "--net", "--pid", "--uts", "--ipc"]
+        return ["nsenter", f"--target={self._systemd_pid}", *namespaces, "--root"]
 
 
 @contextmanager

@@ -18,8 +18,7 @@ NAMESPACE_SETTINGS = """
 kind = "open"
 policy = { lease_ttl_s = 1.0, heartbeat_interval_s = 0.5 }
 """
-"""A namespace whose claim window closes soon, so that the leader logs a decision."""
-
+"""A namespace whose claim window closes soon, so that the leader logs the event "decided"."""
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 

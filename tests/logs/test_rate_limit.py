@@ -38,7 +38,8 @@ def test_a_repeated_event_is_rate_limited_and_counted() -> None:
     assert sum(written) == LINES_MAX
     assert limiter.filter(make_record("another node=%s", "n1")), "each template has its own limit"
     assert limiter.lines == Counter(info=LINES_MAX + 1, left_out=50)
-    assert limiter.lines.keys() == set(COUNTED), "each counter exists before its first event"
+    # `COUNTED` names every counter. Those that are still at zero exist too, for the metrics.
+    assert limiter.lines.keys() == set(COUNTED)
     clock.now = WINDOW_S
     first = make_record("link_down node=%s peer=%s", "n1", "n2")
     assert limiter.filter(first)
@@ -64,6 +65,7 @@ def test_suppressed_plain_messages_are_counted_too(message: str) -> None:
 def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """`LimitedLogger` asks the limiter first, to save the cost of a record that it would drop."""
     clock = FakeClock()
     limiter = LogRateLimiter(clock)
     log = LimitedLogger("coordinator.limited", limiter)

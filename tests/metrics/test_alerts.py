@@ -32,6 +32,7 @@ def test_referenced_metrics_exist(path: str) -> None:
 
 
 def test_referenced_label_values_exist() -> None:
+    # The values that a rule may use for each label. Those of `job` and `code` are patterns.
     known = {
         "reason": {reason.value for reason in BlockedReason},
         "kind": set(HoldKind),
@@ -155,6 +156,7 @@ def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> 
         labels = f'{{{label}="{cluster}",instance="n1"}}'
         series[f"up{labels}"] = up
         series[f"{PREFIX}raft_is_leader{labels}"] = is_leader
+        # The rules recognise a node by this series, whatever its value. It ends with the node.
         series[f"{PREFIX}build_info{labels}"] = is_leader
     firing = [("NoLeader", "leaderless"), ("NoLeader", "down"), ("NodeDown", "down")]
     expected = {

@@ -123,11 +123,12 @@ def test_objects_are_unfrozen_for_each_round_of_garbage_but_not_for_live_data():
         gc.disable()
         for _ in range(3):
             cycles = [Cycle() for _ in range(FOREIGN_OBJECTS_MAX + 1)]
-            gc.collect()
+            gc.collect()  # the estimate of 0 does not explain these, so the memory check unfreezes
             cycles.clear()
             gc.collect()  # collects the unfrozen objects
         assert unfreeze.call_count == 3
 
+        # As many objects again cause no unfreezing if the estimate accounts for them.
         _live_data = [[] for _ in range(FOREIGN_OBJECTS_MAX + 1)]
         count_live.return_value = FOREIGN_OBJECTS_MAX
         gc.collect()

@@ -43,7 +43,8 @@ class Service:
         self._released_epochs: dict[str, int] = {}
         """The epoch at which each shard last stopped here."""
         self._start_events: dict[str, asyncio.Event] = {}
-        self.is_closing = False
+        self.has_left = False
+        """Whether the executor has left, so that no shard will start here any more."""
 
     async def start(self, shard: Shard) -> None:
         """Start serving calls for the shard."""
@@ -73,7 +74,7 @@ class Service:
         return (
             key not in self._running
             and min_epoch > self._released_epochs.get(key, 0)
-            and not self.is_closing
+            and not self.has_left
         )
 
 
@@ -99,7 +100,7 @@ async def run(settings: ExecutorSettings) -> None:
             on_stop=service.stop,
         ) as executor:
             await executor.run_until_signalled()
-        service.is_closing = True
+        service.has_left = True
         await asyncio.sleep(settings.linger_s)
     finally:
         await runner.cleanup()

@@ -26,13 +26,13 @@ import pytest
 
 from tests.rig.processes import Processes
 from tests.system.cluster import NodeProcesses
+from tests.waiting import until
 
 TOOLS = {"ip": "iproute2", "iptables": "iptables", "unshare": "util-linux", "nsenter": "util-linux"}
 """Required command -> its Debian package."""
 DELAYING_SWITCH = Path(__file__).with_name("delaying_switch.py")
-CREATE_POLL_S = 0.01
-CREATE_POLLS = 2_000
 SUBNETS = 200
+"""The number of subnets 10.213.x.0/24, of which each concurrent test takes one."""
 
 
 @functools.cache
@@ -111,13 +111,15 @@ class Network:
             self._pids[name] = await self._create_namespace(name)
         hub = self._pids["hub"]
         # Connect the root namespace, and then each named one, to the hub with a veth pair.
-        _run("ip", "link", "add", "name", self._root_interface, "type", "veth",
-             "peer", "name", "outside", "netns", str(hub))  # fmt: skip
-        _run("ip", "addr", "add", f"10.213.{self._subnet}.254/24", "dev", self._root_interface)
-        _run("ip", "link", "set", self._root_interface, "up")
+        _run_in_root("ip", "link", "add", "name", self._root_interface, "type", "veth",
+                     "peer", "name", "outside", "netns", str(hub))  # fmt: skip
+        _run_in_root(
+            "ip", "addr", "add", f"10.213.{self._subnet}.254/24", "dev", self._root_interface
+        )
+        _run_in_root("ip", "link", "set", self._root_interface, "up")
         for name in self.names:
             self._run_in("hub", "ip", "link", "add", "name", f"to-{name}", "type", "veth",
-                     "peer", "name", "eth0", "netns", str(self._pids[name]))  # fmt: skip
+                         "peer", "name", "eth0", "netns", str(self._pids[name]))  # fmt: skip
             self._run_in(name, "ip", "link", "set", "lo", "up")
             self._run_in(name, "ip", "addr", "add", f"{self.address(name)}/24", "dev", "eth0")
             self._run_in(name, "ip", "link", "set", "eth0", "up")
@@ -140,16 +142,13 @@ class Network:
         """Start a sleeping process that keeps a new namespace alive, and return its PID."""
         argv = [_tool_path("unshare"), "--net", _tool_path("sleep"), "infinity"]
         process = await self._processes.start(f"namespace-{name}", argv)
-        for _ in range(CREATE_POLLS):
-            if _namespace_of(str(process.pid)) != _namespace_of("self"):
-                return process.pid
-            await asyncio.sleep(CREATE_POLL_S)
-        raise TimeoutError(f"no namespace for {name}")
+        await until(lambda: _namespace_of(str(process.pid)) != _namespace_of("self"))
+        return process.pid
 
     async def close(self) -> None:
         """Remove the network now, instead of when its last process exits."""
         with contextlib.suppress(RuntimeError):  # it may not have been created
-            _run("ip", "link", "del", self._root_interface)
+            _run_in_root("ip", "link", "del", self._root_interface)
         for name in [name for name in self._processes.running if name.startswith("namespace-")]:
             await self._processes.kill(name)
 
@@ -236,7 +235,7 @@ def _namespace_of(process: str) -> Path:
 
 
 def _free_subnet() -> int:
-    addresses = _run("ip", "-4", "addr")
+    addresses = _run_in_root("ip", "-4", "addr")
     first = os.getpid() % SUBNETS
     for number in range(SUBNETS):
         subnet = (first + number) % SUBNETS
@@ -245,7 +244,7 @@ def _free_subnet() -> int:
     raise RuntimeError("every subnet below 10.213 is taken")
 
 
-def _run(tool: str, *args: str) -> str:
+def _run_in_root(tool: str, *args: str) -> str:
     return _run_argv([_tool_path(tool), *args])
 
 

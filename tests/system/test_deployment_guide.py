@@ -18,7 +18,7 @@ import pytest
 
 from coordinator.provision import authority
 from shard_coordinator import Operator
-from tests.ports import free_ports
+from tests.ports import free_port_pair, free_ports
 from tests.rig.processes import Processes
 from tests.system.cluster import three_running_nodes
 from tests.system.doc_scripts import documented_script, run_script
@@ -162,20 +162,19 @@ async def test_documented_install_on_a_machine_starts_a_node_from_the_files_that
     with tempfile.TemporaryDirectory() as root:
         write_launcher(Path(root, "shard-coordinator"))
 
-        free = free_ports(4)
-        # `init` uses the port after the API's for Raft.
-        port = next(port for port in free if port + 1 in free)
+        port = free_port_pair()  # `init` uses the port after the API's for Raft
+        # Create what a real machine would have, and write the cluster's files to `root/cluster`.
         prepare = f"""chmod 755 . && mkdir -p etc/systemd/system && install -d -o nobody state
             shard-coordinator init localhost:{port} --config-dir {root}/etc/shard-coordinator \
                 --data-dir {root}/state/journal"""
         await run_script(prepare, Path(root))
+        # The guide's steps run in a checkout, and expect the node's files in `~/n1`.
         await run_script(relocate(install, root), ROOT, HOME=f"{root}/cluster")
         tls = ssl.create_default_context(cafile=f"{root}/cluster/clients/api-ca.pem")
         access = {"tls": tls, "token_file": f"{root}/cluster/clients/operator.token"}
         async with Processes() as processes:
-            await processes.start(
-                "n1", [shutil.which("runuser"), *relocate(start, root).split()[1:]]
-            )
+            program, *arguments = relocate(start, root).split()
+            await processes.start("n1", [shutil.which(program), *arguments])
             try:
                 async with Operator(
                     [f"https://localhost:{port}"], timeout_s=60, **access

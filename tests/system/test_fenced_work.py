@@ -27,7 +27,7 @@ LEASE_S = 1.5
 POLICY = {
     "lease_ttl_s": LEASE_S,
     "heartbeat_interval_s": 0.3,
-    "initial_hold_s": 1.0,  # both are up before anything is placed
+    "initial_hold_s": 1.0,  # both workers join before any shard is placed
     "balancer": {"mode": "off"},
 }
 KEYS = [f"shard-{number}" for number in range(8)]
@@ -117,6 +117,7 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(tm
             if not event.startswith("fenced")
         ]
         # On resuming, the worker learns that its lease is gone before any shard callback runs.
+        # It may first report the lease as suspended, which means that renewals are late.
         assert callbacks[0] == "lease lost" or callbacks[:2] == ["lease suspended", "lease lost"]
         await asyncio.sleep(0.5)
         # Writes in progress at the pause arrive late and are rejected.

@@ -177,15 +177,17 @@ async def test_a_shard_whose_stop_hangs_is_reassigned_at_lease_expiry_after_a_le
         one.gates["stop"].clear()
         await operator.move_shard(NAMESPACE, KEY, "two", reason="test")
         await until(one.has_reached["stop"].is_set, SETTLE_TIMEOUT_S)
-        one.runs[-1].ended_at = time.monotonic()
+        # The stop hangs and records no end. So the test does: the run ends at the last moment at
+        # which its lease is seen to be valid.
+        hung_run = one.runs[-1]
+        hung_run.ended_at = time.monotonic()
         await asyncio.sleep(1.3)  # longer than the policy's `release_timeout_s`
         await nodes.kill(await nodes.wait_for_leader())
-        # The stop still hangs and records no end, so its run lasts as long as its lease.
         async with asyncio.timeout(SETTLE_TIMEOUT_S):
             while not two.is_running:
                 now = time.monotonic()
                 if one.shard.lease_left_s > 0.0:
-                    one.runs[-1].ended_at = now
+                    hung_run.ended_at = now
                 await asyncio.sleep(0.01)
         assert not one.is_running
         assert one.shard.lease_left_s == 0.0

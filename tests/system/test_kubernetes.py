@@ -100,6 +100,7 @@ async def check_recovery_from_the_first_pod(kube: Kubernetes, urls, tls):
     """Lose the other two pods with their volumes, and recover as documented."""
     async with new_operator(kube, urls[0], tls) as operator:
         await until(operator.namespaces, WAIT_S)
+    # The guide first replaces the lost pods with empty ones, which run but cannot become ready.
     for pod in PODS[1:]:
         await kube.processes.kill(pod)
         await asyncio.to_thread(shutil.rmtree, kube.folder / pod)
@@ -108,6 +109,8 @@ async def check_recovery_from_the_first_pod(kube: Kubernetes, urls, tls):
         await kube.start_pod(pod)
         async with new_operator(kube, url, tls) as operator:
             await until(partial(status_of, operator), WAIT_S)
+
+    # It then restarts the first pod with --force-new-cluster.
     async with new_operator(kube, urls[0], tls) as operator:
         former_id = (await operator.cluster()).cluster_id
     await kube.run(guide_script("force-new-cluster"), CLUSTER_ID=former_id)
@@ -118,6 +121,7 @@ async def check_recovery_from_the_first_pod(kube: Kubernetes, urls, tls):
         status = await status_of(operator)
         return status and status.leader and status.cluster_id not in {None, former_id}
 
+    # Every node joins the new cluster and has the data of the old one.
     for url in urls:
         async with new_operator(kube, url, tls) as operator:
             await until(partial(has_recovered, operator), WAIT_S)
@@ -126,6 +130,7 @@ async def check_recovery_from_the_first_pod(kube: Kubernetes, urls, tls):
 
 async def check_only_changed_settings_restart_pods(kube: Kubernetes, installed):
     """Pods restart if their spec changes. Applying again also removes --force-new-cluster."""
+    # Renewed certificates change the secret, but not the pods' spec.
     await kube.run("shard-coordinator cert renew && kubectl apply -k cluster")
     renewed = await kube.get_objects("secrets,statefulsets")
     stateful_set = renewed["StatefulSet", "shard-coordinator"]
@@ -134,6 +139,7 @@ async def check_only_changed_settings_restart_pods(kube: Kubernetes, installed):
     tls_secret = ("Secret", "shard-coordinator-tls")
     assert renewed[tls_secret]["data"]["api.pem"] != installed[tls_secret]["data"]["api.pem"]
 
+    # A changed node.toml does change the spec.
     await kube.run("""echo 'level = "debug"' >> cluster/node.toml; kubectl apply -k cluster""")
     assert pod_spec(await kube.get_objects("statefulsets")) != pod_spec(installed)
 

@@ -14,8 +14,9 @@ import re
 import shutil
 import ssl
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
-from types import SimpleNamespace
+from typing import NamedTuple
 from urllib.parse import urljoin
 
 import aiohttp
@@ -23,6 +24,7 @@ import pytest
 
 from coordinator.api.dispatch.pipeline import Pipeline
 from coordinator.api.server.throttle import STRIKES_MAX
+from coordinator.node import Node
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
@@ -38,6 +40,13 @@ pytestmark = pytest.mark.long
 POLICY = {"lease_ttl_s": 4, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
 
 
+class Site(NamedTuple):
+    url: str
+    """The proxy's URL, including the path prefix."""
+    nodes: list[Node]
+    anonymous_session: Callable[..., aiohttp.ClientSession]
+
+
 def new_executor(**options):
     return Executor(
         namespace="jobs", name="e", on_start=noop, on_stop=noop, leave_timeout_s=0.2, **options
@@ -50,15 +59,16 @@ async def site(request, tmp_path, monkeypatch):
     program = shutil.which(request.param, path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
         pytest.skip(f"{request.param} is not installed")
-    ca_file, tokens = (
-        make_certificate(tmp_path),
-        write_tokens_file(tmp_path, admin={"role": "operator"}),
-    )
-    settings = cluster_settings(
-        count=3,
-        extra_toml=f'trusted_proxies = ["127.0.0.1"]\n{tokens.settings_toml}api_ca = "{ca_file}"\n'
-        f'api_certificate = "{ca_file}"\napi_key = "{tmp_path}/proxy.pem.key"',
-    )
+    ca_file = make_certificate(tmp_path)  # self-signed, and used by the proxy and the nodes
+    tokens = write_tokens_file(tmp_path, admin={"role": "operator"})
+    # The first key belongs to [api]. The tokens' settings begin the section [security].
+    extra_toml = f"""trusted_proxies = ["127.0.0.1"]
+        {tokens.settings_toml}
+        api_ca = "{ca_file}"
+        api_certificate = "{ca_file}"
+        api_key = "{tmp_path}/proxy.pem.key"
+    """
+    settings = cluster_settings(count=3, extra_toml=extra_toml)
     address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca_file)
     url = f"https://{address}/shards"
     monkeypatch.setenv("SHARDCTL_ENDPOINTS", url)
@@ -87,12 +97,12 @@ async def site(request, tmp_path, monkeypatch):
                         "jobs", policy=POLICY | {"on_lease_loss": "continue"}
                     )
                 await close_claim_window(nodes, "jobs")
-                yield SimpleNamespace(url=url, nodes=nodes, anonymous_session=anonymous_session)
+                yield Site(url=url, nodes=nodes, anonymous_session=anonymous_session)
             finally:
                 process.kill()
 
 
-async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
+async def test_the_kit_and_the_dashboard_work_under_a_prefix(site: Site):
     async with new_executor() as executor, Router(namespace="jobs") as router:
         # Keys with slashes and other reserved characters pass through the proxy unchanged.
         for key in ("plain", "a/b//c", "50% ü?#"):
@@ -109,7 +119,7 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site):
                 assert response.status == 200
 
 
-async def test_one_client_without_a_token_does_not_throttle_the_others(site, caplog):
+async def test_one_client_without_a_token_does_not_throttle_the_others(site: Site, caplog):
     """Nodes must count rejections against the forwarded client address, not the proxy's."""
     async with site.anonymous_session(source="127.0.0.2") as session:
         # Enough rejected requests to pass the limit on each of the three nodes.
@@ -127,7 +137,7 @@ async def test_one_client_without_a_token_does_not_throttle_the_others(site, cap
     assert "address_suspect" not in caplog.text
 
 
-async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monkeypatch):
+async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site: Site, monkeypatch):
     add_headers = Pipeline._add_common_headers
 
     def drop_response(self, request, response):
@@ -145,7 +155,7 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site, monke
 
 
 @pytest.mark.parametrize("surviving_role", ["leader", "follower", None])
-async def test_shards_continue_without_a_quorum(site, surviving_role):
+async def test_shards_continue_without_a_quorum(site: Site, surviving_role):
     """All nodes stop, except one with the role `surviving_role`."""
     states = set()
     async with (

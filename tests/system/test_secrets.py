@@ -68,17 +68,21 @@ async def send_bad_requests(nodes, client):
     admin, worker = nodes.tokens["admin"], nodes.tokens["worker"]
     for api in nodes.api_urls.values():
         ns = f"{api}/v1/namespaces/{NAMESPACE}"
+        # A token of the wrong role, a truncated one, and none.
         assert await client.request(f"{ns}/routing", token=worker) == 403
         assert await client.request(f"{ns}/routing", token=admin[:-1]) == 401
         assert await client.request(f"{ns}/routing") == 401
+        # A valid token in the wrong place.
         assert await client.request(f"{ns}?token={admin}", token=admin) == 422
         assert await client.request(ns, headers={"Authorization": f"Basic {admin}"}) == 401
         assert await client.request(ns, headers={"X-Token": admin}) == 401
+        # Authenticated requests with an unknown path, a bad body or an unsupported method.
         assert await client.request(f"{ns}/drains/none", token=admin) == 404
         assert await client.request(ns, "PATCH", token=admin, data=b"{broken") in {415, 422}
         oversized_body = io.BytesIO(b"x" * 2 * 1024 * 1024)
         assert await client.request(f"{ns}/shards", "POST", token=admin, data=oversized_body) == 413
         assert await client.request(f"{ns}/executors", "POST", token=admin) == 405
+        # Responses that describe the node must not contain a secret either.
         for path in ("/metrics", "/v1/cluster?digest=true", f"/v1/namespaces/{NAMESPACE}/events"):
             assert await client.request(api + path, token=admin) == 200
         for path in ("/openapi.json", "/problems/unauthenticated", "/readyz?verbose"):

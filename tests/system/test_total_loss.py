@@ -30,12 +30,13 @@ KEYS = [f"k{number}" for number in range(6)]
 class RestartableCluster:
     """An in-memory node that can restart empty at the same address."""
 
-    def __init__(self, **options):
+    def __init__(self, **settings_sections):
         self.lease_s = 1.0
+        """The lease with which `start_empty` creates the namespace."""
         self._settings = Settings(
             node=NodeSettings(name="n1", peers={"n1": f"127.0.0.1:{free_port()}"}),
             api=ApiSettings(bind=f"127.0.0.1:{free_port()}"),
-            **options,
+            **settings_sections,
         )
         self.endpoints = [f"http://{self._settings.api.bind}"]
         self.operator = Operator(self.endpoints)
@@ -86,10 +87,10 @@ async def test_total_loss_moves_no_shard(
     await cluster.start_empty()
     await close_claim_window([cluster.node], "jobs")  # the first cluster has no claims to wait for
 
-    def executor(name):
+    def new_executor(name):
         return callbacks.new_executor(cluster.endpoints, "jobs", name)
 
-    async with executor("e1") as e1, executor("e2") as e2:
+    async with new_executor("e1") as e1, new_executor("e2") as e2:
         await cluster.operator.declare_shards("jobs", KEYS)
         await until(lambda: len(e1.running()) + len(e2.running()) == len(KEYS), within_s=10)
         epochs_before = {e1: e1.running(), e2: e2.running()}

@@ -76,6 +76,7 @@ class Caller:
         for _ in range(TRIES_MAX):
             if destination is None:
                 await asyncio.sleep(RETRY_S)
+                # After waiting, try whichever owner the router knows, even the same one.
                 owner = await self._router.misdirected(key, min_epoch)
                 destination = next_destination(owner, rejected_epoch=0)
                 continue

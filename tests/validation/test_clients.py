@@ -8,6 +8,7 @@ exits with 1 for a warning.
 import asyncio
 import shutil
 import ssl
+from pathlib import Path
 
 import pytest
 
@@ -27,7 +28,6 @@ from tests.validation.node_files import (
     restore_good_files,
     run_cluster_check,
     running_leader,
-    write_node_file,
 )
 from tests.waiting import until
 
@@ -35,7 +35,7 @@ from tests.waiting import until
 async def test_cluster_check_says_why_a_node_gave_no_status():
     reissue_api_certificate("localhost", days=-1)
     async with running_nodes(read_settings()) as (node,):
-        # A scripted node "a" responds, and lists the real n1 as its peer.
+        # A stub server responds with the cluster status of a node "a", whose peer is the real n1.
         nodes = [{"node": "a"}, {"node": "n1", "api": node.settings.api_url}]
         async with scripted_server(ok({"node": "a", "leader": "a", "nodes": nodes})) as other:
             arguments = ("--endpoints", other.url, "--ca-file", "clients/api-ca.pem")
@@ -87,17 +87,17 @@ async def test_cluster_check_names_a_removed_token_that_is_still_used(caplog):
 @pytest.mark.long
 async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatch):
     monkeypatch.setattr(token_file, "CHECK_INTERVAL_S", 0.0)
+    token_path = Path(shutil.copy("clients/operator.token", "client.token"))
     access = {
         "tls": ssl.create_default_context(cafile="clients/api-ca.pem"),
-        "token_file": shutil.copy("clients/operator.token", NODE / "token"),
+        "token_file": token_path,
     }
     async with running_leader() as node, Operator([node.settings.api_url], **access) as operator:
         await operator.create_namespace("before")
         # The file becomes empty, an unfilled template, a truncated token, and then a token of the
         # wrong role.
-        for number, text in enumerate(
-            ("", "<no value>", "shc_cut", read_text("clients/router.token"))
-        ):
-            write_node_file("token", text)
+        bad_tokens = ("", "<no value>", "shc_cut", read_text("clients/router.token"))
+        for number, text in enumerate(bad_tokens):
+            await asyncio.to_thread(token_path.write_text, text)
             # The request succeeds only if the client still has the operator's token.
             assert (await operator.create_namespace(f"n{number}")).namespace == f"n{number}"

@@ -63,8 +63,14 @@ def run_check_option(monkeypatch, capsys):
 PREVENT_START = {
     "zero-byte tokens": (lambda: write_node_file("tokens.toml", ""), "tokens.toml: is empty"),
     "no tokens file": ((NODE / "tokens.toml").unlink, "tokens.toml cannot be read"),
-    "empty limit": (lambda: add_to_every_token("namespaces = []"), "namespaces: is empty"),
-    "zero-byte API certificate": (lambda: write_node_file("api.pem", ""), "api.pem with"),
+    "tokens for no namespace": (
+        lambda: add_to_every_token("namespaces = []"),
+        "namespaces: is empty",
+    ),
+    "zero-byte API certificate": (
+        lambda: write_node_file("api.pem", ""),
+        "api.pem with n1/api.key",
+    ),
     "foreign API key": (lambda: copy_from_other_cluster("api.key"), "key values mismatch"),
     "zero-byte API CA": (lambda: write_node_file("api-ca.pem", ""), "must contain a CA"),
     "no Raft key": ((NODE / "n1.key").unlink, "n1.key: No such file"),
@@ -225,7 +231,8 @@ async def test_a_certificate_that_the_system_trusts_is_not_replaced_by_a_private
 
 
 async def test_refused_files_are_read_again_although_they_look_unchanged(monkeypatch):
-    # Disable the detection of changed files, so that only the retry timer can notice a repair.
+    # A node detects changed files by their stamps. Make those constant, so that only the retry
+    # timer can notice a repair.
     for module in (credentials, raft_tls):
         monkeypatch.setattr(module, "RETRY_REFUSED_S", 0.05)
         monkeypatch.setattr(module, "file_stamp", lambda _: None)

@@ -23,7 +23,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from coordinator.demo.processes import Processes
-from tests.ports import free_ports
+from tests.ports import free_port_pair, free_ports
 from tests.wheel import readme
 
 ROOT = Path(__file__).parents[2]
@@ -84,6 +84,7 @@ def install_wheel(wheel: Path, python: str, resolution: str, *extras: str) -> Pa
     # uv lowers only what its command line names, so the wheel's requirements are repeated there.
     requirements = requirements_of(wheel, extras)
     # A release older than the interpreter has no wheel for it, and often does not compile.
+    # pysyncobj is pure Python and pinned to one version, so it may be built from source.
     only_binary_options = [
         f"--only-binary={requirement.name}"
         for requirement in requirements
@@ -146,7 +147,7 @@ async def check_node(full_bin: Path, base_bin: Path) -> None:
             assert await processes.terminate("node") == 0, "the node did not stop cleanly"
             for line in map(json.loads, (await asyncio.to_thread(log.read_text)).splitlines()):
                 assert line["level"] not in {"error", "critical"}, line
-                # This warning is expected only for an aiohttp release that is not listed.
+                # The node may warn about its aiohttp version only if it lists others as supported.
                 if line["event"] == "aiohttp_unsupported":
                     assert line["installed"] not in line["supported"].split(","), line
         except Exception as error:
@@ -154,7 +155,7 @@ async def check_node(full_bin: Path, base_bin: Path) -> None:
             raise
 
 
-def install_url(url: str, python: str) -> Path:
+def install_from_url(url: str, python: str) -> Path:
     """Install from `url` as the README says, and return the environment's `bin` folder."""
     venv = Path("venv").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
@@ -164,8 +165,7 @@ def install_url(url: str, python: str) -> Path:
 
 async def check_dev(bin_dir: Path) -> None:
     """Run a user's program against `shard-coordinator dev`, which needs two adjacent ports."""
-    ports = free_ports(4)
-    port = next(port for port in ports if port + 1 in ports)
+    port = free_port_pair()
     service = shutil.copy(Path(__file__).with_name("service.py"), ".")
     argv = ["/usr/bin/env", f"XDG_STATE_HOME={Path.cwd()}", str(bin_dir / "shard-coordinator")]
     async with Processes() as processes:
@@ -249,7 +249,7 @@ def main() -> None:
         for source, url in sources.items():
             print(f"dev, demo and import names, installed from {source}", flush=True)
             with contextlib.chdir(tempfile.mkdtemp(dir=temporary)):
-                bin_dir = install_url(url, python)
+                bin_dir = install_from_url(url, python)
                 readme.check_example(bin_dir)
                 asyncio.run(check_dev(bin_dir))
                 check_demo(bin_dir)

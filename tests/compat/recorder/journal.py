@@ -45,6 +45,7 @@ EXPECTED_NOTES = {
     "peers",
     "sole",
 }
+"""The names of all notes that the release can store. The recorded journal must have each."""
 
 
 def _config(name, peers):
@@ -125,7 +126,7 @@ async def record_journal():
             await leader.execute(entry)
         for entry in random_commands(leader.state, rng, count=300):
             await leader.execute(entry)
-    # n1 is forced to continue alone.
+    # n1 is forced to continue alone, from its journal of the cluster with the ID "cluster".
     only_n1 = {"n1": peers["n1"]}
     recover_from_journal(_config("n1", only_n1), FORMATS, "cluster", SystemClock(), rng)
     async with _running_cluster(only_n1) as (leader, machine):
@@ -140,6 +141,7 @@ async def record_journal():
         async with _temporary_member(leader, only_n1, "n5"):
             pass
         # So does an entry of each remaining command type, whether it is applied or refused.
+        # `adapt_to_state` fills in the current epochs and incarnations.
         for entry in (bootstrap, move, *_other_command_types(rng)):
             await leader.execute(adapt_to_state(entry, leader.state))
         # Copied while the node runs, as after a crash: the newest entries are in the WAL only.

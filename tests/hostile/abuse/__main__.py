@@ -63,7 +63,7 @@ async def sample_usage(pid: int, usages: list[Usage]) -> None:
 
 
 async def count_long_polls(nodes: Nodes, url: str) -> float:
-    """Return the number of open long polls from the node's metrics."""
+    """Return the number of open long polls from the node's metrics, or -1 if they lack it."""
     _, output = await nodes.request("GET", f"{url}/metrics", timeout_s=RECOVERY_S)
     for line in output.decode().splitlines():
         if line.startswith("shard_coordinator_watch_waiters "):
@@ -169,7 +169,7 @@ async def measure(
 async def run_attackers(
     arguments: argparse.Namespace, url: str, ca: str, processes: Processes, folder: Path
 ) -> dict[str, int]:
-    """Run all attackers at once and return their outcomes."""
+    """Run all attackers at once, and count their outcomes by kind and status, as "waiter_429"."""
     config = AttackConfig(
         port=int(url.rpartition(":")[2]),
         namespace=NAMESPACE,
