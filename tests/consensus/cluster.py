@@ -48,6 +48,7 @@ class Cluster:
         self.machines: dict[str, ListMachine] = {}
         self.start_count = 0
         self.clock = StallFreeClock()
+        """Skips the stalls of the shared event loop, in which a leader would step down."""
 
     def config(self, name, **changes):
         return ConsensusConfig(

@@ -221,6 +221,8 @@ class Harness:
         return self.engine.term
 
     def propose(self, payload=b"x"):
+        """Propose as if no other proposal were pending. The result goes to `proposal_results`."""
+
         def record_result(value, code):
             self.proposal_results.append(ProposalResult(value, code))
 

@@ -5,6 +5,7 @@ each committed write. It exits when its stdin closes.
 """
 
 import asyncio
+import contextlib
 import json
 import random
 import sys
@@ -40,13 +41,9 @@ def emit(**event):
 async def propose(node):
     """Propose continuously and report each result on stdout."""
     while True:
-        try:
-            outcome = await node.propose(b"x")
-        except ConsensusError:
-            await asyncio.sleep(0.002)
-        else:
-            emit(written=outcome)
-            await asyncio.sleep(0.002)
+        with contextlib.suppress(ConsensusError):  # usually, this node does not lead
+            emit(written=await node.propose(b"x"))
+        await asyncio.sleep(0.002)
 
 
 async def main(name, peers):

@@ -19,7 +19,11 @@ OLD_VALUE_COUNT = 20
 
 
 def force_new_cluster_on_n1(cluster, folder):
-    """Return the new cluster id. It is "new" only if "force" is applied after the old values."""
+    """Convert the journal of n1, and return the new cluster id.
+
+    The procedure commits `payload`, and passes the result of applying it to `cluster_id_of`. The id
+    is thus "new" only if "force" is applied right after the old values.
+    """
     return force_new_cluster(
         cluster.config("n1", storage_dir=str(folder)),
         ListMachine(),

@@ -55,7 +55,7 @@ def test_mutated_inputs_are_decoded_or_rejected(target, data):
 
 
 @pytest.mark.parametrize("target", TARGETS)
-def test_valid_bytes_are_read(target):
+def test_valid_inputs_raise_nothing(target):
     for payload in CORPUS[target]:
         TARGETS[target](payload)
 
@@ -126,7 +126,8 @@ def test_false_lengths_in_the_largest_frame_cost_no_memory_or_time(frame):
 def test_memory_for_an_unknown_client_is_bounded():
     owner = RecordingOwner()
     link, _ = accept_link(owner)
-    read = (HANDSHAKE_BYTES_MAX - 1).to_bytes(4, "little") + b"x" * 1000  # announces a large hello
+    # The first read announces a large hello. The later ones only serve to fill it with garbage.
+    read = (HANDSHAKE_BYTES_MAX - 1).to_bytes(4, "little") + b"x" * 1000
     for _ in range(100):
         link.data_received(read)
         if link.transport is None:
@@ -135,12 +136,12 @@ def test_memory_for_an_unknown_client_is_bounded():
     assert len(link._buffer) < HANDSHAKE_BYTES_MAX + 2 * len(read)
 
 
-def test_an_invalid_frame_is_reported():
+def test_an_invalid_frame_after_a_valid_hello_is_reported():
     owner = RecordingOwner()
     link, _ = accept_link(owner)
     link.data_received(length_prefixed(encode_hello(HELLO)))
     link.data_received(length_prefixed(b"\xc1"))  # never valid in msgpack
-    assert owner.errors != []
+    assert owner.errors == ["link_malformed"]
 
 
 def test_the_link_targets_accept_empty_input():

@@ -74,7 +74,7 @@ class GrowingCluster(Cluster):
         self.addresses[name] = f"127.0.0.1:{free_port()}"
         leader = await self.wait_for_leader()
         await leader.change_members(leader.plan_add(name, self.addresses[name]))
-        await leader.confirm_leadership()
+        await leader.confirm_leadership()  # it keeps its majority while the new member is down
         node = await self.start_node(name)
         await until(lambda: node.status().role == "follower")
         await (await self.wait_for_leader()).propose(name.encode())
@@ -145,11 +145,11 @@ async def test_check_peers_compares_the_settings_with_the_journal_of_a_running_n
     assert cluster.peers_warnings("n1", cluster.addresses) == []
     assert cluster.peers_warnings("n4", cluster.addresses) == []
     # A missing member and a wrong address give one warning each.
-    lacks, moved = cluster.peers_warnings(
+    lacks_warning, address_warning = cluster.peers_warnings(
         "n1", {"n1": cluster.addresses["n1"], "n2": "elsewhere:1"}
     )
-    assert "lacks members: n3" in lacks
-    assert f"is elsewhere:1, but n2 was last at {cluster.addresses['n2']}" in moved
+    assert "lacks members: n3" in lacks_warning
+    assert f"is elsewhere:1, but n2 was last at {cluster.addresses['n2']}" in address_warning
     # Another node's journal is an error, and an unreadable one only a warning.
     with pytest.raises(ConsensusError, match="belongs to node 'n1', not 'n2'"):
         check_peers("n2", cluster.addresses, str(cluster.folder / "n1"))
@@ -159,7 +159,9 @@ async def test_check_peers_compares_the_settings_with_the_journal_of_a_running_n
 
 
 @pytest.mark.parametrize("moved", [("n2", "n3"), ("n1", "n2", "n3")])
-async def test_all_nodes_get_new_addresses_after_moves(cluster: GrowingCluster, moved):
+async def test_edited_addresses_override_earlier_moves_and_are_stored_in_the_journals(
+    cluster: GrowingCluster, moved
+):
     old_moves = {}
     for revision, name in enumerate(moved, 1):
         await cluster.move_member(name, revision)
@@ -169,8 +171,8 @@ async def test_all_nodes_get_new_addresses_after_moves(cluster: GrowingCluster, 
     cluster.addresses = {name: f"127.0.0.1:{free_port()}" for name in cluster.addresses}
     await cluster.start_and_commit("n1", "n2", "n3")
     for node in cluster.nodes.values():  # as the state machine does when it replays the moves
-        for name, move in old_moves.items():
-            node.set_address(name, *move)
+        for name, (old_address, revision) in old_moves.items():
+            node.set_address(name, old_address, revision)
         assert all(peer.address == cluster.addresses[peer.name] for peer in node.status().peers)
     await cluster.stop_all()
     # Each node lists only itself, so the other addresses must come from its journal.

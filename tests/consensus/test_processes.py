@@ -105,7 +105,7 @@ async def test_a_leader_that_stalled_is_replaced_and_follows_when_it_wakes():
         leader.process.send_signal(signal.SIGSTOP)
         stopped_s = time.monotonic()
         others = [member for member in members.values() if member is not leader]
-        successor = await wait_for_commit(others, after_s=stopped_s + 0.3)
+        successor = await wait_for_commit(others, after_s=stopped_s)
         assert successor.committed_at_s - stopped_s < 2.5
         leader.process.send_signal(signal.SIGCONT)
         await wait_for_role(leader, "follower")

@@ -51,7 +51,6 @@ async def test_a_transfer_goes_only_to_the_requested_target():
 async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
     async with running_cluster() as cluster:
         leader = await cluster.wait_for_leader()
-        await cluster.stop_node(cluster.followers()[0].config.name)
         leader._raft.offer_leadership = lambda _peer: False  # as if no follower ever caught up
         first = asyncio.create_task(leader.transfer_leadership())
         await asyncio.sleep(0.02)

@@ -26,18 +26,18 @@ FIELD_VALUES: Final[dict[str, Any]] = {
     "serialized": (b"chunk", True, False),
     "moved": {"n3": (7, "h:1")},
 }
-# Hostile msgpack fragments: unexpected types, false lengths, extreme integers and deep nesting.
+# Fragments of msgpack that a decoder is likely to mishandle.
 HOSTILE_FRAGMENTS: Final = (
-    b"\xff",
-    b"\xc1",
-    b"\xc7\x01\x05x",
-    b"\xdd\xff\xff\xff\xff",
-    b"\xdf\xff\xff\xff\xff",
-    b"\xc6\x7f\xff\xff\xff",
-    b"\xcf" + b"\xff" * 8,
-    b"\xd3\x80" + b"\0" * 7,
-    b"\x91" * 600,
-    b"\x81\xa1x" * 600,
+    b"\xff",  # -1
+    b"\xc1",  # never valid
+    b"\xc7\x01\x05x",  # an extension type
+    b"\xdd\xff\xff\xff\xff",  # an array of 4 billion items
+    b"\xdf\xff\xff\xff\xff",  # a map of 4 billion items
+    b"\xc6\x7f\xff\xff\xff",  # 2 GiB of binary data
+    b"\xcf" + b"\xff" * 8,  # the largest integer
+    b"\xd3\x80" + b"\0" * 7,  # the smallest integer
+    b"\x91" * 600,  # nested arrays
+    b"\x81\xa1x" * 600,  # nested maps
 )
 # A valid value for a message field of each type.
 VALUE_BY_TYPE: Final[dict[type, Any]] = {
@@ -131,5 +131,5 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
             return data[:start] + fragment + data[start:]
         case "replace":
             return data[:start] + fragment + data[end:]
-        case _:
+        case _:  # duplicate the bytes from `start` to `end`
             return data[:end] + data[start:]

@@ -83,6 +83,7 @@ class RecordingOwner:
         self.errors: list[str] = []
 
     def create_session(self, *, is_server: bool) -> None:
+        """Return no TLS session, so that the link uses plaintext."""
         del is_server
 
     def check_names(self, _names: frozenset[str], _dialled: str | None) -> Rejection | None:
@@ -129,7 +130,7 @@ def split_into_reads(data: bytes) -> Iterator[bytes]:
 
 def accept_link(owner: RecordingOwner) -> tuple[Link, FakeTransport]:
     """Return a new incoming link and its fake transport."""
-    link, transport = Link(owner, None), FakeTransport()
+    link, transport = Link(owner, dialled=None), FakeTransport()
     link.connection_made(transport)  # type: ignore[arg-type]  # a partial transport
     return link, transport
 

@@ -150,6 +150,7 @@ def test_the_snapshot_store_implements_the_serializer_interface():
 
 def test_the_callback_transport_implements_the_transport_interface():
     called = set(re.findall(r"self\.__transport\.(\w+)", SYNCOBJ_SOURCE))
+    assert called  # the source scan does find the calls
     assert called <= set(dir(CallbackTransport))
     assert issubclass(CallbackTransport, Transport)
 

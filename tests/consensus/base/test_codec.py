@@ -2,7 +2,7 @@
 
 Messages are msgpack maps of known types with typed fields. Anything else raises `Malformed`.
 `PickleReplacement` takes the place of `pickle` inside the Raft library. A log entry is (command,
-index, term).
+index, term), and the first byte of a command is its type.
 """
 
 import pickle
@@ -107,14 +107,14 @@ def test_a_length_beyond_the_data_is_malformed():
         {"type": "status"},  # unknown types
         {"type": "add"},
         {"type": "request_vote", "term": 1, "last_log_index": 1},  # a missing field
-        {"type": "request_vote", "term": True, "last_log_index": 1, "last_log_term": 1},
+        {"type": "request_vote", "term": True, "last_log_index": 1, "last_log_term": 1},  # a bool
         {"type": "ping", "extra": 1},  # an unknown field
         {**APPEND, "term": "3"},
         {**APPEND, "commit_index": 1.5},
         {**APPEND, "entries": 5},
         {**APPEND, "entries": ((b"", 8, 3),)},  # an empty command
-        {**APPEND, "entries": ((b"x", 8),)},
-        {**APPEND, "entries": (("x", 8, 3),)},
+        {**APPEND, "entries": ((b"x", 8),)},  # no term
+        {**APPEND, "entries": (("x", 8, 3),)},  # a command that is not bytes
         {**APPEND, "serialized": (b"x", 1, True)},  # must be (chunk, is_first, is_last)
         {**APPEND, "serialized": (b"x", True)},
         {**APPEND, "stamp": None},
@@ -124,7 +124,7 @@ def test_a_length_beyond_the_data_is_malformed():
         {**APPEND, "prevLogIdx": -1},
         {**APPEND, "entries": ((b"x", -1, 3),)},
         {**APPEND, "entries": ((b"x", 8, 1 << 63),)},
-        {"type": "proceed", "nonces": {"n1": 1}},
+        {"type": "proceed", "nonces": {"n1": 1}},  # `nonces` and `views` map strings to strings
         {"type": "proceed", "nonces": {b"n1": "x"}},
         {"type": "proceed", "nonces": {"n1": "x" * 600}},  # too long
         {"type": "rejoin", "nonce": "x", "views": {str(n): "x" for n in range(65)}},  # too many

@@ -2,7 +2,8 @@
 
 A node that starts empty is quarantined: it may not vote, and sends `rejoin` with a nonce that
 identifies its new state. If the reply *adopts* it, it may vote for that survivor alone. The
-survivor's journal has the note `sole` until a second member has the state and reports `admitted`.
+survivor adopts only the first nonce of each member, because that process may already have voted. It
+stops adopting once a second member has the state and reports `admitted`.
 
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log.
@@ -63,4 +64,5 @@ def test_a_survivor_adopts_one_nonce_per_member_until_one_is_admitted():
     assert is_rejoin_adopted(harness, "n3", nonce="third")
     harness.receive("n3", "admitted", nonce="third")
     assert not is_rejoin_adopted(harness, "n2", nonce="first")
+    # The journal's note that n1 is the sole survivor is cleared too.
     assert harness.engine.log.notes["sole"] == ""

@@ -70,9 +70,10 @@ def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
     assert harness.engine.term == 3
     disk.is_full = False
     harness.now += DISK_RETRY_S
-    # Messages are ignored until the next step has retried the write.
+    # This append is still ignored, because only the step after it retries the write.
     harness.receive_append(term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3)
     harness.step()
+    # The leader repeats it, and gets the only acknowledgement.
     harness.receive_append(term=3, entries=[entry(index=3, term=3)], prev_index=2, prev_term=3)
     harness.step()
     assert harness.take_acked_indexes("n2") == [3]
@@ -108,7 +109,10 @@ class SlowDisk(SimDisk):
 
 @pytest.mark.parametrize(("commit_s", "is_leader"), [(0.4, True), (5.0, False)])
 def test_a_short_sync_stall_keeps_the_leadership_and_a_long_one_costs_it(commit_s, is_leader):
-    """A leader normally steps down after 0.45 s without messages, which both cases exceed."""
+    """A leader steps down after 0.45 s without messages, which both cases exceed.
+
+    It does not count up to 0.5 s, the shortest election timeout, that it spent in its own sync.
+    """
     disk = SlowDisk("n1")
     harness = Harness(disk=disk)
     harness.become_leader()

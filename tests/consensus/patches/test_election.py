@@ -82,9 +82,8 @@ def test_only_pre_votes_of_the_current_round_make_a_candidate():
     harness.receive("n2", "pre_vote_ok", term=request["term"], round=request["round"] - 1)
     harness.advance(TICK_S)
     assert harness.engine.term == 1
-    latest_request = [request, *harness.take_sent("n2", "pre_vote")][
-        -1
-    ]  # a new round may have started
+    # A new round may have started in that step.
+    *_, latest_request = [request, *harness.take_sent("n2", "pre_vote")]
     harness.receive("n2", "pre_vote_ok", term=2, round=latest_request["round"])
     harness.advance(TICK_S)
     assert harness.engine.term == 2
@@ -92,6 +91,7 @@ def test_only_pre_votes_of_the_current_round_make_a_candidate():
 
 
 def receive_pre_vote_request(harness, *, term, last_log_index=9, last_log_term=1):
+    """Deliver a request from n3, whose log is by default longer than n1's."""
     harness.receive(
         "n3",
         "pre_vote",

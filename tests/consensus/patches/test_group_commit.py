@@ -29,9 +29,8 @@ def leader_with_waiting_proposals(count):
     harness = Harness()
     harness.become_leader()
     harness.propose()
-    assert step_and_take_appends(harness) == [
-        Append(entry_count=1, commit_index=2)
-    ]  # an idle leader does not wait
+    # An idle leader does not wait.
+    assert step_and_take_appends(harness) == [Append(entry_count=1, commit_index=2)]
     for _ in range(count):
         harness.propose()
         assert step_and_take_appends(harness) == []
@@ -61,11 +60,12 @@ def test_waiting_proposals_fail_when_the_leader_steps_down():
     harness = leader_with_waiting_proposals(count=2)
     harness.engine.step_down()
     harness.step()
-    assert harness.proposal_results == [ProposalResult(None, NOT_LEADER)] * 2
+    assert harness.proposal_results == [ProposalResult(value=None, code=NOT_LEADER)] * 2
     assert harness.engine.last_index == 3  # the two were never appended
 
 
 def test_leadership_is_offered_only_after_waiting_proposals_are_replicated():
+    """`offer_leadership` returns whether it asked the peer to take over."""
     harness = leader_with_waiting_proposals(count=2)
     harness.receive_ack("n2")
     assert not harness.raft.offer_leadership("n2")

@@ -192,20 +192,21 @@ def test_a_slow_receiver_can_continue_from_its_snapshot(without, keeps_entries):
     assert next_chunk_for_n3(harness).is_first
     commit_and_compact(harness, count=15)
     assert snapshots.index > first_snapshot_index  # a newer snapshot was made meanwhile
-    # The log must still continue the snapshot that is being sent.
+    # The log must still begin with the last two entries of the snapshot that is being sent.
     assert (harness.engine.first_index == first_snapshot_index - 1) is keeps_entries
 
 
 def test_a_slow_receiver_does_not_make_the_log_grow_unbounded():
-    harness = Harness(compaction_min_entries=10)
+    compaction_entries, batch_entries = 10, 15
+    harness = Harness(compaction_min_entries=compaction_entries)
     harness.become_leader()
-    commit_and_compact(harness, count=15)
+    commit_and_compact(harness, count=batch_entries)
     harness.raft.snapshots.chunk_bytes = 8
-    next_chunk_for_n3(harness)
+    next_chunk_for_n3(harness)  # n3 gets no further chunk
+    most_kept_for_a_receiver = KEEP_FACTOR * compaction_entries
     for _ in range(20):
-        commit_and_compact(harness, count=15)
-        # A multiple of the compaction size, plus two batches.
-        assert len(harness.engine.log) <= KEEP_FACTOR * 10 + 2 * 15
+        commit_and_compact(harness, count=batch_entries)
+        assert len(harness.engine.log) <= most_kept_for_a_receiver + 2 * batch_entries
 
 
 def test_all_chunks_sent_to_a_receiver_belong_to_one_snapshot():
@@ -220,4 +221,4 @@ def test_all_chunks_sent_to_a_receiver_belong_to_one_snapshot():
     while not chunks[-1].is_last:
         chunks.append(next_chunk_for_n3(harness))
     assert b"".join(chunk.data for chunk in chunks) == encoded
-    assert snapshots._encoded != encoded
+    assert snapshots._encoded != encoded  # a newer snapshot was made during the transfer

@@ -36,7 +36,8 @@ from tests.consensus.cluster import ListMachine
 from tests.consensus.harness import REGULAR_COMMAND, Harness, ProposalResult, entry
 from tests.consensus.snapshots import encode_snapshot_up_to
 
-# journal-floor: the log never becomes empty.
+# journal-floor: the log never becomes empty. `deleteEntriesTo` deletes the entries before a list
+# position (counted from 0, and not a log index), and `deleteEntriesFrom` those from it on.
 
 
 DELETE_ALL_ENTRIES = pytest.mark.parametrize(
@@ -110,9 +111,9 @@ def test_an_entry_that_raises_gets_a_result_and_the_next_is_applied():
     assert harness.machine.values == ["before", "after"]
     failed = ApplyFailed(4, "ZeroDivisionError: poison")  # at log index 4
     assert harness.proposal_results == [
-        ProposalResult(1, SUCCESS),
-        ProposalResult(failed, SUCCESS),
-        ProposalResult(2, SUCCESS),
+        ProposalResult(value=1, code=SUCCESS),
+        ProposalResult(value=failed, code=SUCCESS),
+        ProposalResult(value=2, code=SUCCESS),
     ]
     assert harness.raft.fatal is None
 
@@ -204,10 +205,10 @@ def leader_with_lagging_follower(entries, without=()):
         harness.propose()
     harness.step()
     harness.discard_sent()
-    harness.now += GROUP_WAIT_S
+    harness.now += GROUP_WAIT_S  # so that the next proposal is not held back for a group commit
     harness.raft.link_opened("n3")
     harness.receive_resend_request("n3", after_index=index_at_disconnect)
-    harness.propose()
+    harness.propose()  # the last missing entry, which makes the next step send appends
     return harness
 
 
@@ -267,7 +268,7 @@ def test_a_proposal_queued_at_a_leader_change_is_refused_not_forwarded():
         entries=[entry(index=3, term=term + 1)],
     )
     harness.step()
-    assert harness.proposal_results == [ProposalResult(None, NOT_LEADER)]
+    assert harness.proposal_results == [ProposalResult(value=None, code=NOT_LEADER)]
     assert harness.take_sent("n3", "apply_command") == []
 
 
@@ -292,8 +293,8 @@ def test_proposals_of_two_terms_at_one_index_each_get_their_own_result():
     assert harness.machine.values == ["x", "d"]  # "x" is the entry of n3
     # "a", "b" and "c" were discarded, and "d" became the second value.
     assert harness.proposal_results == [
-        *[ProposalResult(None, DISCARDED)] * 3,
-        ProposalResult(2, SUCCESS),
+        *[ProposalResult(value=None, code=DISCARDED)] * 3,
+        ProposalResult(value=2, code=SUCCESS),
     ]
 
 
@@ -311,7 +312,7 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
     harness.receive_ack("n2", index=4)  # this term's no-op
     harness.step()
     assert harness.engine.commit_index == 4
-    assert harness.proposal_results == [ProposalResult(1, SUCCESS)]
+    assert harness.proposal_results == [ProposalResult(value=1, code=SUCCESS)]
 
 
 @pytest.mark.parametrize(
@@ -326,7 +327,8 @@ def test_forwarded_commands_are_dropped_only_with_the_patch(without, appended):
 
 
 @pytest.mark.parametrize(
-    ("without", "expected"), [((), [ProposalResult(None, UNKNOWN_OUTCOME)]), (("once",), [])]
+    ("without", "expected"),
+    [((), [ProposalResult(value=None, code=UNKNOWN_OUTCOME)]), (("once",), [])],
 )
 def test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch(without, expected):
     harness = Harness(without=without)

@@ -28,14 +28,14 @@ class OlderMachine:
         return b""
 
     def restore(self, _data):
-        raise AssertionError
+        raise AssertionError("the test sends no snapshot")
 
 
 class MachineThatReadsNoSnapshot:
     """A state machine of an older version, which cannot read any snapshot."""
 
     def apply(self, _index, _payload):
-        raise AssertionError
+        raise AssertionError("the test sends no entry")
 
     def parts(self):
         return iter(())
@@ -67,8 +67,9 @@ def test_a_node_exits_at_an_unreadable_snapshot():
     harness = Harness(machine=MachineThatReadsNoSnapshot())
     store = harness.raft.snapshots
     encoded = encode_snapshot_up_to(index=5, term=1)
+    # Pass the chunks to the snapshot store, as the library does, and let it start decoding.
     store.setTransmissionData(SnapshotChunk(encoded, is_first=True, is_last=False))
     store.setTransmissionData(SnapshotChunk(b"", is_first=False, is_last=True))
     store.read_slice()
     assert harness.raft.fatal == "a snapshot cannot be read: format 2"
-    assert not store.is_received
+    assert not store.is_received  # the snapshot was discarded

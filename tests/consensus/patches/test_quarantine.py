@@ -4,7 +4,7 @@ Until it is admitted, such a node does not vote. It sends `rejoin` with a nonce 
 new state. Each `rejoin_ack` gives the peer's term, the nonces that it knows (`views`), whether it
 is `admitted` itself and whether it is `fresh` (still at term 0). The node is admitted when it has
 caught up with a leader, or when all members are fresh and found a cluster (`proceed` lists the
-founders).
+founders). With `bootstrap`, the flag `--bootstrap`, a fresh majority is enough for that.
 
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. Their own nonces are "n2-nonce" and
@@ -229,7 +229,9 @@ def test_the_bootstrap_flag_founds_a_cluster_with_a_majority():
 
 def test_the_bootstrap_flag_founds_no_cluster_if_a_member_has_state():
     harness, nonce = start_quarantined_member(bootstrap=True)
-    receive_rejoin_ack(harness, "n3", nonce, term=4)
+    # All three know each other's nonces, so only the state of n3 is in the way.
+    all_nonces = {"n1": nonce, "n2": "n2-nonce", "n3": "n3-nonce"}
+    receive_rejoin_ack(harness, "n3", nonce, term=4, views=all_nonces)
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
@@ -258,7 +260,7 @@ def test_the_bootstrap_flag_waits_while_a_running_member_refuses_the_link():
     harness, nonce = start_quarantined_member(bootstrap=True)
     harness.raft.link_closed("n3")
     harness.advance(UNREACHABLE_AFTER_S)
-    harness.raft.link_refused()
+    harness.raft.link_refused()  # a rejected connection shows that n3 runs, so the wait restarts
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 
@@ -286,7 +288,10 @@ def test_replies_count_only_if_they_know_the_other_empty_member():
 
 
 def test_a_recovery_vote_needs_the_current_nonce_of_every_empty_member():
-    """If too few members kept their state, quarantined ones vote too, listed in `recovery`."""
+    """If too few members kept their state, quarantined ones vote too.
+
+    The candidate must then list the nonce of each of them in the field `recovery` of its request.
+    """
     harness, nonce = start_quarantined_member()
     harness.receive("n3", "rejoin", nonce="new", views={})
     request = {"term": 6, "last_log_index": 9, "last_log_term": 5}

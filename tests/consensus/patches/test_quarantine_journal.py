@@ -8,7 +8,7 @@ node's Raft state on disk) is *outdated* if its node has since run with another 
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. A second `Harness` on the same `SimDisk` is a
 restart. With another `seed`, it would draw another nonce. `raft.fatal` is the reason why the node
-must exit.
+must exit. In a message, `stamp` is the sender's term.
 
 Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
 which follow the placeholder entry at index 1 and are not committed.
@@ -115,13 +115,15 @@ def test_a_peer_with_an_outdated_journal_is_notified():
 
 
 def test_a_node_that_a_majority_calls_outdated_exits_with_advice():
-    harness = start_founder(SimDisk("n1"))
+    disk = SimDisk("n1")
+    harness = start_founder(disk)
     harness.receive("n2", "outdated", stamp=0)
     harness.step()
     assert harness.raft.fatal is None  # n2 may be the outdated one
     harness.receive("n3", "outdated", stamp=0)
-    assert "sim:n1 is outdated: this node has since run with other state" in harness.raft.fatal
-    assert "move the directory aside" in harness.raft.fatal
+    reason = harness.raft.fatal
+    assert f"{disk.path} is outdated: this node has since run with other state" in reason
+    assert "move the directory aside" in reason
 
 
 def test_the_first_message_on_a_link_carries_the_nonce():

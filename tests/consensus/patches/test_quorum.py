@@ -2,7 +2,8 @@
 
 `Harness` runs member n1 on a manual clock, and the test plays its peers. Without the pre-vote, n1
 starts an election as soon as its timer expires, and votes for itself. A learner is a new member
-that receives entries but does not count toward a majority.
+that receives entries but does not count toward a majority. `changes.plan_remove` returns the new
+member list if the change is allowed now, and `changes.append` puts that list in the log.
 """
 
 import pytest
@@ -60,6 +61,7 @@ def test_votes_of_two_elections_do_not_add_up():
 def test_a_recovery_election_needs_every_vote():
     """A recovery election is held when too few members have kept their state."""
     quorum = Harness().raft.quorum
+    # `elects` says whether the votes of these peers, with n1's own, are enough.
     assert quorum.elects(["n2"], is_recovery=False)
     assert not quorum.elects(["n2"], is_recovery=True)
     assert quorum.elects(["n2", "n3"], is_recovery=True)
@@ -91,7 +93,7 @@ def test_a_member_change_waits_until_the_previous_one_is_committed():
     harness = Harness(disk=SimDisk("n1"))
     harness.become_leader()
     changes = harness.raft.changes
-    changes.append(changes.plan_remove("n3"), b"", lambda _result, _error: None)
+    changes.append(changes.plan_remove("n3"), payload=b"", callback=lambda _result, _error: None)
     harness.step()
     with pytest.raises(ChangeRefused, match="another membership change"):
         changes.plan_remove("n2")

@@ -103,7 +103,7 @@ def test_an_acknowledgement_of_another_term_commits_nothing_only_with_the_patch(
 )
 def test_a_vote_that_comes_twice_counts_once_only_with_the_patch(without, is_leader):
     harness = Harness(size=5, without=["pre-vote", *without])
-    harness.engine.set_election_deadline(0.0)
+    harness.engine.set_election_deadline(0.0)  # it has passed, so the next step starts an election
     harness.step()
     term = harness.engine.term
     # Of five members, n1 needs the votes of two others.
@@ -143,4 +143,5 @@ def test_pipelined_mismatches_both_ask_for_the_entry_after_the_commit_index():
 
 
 def test_without_reset_order_pipelined_mismatches_contradict_each_other():
+    # The library asks first for the mismatched entry, and then for the one after its last.
     assert indexes_requested_after_mismatches(without=["reset-order"]) == [5, 6]

@@ -82,7 +82,7 @@ def test_an_unreadable_snapshot_is_rejected_with_the_journal_path_and_advice():
     chunk_id = next(iter(disk.chunks))
     disk.chunks[chunk_id] = disk.chunks[chunk_id][:-1] + b"?"
     with pytest.raises(
-        JournalRefused, match=r"sim:n1: its snapshot is invalid: .*move the directory aside"
+        JournalRefused, match=rf"{disk.path}: its snapshot is invalid: .*move the directory aside"
     ):
         Harness(disk=disk)
 
@@ -101,14 +101,17 @@ def test_an_inconsistent_log_is_rejected(damage, expected):
     damage(disk)
     with pytest.raises(JournalRefused, match=expected):
         Harness(disk=disk)
+
+
+def test_a_refused_journal_is_a_consensus_error():
     assert issubclass(JournalRefused, ConsensusError)
 
 
-def test_nothing_is_persisted_without_a_storage_directory():
+def test_a_log_is_durable_only_with_a_disk_and_the_durable_patch():
     assert not Harness().engine.log.is_durable
     assert Harness(disk=SimDisk("n1")).engine.log.is_durable
+    assert DurableLog.name == "durable"  # the name by which `without` omits that patch
     assert not Harness(without=["durable"], disk=SimDisk("n1")).engine.log.is_durable
-    assert DurableLog.name == "durable"
 
 
 async def test_a_single_node_recovers_its_state(tmp_path):

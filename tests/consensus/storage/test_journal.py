@@ -1,7 +1,8 @@
 """The journal spreads large writes and deletions over several syncs.
 
 A `Journal` is a Raft log that `sync` writes to a disk, here the in-memory `SimDisk`. It `is_behind`
-while snapshot writes or deletions remain for later syncs.
+while snapshot writes or deletions remain for later syncs. Unless a snapshot is stored `at_once`,
+it is written a few chunks per sync, and the storage `is_busy` until the last one.
 """
 
 import math
@@ -21,14 +22,16 @@ def test_a_large_snapshot_is_written_in_batches_and_deleted_once_it_is_replaced(
     journal = Journal(disk, disk.load())
     for index in range(1, 20):
         journal.add(*entry(index=index, term=1))
-    journal.snapshot_storage.put(b"x" * (CHUNK_BYTES * 10), index=15, at_once=False)
+    chunk_count = 10
+    large_snapshot = b"x" * (CHUNK_BYTES * chunk_count)
+    journal.snapshot_storage.put(large_snapshot, index=15, at_once=False)
     steps = 0
     while journal.snapshot_storage.is_busy:
         assert disk.snapshot is None
         journal.sync()
         steps += 1
-    assert steps == math.ceil(10 / CHUNKS_PER_STEP_MAX) > 1
-    assert disk.load().snapshot == b"x" * (CHUNK_BYTES * 10)
+    assert steps == math.ceil(chunk_count / CHUNKS_PER_STEP_MAX) > 1
+    assert disk.load().snapshot == large_snapshot
     journal.snapshot_storage.put(b"y", index=18, at_once=False)
     while journal.is_behind:
         journal.sync()

@@ -17,6 +17,7 @@ from tests.consensus.harness import Harness, SnapshotChunk, entry
 from tests.consensus.snapshots import encode_snapshot
 
 LAST_TWO_ENTRIES = (entry(index=7, term=2), entry(index=8, term=2))
+COMPACTION_ENTRIES = 14
 
 
 class SlicedMachine:
@@ -60,12 +61,12 @@ def run_one_slice(harness):
     harness.step()
 
 
-def leader_creating_snapshot(count):
+def leader_creating_snapshot():
     """A leader that has applied enough entries for a snapshot to be due."""
-    # The log also holds a placeholder and a no-op.
-    harness = Harness(machine=SlicedMachine(), compaction_min_entries=count + 2)
+    harness = Harness(machine=SlicedMachine(), compaction_min_entries=COMPACTION_ENTRIES)
     harness.become_leader()
-    commit_values(harness, *[f"value {number}" for number in range(count)])
+    # The log also holds a placeholder and a no-op.
+    commit_values(harness, *[f"value {number}" for number in range(COMPACTION_ENTRIES - 2)])
     commit_values(harness, "one too many")
     return harness
 
@@ -85,7 +86,7 @@ def commit_values(harness, *values):
 
 
 def test_the_log_is_truncated_only_after_the_last_slice():
-    harness = leader_creating_snapshot(count=12)
+    harness = leader_creating_snapshot()
     store = harness.raft.snapshots
     assert store.is_creating
     while store.is_creating:
@@ -99,7 +100,7 @@ def test_the_log_is_truncated_only_after_the_last_slice():
 
 
 def test_no_further_slice_runs_before_the_interval_has_passed():
-    harness = leader_creating_snapshot(count=12)
+    harness = leader_creating_snapshot()
     parts_before = harness.machine.parts_written
     for _ in range(20):
         harness.step()  # no time goes by
@@ -107,7 +108,7 @@ def test_no_further_slice_runs_before_the_interval_has_passed():
 
 
 def test_a_snapshot_holds_the_state_at_its_start():
-    harness = leader_creating_snapshot(count=12)
+    harness = leader_creating_snapshot()
     store = harness.raft.snapshots
     begun_at = harness.engine.applied_index
     values = [value.encode() for value in harness.machine.values]
@@ -136,7 +137,7 @@ def test_an_oversized_log_is_compacted_only_once():
 
 
 def test_the_log_after_a_sent_snapshot_is_kept_until_the_receiver_acknowledges_it():
-    harness = leader_creating_snapshot(count=12)
+    harness = leader_creating_snapshot()
     store, peer = harness.raft.snapshots, Member("n3")
     while store.is_creating:
         run_one_slice(harness)
@@ -144,7 +145,7 @@ def test_the_log_after_a_sent_snapshot_is_kept_until_the_receiver_acknowledges_i
     while not SnapshotChunk(*store.getTransmissionData(peer)).is_last:  # sends every chunk
         pass
     assert not store.is_sending
-    commit_values(harness, *["more"] * 14)
+    commit_values(harness, *["more"] * COMPACTION_ENTRIES)  # enough for another snapshot
     while store.is_creating:
         run_one_slice(harness)
     assert store.index > sent_index
@@ -154,7 +155,7 @@ def test_the_log_after_a_sent_snapshot_is_kept_until_the_receiver_acknowledges_i
 
 
 def test_a_deposed_leader_keeps_no_log_for_receivers():
-    harness = leader_creating_snapshot(count=12)
+    harness = leader_creating_snapshot()
     store = harness.raft.snapshots
     while store.is_creating:
         run_one_slice(harness)
@@ -170,7 +171,8 @@ def test_a_deposed_leader_keeps_no_log_for_receivers():
     assert store.oldest_needed_index() is None
 
 
-# Reading
+# Reading. A snapshot `is_received` once its last chunk has arrived. The store then `is_reading` it
+# until it `is_read`, which means that it is ready to install.
 
 
 def follower_with_received_snapshot(*values):
@@ -219,6 +221,7 @@ def test_a_node_sends_only_keepalives_while_reading_a_snapshot():
         harness.now += 0.4
         receive_empty_append(harness)
     assert_sent_only_keepalives(harness, count=3)
+    # Together the pauses exceed the longest election timeout, 1 s, but each append restarted it.
     assert harness.engine.election_deadline_s > harness.now + 0.4
     assert harness.engine.commit_index == 1
     assert harness.raft.leader == "n3"

@@ -3,8 +3,9 @@
 A journal is a node's Raft state on disk. Each Raft step commits one `Batch` to it. `opened_journal`
 yields the file and the state recovered from it. That state has log entries, the term and vote,
 notes (node metadata), and snapshot chunks keyed by (snapshot index, chunk number).
-`snapshot=(index, chunk count)` makes a snapshot the current one. WAL is SQLite's write-ahead file,
-and `ram_dir` a temporary folder whose syncs cost nothing.
+`snapshot=(index, chunk count)` makes a snapshot the current one, and `drops` deletes chunks.
+`delete_from` and `delete_before` cut the log at an index. WAL is SQLite's write-ahead file, and
+`ram_dir` a temporary folder whose syncs cost nothing.
 """
 
 import functools
@@ -163,6 +164,7 @@ def test_every_commit_is_synced_and_the_file_is_locked_exclusively(tmp_path):
         assert read_pragma(file._db, "journal_mode") == "wal"
         assert read_pragma(file._db, "synchronous") == SYNCHRONOUS_FULL
         assert read_pragma(file._db, "locking_mode") == "exclusive"
+        # SQLite creates this file only if other processes may share the database.
         assert not (tmp_path / f"{FILE_NAME}-shm").exists()
 
 
@@ -183,10 +185,10 @@ def test_freed_pages_are_reused(ram_dir):
             for at in range(first, first + 2000, 100):
                 file.commit(Batch(entries=make_entries(first=at, count=100, size=100)))
             file.commit(Batch(delete_before=first + 1990))
-        wal = (ram_dir / f"{FILE_NAME}-wal").stat().st_size
+        wal_bytes = (ram_dir / f"{FILE_NAME}-wal").stat().st_size
     # Five megabytes were written, a quarter of a megabyte at a time.
     assert (ram_dir / FILE_NAME).stat().st_size < 1_000_000
-    assert wal < 6_000_000
+    assert wal_bytes < 6_000_000  # it is reused after the checkpoint at 4 MB
 
 
 def test_every_connection_flushes_the_drive_cache(tmp_path, monkeypatch):

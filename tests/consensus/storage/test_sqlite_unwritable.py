@@ -27,10 +27,8 @@ def test_a_commit_on_a_full_disk_is_atomic_and_retryable(tmp_path):
         for _ in range(2):
             with pytest.raises(DiskUnwritable, match="full"):
                 file.commit(large)
-        with opened_journal(copy_as_if_killed(tmp_path, tmp_path.with_name("full"))) as (
-            _,
-            recovered,
-        ):
+        copy = copy_as_if_killed(tmp_path, tmp_path.with_name("full"))
+        with opened_journal(copy) as (_, recovered):
             assert (recovered.term, len(recovered.entries)) == (1, 3)
         file._db.execute("pragma max_page_count = 1000000")
         file.commit(large)

@@ -67,7 +67,7 @@ def test_only_the_process_at_the_moved_address_announces_an_edited_one(ran_at, a
     before_edit = Addresses(own_name="n1", configured=TABLE | {"n1": ran_at}, stored=None)
     before_edit.learn({"n1": Move(revision=7, address="d:4")})
     restarted = Addresses(own_name="n1", configured=EDITED_TABLE, stored=before_edit.to_json())
-    restarted.claim_own_address()
+    restarted.claim_own_address()  # puts the configured address in its own move, if it has one
     assert restarted.moved == announced_moves
 
 
@@ -106,8 +106,8 @@ def test_only_the_latest_address_is_accepted():
         None,
         [],
         {"n1": None},
-        {"n1": (1,)},
-        {"n1": (0, "a:1")},
+        {"n1": (1,)},  # a move is (revision, address)
+        {"n1": (0, "a:1")},  # revisions start at 1
         {"n1": (1 << 63, "a:1")},
         {"n1": (True, "a:1")},
         {"n1": (1, "")},

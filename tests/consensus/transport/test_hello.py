@@ -73,7 +73,7 @@ def test_a_hello_in_another_wire_format_is_rejected_with_both_versions():
     assert reply == Rejection("format 99 is not supported; expected 1")
 
 
-def test_a_hello_of_a_released_version_implies_message_set_1():
+def test_a_hello_of_an_older_version_without_the_newer_fields_implies_message_set_1():
     fields = dict(VALID_FIELDS)
     del fields["messages"], fields["members"]
     assert decode_hello(pack(fields)).messages == 1

@@ -4,6 +4,8 @@ A link is the TCP connection between two Raft members. It carries frames with a 
 the first frame is a hello that names the sender, the recipient and the cluster. In most tests, only
 n1 runs and the test connects to it; `connect_as_member` also checks that n1 accepts the hello.
 "Stock" means the unmodified PySyncObj library, and a patch is one of our corrections to it.
+
+`n1.link_policy` holds the node's timeouts and limits. Its timeouts are off without `has_timeouts`.
 """
 
 import asyncio

@@ -169,7 +169,7 @@ async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
         await until(lambda: "is obsolete; stop it" in caplog.text)  # it dialled and was refused
         assert not old_node.status().has_quorum
         await cluster.nodes["n2"].propose(b"x")
-        del cluster.nodes["n3"]
+        del cluster.nodes["n3"]  # the cluster forgets the old process, but does not stop it
         try:
             await cluster.start_node("n3")  # while the old process still runs
             await wait_until_voting(cluster.nodes["n3"])

@@ -21,7 +21,8 @@ from tests.dns import StubDns
 from tests.ports import free_ports
 from tests.waiting import until
 
-RELEASED_MESSAGE_SET = 1
+OLDEST_MESSAGE_SET = 1
+"""Every connected peer reads this set. `MESSAGES` is the newest one."""
 
 
 class Pools:
@@ -82,13 +83,13 @@ async def test_a_node_is_accepted_only_while_it_is_a_member(pools: Pools, caplog
     a, b = await pools.start("a", members="a"), await pools.start("b", members="ab")
     # a refuses b, which is not on its list.
     await until(lambda: "b is not a configured peer of a" in caplog.text)
-    assert not a.supports("b", messages=RELEASED_MESSAGE_SET)
+    assert not a.supports("b", messages=OLDEST_MESSAGE_SET)
     # Adding b opens the link, and removing it closes the link again.
     a.set_members(pools.peer_table("ab"), revision=5)
     await until(lambda: a.supports("b", messages=MESSAGES) and b.supports("a", messages=MESSAGES))
     b.set_members(pools.peer_table("ab"), revision=5)
     a.set_members(pools.peer_table("a"), revision=6)
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.2)  # time for the link to close, and for b to dial again
     await until(lambda: not b.up)
     assert a.up == {}
     assert a.api_urls == {}  # it has also forgotten the API address of b
@@ -124,7 +125,7 @@ async def test_one_correct_dns_record_is_enough_for_a_link(pools: Pools, stale):
 
 
 @pytest.mark.parametrize("first", ["a", "b"])
-async def test_both_ends_keep_the_link_of_the_higher_name_when_they_dial_at_once(
+async def test_of_two_simultaneous_links_the_one_dialled_by_the_later_name_is_kept(
     pools: Pools, first
 ):
     pools.dns.records.clear()  # so that only the test dials

@@ -134,9 +134,9 @@ async def test_a_slow_reader_pauses_only_its_own_writer(pair: Pair):
     for writer in writers:
         writer.stream.write(LARGE)
     await pair.deliver()
-    assert [len(end.received) for end in pair.server_ends] == [STREAM_WINDOW_BYTES] * 3 + [
-        len(LARGE)
-    ]
+    *paused_sizes, reading_size = [len(end.received) for end in pair.server_ends]
+    assert paused_sizes == [STREAM_WINDOW_BYTES] * 3
+    assert reading_size == len(LARGE)
     assert [writer.is_paused for writer in writers] == [True, True, True, False]
     pair.server_ends[0].stream.resume_reading()
     await pair.deliver()
@@ -154,11 +154,8 @@ async def test_refused_streams_do_not_use_up_the_window(pair: Pair, monkeypatch)
 
 
 async def test_a_failing_service_resets_one_stream_and_a_closed_link_all(pair: Pair):
-    # The data "raise" makes the server's protocol raise.
-    failing, other = (
-        pair.open_stream(b"raise"),
-        pair.open_stream(b"x"),
-    )
+    failing = pair.open_stream(b"raise")  # this data makes the server's `StreamEnd` raise
+    other = pair.open_stream(b"x")
     await pair.deliver()
     assert type(failing.error) is ConnectionResetError
     assert other.is_open
@@ -168,7 +165,9 @@ async def test_a_failing_service_resets_one_stream_and_a_closed_link_all(pair: P
 
 
 @pytest.mark.parametrize(
-    "frame", [7, (1, DATA), (1, 99, 0), (1, DATA, "text"), (1, ACK, -1), (1, DATA, LARGE)]
+    "frame",
+    [7, (1, DATA), (1, 99, 0), (1, DATA, "text"), (1, ACK, -1), (1, DATA, LARGE)],
+    ids=["no tuple", "no value", "unknown kind", "text", "negative ack", "beyond the window"],
 )
 async def test_an_invalid_frame_is_malformed(pair: Pair, frame):
     pair.open_stream()

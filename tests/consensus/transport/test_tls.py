@@ -157,7 +157,7 @@ async def test_a_dialler_sends_no_hello_to_the_wrong_member(cert_dir, caplog):
     server = await asyncio.start_server(record_received, host, int(port), ssl=impostor)
     try:
         await cluster.start_node("n2")
-        await until(lambda: len(received) > 1)
+        await until(lambda: len(received) > 1)  # n2 has dialled at least twice
         assert set(received) == {b""}
         assert "its certificate is for n3, not for n1" in caplog.text
         assert connected_peers(cluster.nodes["n2"]) == set()
