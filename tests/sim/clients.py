@@ -3,7 +3,8 @@
 The clients write and read *registers*: small, independent parts of the state, which `registers.py`
 models. A register is a shard's pin ("pin:0"), an executor's drain ("drain:d1") or a shard's owner
 ("own:2"). A request that may have taken effect is retried only if it has an idempotency key, which
-`commands.Once` adds. Clients know neither the injected faults nor the expected responses.
+`commands.Once` adds. Its `digest` identifies the request, and is arbitrary here because no key is
+reused. Clients know neither the injected faults nor the expected responses.
 
 A node responds to an attempt with "done" and the result, with "refused" and the leader's name if
 the attempt can never take effect, or with "unknown". `world` is the virtual clock and scheduler.
@@ -44,6 +45,7 @@ REQUEST_TIMEOUT_S: Final = 0.8
 """Request timeout, after which the client tries another node or gives up."""
 OPERATION_TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = (0.05, 0.4)
+"""The range of a client's pause between two operations."""
 OPERATIONS_MAX: Final = 300
 """Limit per register, which keeps the linearizability search short."""
 
@@ -258,19 +260,19 @@ class Clients:
         self.world.call_after(REQUEST_TIMEOUT_S, self._on_timeout, call, call.attempts)
         call.send(node, call, call.attempts)
 
-    def _on_result(self, call: Call, attempt: int, name: str, kind: str, result: Any) -> None:
+    def _on_result(self, call: Call, attempt: int, node_name: str, kind: str, result: Any) -> None:
         if call.is_over:
             return
         match kind:
             case "done":
-                self._leader_hint = name
+                self._leader_hint = node_name
                 self._record(call, result)
             case "refused":
                 self._leader_hint = result
                 call.refused_attempts += 1  # this attempt can never take effect
                 if attempt == call.attempts:
                     self.world.call_after(self.rng.uniform(0.02, 0.2), self._send_attempt, call)
-            case _ if attempt == call.attempts:
+            case "unknown" if attempt == call.attempts:
                 self._on_timeout(call, attempt)
 
     def _on_timeout(self, call: Call, attempt: int) -> None:
@@ -349,6 +351,7 @@ def setup_commands() -> list[commands.Command]:
         commands.CreateNamespace(
             namespace=NAMESPACE, kind=NamespaceKind.FIXED, shard_count=4, policy=policy, at_ms=1
         ),
+        # Nothing can be placed until the claim window of the new namespace is closed.
         commands.CloseWindow(namespace=NAMESPACE, created_revision=1, at_ms=1),
         *[
             commands.JoinExecutor(

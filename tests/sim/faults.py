@@ -230,27 +230,27 @@ class Injector:
         )
 
     def _may_wipe(self, name: str) -> bool:
-        """Whether the node may lose its state. The first loss may occur during bootstrap."""
+        """Whether the node may lose its state now."""
         cluster, nodes = self.cluster, self.cluster.nodes
         if not self.may_wipe_nodes or name not in nodes:
             return False
         if self.wipes == 0 and self.crashes == 0 and not cluster.checker.leaders:
-            return True
+            return True  # no node has state before the first election, so allow one loss then
         if self.may_lose_majority and not cluster.disks:
             return any(node.has_state for node in nodes.values() if node.name != name)
-        return self._half_has_state(name)
+        return self._half_has_state(without=name)
 
     def _crash(self, event: Event) -> None:
         (name,) = event.names
-        if not self.cluster.disks:
+        if not self.cluster.disks:  # a crash then loses the state
             self._wipe(event)
         elif name in self.cluster.nodes:
             self._kill_and_restart(name, event.span_s / 2)
 
-    def _kill_and_restart(self, name: str, span_s: float) -> None:
+    def _kill_and_restart(self, name: str, down_s: float) -> None:
         self.crashes += 1
         self.cluster.kill(name)
-        self.cluster.world.call_after(span_s, self.cluster.boot, name)
+        self.cluster.world.call_after(down_s, self.cluster.boot, name)
 
     def _wipe(self, event: Event) -> None:
         (name,) = event.names
@@ -258,7 +258,7 @@ class Injector:
             self.wipes += 1
             self._kill_and_restart(name, event.span_s / 2)
             self.cluster.reset_machine(name)
-            if self.cluster.checker.leaders and not self._half_has_state(name):
+            if self.cluster.checker.leaders and not self._half_has_state(without=name):
                 self._record_majority_loss()
 
     def _record_majority_loss(self) -> None:

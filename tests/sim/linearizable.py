@@ -53,7 +53,9 @@ class _Entry:
 
     def __init__(self, operation: Operation | None, number: int, end: "_Entry | None") -> None:
         self.operation = operation
+        """The operation of a call. None for a return, and for the head of the list."""
         self.number = number
+        """The operation's position in the history."""
         self.end = end
         """For a call, its matching return, if any."""
         self.before: _Entry | None = None
@@ -85,8 +87,8 @@ def find_conflict(
         steps += 1
         if steps > STEPS_MAX:
             raise Undecided(f"{len(history)} operations, {steps} steps")
-        if entry is None:  # every remaining call is followed by its return
-            raise AssertionError("the list has no end")
+        if entry is None:  # impossible: the return of an unordered operation stops the walk first
+            raise AssertionError("walked past the end of the list")
         if entry.operation is not None:  # a call
             next_state = model(state, entry.operation)
             bit = 1 << entry.number
@@ -122,13 +124,14 @@ def find_conflict(
 
 def _build_list(operations: list[Operation]) -> _Entry:
     """List calls and returns by time, with calls first on a tie."""
+    call_rank, return_rank = 0, 1
     moments: list[tuple[float, int, _Entry]] = []
     for number, operation in enumerate(operations):
         end = None
         if operation.result is not UNKNOWN:
             end = _Entry(None, number, None)
-            moments.append((operation.returned_s, 1, end))
-        moments.append((operation.called_s, 0, _Entry(operation, number, end)))
+            moments.append((operation.returned_s, return_rank, end))
+        moments.append((operation.called_s, call_rank, _Entry(operation, number, end)))
     moments.sort(key=lambda moment: moment[:2])
     head = last = _Entry(None, -1, None)
     for _, _, entry in moments:

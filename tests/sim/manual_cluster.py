@@ -103,7 +103,10 @@ class ManualCluster(SimCluster):
         assert name in self.checker.members.voters
 
     def force_new_cluster(self, name, *, former_id, new_id):
-        """Convert the disk of a stopped node. Return the new id, or None if it was converted."""
+        """Make a stopped node the only survivor of a new cluster, by converting its disk.
+
+        Return the new id, or None if the disk had been converted before.
+        """
         command = ForceNewCluster(
             cluster_id=new_id, former_id=former_id, epoch_base=FORCED_EPOCH_BASE, at_ms=1
         )

@@ -57,6 +57,7 @@ class Connection:
     held: dict[str, list[bytes | None]] = field(default_factory=dict)
     """Messages per sender that a partition or pause holds back. None marks end of stream."""
     received_at_s: dict[str, float] = field(default_factory=dict)
+    """When each side last received anything, for its idle timeout."""
     ends: dict[str, NetworkNode] = field(default_factory=dict)
     """The two connected processes."""
 
@@ -68,7 +69,7 @@ class Connection:
 class Network:
     """Connects every pair of nodes, with random delays within the bounds `delay_s`.
 
-    A fraction `stray_ratio` of messages is duplicated or late, but never across a restart.
+    A fraction `stray_ratio` of messages arrives again later, but never across a restart.
     """
 
     def __init__(

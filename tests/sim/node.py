@@ -57,9 +57,9 @@ class SimNode:
             rng=random.Random(f"{cluster.seed} {self.node_id}"),
             clock=clock,
         )
-        self.raft.send_early = self._send
+        self.raft.send_early = self._send  # for the messages that need not wait for the disk
         self.raft.recovery_payload = lambda: RECOVERY_PAYLOAD
-        self._seen_applied = self.raft.engine.applied_index
+        self._reported_index = self.raft.engine.applied_index
         cluster.world.call_after(cluster.world.rng.uniform(0, self._tick_s), self._tick)
 
     @property
@@ -168,18 +168,18 @@ class SimNode:
             if raft.is_ready_leader:
                 checker.record_ready_leader(engine.term, self._cluster.world.now)
         applied = engine.applied_index
-        if applied == self._seen_applied:
+        if applied == self._reported_index:
             return
         if applied > engine.commit_index:
             raise Violation(f"{self.node_id} applied {applied} above commit {engine.commit_index}")
         first = engine.first_index
-        for index in range(max(first, self._seen_applied + 1), applied + 1):
+        for index in range(max(first, self._reported_index + 1), applied + 1):
             entry = engine.log[index - first]
             checker.record_applied(self.node_id, index, entry)
             command, _index, _term = entry
             if command[1:] == RECOVERY_PAYLOAD:  # the first byte is the type of the command
                 checker.recoveries.add(index)
-        self._seen_applied = applied
+        self._reported_index = applied
         checker.check_state_hash(self.node_id, applied, self.machine.history_hash)
 
     # Client requests.
@@ -234,7 +234,7 @@ class SimNode:
             planned = changes.plan_remove(name)
         else:
             planned = changes.plan_add(name, f"{name}:1")
-        changes.append(planned, b"", lambda _result, _error: None)
+        changes.append(planned, payload=b"", callback=lambda _result, _error: None)
         self.schedule_step()
 
     def compact(self) -> None:

@@ -3,6 +3,8 @@
 Each test reports observations to it, the last of which contradicts an invariant. "n1.1" names the
 first process of node n1. A log entry is (payload, index, term), and a command is a number. A
 *confirmation* is a leader's check with a majority that it still leads, before it serves a read.
+The leader's `applied` log index must have reached `acknowledged_index`, the highest index that was
+acknowledged to a client before the read began.
 """
 
 import pytest
@@ -60,5 +62,4 @@ def test_confirmation_by_a_deposed_leader_is_detected():
 def test_confirmed_leader_missing_an_acknowledged_entry_is_detected():
     checker = ConsensusChecker()
     with pytest.raises(Violation, match="8 was acknowledged"):
-        # `acknowledged_index` is the highest log index that was acknowledged before the read began.
         checker.check_confirmation("n1.1", term=3, requested_s=1.0, acknowledged_index=8, applied=7)

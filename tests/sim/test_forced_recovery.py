@@ -76,8 +76,9 @@ def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     for node in cluster.nodes.values():
         state = node.machine.product_machine.state
         assert state.cluster_id == "new"
-        assert state.next_epoch == FORCED_EPOCH_BASE
-        assert not node.raft.engine.log.notes.get("sole")  # the note of the only survivor
+        assert state.next_epoch == FORCED_EPOCH_BASE  # forcing makes the epochs jump to this
+        # No node is marked as the sole survivor any more.
+        assert not node.raft.engine.log.notes.get("sole")
 
 
 def test_new_members_form_no_cluster_without_the_survivor():
@@ -102,7 +103,7 @@ def test_each_member_name_is_adopted_only_once():
     cluster.force_new_cluster("n2", former_id="old", new_id="new")
     cluster.boot("n2")
     cluster.boot("n1")
-    # Run until n2 has stored the adoption.
+    # Run until n2 has stored the adoption in this note, a JSON object that starts empty.
     cluster.run_until(lambda: cluster.disks["n2"].notes["adopted"] != "{}")
     # The adopted node loses its disk again.
     cluster.kill("n1")
@@ -154,6 +155,7 @@ def test_forcing_a_second_time_leaves_the_journal_unchanged():
     cluster = cluster_after_losing_two_disks(survivor="n1")
     assert cluster.force_new_cluster("n1", former_id="old", new_id="new") == "new"
     before = cluster.disks["n1"].load()
+    # None means that the journal was already converted.
     assert cluster.force_new_cluster("n1", former_id="old", new_id="other") is None
     assert cluster.disks["n1"].load() == before
 

@@ -1,8 +1,9 @@
 """The command line of the simulator, `python -m tests.sim`.
 
 It runs one script of faults per seed and prints a summary. `--without` disables fixes to the Raft
-library (*patches*), `--shrink` minimizes a failing script, `--only` selects lines of a script, and
-`--resume` saves outcomes in a file so that a later run skips those seeds.
+library (*patches*), `--shrink` minimizes a failing script for up to that many seconds, `--only`
+selects lines of a script, and `--resume` saves outcomes in a file so that a later run skips those
+seeds.
 
 A *scope* is the kind of simulation; the default, "consensus", runs Raft alone. The exit status is 1
 if a seed fails. In the summary, `operations` counts the clients' requests and `committed` the log

@@ -94,7 +94,8 @@ def test_a_forced_cluster_has_the_members_in_the_settings_and_can_grow():
     cluster.peers = {"n3": ["n3"]}
     cluster.force_new_cluster("n3", former_id="old", new_id="new")
     cluster.boot("n3")
-    cluster.checker = ConsensusChecker()  # the old one knows the former members
+    # The checker of Raft's invariants starts afresh, from the new cluster's member list.
+    cluster.checker = ConsensusChecker()
     cluster.checker.members = cluster.nodes["n3"].raft.quorum.latest
     cluster.boot_all_and_settle()
     cluster.add_member("n1")
@@ -122,6 +123,7 @@ def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, p
     # `notes` is the journal's metadata, in which a node normally stores the member list.
     del cluster.disks["n1"].notes["members"]
     cluster.peers["n1"] = peers
+    # The node infers the members from the peers that it has met: "n1", or "n1, n2, n3".
     with pytest.raises(JournalRefused, match="but the members are n1"):
         cluster.boot("n1")
 

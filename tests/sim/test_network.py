@@ -12,7 +12,7 @@ from tests.sim.world import World
 
 
 class Recorder:
-    """A node that records its events."""
+    """A node that records its events. It counts as paused while it is alive but not running."""
 
     def __init__(self, name):
         self.name = name

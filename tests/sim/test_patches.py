@@ -30,25 +30,44 @@ FAILING_SEEDS = {
 """Patch -> seeds known to fail without it. Code changes alter what a seed does, so only one of them
 has to fail."""
 DEDICATED_TESTS = {
-    "ack-term": "consensus/patches/test_replication.py::"
-    "test_an_acknowledgement_of_another_term_commits_nothing_only_with_the_patch",
-    "pre-vote": "sim/test_flapping.py::"
-    "test_a_flapping_minority_changes_no_leader_only_with_pre_vote",
-    "once": "consensus/patches/test_limits.py::"
-    "test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch",
-    "bounded": "consensus/patches/test_limits.py::"
-    "test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch",
-    "total-apply": "consensus/patches/test_limits.py::test_without_total_apply_one_entry_is_fatal",
-    "journal-floor": "consensus/patches/test_limits.py::"
-    "test_without_journal_floor_deleting_the_whole_log_is_fatal",
-    "membership-gate": "consensus/patches/test_limits.py::"
-    "test_only_the_patch_keeps_a_library_entry_from_changing_the_members",
-    "own-links": "consensus/transport/test_links.py::"
-    "test_a_silent_link_is_closed_in_time_only_with_the_keepalive_patch",
-    "closed-port": "consensus/transport/test_links.py::"
-    "test_another_cluster_is_refused_with_advice_only_with_the_authentication_patch",
+    "ack-term": (
+        "consensus/patches/test_replication.py",
+        "test_an_acknowledgement_of_another_term_commits_nothing_only_with_the_patch",
+    ),
+    "pre-vote": (
+        "sim/test_flapping.py",
+        "test_a_flapping_minority_changes_no_leader_only_with_pre_vote",
+    ),
+    "once": (
+        "consensus/patches/test_limits.py",
+        "test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch",
+    ),
+    "bounded": (
+        "consensus/patches/test_limits.py",
+        "test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch",
+    ),
+    "total-apply": (
+        "consensus/patches/test_limits.py",
+        "test_without_total_apply_one_entry_is_fatal",
+    ),
+    "journal-floor": (
+        "consensus/patches/test_limits.py",
+        "test_without_journal_floor_deleting_the_whole_log_is_fatal",
+    ),
+    "membership-gate": (
+        "consensus/patches/test_limits.py",
+        "test_only_the_patch_keeps_a_library_entry_from_changing_the_members",
+    ),
+    "own-links": (
+        "consensus/transport/test_links.py",
+        "test_a_silent_link_is_closed_in_time_only_with_the_keepalive_patch",
+    ),
+    "closed-port": (
+        "consensus/transport/test_links.py",
+        "test_another_cluster_is_refused_with_advice_only_with_the_authentication_patch",
+    ),
 }
-"""Patch -> the test that disables it and observes the failure."""
+"""Patch -> the file and name of the test that disables it and observes the failure."""
 
 
 def test_every_patch_has_a_seed_or_a_dedicated_test():
@@ -76,7 +95,7 @@ def test_some_seed_of_five_hundred_fails_without_the_patch(patch):
 
 @pytest.mark.parametrize("patch", DEDICATED_TESTS)
 def test_dedicated_test_exists_and_mentions_its_patch(patch):
-    file, _, name = DEDICATED_TESTS[patch].partition("::")
+    file, name = DEDICATED_TESTS[patch]
     source = (TESTS / file).read_text()
     (definition,) = [
         node

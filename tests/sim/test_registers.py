@@ -4,7 +4,8 @@ There is a model for each of three *registers*: a shard's pin, an executor's dra
 owner. It takes a state and an operation, and returns the next state, or None if the operation's
 result is impossible. The state of a drain register is the drain's id, such as "d-1", or "" without
 a drain. A read of an owner returns (owner, handoff target, epoch). A *release* is the owner's
-acknowledgement (executor, epoch) that completes a handoff.
+acknowledgement (executor, epoch) that completes a handoff. After a handoff, the model cannot
+predict the new epoch: until a read shows it, `is_epoch_known` is False and `epoch` is the old one.
 
 A write results in `Applied` or `Refused`. In `Applied`, `resource` names what was acted on, and
 `count` is how many records changed.
@@ -63,7 +64,8 @@ def test_real_state_machine_matches_the_models():
         assert find_register_conflict(register, history) is None
         names |= {operation.name for operation in history}
     assert names == {"pin", "unpin", "drain", "undrain", "move", "release", "read"}
-    # Some releases of shard 2 completed a handoff, and some had no effect.
+    # The register "own:2" is the owner of shard 2. Some releases completed a handoff, and some had
+    # no effect.
     releases = [operation for operation in clients.history["own:2"] if operation.name == "release"]
     assert {Applied(count=0), Applied(count=1)} <= {release.result for release in releases}
 
@@ -85,7 +87,7 @@ def test_real_state_machine_matches_the_models():
         (
             registers.drain_model,
             "",
-            observed("undrain", "d1", result=Applied(resource="d-1", count=1)),
+            observed("undrain", "e1", result=Applied(resource="d-1", count=1)),
         ),
         # The owner changes without a move.
         (

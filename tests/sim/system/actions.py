@@ -127,11 +127,13 @@ class OperatorActions:
         keys = rng.sample(self._keys, rng.randint(1, len(self._keys)))
         self._pinned_or_parked |= dict.fromkeys(keys)
         until_ms = self._machine.wall_ms() + int(1000 * (1.0 + event.span_s))
+        # In an open namespace, imported shards must be able to time out. None changes nothing.
+        temporary = True if self._config.is_open else None
         records = []
         for key in keys:
             owner = rng.choice(event.names)
             pin = {"pin": owner, "pin_until_ms": until_ms} if rng.random() < 0.7 else {}
-            records.append(ShardRecord(key, owner, temporary=self._config.is_open or None, **pin))
+            records.append(ShardRecord(key, executor=owner, temporary=temporary, **pin))
         await operator.import_shards(NAMESPACE, records, join_timeout_s=self._config.lease_s)
 
     async def _restore(self, operator: Operator) -> None:

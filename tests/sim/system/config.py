@@ -29,6 +29,7 @@ class SimConfig:
     chunk_bytes: int
     compaction_entries: int
     fault_every_s: tuple[float, float]
+    """The time between two lines of the script."""
     has_disks: bool
     """Without disks, a node loses its state whenever it restarts."""
     skew: float
@@ -41,10 +42,13 @@ class SimConfig:
     has_warmup: bool
     """Whether the target of a handoff prepares the shard before the owner stops it."""
     release_timeout_leases: float
+    """The time that a handoff allows the owner for stopping the shard."""
     has_locks: bool
     """Whether executors use lock files, which prove that an earlier process has exited."""
     poison_threshold: int
+    """How many crashes or failed starts can get a shard parked."""
     mass_failure_ratio: float
+    """The fraction of unresponsive executors at which failover pauses."""
     nodes: int
     spares: int
     """How many of the nodes are not members at first. Ignored without disks."""

@@ -27,7 +27,9 @@ from tests.sim.system.ownership import ShardRun
 from tests.sim.world import World
 
 REPORT_EVENT_KINDS: Final = ("stop_failed", "handoff_overdue")
+"""The events in the namespace's log that tell the operator of a failed stop."""
 EXITED: Final = "its process exited"
+"""One of the causes of a loss."""
 WALL_ERROR_S: Final = 0.5
 """How far a node's wall clock may be behind."""
 CLOCK_MARGIN: Final = 0.98
@@ -65,6 +67,7 @@ class CounterChecker:
     def __init__(self, world: World, release_timeout_s: float) -> None:
         self.saves = 0
         self.executors: dict[Process, Executor] = {}
+        """The kit's executor in each process. The processes add themselves."""
         self._world = world
         self._release_timeout_s = release_timeout_s
         self._saved: dict[str, int] = defaultdict(int)

@@ -38,6 +38,10 @@ from tests.sim.system.script import (
 from tests.sim.world import World
 
 OPERATION_POLL_S: Final = 0.05
+"""How often a waiting node fault checks whether its operation has begun."""
+SECOND_CRASH_MAX_S: Final = 0.2
+HANG_MIN_LEASES: Final = 0.5
+HANG_EXTRA_LEASES: Final = 6.0
 
 
 @dataclass(slots=True)
@@ -90,13 +94,8 @@ class Injector:
         """Inject a node fault once all nodes see the operation in progress, or at the deadline."""
         nodes = [host.node for host in self.targets.nodes.values() if host.node]
         namespaces = [node.store.state.namespaces.get(NAMESPACE) for node in nodes]
-        is_due = all(
-            namespace
-            and INTERRUPTIBLE_OPERATIONS[self.targets.interrupted_operation].is_in_progress(
-                namespace
-            )
-            for namespace in namespaces
-        )
+        operation = INTERRUPTIBLE_OPERATIONS[self.targets.interrupted_operation]
+        is_due = all(namespace and operation.is_in_progress(namespace) for namespace in namespaces)
         if not is_due and self.targets.world.now < deadline_s:
             self._call_later(
                 OPERATION_POLL_S, lambda: self._inject_during_operation(event, deadline_s)
@@ -317,8 +316,9 @@ class Injector:
         def restore() -> None:
             if self.member_changes.started != changes_at_copy:
                 return  # the copies belong to other members
+            down_s = 2 * event.fraction * self.targets.lease_s
             for name, disk in copies.items():
-                self._kill_and_restart(name, event.fraction * 4 * self.targets.lease_s)
+                self._kill_and_restart(name, span_s=2 * down_s)
                 assert disk is not None
                 nodes[name].disk, disk.is_full = disk, False
             self.targets.replicas.record_rollback()
@@ -351,7 +351,7 @@ class Injector:
     def _flap_leadership(self, event: Event) -> None:
         """Change the leader six times, every 0.7 leases."""
 
-        def change() -> None:
+        def change() -> None:  # the first of the names becomes the leader
             self._transfer_leadership(replace(event, names=tuple(self._followers())))
 
         for turn in range(6):
@@ -424,7 +424,7 @@ class Injector:
         program.crash()
         program.boot()
         self.crashes += 2
-        self._call_later(0.2 * event.fraction, program.crash)
+        self._call_later(SECOND_CRASH_MAX_S * event.fraction, program.crash)
 
     def _leave_executor(self, event: Event) -> None:
         self._executor_of(event).leave()
@@ -445,7 +445,7 @@ class Injector:
         """Move an executor's lock file away, and mostly leave an unlocked copy in its place."""
         folder = self._executor_of(event).context.lock_dir
         assert folder is not None
-        for path in [*folder.glob(f"*+{event.target}.lock")]:
+        for path in [*folder.glob(f"*+{event.target}.lock")]:  # NAMESPACE+EXECUTOR.lock
             moved = path.rename(folder / f"moved-{event.number}")
             if event.fraction < 0.7:
                 path.write_bytes(moved.read_bytes())
@@ -458,8 +458,8 @@ class Injector:
         )
 
     def _hang_callbacks(self, event: Event) -> None:
-        """Make most of an executor's callbacks hang for `0.5 + 6 * fraction` leases."""
-        hang_s = (0.5 + 6.0 * event.fraction) * self.targets.lease_s
+        """Make most of an executor's callbacks hang, for longer with a higher `fraction`."""
+        hang_s = (HANG_MIN_LEASES + HANG_EXTRA_LEASES * event.fraction) * self.targets.lease_s
         self._set_callback_faults(event, CallbackFaults(hang_ratio=0.7, hang_s=hang_s))
 
     def _fail_callbacks(self, event: Event) -> None:

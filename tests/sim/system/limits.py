@@ -66,8 +66,9 @@ class LimitedConvergenceChecker(ConvergenceChecker):
             return unmet
         leader, namespace = self.leader(), self.namespace()
         now = next(host.machine.monotonic() for host in self._nodes.values() if host.node is leader)
-        soft = leader.leader.current().soft_state(namespace, now)
-        return find_needless_wait(namespace, backed_off(namespace, soft, now))
+        soft_state = leader.leader.current().soft_state(namespace, now)
+        # A backed-off executor gets no shards, even if it has room.
+        return find_needless_wait(namespace, backed_off(namespace, soft_state, now))
 
 
 class LimitedScenario(Scenario):

@@ -5,11 +5,13 @@ and `fraction`, so these functions convert their arguments to what each kind exp
 """
 
 from tests.sim.faults import Event
+from tests.sim.system.injector import HANG_EXTRA_LEASES, HANG_MIN_LEASES, SECOND_CRASH_MAX_S
 
 SHARD_COUNT = 8
 """The lines that name a shard assume this many."""
 UNUSED = "e3"
-"""An operator action always names two executors, the one to act on and a target."""
+"""An operator action always names two executors, the one to act on and a target. This name fills
+the place of one that the action ignores."""
 
 
 def _line(kind, *names, at_s, span_s=1.0, fraction=0.0) -> Event:
@@ -40,10 +42,12 @@ def move(*, shard, to, at_s):
 
 
 def move_random_shards(*, to, seed, at_s):
+    """Move a third of the shards. `seed`, from 0 to 9, selects them."""
     return _line("move_many", UNUSED, to, at_s=at_s, fraction=seed / 10)
 
 
 def halve_lease(*, at_s):
+    # A high `fraction` would lengthen the lease instead.
     return _line("lease", UNUSED, UNUSED, at_s=at_s, fraction=0.0)
 
 
@@ -121,6 +125,7 @@ def restart_two_nodes_empty(*, survivor, at_s, down_s=0.05):
 
 
 def restart_two_followers_empty_with_bootstrap(*, at_s, down_s=0.05):
+    # A high `fraction` selects this variant, in which the named node does not choose the survivor.
     return _line("wipe_two", "n1", at_s=at_s, span_s=2 * down_s, fraction=1.0)
 
 
@@ -151,7 +156,7 @@ def crash_executor(executor, *, at_s):
 
 
 def crash_executor_twice(executor, *, at_s, again_after_s):
-    return _line("crash_twice", executor, at_s=at_s, fraction=again_after_s / 0.2)
+    return _line("crash_twice", executor, at_s=at_s, fraction=again_after_s / SECOND_CRASH_MAX_S)
 
 
 def stop_executor_gracefully(executor, *, at_s):
@@ -168,12 +173,13 @@ def start_second_process(executor, *, at_s):
 
 
 def replace_lock_file_with_copy(executor, *, at_s):
+    # A high `fraction` would leave no copy.
     return _line("replace_lock", executor, at_s=at_s, fraction=0.0)
 
 
 def hang_callbacks(executor, *, at_s, for_s, hang_leases):
     """Most callbacks that begin within `for_s` take `hang_leases`."""
-    fraction = (hang_leases - 0.5) / 6.0
+    fraction = (hang_leases - HANG_MIN_LEASES) / HANG_EXTRA_LEASES
     return _line("hang_callbacks", executor, at_s=at_s, span_s=for_s, fraction=fraction)
 
 

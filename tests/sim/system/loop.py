@@ -66,6 +66,7 @@ class Network(Protocol):
 
 class _DeferredCall(NamedTuple):
     is_io: bool
+    """Whether it comes from a socket."""
     call: Callable[..., None]
     args: tuple[Any, ...]
 
@@ -155,6 +156,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._dialled: dict[int, Any] = {}
         """Transports of sockets that a library connected itself, by file descriptor."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
+        """The unfinished tasks. A dictionary serves as a set whose order is deterministic."""
 
     # Simulation control.
 

@@ -69,6 +69,7 @@ class MemberChanges:
         self.finished += 1
 
     async def _remove(self, operator: Operator, host: NodeHost) -> None:
+        """Repeat the request until some node has committed the removal, then kill the process."""
         host.is_being_removed = True
         while all(host.name in member_list.addresses for member_list in self._committed_lists()):
             with contextlib.suppress(ShardCoordinatorError):

@@ -5,6 +5,7 @@ data for a paused process.
 """
 
 import asyncio
+import errno
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Self
@@ -25,13 +26,20 @@ class _Listener(asyncio.AbstractServer):
 
     sockets: tuple[Any, ...] = ()
 
-    def __init__(self, network: "SimNetwork", address: tuple[str, int], process: Process) -> None:
+    def __init__(
+        self,
+        network: "SimNetwork",
+        address: tuple[str, int],
+        process: Process,
+        on_connection: Callable[["ConnectionEnd"], None],
+    ) -> None:
         self._network = network
         self._address = address
         self.process = process
+        self.on_connection = on_connection
 
     def close(self) -> None:
-        if self._network.listening.get(self._address, (None, None))[0] is self:
+        if self._network.listening.get(self._address) is self:
             del self._network.listening[self._address]
 
     async def start_serving(self) -> None:
@@ -178,10 +186,9 @@ class SimNetwork:
         """(from, to) pairs on which sending loses the data and breaks the connection."""
         self.closed_ports: set[tuple[str, int]] = set()
         """Addresses to which a firewall drops connection attempts."""
-        self.listening: dict[
-            tuple[str, int], tuple[_Listener, Callable[[ConnectionEnd], None]]
-        ] = {}
+        self.listening: dict[tuple[str, int], _Listener] = {}
         self._ends: dict[Process, dict[ConnectionEnd, None]] = {}
+        """The open connections of each process, as a set whose order is deterministic."""
 
     # The interface used by event loops.
 
@@ -190,9 +197,9 @@ class SimNetwork:
     ) -> asyncio.AbstractServer:
         """Accept connections and pass each endpoint to the callback."""
         if (host, port) in self.listening:
-            raise OSError(98, "address already in use")
-        server = _Listener(self, (host, port), process)
-        self.listening[host, port] = (server, on_connection)
+            raise OSError(errno.EADDRINUSE, "address already in use")
+        server = _Listener(self, (host, port), process, on_connection)
+        self.listening[host, port] = server
         process.on_exit.append(server.close)
         return server
 
@@ -221,15 +228,14 @@ class SimNetwork:
     ) -> None:
         machine = self.hosts[address[0]]
         back_s = self._transit_s(machine.name, process.machine.name)
-        stored = self.listening.get(address)
-        if stored is None:
-            error = ConnectionRefusedError(111, "connection refused")
+        listener = self.listening.get(address)
+        if listener is None:
+            error = ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
             self.world.call_after(back_s, process.receive, _complete_dial, future, None, error)
             return
-        server, on_connection = stored
         local, remote = (
             ConnectionEnd(self, process, machine),
-            ConnectionEnd(self, server.process, process.machine),
+            ConnectionEnd(self, listener.process, process.machine),
         )
         local.other, remote.other = remote, local
         remote.address = address
@@ -239,7 +245,7 @@ class SimNetwork:
                 end.process.on_exit.append(lambda gone=end.process: self._process_gone(gone))
             self._ends[end.process][end] = None
         remote.last_arrival_s = self.world.now + back_s
-        server.process.receive(on_connection, remote, is_io=True)
+        listener.process.receive(listener.on_connection, remote, is_io=True)
         self.world.call_at(remote.last_arrival_s, self._connected, local, future)
 
     def _connected(self, end: ConnectionEnd, future: "asyncio.Future[Any]") -> None:

@@ -74,6 +74,7 @@ def build_consensus_class(
     The sizes of logs, append batches and snapshot chunks can be small, so that a short run has
     many.
     """
+    # A node builds each patch by calling it without arguments.
     durable_patch: Any = partial(DurableLog, disk)
     sizes_patch: Any = partial(SmallBatchesAndChunks, batch_bytes, chunk_bytes)
     production_patches = [
@@ -267,7 +268,7 @@ def build_node_settings(
             bind = "{address}:{API_PORT}"
             {namespaces}
             """,
-            {},
+            environ={},
         )
         for name, address in zip(names, addresses, strict=True)
     ]

@@ -94,7 +94,7 @@ class OwnershipChecker:
             self.moves += 1
             self._last_owners[key] = executor
         runs = self._runs_by_key[key]
-        # A start with a handle that is already known continues its run.
+        # If `on_start` is called again with the same `Shard` object, its run continues.
         run = next((shard_run for shard_run in runs if shard_run.shard is shard), None)
         if run is None:
             run = ShardRun(process, executor, shard)
@@ -202,6 +202,7 @@ class TableChecker:
         self._revision = -1
         self._epochs: dict[str, int] = {}
         self.router: Callable[[], Router | None] = lambda: None
+        """Returns the router. It is set later, because the router is built with `check`."""
 
     def check(self) -> None:
         """Check the table after a change."""

@@ -147,6 +147,7 @@ class ExecutorProgram(Program):
         """Runs as a task of its own once a shard has started."""
         self._shard_loads = loads
         self._leaving: dict[Process, asyncio.Future[float | None]] = {}
+        """By process, the future that asks it to leave. Its result is `back_within_s`."""
 
     def leave(self, back_within_s: float | None = None) -> None:
         """Ask the newest process to leave gracefully, permanently or for a restart."""
@@ -205,7 +206,8 @@ class ExecutorProgram(Program):
         if (lock := executor._components.lock) is not None:
             process.on_exit.append(lock.close)  # as the kernel does
         async with executor:
-            await executor.leave(back_within_s=await leaving)
+            back_within_s = await leaving  # the executor runs its shards until then
+            await executor.leave(back_within_s=back_within_s)
 
     async def _simulate_callback(self, process: Process, rng: random.Random) -> None:
         """Take some time, and then block, hang or raise as the current faults demand."""
@@ -213,7 +215,7 @@ class ExecutorProgram(Program):
         await asyncio.sleep(rng.uniform(0.0, faults.slow_s))
         drawn = rng.random()
         if drawn < faults.block_ratio:
-            process.pause()
+            process.pause()  # a blocked event loop runs nothing, like a paused process
             self.world.call_after(faults.block_s, process.resume)
             await asyncio.sleep(0)
         elif drawn < faults.block_ratio + faults.hang_ratio:

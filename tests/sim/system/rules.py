@@ -51,6 +51,7 @@ RULES: Final[Mapping[str, Rule]] = {
         "an unlocked copy of a lock file does not prove that its process has exited",
         owner=MachineLock,
         attribute="_checksum",
+        # This checksum does not cover the file's inode, so a copy passes it too.
         build_unsafe=lambda _original: NameLock._checksum,
     ),
     "lease-stretch": Rule(

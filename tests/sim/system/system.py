@@ -8,6 +8,9 @@ actions, and repairs nothing.
 `Scenario` wires the parts together on one virtual clock, `world`. `OwnershipChecker` looks for
 concurrent owners, `CounterChecker` for shard state that a stop failed to save, and `ReplicaChecker`
 for diverged nodes and stale reads. All violations end up in `checker.violation`.
+
+A machine's name shows what it runs: n1 a node, e1 an executor, r1 a router, o1 the operator, l1 the
+linearizable reader, and v1 the lookups of an open namespace.
 """
 
 import asyncio
@@ -61,7 +64,8 @@ CHECK_INTERVAL_S: Final = 0.1
 EXPECTED_ERRORS: Final = ("callback_failed", "failed to load full dump")
 """Harmless log messages: scripted callback failures, and one that our Raft patches provoke."""
 PARK_RETRY_S: Final = dict.fromkeys(FIRST_DELAY_S, 2.0)
-"""Shortened like the policy's timeouts, so that a parked shard is retried within a run."""
+"""Replaces `FIRST_DELAY_S`, the leader's delays before it retries a poison shard that it parked, so
+that the retry happens within a run."""
 STABLE_LEASES: Final = 1.5
 """How long the system must stay converged."""
 
@@ -216,9 +220,9 @@ class Scenario:
                 build_node_class=build_node_class,
                 fail=self.checker.fail,
             )
-        for name in names[len(names) - config.spares :]:
-            # Spares start as non-members, but only nodes with disks can be added.
-            hosts[name].is_member = not config.has_disks
+        if config.has_disks:  # only nodes with disks can be added later
+            for spare in names[len(names) - config.spares :]:
+                hosts[spare].is_member = False
         return hosts
 
     def _make_executors(self) -> dict[str, ExecutorProgram]:

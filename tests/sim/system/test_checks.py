@@ -5,9 +5,10 @@ n3, executors e1 to e3, eight shards and a lease of 2 s, unless the test sets ot
 plant a bug, and expect the matching `violation` in the outcome. `faults_s` is the length of the
 phase with faults.
 
-Each simulated shard has a counter that its stop saves; an unexcused loss of increments is a
-violation. A *recovery* rebuilds ownership from the executors' claims, and is justified only after
-the nodes have lost state.
+Each simulated shard has a counter that its stop saves. Lost increments are a violation, unless the
+process was killed or lost its lease, or its stop failed or timed out and the operator was told. A
+*recovery* rebuilds ownership from the executors' claims, and is justified only after the nodes have
+lost state.
 """
 
 import asyncio

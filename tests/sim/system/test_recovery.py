@@ -7,7 +7,7 @@ n3, executors e1 to e3, eight shards and a lease of 2 s, unless the test sets ot
 In a *recovery*, the cluster has lost log entries and rebuilds ownership from the executors' claims.
 Without `has_disks`, a node that restarts is empty. `faults_s` is the length of the phase with
 faults. A *journal* is a node's Raft state on disk, and `spares` is how many of the `nodes` are not
-members at first.
+members at first. With `--bootstrap`, a majority of empty nodes may found a new cluster.
 """
 
 import pytest
@@ -46,7 +46,8 @@ def stops_after_the_fault(scenario, within_s=6.0):
 )
 def test_old_journals_cause_one_recovery(lost_change, down_leases):
     lease_s = 4.0  # covers an election and a refused heartbeat
-    # At `FAULT_S`, the nodes restart from copies that lack the change.
+    # The journals are copied before the change. At `FAULT_S`, when the copies are `age_leases` old,
+    # the nodes crash. They restart from the copies `down_leases` later.
     restore = lines.restore_old_journals(
         copied_at_s=6.0, age_leases=(FAULT_S - 6.0) / lease_s, down_leases=down_leases
     )
@@ -143,8 +144,9 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
 
 
 def test_shrinking_to_one_node_during_a_leadership_check_stops_no_shard():
-    # n2's replies to the leader are slow, so a leadership check for some heartbeat is likely to be
-    # waiting for n2 when n2 is removed.
+    # n3 is a spare, so the members are n1 and n2. The leader checks with a majority that it still
+    # leads before it responds to a heartbeat. n2's replies are slow, so such a check is likely to
+    # be waiting when n2 is removed.
     script = [
         lines.make_leader("n1", at_s=8.0),
         lines.delay_messages(

@@ -91,7 +91,8 @@ CASES = {
     # ends it early.
     "lease-stretch": SKEWED_PAUSE,
     "lease-margin": SKEWED_PAUSE,
-    # The leader changes while e1 is cut off but still has its lease.
+    # The leader changes while e1 is cut off but still has its lease. Whichever node leads at first,
+    # at least one of the two transfers is a change.
     "new-leader-lease": RuleCase(
         [
             lines.isolate_executor("e1", at_s=10.0, for_s=1.8),
@@ -149,7 +150,8 @@ CASES = {
         [
             lines.isolate_executor("e1", at_s=10.0, for_s=6.0),
             lines.restart_all_nodes_empty(at_s=10.1),
-            # Only new processes arrive. A survivor would delay all joins even without a window.
+            # Only new processes may reach the nodes. If a surviving executor did, they would delay
+            # all joins even without a claim window.
             lines.crash_executor("e2", at_s=10.1),
             lines.crash_executor("e3", at_s=10.1),
         ],

@@ -70,4 +70,5 @@ def test_two_processes_with_one_name_never_act_concurrently():
 def test_a_paused_executor_keeps_its_shards_for_a_lease_and_no_longer(pause, leases, loses_shards):
     scenario, _starts, moves = run_faults(pause("e1", at_s=BOOT_S + 6.0, for_s=leases * LEASE_S))
     assert (moves > 0) == loses_shards
+    # `settled_s` is how long the system took to converge after the faults.
     assert scenario.settled_s < scenario.config.convergence_timeout_s

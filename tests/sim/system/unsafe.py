@@ -23,7 +23,8 @@ def supersede_without_waiting(original: Any) -> Any:
     """Let a new incarnation replace the previous one of its name at once."""
 
     def supersede(txn: Transaction, record: Executor, command: JoinExecutor) -> None:
-        # Claim to have proof that the previous incarnation is dead.
+        # Claim to have proof that the incarnation that may still run the shards is dead. That is
+        # the recorded one, or the `predecessor` for which it was itself waiting.
         holder = record.predecessor or record.incarnation
         original(txn, record, replace(command, predecessor_dead=holder))
 
@@ -78,7 +79,7 @@ def renew_every_shard(original: Any) -> Any:
 
 def keep_renewing_while_closing(_original: Any) -> Any:
     """Do not mark an incarnation as closing, which would stop its renewals."""
-    return lambda _self, _executor, _incarnation, by=None: by
+    return lambda *_arguments: None
 
 
 def accept_stale_assignments(_original: Any) -> Any:
