@@ -30,6 +30,7 @@ from tests.client.cluster import NAMESPACE
 pytestmark = pytest.mark.long
 
 
+# ASGI allows subclasses of `str` and `bytes` in messages, so forwarding must encode them too.
 class StrSubclass(str):
     """A string that stays a subclass even after `str()`, like Django's SafeString."""
 

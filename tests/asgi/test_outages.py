@@ -42,12 +42,16 @@ async def test_a_stalled_event_loop_is_not_an_outage(workers: WebWorkers, monkey
     await workers.start("a")
     monkeypatch.setattr(worker, "OUTAGE_S", 1.0)
     stalled = workers["a"]
-    # Begin with a current lease, so that no earlier time counts toward an outage.
+    # The worker measures an outage in ticks of a timer. Wait until it has counted none.
     await until(lambda: stalled._ticks_without_lease == 0)
     # Block the event loop for longer than OUTAGE_S, until the lease renewal is overdue.
     time.sleep(1.0)  # noqa: ASYNC251
     while stalled._is_connected:
         time.sleep(0.1)  # noqa: ASYNC251
+    assert not stalled.is_in_outage
+    # Let the overdue timer run. The whole stall counts as only one tick.
+    for _ in range(3):
+        await asyncio.sleep(0)
     assert not stalled.is_in_outage
 
 

@@ -55,6 +55,7 @@ async def test_a_rejected_key_leaves_no_shard_and_is_served_once_its_tenant_exis
     assert "shards_ended" in kinds
     assert not {kind for kind in kinds if "fail" in kind or "park" in kind}
 
+    # A later request is rejected in the same way.
     assert (await workers.get("/k/x", via=via)).status == 404
 
     # Once the tenant exists, the same key loads its state and keeps it until the worker stops.

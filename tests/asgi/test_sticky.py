@@ -33,14 +33,13 @@ from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 
-def test_cpu_load_outweighs_session_count():
-    # `cpu` is in cores. `cost` is that of giving the worker one more session.
-    assert (
-        Load(sessions=3, cpu=0.01).cost
-        < Load(sessions=4, cpu=0.02).cost
-        < Load(sessions=100, cpu=0.1).cost
-        < Load(sessions=3, cpu=0.9).cost
-    )
+def test_a_new_session_costs_more_with_more_sessions_and_most_on_a_nearly_full_core():
+    # `cpu` is in cores. The worker with the lowest `cost` is preferred for a new session.
+    idle = Load(sessions=3, cpu=0.01)
+    one_more_session = Load(sessions=4, cpu=0.02)
+    many_light_sessions = Load(sessions=100, cpu=0.1)
+    nearly_full_core = Load(sessions=3, cpu=0.9)
+    assert idle.cost < one_more_session.cost < many_light_sessions.cost < nearly_full_core.cost
 
 
 @pytest.fixture(autouse=True)

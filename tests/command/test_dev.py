@@ -121,6 +121,7 @@ async def test_a_node_that_lost_its_journal_opens_a_claim_window(node: Restartab
 async def test_a_namespace_that_was_deleted_before_a_restart_gets_a_claim_window(
     node: RestartableNode,
 ):
+    """The executor may still hold a lease from the deleted namespace of that name."""
     await node.operator.delete_namespace("jobs", force=True)
     await node.stop()
     await node.start()

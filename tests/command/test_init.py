@@ -77,7 +77,7 @@ def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys
 
 
 @pytest.mark.parametrize(
-    ("hosts", "message"),
+    ("arguments", "message"),
     [
         ("a b", "three or five hosts"),
         ("", "three or five hosts"),
@@ -94,8 +94,8 @@ def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys
         ("a b c:65535", "below 65535"),
     ],
 )
-def test_invalid_hosts_write_nothing(tmp_path, capsys, hosts, message):
+def test_invalid_arguments_write_nothing(tmp_path, capsys, arguments, message):
     with pytest.raises(SystemExit):
-        main(hosts.split())
+        main(arguments.split())
     assert message in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

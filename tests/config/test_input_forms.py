@@ -104,10 +104,13 @@ def test_toml_environment_and_flags_read_a_value_alike(path, in_toml, value):
     assert get_field(from_shardctl_set) == value
 
 
+def test_warn_is_accepted_as_the_log_level_warning():
+    assert parse_settings(NODE + '[log]\nlevel = "WARN"', environ={}).log.level == "warning"
+
+
 def test_a_node_name_may_look_like_a_number():
-    text = 'node = {name = 1, peers = {1 = "[::1]:1", "1.10" = "[::1]:2"}}\nlog.level = "WARN"'
-    settings = parse_settings(text, environ={})
-    assert (settings.node.name, settings.log.level) == ("1", "warning")
+    text = 'node = {name = 1, peers = {1 = "[::1]:1", "1.10" = "[::1]:2"}}'
+    assert parse_settings(text, environ={}).node.name == "1"
     assert parse_settings(text, {"SHARD_COORDINATOR__NODE__NAME": "1.10"}).node.name == "1.10"
 
 

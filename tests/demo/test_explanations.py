@@ -63,9 +63,12 @@ def test_an_earlier_move_is_explained_by_its_event():
     )
 
 
-def test_an_explanation_for_another_executor_or_epoch_does_not_count():
+def test_a_missing_view_or_an_empty_reason_explains_nothing():
     assert not explanation(MOVE_B_TO_C, None)
     assert not explanation(MOVE_B_TO_C, inspected_shard(why_here=""))
+
+
+def test_an_explanation_for_another_executor_or_epoch_does_not_count():
     assert not explanation(
         MOVE_B_TO_C, inspected_shard(why_here="it was moved from d to balance the load")
     )

@@ -129,6 +129,7 @@ def test_a_shard_assigned_just_before_a_crash_may_name_that_executor():
     assert (
         classify_one(lookup_at(22.0, executor="a", epoch=2), tenures, crashes=[CRASH]) == "excused"
     )
+    # A missing owner is excused only for a shard that the crashed executor had started.
     assert classify_one(lookup_at(22.0), tenures, crashes=[CRASH]) == "lost"
 
 

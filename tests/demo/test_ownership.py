@@ -51,7 +51,10 @@ def test_repeated_or_decreasing_epochs_are_faults():
 @pytest.mark.parametrize(
     ("executor", "epoch", "fault_count"), [("a", 5, 0), ("a", 4, 1), ("b", 5, 1)]
 )
-def test_only_an_executor_that_regains_its_lease_may_reuse_an_epoch(executor, epoch, fault_count):
+def test_only_the_same_executor_may_start_a_shard_again_under_its_last_epoch(
+    executor, epoch, fault_count
+):
+    """That happens when its lease lapses, but is renewed before the shard is reassigned."""
     activities = [
         activity("start", "a", at=0.0, key="k", epoch=5),
         activity("stop", "a", at=1.0, key="k", epoch=5),

@@ -22,14 +22,14 @@ from coordinator.demo.summary import show, summarise
 from shard_coordinator.views import ShardView
 from tests.demo.activities import activity
 
-OTHER_ACTIVITIES = [
+ACTIVITIES_WITHOUT_TAKEOVER = [
     activity("start", "executor-1", at=0.0, key="k", epoch=1, lease_until=3.0),
     activity("lease", "executor-1", at=10.0, lease_until=12.5),
     activity("start", "executor-2", at=0.0, key="l", epoch=3, lease_until=16.0),
     activity("lease", "executor-2", at=30.0, lease_until=33.0),
 ]
 TAKEOVER = activity("start", "executor-2", at=13.0, key="k", epoch=2, lease_until=16.0)
-ACTIVITIES = [*OTHER_ACTIVITIES, TAKEOVER]
+ACTIVITIES = [*ACTIVITIES_WITHOUT_TAKEOVER, TAKEOVER]
 # 42 lookups: 40 in a local routing table from time 5 to 9, and two over HTTP.
 LOOKUPS = [
     Lookup(since=5.0, until=9.0, key="k", executor="executor-1", epoch=1, way="table", count=40),
@@ -102,12 +102,13 @@ def test_a_clean_run_passes_and_reports_its_measurements():
         ({"after": Balance(hottest=1.3, mean=1.0)}, "the fleet was not balanced after balancing"),
         ({"scaled": None}, "the fleet was not balanced after the scale-out"),
         (
-            {"scaled": Balance(executors=[Share("empty")], hottest=1.15, mean=1.0)},
+            {"scaled": Balance(executors=[Share("executor-3", shards=0)], hottest=1.0, mean=1.0)},
             "the fleet was not balanced after the scale-out",
         ),
         ({"drains_completed": 0}, "0 of 1 drains completed"),
         ({"drains_started": 0, "drains_completed": 0}, "0 of 0 drains completed"),
         ({"failover_s": None}, "writes did not resume after the leader was killed"),
+        # A run that never killed an executor has not shown a recovery either.
         ({"crashes": []}, "not all of the killed executor's shards restarted"),
         ({"inspected": {}}, "1 of 1 moves are not explained"),
         ({"inspected": {}}, "no explanation of why k moved from executor-1 to executor-2"),
@@ -119,10 +120,15 @@ def test_an_unfinished_step_is_a_fault(changes, expected):
     assert not result.ok
 
 
-def test_an_aborted_run_reports_only_the_abort():
+def test_a_run_that_ends_before_the_inspection_does_not_report_its_moves_as_unexplained():
     result = summarise_run(clean_measurements(failover_s=None, inspected_at=None, inspected={}))
     assert result.faults == ["writes did not resume after the leader was killed"]
     assert (result.moves_total, result.moves_explained) == (1, 0)
+
+
+def test_a_killed_executors_shard_that_never_restarts_is_a_fault():
+    result = summarise_run(activities=ACTIVITIES_WITHOUT_TAKEOVER)
+    assert "not all of the killed executor's shards restarted" in result.faults
 
 
 def test_a_lost_lookup_is_a_fault():
@@ -137,7 +143,7 @@ def test_a_run_without_lookups_fails():
 def test_an_overlap_of_two_owners_fails_the_run():
     # executor-2 starts "k" at 12, before the lease of executor-1 ends at 12.5.
     early = [
-        *OTHER_ACTIVITIES,
+        *ACTIVITIES_WITHOUT_TAKEOVER,
         activity("start", "executor-2", at=12.0, key="k", epoch=2, lease_until=16.0),
     ]
     overlapping = summarise_run(activities=early)

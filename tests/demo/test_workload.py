@@ -32,7 +32,7 @@ def test_the_replay_wraps_after_the_last_day_and_clamps_before_the_first():
 
 
 def test_every_replayed_hour_has_at_least_15_departures():
-    workload = Workload(read_series(), began_at=0.0)
+    workload = Workload(read_series(), began_at=0.0, hour_s=1.0)
     hourly_totals = [
         sum(workload.load(key, workload.hour_at(elapsed_s + 0.5)) for key in workload.keys)
         for elapsed_s in range(DAYS * REPLAYED_HOURS_PER_DAY)

@@ -55,6 +55,9 @@ async def test_executors_and_hosts_are_cordoned_and_uncordoned(shardctl, new_exe
         assert (await shardctl("executor uncordon e1 -o json")).json["status"] == "active"
         await until(lambda: executor.status == "active")
         assert (await shardctl("executor cordon --hostname h1 -o name")).lines == ["h1"]
+        await until(lambda: executor.status == "cordoned")
+        assert (await shardctl("executor uncordon --hostname h1")).status == 0
+        await until(lambda: executor.status == "active")
 
 
 async def test_a_forced_eviction_warns_and_ends_the_executor(shardctl, new_executor):
@@ -74,7 +77,8 @@ async def test_a_forced_eviction_warns_and_ends_the_executor(shardctl, new_execu
         await running
 
 
-async def test_empty_host_option_does_not_turn_an_executor_into_a_host(shardctl):
+async def test_an_empty_host_option_is_ignored(shardctl):
+    # There is no executor e1. If "e1" were taken for a host, the cordon would succeed.
     result = await shardctl("executor cordon e1 --host ''")
     assert "executor_not_found" in result.err
 

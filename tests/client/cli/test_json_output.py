@@ -72,7 +72,7 @@ async def test_json_output_is_the_unmodified_response(command, items_field):
     assert result.out.encode() == body
 
 
-def test_raw_json_test_covers_every_read_command():
+def test_the_list_of_read_commands_is_complete():
     """A new command must be added to READ_COMMANDS, or be listed here as one that is exempt."""
     read_commands = {" ".join(command.split()[:2]) for command, _ in READ_COMMANDS}
     # Every command that changes the cluster has `--dry-run`.

@@ -30,8 +30,8 @@ async def test_a_namespace_is_created_listed_updated_shown_and_deleted(shardctl)
         "namespace update grid --set balancer.mode=off --set lease_ttl_s=5 --reason 'a quiet night'"
     )
     assert (changed.status, changed.out) == (0, "")
-    # `-n` may be repeated, and the last one counts. `--orders` selects operator actions.
-    actions = await shardctl("-n grid events list -n grid --orders -o jsonl")
+    # This `-n` overrides the one that the fixture passes. `--orders` selects operator actions.
+    actions = await shardctl("events list -n grid --orders -o jsonl")
     assert json.loads(actions.lines[-1])["reason"] == "a quiet night"
     result = await shardctl("namespace show grid")
     assert ["policy.balancer.mode", "off"] in result.rows

@@ -41,7 +41,7 @@ def test_set_options_nest_at_dots_and_their_values_are_parsed_as_json():
         ("namespace", "update", "x", "--set", "nothing"),
         ("namespace", "update", "x", "--set", "a=1", "--set", "a.b=2"),
         ("-n", "x", "shard", "show"),
-        ("namespace", "update", "x", "--version", "3"),
+        ("namespace", "update", "x", "--version", "3"),  # a mistake for --if-version
         ("bogus",),
     ],
 )

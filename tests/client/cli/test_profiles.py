@@ -103,15 +103,19 @@ def test_without_a_file_there_is_no_profile():
     assert run_shardctl("--profile", "prod", "profile", "list").status == cli_errors.USAGE
 
 
-def test_config_directory_follows_xdg(monkeypatch, tmp_path):
-    monkeypatch.delenv("SHARDCTL_CONFIG_DIR", raising=False)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    (tmp_path / "shardctl").mkdir()
-    (tmp_path / "shardctl" / "config.toml").write_text(TWO_PROFILES)
-    assert resolved_settings("--profile", "prod")["namespace"] == ("orders", "profile")
-    monkeypatch.delenv("XDG_CONFIG_HOME")
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+@pytest.mark.parametrize(
+    ("variable", "folder"), [("XDG_CONFIG_HOME", "shardctl"), ("HOME", ".config/shardctl")]
+)
+def test_the_profile_file_is_found_in_the_xdg_or_home_folder(
+    monkeypatch, tmp_path, variable, folder
+):
+    for name in ("SHARDCTL_CONFIG_DIR", "XDG_CONFIG_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv(variable, str(tmp_path))
     assert run_shardctl("profile", "list").out == ""
+    (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / folder / "config.toml").write_text(TWO_PROFILES)
+    assert resolved_settings("--profile", "prod")["namespace"] == ("orders", "profile")
 
 
 def test_profile_files_may_have_a_byte_order_mark(write_config):
@@ -162,6 +166,8 @@ async def test_the_environment_supplies_defaults_for_flags(
     monkeypatch.setenv("SHARDCTL_ENDPOINTS", f" {cluster.endpoints[0]} ,")
     monkeypatch.setenv("SHARDCTL_NAMESPACE", namespace)
     monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(token))
+    settings = await asyncio.to_thread(resolved_settings)
+    assert settings["token_file"] == (str(token), "environment")
     assert (await asyncio.to_thread(run_shardctl, "shard", "list")).status == 0
     other = await asyncio.to_thread(run_shardctl, "shard", "list", "-n", "other")
     assert other.status == cli_errors.NOT_FOUND

@@ -54,13 +54,12 @@ async def test_park_and_unpark_are_aliases(shardctl, operator, namespace):
     assert (await operator.shard(namespace, "a")).parked is None
 
 
-async def test_parking_requires_a_reason(shardctl, operator, namespace):
+async def test_parking_requires_a_reason_but_unpinning_does_not(shardctl, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     result = await shardctl("shard drain a")
     assert result.status == cli_errors.USAGE
     assert "--reason" in result.err
     assert (await operator.shard(namespace, "a")).parked is None
-    # Unlike parking, unpinning needs no reason.
     assert (await shardctl("shard unpin a")).status == 0
 
 

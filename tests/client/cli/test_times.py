@@ -35,8 +35,10 @@ def test_an_invalid_time_parses_to_none(text):
     assert parse_time(text, NOW) is None
 
 
-def test_a_time_in_the_local_zone_is_parsed():
-    assert parse_time("00:00", datetime.now(UTC).astimezone()) is not None
+def test_a_time_of_day_is_in_the_zone_of_the_current_time():
+    now_in_utc = NOW.astimezone(UTC)
+    assert parse_time("00:00", now_in_utc) == "2026-11-30T00:00:00.000000Z"
+    assert parse_time("00:00", NOW) == "2026-11-29T22:00:00.000000Z"
 
 
 def test_local_times_use_the_utc_offset_of_their_date(monkeypatch):

@@ -57,18 +57,19 @@ async def test_undo_in_reverse_order_and_by_id(shardctl):
     cordon_id, pause_id = (json.loads(line)["id"] for line in actions.lines)
     assert (await shardctl("undo --yes -o json")).json["undoes"] == pause_id
     assert (await shardctl("undo --yes -o json")).json["undoes"] == cordon_id
-    # An action that was already undone is a conflict, and an unknown event id is not found.
+    # The cordon cannot be undone again, because a later event, its undo, concerns the same host.
     repeated = await shardctl(f"undo {cordon_id}")
     assert repeated.status == cli_errors.CONFLICT
     assert "came after it" in repeated.err
-    assert (await shardctl("undo 7")).status == cli_errors.NOT_FOUND
+    unknown_event_id = 7
+    assert (await shardctl(f"undo {unknown_event_id}")).status == cli_errors.NOT_FOUND
 
 
 async def test_undo_does_not_skip_an_irreversible_action():
     page = {
         "events": [
             {"id": 8, "kind": "shard_pinned", "by": "me", "can_undo": True},
-            {"id": 9, "kind": "executor_evicted", "executor": "e1", "by": "me"},
+            {"id": 9, "kind": "executor_evicted", "executor": "e1", "by": "me", "can_undo": False},
         ],
         "cursor": "c:9",
     }

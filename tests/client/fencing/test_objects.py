@@ -88,7 +88,7 @@ def test_take_over_reads_again_after_a_conflict():
         objects.take_over(bucket, "x", token(epoch=8))
 
 
-def test_the_higher_epoch_wins_the_first_write():
+def test_a_put_under_a_higher_epoch_between_read_and_write_rejects_the_write():
     bucket = Bucket()
     assert objects.take_over(bucket, "x", token(epoch=7)) is None
     bucket.before_next_put(lambda: objects.put(bucket, "x", token(epoch=9), b"later"))

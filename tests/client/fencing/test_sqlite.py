@@ -6,6 +6,7 @@ default "a". `FencingStore` is a test helper that logs the writes that pass its 
 refused.
 """
 
+import contextlib
 import sqlite3
 import threading
 
@@ -106,17 +107,16 @@ def test_unknown_paramstyle_is_rejected():
 
 def test_concurrent_writers_never_lower_the_epoch(tmp_path):
     path = tmp_path / "race.sqlite"
+
+    def write_until_fenced_out(epoch):
+        with FencingStore(path) as own_store, contextlib.suppress(FencedOut):
+            for _ in range(20):
+                own_store.write(token(epoch), f"writer-{epoch}")
+
     with FencingStore(path) as store:
-
-        def write(epoch):
-            with FencingStore(path) as store:
-                for _ in range(20):
-                    try:
-                        store.write(token(epoch), f"writer-{epoch}")
-                    except FencedOut:
-                        return
-
-        threads = [threading.Thread(target=write, args=(epoch,)) for epoch in range(1, 7)]
+        threads = [
+            threading.Thread(target=write_until_fenced_out, args=(epoch,)) for epoch in range(1, 7)
+        ]
         for thread in threads:
             thread.start()
         for thread in threads:

@@ -49,7 +49,8 @@ def has_dry_run(command_name):
 class Session:
     def __init__(self, cluster: SessionCluster, seed):
         self.cluster, self.rng = cluster, random.Random(seed)
-        self.bad_files = BAD_FILES[seed % 3 :: 3]  # reloads are costly, so three seeds share them
+        # Reloads are slow, so each session uses only a third of the bad files.
+        self.bad_files = BAD_FILES[seed % 3 :: 3]
 
     async def run(self, rounds):
         """Use every command at least `rounds` times, and then restore the initial state."""

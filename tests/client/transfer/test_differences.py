@@ -61,7 +61,7 @@ async def test_a_pin_that_contradicts_the_saved_policy_is_refused_or_replaced(ba
         assert (await operator.shard(NAMESPACE, "gold-1")).pinned is None
 
 
-async def test_a_pin_made_during_the_restore_does_not_drop_the_policy_silently(backup_file):
+async def test_a_restore_fails_if_a_pin_made_meanwhile_contradicts_the_saved_policy(backup_file):
     async with (
         LocalCluster() as cluster,
         CallbackLog().new_executor(cluster.endpoints, NAMESPACE, "e1"),
@@ -73,7 +73,8 @@ async def test_a_pin_made_during_the_restore_does_not_drop_the_policy_silently(b
         await operator.delete_pool(NAMESPACE, "gold")
 
         async def pin_shard(call):
-            # Pin the shard after the checks, just before the policy is written.
+            # Pin the shard after the checks, just before the policy is written. e1 lacks the label
+            # of the saved pool, so the two contradict each other.
             if is_write(call) and call.method == "PUT":
                 await operator.pin_shard(NAMESPACE, "gold-1", "e1", reason="test")
 
@@ -136,13 +137,18 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(backup_file
 async def test_a_namespace_in_its_claim_window_is_compared_only_if_it_is_small(
     backup_file, monkeypatch, limit, change
 ):
-    """Above the limit, the restore skips reading the 2 live shards and lists one general change."""
+    """The namespace has two shards. If that is above the limit, the restore does not read them.
+
+    It then lists one general change in place of the park. Neither counts as destructive, because
+    the namespace is not yet in service.
+    """
     monkeypatch.setattr(operations, "COMPARED_IN_RECOVERY_MAX", limit)
     async with LocalCluster() as cluster:
         operator = cluster.operator()
         await operator.create_namespace("fixed", kind="fixed", shard_count=2)
         await operator.drain_shard("fixed", "1", reason="test")
         await operator.save_backup(backup_file)
+        # Creating the namespace again loses the park, and opens a claim window.
         await operator.delete_namespace("fixed")
         await operator.create_namespace("fixed", kind="fixed", shard_count=2)
         (difference,) = (await operator.restore_backup(backup_file)).differences

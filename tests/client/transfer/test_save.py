@@ -52,9 +52,10 @@ async def test_a_refused_or_failed_save_keeps_the_earlier_file(backup_file, monk
     ("has_election", "shards", "parked"), [(False, 1200, 0), (True, 1300, 1300)]
 )
 async def test_backup_shows_one_point_in_time(has_election, shards, parked):
-    """A change during the read is absent, or complete if an election made the read start again.
+    """Just before page 2 is read, an import adds 100 shards to the 1,200, and parks all of them.
 
-    The cluster has 1,200 shards. The change, just before page 2 is read, leaves 1,300, all parked.
+    The backup normally has none of that change. An election makes the read start again, and the
+    backup then has all of it.
     """
     has_changed = False
 

@@ -111,7 +111,7 @@ async def test_a_new_executor_on_a_standby_gets_shards_only_after_the_old_leases
             transport.cluster = standby
 
 
-async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
+async def test_a_standby_without_a_restore_also_waits_one_lease_and_issues_higher_epochs():
     log = CallbackLog()
     async with (
         LocalCluster() as standby,
@@ -123,7 +123,9 @@ async def test_a_standby_without_a_restore_admits_executors_after_one_lease():
         old_epoch = log.handles["e3", "c"].epoch
         primary.down()
         transports["e1"].cluster = transports["e2"].cluster = standby
-        await advance_and_assert_one_owner(standby, log, seconds=2 * LEASE_S)
+        await advance_and_assert_one_owner(standby, log, seconds=0.9 * LEASE_S)
+        assert "c" not in standby.owners()  # e3 may still hold a lease from the primary
+        await advance_and_assert_one_owner(standby, log, seconds=1.1 * LEASE_S)
         assert log.handles[standby.owners()["c"], "c"].epoch > old_epoch
         transports["e3"].cluster = standby  # so that it can leave
 
