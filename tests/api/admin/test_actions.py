@@ -22,6 +22,9 @@ async def test_actions_in_an_unknown_namespace_are_rejected(api: ApiClient):
     for path in ("executors", "executors/e", "drains", "drains/d", "shards", "shards/a", "balance"):
         response = await api.get(f"/v1/namespaces/nowhere/{path}")
         assert (response.status, response.reason) == (404, "namespace_not_found")
+
+
+async def test_an_unknown_executor_or_drain_is_not_found(api: ApiClient):
     ns_path = await api.create_namespace()
     assert (await api.get(f"{ns_path}/executors/e9")).reason == "executor_not_found"
     assert (await api.get(f"{ns_path}/drains/d-9")).reason == "drain_not_found"

@@ -3,8 +3,8 @@
 In a preview, `shards` and `moved_load` are the number and the load of the shards that would move.
 Its `room` describes the executors that would remain, with their mean and highest utilisation
 before and after the action. A drain needs `force` if the mean would exceed `room.mark`. That is
-the policy's `high_mark`, the highest acceptable utilisation, or 1.0 if only capacities are known.
-*Headroom* is the utilisation left below the mark.
+the policy's `high_mark`, the highest acceptable utilisation, or else 1.0: the executors' full
+capacity. *Headroom* is the utilisation left below the mark.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace.
@@ -32,17 +32,16 @@ async def create_namespace_with_loads(
             await api.post(f"{ns_path}/shards/{key}/move", {"to": executor})
     for executor, load_by_key in loads.items():
         report = await build_shard_report(api, ns_path, load_by_key)
-        for sequence in (2, 3):
-            response = await api.heartbeat(
-                ns_path, executor, sequence, host=hosts[executor], shards=report, capacity=1.0
-            )
-            assert response.status == 200, response.raw
+        response = await api.heartbeat(
+            ns_path, executor, sequence=2, host=hosts[executor], shards=report, capacity=1.0
+        )
+        assert response.status == 200, response.raw
     return ns_path
 
 
 async def move_e1_to_host(api: ApiClient, ns_path: str, host: str) -> None:
     """Send the next heartbeat of e1 from another host."""
-    assert (await api.heartbeat(ns_path, "e1", sequence=4, host=host)).status == 200
+    assert (await api.heartbeat(ns_path, "e1", sequence=3, host=host)).status == 200
 
 
 # The total is 0.9: a mean of 0.3 on three executors, and of 0.45 once e1 (on host h1) is drained.

@@ -74,6 +74,8 @@ async def test_an_undrained_executor_is_used_again(api: ApiClient):
     assert (await api.get(f"{ns_path}/drains")).body["drains"] == []
     response = await api.get(f"{ns_path}/drains/{drain['id']}")
     assert (response.status, response.reason) == (404, "drain_not_found")
+    await api.post(f"{ns_path}/executors/e2/cordon")  # leaves only e1 for a new shard
+    assert (await api.look_up_owner(ns_path, "new"))["executor"] == "e1"
 
 
 async def test_blocked_drain_reports_the_reason(api: ApiClient):
@@ -167,7 +169,7 @@ async def test_an_eviction_that_names_an_incarnation_spares_the_next_one(api: Ap
     assert "e1-b" in late.body["detail"]
     assert (await api.heartbeat(ns_path, "e1", sequence=2, incarnation="e1-b")).status == 200
 
-    # An eviction that list_executors the current incarnation takes effect.
+    # An eviction that names the current incarnation takes effect.
     named = await api.post(f"{ns_path}/executors/e1/evict", {"incarnation": "e1-b"})
     assert named.status in {200, 202}
     rejected = await api.heartbeat(ns_path, "e1", sequence=3, incarnation="e1-b")

@@ -10,6 +10,9 @@ equivalent.
 - `budget_scope`, which says which moves count against the *move budget*, the limit on how much the
   balancer moves in a period. "tuning" exempts urgent moves, and "all" does not. `budget_caps_all`
   is the resulting behaviour.
+
+A budget that an operator sets should cap all moves. Format 1 infers that from a value other than
+the default, so an operator who sets the default value gets the cap only if the scope can be stored.
 """
 
 from unittest.mock import ANY, Mock
@@ -25,32 +28,40 @@ from tests.claim_window import close_claim_window
 from tests.mixed_versions import OLD_VERSION
 from tests.waiting import until
 
+DEFAULT_BUDGET = {"move_budget_ratio": 0.01}
 
-async def test_a_named_default_budget_is_a_cap_and_is_never_rejected(cluster: UpgradingCluster):
-    """A move budget that the operator sets caps all balancing moves, even urgent ones.
 
-    Format 1 infers that from a value other than the default. So setting the default value
-    explicitly has this effect only if `budget_scope` can be stored.
-    """
+async def test_a_stopped_old_member_holds_back_the_scope_but_not_the_budget(
+    cluster: UpgradingCluster,
+):
     await cluster.start_with_old_n3_stopped()
-    budget = {"move_budget_ratio": 0.01}  # the default value
-    # While n3 is old, the request succeeds without the cap, and an explicit scope is rejected.
-    assert (await cluster.patch_jobs_policy(balancer=budget)).status == 200
+    assert (await cluster.patch_jobs_policy(balancer=DEFAULT_BUDGET)).status == 200
     assert not cluster.jobs_policy.balancer.budget_caps_all
     assert (await cluster.patch_jobs_policy(balancer={"budget_scope": "all"})).status == 409
+
+
+async def test_after_the_upgrade_only_a_patch_to_the_default_budget_stores_a_scope(
+    cluster: UpgradingCluster,
+):
+    await cluster.start_with_old_n3_stopped()
     await cluster.upgrade_n3()
-    # After the upgrade, a repeated creation and a non-default value still need only format 1.
-    repeated = {"kind": "open", "policy": {"balancer": budget}}
-    assert (await cluster.request("n1", "PUT", JOBS, repeated)).status == 200
+
+    # Creating the existing namespace again stores no scope.
+    definition = {"kind": "open", "policy": {"balancer": DEFAULT_BUDGET}}
+    assert (await cluster.request("n1", "PUT", JOBS, definition)).status == 200
+    assert cluster.state.format == 1
+
+    # Another value caps all moves without a scope.
     await cluster.patch_jobs_policy(balancer={"move_budget_ratio": 0.5})
     assert (cluster.jobs_policy.balancer.budget_caps_all, cluster.state.format) == (True, 1)
 
-    # Setting the default value now keeps the cap by storing the scope, which needs format 2.
-    await cluster.patch_jobs_policy(balancer=budget)
+    # The default value keeps the cap by storing the scope "all".
+    await cluster.patch_jobs_policy(balancer=DEFAULT_BUDGET)
     assert (cluster.jobs_policy.balancer.budget_caps_all, cluster.state.format) == (True, 2)
-    # An explicit scope is not overridden.
+
+    # It does not replace a scope that the operator has chosen.
     await cluster.patch_jobs_policy(balancer={"budget_scope": "tuning"})
-    await cluster.patch_jobs_policy(balancer=budget)
+    await cluster.patch_jobs_policy(balancer=DEFAULT_BUDGET)
     assert not cluster.jobs_policy.balancer.budget_caps_all
 
 
@@ -88,7 +99,10 @@ async def test_a_deferred_setting_is_applied_after_the_upgrade_despite_an_edit_a
 async def test_unchanged_settings_do_not_raise_the_format_of_an_existing_namespace(
     cluster: UpgradingCluster,
 ):
-    """The settings name a default of the move budget, for which a PATCH would store a scope."""
+    """The settings file sets the budget's period to its default value of 60 s.
+
+    A PATCH of that value would store a scope. A new leader that finds it in the file must not.
+    """
     await cluster.start_with_old_n3_stopped(policy_toml="{ balancer = { budget_window_s = 60 } }")
     await cluster.transfer_leadership_to("n2")
     await cluster.upgrade_n3()
@@ -117,8 +131,8 @@ async def test_an_operators_park_replaces_an_automatic_one(
         async with in_background(CrashingExecutors(api, ns_path, poison_key="7").run()):
             await until(lambda: shards["7"].is_auto_parked)
         epoch = shards["7"].epoch
-        # An operator's park must postpone the leader's automatic unpark, which would undo it.
-        # Watch the calls that postpone it.
+        # The leader later unparks such a shard for a trial. An operator's park must postpone that,
+        # so record the calls of `postpone`.
         parks = leader.leader.current().soft_state(namespace, now=0.0).parks
         parks.postpone = postpone = Mock(wraps=parks.postpone)
 

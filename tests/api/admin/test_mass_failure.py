@@ -30,7 +30,8 @@ async def ns_path(api: ApiClient) -> AsyncIterator[str]:
     ns_path = await api.create_namespace(
         "fixed", shard_count=8, lease_ttl_s=2.0, heartbeat_interval_s=0.2, initial_hold_s=0.2
     )
-    # Together, so that no lease expires before the other two executors count as silent.
+    # The alarm needs three silent executors. They join together, so that all three count as silent
+    # before the first of their leases expires.
     await asyncio.gather(*(api.join(ns_path, name) for name in ("e1", "e2", "e3", "e4")))
 
     async def keep_e4_alive() -> None:

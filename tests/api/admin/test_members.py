@@ -101,6 +101,7 @@ async def test_a_dry_run_and_a_late_retry_change_nothing(tmp_path):
 
 
 async def test_two_destroyed_nodes_of_five_are_removed_from_a_cluster_still_in_format_1(tmp_path):
+    """The first removal raises the format, although a destroyed node cannot report its version."""
     async with running_cluster(tmp_path, size=5) as (leader, followers, api):
         destroyed, survivor = followers[:2], followers[2]
         for node in destroyed:
@@ -136,7 +137,9 @@ async def test_a_wrong_name_neither_adds_nor_moves_a_member(tmp_path):
             with pytest.raises(errors.Conflict, match="already a member"):
                 await operator.add_member(name, api=url, raft=raft)
         assert_no_member_changed(leader)
-        # Version 0.2.0 sends this same request to add and to move, so it must stay accepted.
+
+        # Only the clients can refuse, because they send the same request to add and to move. The
+        # node treats a request with an existing name as a move, which 0.2.0 clients rely on.
         assert (await api.post(MEMBERS, {"node": name, "api": url, "raft": raft})).status == 200
 
 
@@ -321,7 +324,8 @@ async def test_a_stopped_member_moves_to_new_addresses_but_not_to_another_member
 
         move = {"node": "n3", "raft": raft, "api": url}
         preview = (await api.post(f"{MEMBERS}?dry_run=true", move)).body
-        assert (preview["dry_run"], preview["creates"]) == (True, True)
+        assert preview["dry_run"] is True
+        assert preview["creates"] is True  # the move would record new addresses
         # A move can be repeated. The URL's trailing slash is removed.
         for _ in range(2):
             assert await move_n3(raft=raft, api=f"{url}/") == (raft, url)

@@ -28,4 +28,5 @@ async def test_loopback_node_checks_the_host_header(api: ApiClient, node: Node):
         assert (response.status, response.reason) == (403, "forbidden")
     for host in (f"localhost:{port}", f"127.0.0.1:{port}", "[::1]:7070"):
         assert (await api.get("/v1/namespaces", Host=host)).status == 200
+    # The liveness probe is exempt from the check.
     assert (await api.get("/livez", Host="anything.example")).status == 200

@@ -164,10 +164,12 @@ async def test_invalid_file_keeps_the_previous_tokens(
         await until(lambda: "tokens_kept" in caplog.text)
         assert (await pause_balancer(api, tokens.bearer("boss"))).status == 200
         assert (await pause_balancer(api, {})).status == 401
-    caplog.clear()
-    tokens.write()
-    node.reload()
-    await until(lambda: "tokens_read" in caplog.text)
+
+        # Restore the file, so that the next fault is its only one.
+        caplog.clear()
+        tokens.write()
+        node.reload()
+        await until(lambda: "tokens_read" in caplog.text)
 
 
 async def test_reload_rereads_a_file_that_looks_unchanged(

@@ -207,9 +207,7 @@ async def test_stolen_token_cannot_exhaust_memory_with_invented_shards(cluster: 
     _, soft = cluster.node.app[APP_CONTEXT].leader.view("mine")
     assert len(soft.strays) <= STRAYS_MAX
     assert soft.claims.last_held == {}, "last_held counts only during a claim window"
-    assert set(soft.loads.means()) <= set(state.shards), (
-        "loads of other executors' shards are ignored"
-    )
+    assert set(soft.loads.means()) <= set(state.shards), "loads of invented shards are ignored"
     assert len(cluster.node.store.state.namespaces["mine"].shards) == shards
 
 
@@ -225,13 +223,11 @@ async def test_stolen_token_cannot_grow_the_history_of_ended_incarnations(
     cluster: CompromisedCluster, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("coordinator.core.state.namespace.CLOSED_MAX", 10)
-    for number in range(3, 40):
-        incarnations = {
-            "incarnation": f"bad-{number}",
-            "joining": True,
-            "predecessor_dead": f"bad-{number - 1}",
-        }
-        await cluster.heartbeat("bad", **incarnations)
+    # Each new incarnation ends the previous one. The namespace lists ended ones in `closed`.
+    for number in range(2, 40):
+        await cluster.heartbeat(
+            "bad", incarnation=f"bad-{number}", joining=True, predecessor_dead=f"bad-{number - 1}"
+        )
     assert len(cluster.node.store.state.namespaces["mine"].closed) == 10
     assert len(cluster.node.store.state.namespaces["mine"].executors) == 2
 

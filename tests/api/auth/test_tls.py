@@ -346,17 +346,19 @@ async def test_errors_name_the_invalid_file(
 
 
 async def test_kit_reports_an_untrusted_certificate(folder: Path):
-    make_certificates(folder, "localhost")
-    write_tokens_file(folder, viewer={"role": "viewer"})
-    async with running_nodes(*tls_cluster_settings(folder)) as (node,):
-        async with Operator([node.settings.api_url], timeout_s=1.0) as operator:
-            with pytest.raises(errors.Unavailable, match="its certificate is not trusted: "):
-                await operator.namespaces()
+    async with (
+        running_nodes(*tls_cluster_settings(folder)) as (node,),
+        Operator([node.settings.api_url], timeout_s=1.0) as operator,  # without the folder's CA
+    ):
+        with pytest.raises(errors.Unavailable, match="its certificate is not trusted: "):
+            await operator.namespaces()
 
-        # The node's Raft port does not speak TLS.
-        raft = node.settings.node.peers["n1"]
+
+async def test_kit_does_not_describe_a_tls_error_as_an_os_error(folder: Path):
+    async with running_nodes(*tls_cluster_settings(folder)) as (node,):
+        raft = node.settings.node.peers["n1"]  # this port does not speak TLS
         async with Operator([f"https://{raft}"], timeout_s=1.0) as operator:
             with pytest.raises(errors.Unavailable) as failed:
                 await operator.namespaces()
-        # A TLS error's number must not be described as if it were an OS error number.
+        # The TLS error has the number 1, which as an OS error would have this text.
         assert "Operation not permitted" not in str(failed.value)

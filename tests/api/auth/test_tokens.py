@@ -112,9 +112,9 @@ def test_certificate_must_match_exactly_one_entry():
             "tokens.b.sha256: is already used by 'a'",
         ),
         (
-            file_with_field("expires_at = 2027-01-15T08:00:00"),
+            file_with_field("expires_at = 2027-01-15T08:00:00"),  # no time zone
             "tokens.a.expires_at: needs",
-        ),  # no time zone
+        ),
         (
             f'[tokens]\na = {{ role = "metrics", sha256 = "{VALID_HASH}", namespaces = ["n"] }}',
             "tokens.a.namespaces: the metrics role cannot be limited",

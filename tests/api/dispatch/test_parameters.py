@@ -21,7 +21,7 @@ PATH_VARIABLES = {
     "host": "h",
     "zone": "z",
     "key": "k",
-    "reason": "invalid",
+    "reason": "invalid",  # the name of an existing error, for `/problems/{reason}`
 }
 INVALID_FOR_EVERY_PARAMETER = "\u202e nothing, of any kind\x00"
 
@@ -42,7 +42,7 @@ CHECKED_BY_HANDLER = {"confirm"}
 async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient):
     """The namespace in the path does not exist, so a lookup before validation would give 404."""
     for route, parameter in PARAMETERS:
-        # `KEY_IN_QUERY` is a shard key, which is validated like a key in the path.
+        # `KEY_IN_QUERY` passes a shard key in place of the path, and is validated like that key.
         if parameter.name in CHECKED_BY_HANDLER or parameter is KEY_IN_QUERY:
             continue
         response = await api.request(

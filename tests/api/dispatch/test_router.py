@@ -38,7 +38,7 @@ async def fallback(_request):
 
 
 async def dispatch_directly(index, request):
-    """Return the response text of a direct dispatch_directly."""
+    """Return the response text of a direct dispatch."""
     return (await index.bypass_router(fallback)(request)).text
 
 
@@ -58,7 +58,7 @@ async def test_every_path_resolves_to_its_route_and_variables(index, route):
     response = await run_resolved_handler(match_info, route.method, path)
     assert response.startswith(f"{route.method} {route.path} ")
     assert set(match_info) == set(route.variables)
-    # Direct dispatch_directly declines this path, because its variables are percent-encoded.
+    # Direct dispatch declines this path, because its variables are percent-encoded.
     assert await dispatch_directly(index, make_mocked_request(route.method, path)) == FELL_BACK
 
 
@@ -83,6 +83,15 @@ async def test_direct_dispatch_agrees_with_the_router(index, route):
         ("POST", "/n/executors/e/nothing", {}),
         ("POST", "/n/executors/a%2Fb/heartbeat", {}),
         ("POST", "/n/executors/e/heartbeat", {"Expect": "100-continue"}),
+    ],
+    ids=[
+        "empty namespace",
+        "empty executor",
+        "trailing slash",
+        "wrong method",
+        "unknown route",
+        "percent-encoding",
+        "Expect header",
     ],
 )
 async def test_unusual_requests_fall_back_to_aiohttp(index, method, path, headers):

@@ -107,7 +107,7 @@ async def test_an_older_sequence_is_stale_and_an_equal_one_is_not(api: ApiClient
     assert (stale.status, stale.reason) == (409, "stale_sequence")
 
 
-async def test_assignments_are_always_the_full_set(api: ApiClient):
+async def test_assignments_list_every_shard_with_its_state_and_its_own_epoch(api: ApiClient):
     ns_path = await api.create_namespace("fixed", shard_count=4)
     await api.join(ns_path, "e1")
     await wait_for_assignments(api, ns_path, "e1-a", count=4)
@@ -209,7 +209,7 @@ async def test_a_failed_start_places_the_shard_elsewhere(api: ApiClient):
     assert second["executor"] != first["executor"]
 
 
-async def test_acknowledgements_of_a_closed_incarnation_are_refused(api: ApiClient):
+async def test_acknowledgements_of_an_unknown_incarnation_are_refused_as_expired(api: ApiClient):
     ns_path = await api.create_namespace()
     response = await api.post(f"{ns_path}/executors/e1/acks", {"incarnation": "x"})
     assert (response.reason, response.body["cause"]) == ("incarnation_closed", "expired")

@@ -33,7 +33,7 @@ async def survivor_heartbeat(
 async def lengthen_lease_of_e1(api: ApiClient, ns_path: str) -> None:
     """Give e1 a lease that outlasts the test. The window stays as short as it was."""
     assert (await api.request("PATCH", ns_path, {"policy": LONG_LEASE})).status == 200
-    assert (await survivor_heartbeat(api, ns_path, "e1", sequence=2, shards=None)).status == 200
+    assert (await survivor_heartbeat(api, ns_path, "e1", sequence=2)).status == 200
 
 
 async def wait_until_window_closes(api: ApiClient, ns_path: str) -> None:
@@ -115,6 +115,7 @@ async def test_a_large_report_is_adopted_completely(api: ApiClient):
 
 
 async def test_a_claim_with_the_largest_possible_epoch_is_rejected(api: ApiClient):
+    """No higher epoch exists with which the leader could adopt the claim."""
     ns_path = await api.create_namespace(is_recovering=True)
     response = await survivor_heartbeat(api, ns_path, "e1", shards={"a": {"epoch": 2**53 - 1}})
     assert (response.status, response.reason) == (422, "invalid")
@@ -153,7 +154,8 @@ async def test_manual_moves_are_rejected_during_the_claim_window(api: ApiClient)
 async def test_a_second_surviving_incarnation_is_adopted_after_one_with_many_claims(api: ApiClient):
     """Two incarnations of e1 survived. The second reports after the first has claimed 700 shards.
 
-    The response to the second must wait until it is active and its own claim is adopted.
+    It inherits those shards in several batches. Its heartbeat must get a response only after the
+    last batch, when it is active and its own claim is adopted.
     """
     ns_path = await api.create_namespace(is_recovering=True, **LONG_LEASE)
     first_claims = {f"k{number}": {"epoch": 7} for number in range(700)}

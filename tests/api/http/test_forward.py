@@ -24,6 +24,7 @@ from coordinator.node import Node
 from tests.api.client import ApiClient, api_client, wait_for_polls, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
+from tests.api.scraping import scrape_metrics
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -91,10 +92,15 @@ async def test_a_forwarded_request_keeps_its_request_id_idempotency_key_and_if_m
     ns_path = await follower.create_namespace()
     response = await follower.post(f"{ns_path}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
     assert response.headers["X-Request-Id"] == "kept-1"
+
+    # Only the key can make a retry refer to the first drain even after that drain has ended.
     key = {"Idempotency-Key": f"forwarded {ns_path}"}
     first = await follower.post(f"{ns_path}/hosts/h2/drain", **key)
     repeated = await cluster.leader.post(f"{ns_path}/hosts/h2/drain", **key)
     assert first.body["id"] == repeated.body["id"]
+    await cluster.leader.post(f"{ns_path}/hosts/h2/undrain")
+    after_undrain = await follower.post(f"{ns_path}/hosts/h2/drain", **key)
+    assert after_undrain.reason == "drain_not_found"
 
     # The ETag is the policy version, which is 1 here and 2 after the next change.
     late = await follower.request(
@@ -160,8 +166,11 @@ async def test_a_follower_forwards_a_poll_far_ahead_of_its_state(cluster: Cluste
     ns_path = await cluster.leader.create_namespace()
     cluster_id = (await cluster.leader.get(ns_path)).headers["X-Cluster-Id"]
     response = await follower.get(f"{ns_path}/routing?after={cluster_id}:{2**50}")
-    # This is the leader's response to a cursor that is ahead of its own state.
+    # The cursor is ahead of the leader too. Its metrics show that it received the poll.
     assert (response.status, response.reason) == (503, "recovering")
+    metrics = await scrape_metrics(cluster.leader)
+    route = "/v1/namespaces/{namespace}/routing"
+    assert metrics.value("http_requests_total", route=route, code="503") >= 1
 
 
 async def test_a_follower_poll_sees_the_leaders_commits(cluster: Cluster):
@@ -247,8 +256,11 @@ async def test_leadership_is_handed_over_and_back(cluster: Cluster):
     assert moved.status == 200, moved.raw
     assert moved.body["leader"] == follower_name
     await until(lambda: find_leader(follower))
+
+    # The roles are now swapped. The shard keeps its epoch, and the old leader forwards heartbeats.
     assert (await follower.look_up_owner(ns_path, "a"))["epoch"] == owner["epoch"]
     assert (await cluster.leader.heartbeat(ns_path, "e1", sequence=2)).status == 200
+
     await follower.post("/v1/cluster/transfer-leadership", {"to": old_leader_name})
     await until(lambda: find_leader(cluster.leader))
     unknown = await follower.post("/v1/cluster/transfer-leadership", {"to": "n9"})

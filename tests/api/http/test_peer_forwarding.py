@@ -58,7 +58,7 @@ def break_forwarding_on_the_ordinary_path(cluster: Cluster):
     """Leave the follower only its fast path for forwarding. Skip the test if that is off."""
     if cluster.follower._listener._fast_path is None:
         pytest.skip("needs the fast path")
-    cluster.follower.app[APP_CONTEXT].forwarder.forward = None
+    cluster.follower.app[APP_CONTEXT].forwarder.forward = None  # calling it now raises an error
 
 
 @pytest.mark.long
@@ -92,7 +92,7 @@ async def test_the_leader_checks_the_token_of_a_heartbeat_itself(cluster: Cluste
     assert response.reason == "unauthenticated"
 
 
-async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(cluster: Cluster):
+async def test_heartbeats_and_linearizable_lookups_need_no_ordinary_forwarding(cluster: Cluster):
     names = [f"w{number}" for number in range(40)]
     await cluster.executor.join(cluster.ns_path, *names)
     owner = await cluster.operator.look_up_owner(cluster.ns_path, "a")
@@ -108,8 +108,9 @@ async def test_heartbeats_and_linearizable_lookups_stay_on_the_fast_path(cluster
     # Each of the concurrent heartbeats gets its own response, identified by its request ID.
     results = await asyncio.gather(*map(heartbeat_with_request_id, names))
     assert results == [(200, name) for name in names]
-    # "%61" is "a" escaped. It takes the ordinary path, which must serve the lookup without
-    # forwarding it.
+
+    # A linearizable lookup needs no forwarding on either path: the follower only has the leader
+    # confirm that its state is current. "%61" is "a" percent-encoded, and takes the ordinary path.
     for key in ("a", "%61"):
         response = await cluster.operator.get(
             f"{cluster.ns_path}/shards/{key}/owner?consistency=linearizable"

@@ -2,8 +2,8 @@
 
 A *variant* is one combination of the client's revision (`after`), the encoding and compression. A
 table with more than `INLINE_SHARDS_MAX` shards is built in slices of `SLICE_SHARDS`, while the
-state may change. `state_with` builds a state with one namespace, whose shards "0", "1", ... all
-have owners.
+state may change. The imported `state_with` builds a state with the one namespace `NS`, whose shards
+"0", "1", ... all have owners, and `namespace_of` returns that namespace.
 """
 
 import asyncio
@@ -28,7 +28,8 @@ from tests.core.command_builders import NS
 CLUSTER_ID = "cluster"
 
 
-def state_with_namespaces(*names: str, shards: int = 0) -> ClusterState:
+def state_without_executors(*names: str, shards: int = 0) -> ClusterState:
+    """Create these namespaces. They are fixed if `shards` is given, and otherwise open."""
     state = ClusterState()
     for name in names:
         state.apply(
@@ -56,7 +57,7 @@ async def get_table(
 
 
 async def test_identical_requests_share_the_same_bytes():
-    namespace = state_with_namespaces("n").namespaces["n"]
+    namespace = state_without_executors("n").namespaces["n"]
     cache = RoutingCache()
     first = await get_table(cache, namespace)
     assert await get_table(cache, namespace) is first
@@ -65,7 +66,7 @@ async def test_identical_requests_share_the_same_bytes():
 
 
 async def test_change_invalidates_the_cache():
-    state = state_with_namespaces("n")
+    state = state_without_executors("n")
     cache = RoutingCache()
     before = await get_table(cache, state.namespaces["n"])
     state.apply(DeclareShards(namespace="n", keys=("a",)))
@@ -76,7 +77,7 @@ async def test_change_invalidates_the_cache():
 async def test_number_of_variants_is_bounded(monkeypatch: pytest.MonkeyPatch):
     build = Mock(wraps=routing_cache._build_response)
     monkeypatch.setattr(routing_cache, "_build_response", build)
-    namespace = state_with_namespaces("n").namespaces["n"]
+    namespace = state_without_executors("n").namespaces["n"]
     cache = RoutingCache()
     revisions = range(routing_cache.VARIANTS_MAX + 1)
     for revision in revisions:
@@ -88,7 +89,7 @@ async def test_number_of_variants_is_bounded(monkeypatch: pytest.MonkeyPatch):
 
 
 async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
-    namespace = state_with_namespaces("n", shards=2).namespaces["n"]
+    namespace = state_without_executors("n", shards=2).namespaces["n"]
     cache = RoutingCache()
     # `ring` keeps recent changes. No delta exists for revisions below its `floor`.
     behind = [await get_table(cache, namespace, after) for after in range(namespace.ring.floor)]
@@ -100,7 +101,7 @@ async def test_readers_far_behind_share_one_encoding_of_the_whole_table():
 async def test_the_number_of_cached_namespaces_is_bounded():
     cache = RoutingCache()
     for number in range(NAMESPACES_MAX + 1):
-        namespace = state_with_namespaces(f"n{number}").namespaces[f"n{number}"]
+        namespace = state_without_executors(f"n{number}").namespaces[f"n{number}"]
         await get_table(cache, namespace)
     assert len(cache._entries) <= NAMESPACES_MAX
 
@@ -114,7 +115,7 @@ async def test_concurrent_requests_share_one_compression(
     monkeypatch.setattr(routing_cache, "COMPRESS_FROM_BYTES", 10)
     if is_large:
         monkeypatch.setattr(routing_cache, "OFF_LOOP_FROM_BYTES", 20)
-    namespace = state_with_namespaces("n", shards=10).namespaces["n"]
+    namespace = state_without_executors("n", shards=10).namespaces["n"]
     cache = RoutingCache()
     cancelled = asyncio.ensure_future(get_table(cache, namespace, as_gzip=True))
     await asyncio.sleep(0)
@@ -128,6 +129,7 @@ async def test_concurrent_requests_share_one_compression(
 
 
 def cached_bytes(cache: RoutingCache) -> int:
+    """Return the size of the finished tables. The cache also holds tasks for unfinished ones."""
     total = 0
     for _, variants in cache._entries.values():
         total += sum(
@@ -138,7 +140,7 @@ def cached_bytes(cache: RoutingCache) -> int:
 
 async def test_cache_size_in_bytes_is_bounded(monkeypatch: pytest.MonkeyPatch):
     names = [f"n{number}" for number in range(20)]
-    state = state_with_namespaces(*names, shards=100)
+    state = state_without_executors(*names, shards=100)
     size = len((await get_table(RoutingCache(), state.namespaces["n0"])).body)
     monkeypatch.setattr(routing_cache, "CACHE_BYTES_MAX", 5 * size)
     cache = RoutingCache()
@@ -211,4 +213,4 @@ async def test_requests_after_a_change_share_the_next_build(
     assert decode(first)["parked"] == ["0"]
     assert sorted(decode(later[0])["parked"]) == list("01234")
     assert {id(item) for item in later} == {id(await get_table(cache, namespace_of(state)))}
-    assert not cache._building
+    assert not cache._building  # no finished build is kept

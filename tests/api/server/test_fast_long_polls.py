@@ -11,6 +11,7 @@ namespace.
 import asyncio
 import gc
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -132,7 +133,8 @@ async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
     fast_path_counts.clear()
     response = await api.get(urls.routing + query)
     assert fast_path_counts == {"declined": 1}
-    assert (response.status, response.reason) in {(304, None), (422, "invalid")}
+    expected = (304, None) if query == "&wait=0s" else (422, "invalid")
+    assert (response.status, response.reason) == expected
     ordinary = await api.get(via_ordinary_path(urls.routing + query))
     assert (response.status, response.reason) == (ordinary.status, ordinary.reason)
 
@@ -180,7 +182,8 @@ async def test_fast_path_bug_is_logged_and_falls_back(
 async def test_a_disconnect_ends_the_poll(api: ApiClient, node: Node):
     urls = await create_poll_urls(api)
     async with raw_connection(node) as (_, writer):
-        writer.write(encode_get(f"{urls.assignments}&wait=60s", request_id="a"))
+        url = f"{urls.assignments}&wait=60s"
+        writer.write(encode_get(url, request_id="a", host=known_host(node)))
         await wait_for_polls(api, count=1)
     await wait_for_polls(api, count=0)
     poll = asyncio.ensure_future(api.get(f"{urls.routing}&wait=60s"))
@@ -193,15 +196,15 @@ async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
     api: ApiClient, node: Node, fast_path_counts: Counter[str]
 ):
     urls = await create_poll_urls(api)
-    await api.get(f"{urls.ns_path}/routing", Host="127.0.0.1")  # the fast path needs a known Host
+    encode = partial(encode_get, host=known_host(node))
     fast_path_counts.clear()
     async with raw_connection(node) as (reader, writer):
         # A request behind an open poll moves that poll to the ordinary path, and gets its response
         # second.
-        writer.write(encode_get(f"{urls.routing}&wait=60s", request_id="a"))
+        writer.write(encode(f"{urls.routing}&wait=60s", request_id="a"))
         await wait_for_polls(api, count=1)
         assert fast_path_counts == {"accepted": 1}
-        writer.write(encode_get(f"{urls.ns_path}/routing", request_id="b"))
+        writer.write(encode(f"{urls.ns_path}/routing", request_id="b"))
         await writer.drain()
         await asyncio.sleep(0.05)
         await wait_for_polls(api, count=1)  # now on the ordinary path
@@ -211,9 +214,9 @@ async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
         # A disconnect frees the poll even if another request is queued behind it.
         await api.look_up_owner(urls.ns_path, "a")  # or its assignment would end the next poll
         cursor = (await api.get(f"{urls.ns_path}/routing")).body["cursor"]
-        writer.write(encode_get(f"{urls.ns_path}/routing?after={cursor}&wait=60s", request_id="c"))
+        writer.write(encode(f"{urls.ns_path}/routing?after={cursor}&wait=60s", request_id="c"))
         await wait_for_polls(api, count=1)
-        writer.write(encode_get(f"{urls.ns_path}/routing", request_id="d"))
+        writer.write(encode(f"{urls.ns_path}/routing", request_id="d"))
         await writer.drain()
     await wait_for_polls(api, count=0)
 
@@ -316,7 +319,7 @@ async def test_pending_requests_are_freed_without_garbage_collection(
     gc.collect()
     gc.disable()
     try:
-        await api.heartbeat(urls.ns_path, "e1")
+        await api.heartbeat(urls.ns_path, "e1", sequence=2)
         await api.get(f"{urls.routing}&wait=10ms")
         assert fast_path_counts == {"accepted": 2}
         # A `PendingRequest` is the fast path's record of a waiting request. With the collector
@@ -327,6 +330,7 @@ async def test_pending_requests_are_freed_without_garbage_collection(
 
 
 async def test_idle_connection_does_not_keep_its_last_response(api: ApiClient):
+    """aiohttp keeps the last response of an open connection, so the node must clear its body."""
     ns_path = await api.create_namespace()
     raw = (await api.get(ns_path)).raw
     assert not [

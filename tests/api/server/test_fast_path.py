@@ -88,7 +88,8 @@ async def test_commits_and_errors_fall_back_with_their_body(
     api: ApiClient, fast_path_counts: Counter[str]
 ):
     ns_path = await api.create_namespace()
-    # A join skips the fast path, which would cost it a second confirmation.
+    # The fast path declines an unknown executor at once. Its join needs the ordinary path, and
+    # trying both paths would have the leadership confirmed twice.
     assert (await api.heartbeat(ns_path, "e1")).status == 200
     assert fast_path_counts["accepted"] == 0
     # A change of address is accepted, and then falls back to be committed.
@@ -190,10 +191,10 @@ async def test_only_authorized_requests_are_accepted_and_denials_count_once(
         tokens.revoke("router")
         node.reload()
 
-        async def is_unknown() -> bool:
+        async def is_router_token_rejected() -> bool:
             return await look_up(**tokens.bearer("router")) == (401, "ordinary")
 
-        await until(is_unknown)
+        await until(is_router_token_rejected)
 
 
 async def test_many_assignments_fall_back_with_the_same_response(

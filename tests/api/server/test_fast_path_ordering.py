@@ -107,7 +107,8 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(
 ):
     """A header that repeats on a connection is not parsed again, but each body must be read.
 
-    Each round changes the address, which needs a commit and so the ordinary path.
+    Every request has the same header. Each round changes the address in the body, which needs a
+    commit and so the ordinary path.
     """
     ns_path = await create_namespace_with_owned_shard(api)
     async with raw_connection(node) as (reader, writer):
@@ -167,14 +168,19 @@ async def test_disconnect_cancels_the_pending_confirmation(
 
 
 @pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["same address", "new address to commit"])
-async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyPatch, address: str):
+async def test_a_stopping_listener_waits_for_a_pending_response(
+    monkeypatch: pytest.MonkeyPatch, address: str
+):
+    """Only the listener stops, so the node still leads and can accept the heartbeat."""
     limits = "[limits]\nshutdown_timeout_s = 60"  # longer than the test waits for anything
     async with ready_node_and_client(extra_toml=limits) as (node, api):
         ns_path = await create_namespace_with_owned_shard(api)
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
+            # The connection is a reused one, like that of a running executor.
             writer.write(encode_get(f"{ns_path}/shards/7/owner", request_id="first"))
             assert await read_ids_of_ok_responses(reader, count=1) == ["first"]
+
             writer.write(encode_heartbeat(ns_path, sequence=2, request_id="a", address=address))
             await confirmations.wait_until_pending()
             stopping = asyncio.create_task(node._listener.stop())
@@ -188,15 +194,17 @@ async def test_shutdown_waits_for_a_pending_response(monkeypatch: pytest.MonkeyP
 async def test_pending_heartbeat_gets_503_when_the_node_stops(
     monkeypatch: pytest.MonkeyPatch,
 ):
+    """A node stops leading before it stops its listener, so it can no longer renew the lease."""
     limits = "[limits]\nshutdown_timeout_s = 60"
     async with ready_node_and_client(extra_toml=limits) as (node, api):
         ns_path = await create_namespace_with_owned_shard(api)
         confirmations = DelayedConfirmations(node, monkeypatch)
         async with raw_connection(node) as (reader, writer):
+            # The connection is a reused one, like that of a running executor.
             writer.write(encode_get(f"{ns_path}/shards/7/owner", request_id="first"))
             assert await read_ids_of_ok_responses(reader, count=1) == ["first"]
 
-            # The incomplete second request must get no response.
+            # The incomplete heartbeat "b" must get no response.
             writer.write(
                 encode_heartbeat(ns_path, sequence=2, request_id="a")
                 + encode_heartbeat(ns_path, sequence=3, request_id="b")[:20]
