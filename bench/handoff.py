@@ -146,7 +146,7 @@ async def running_etcd(folder: Path, ownership: OwnershipTracker) -> AsyncIterat
 async def time_moves(
     ownership: OwnershipTracker, request_move: RequestMove, move_count: int
 ) -> dict[str, float]:
-    """RequestMove each shard in turn to the other executor. Return the seconds by row label."""
+    """Move each shard in turn to the other executor. Return the seconds by row label."""
     keys = [str(number) for number in range(SHARD_COUNT)]
     for key in keys:
         await ownership.wait_until_running(key, EXECUTOR_NAMES)

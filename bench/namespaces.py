@@ -45,7 +45,8 @@ async def create_namespace(
         "initial_hold_s": 1.0,  # the wait for more executors before the first assignment
         "max_shards": 1_000_000,
         "balancer": {"mode": "dry_run"},  # it still plans, but only the benchmark causes moves
-        # A new namespace assigns nothing during its claim window, which lasts for one lease.
+        # A new namespace assigns nothing during its claim window, which lasts for one lease. To
+        # shorten that wait, it is created with a short lease and gets `policy` afterwards.
         **SHORT_LEASE,
     }
     await nodes.request_leader("PUT", NAMESPACE_PATH, {**kind, "policy": first_policy})

@@ -1,9 +1,9 @@
 """The balancing methods that the benchmark compares with our planner, and their common interface.
 
-`Hashing` never moves a shard. `UberRule` is the rule of Cadence's shard manager, and `MergifyRule`
-that of Mergify's worker balancer. Both are reimplemented from their published descriptions, and
-share no code with our planner. Where a description leaves a detail open, the class docstring states
-our choice, which favours that method.
+`Hashing` never moves a shard. `UberRule` is the rule of the shard manager in Uber's Cadence, and
+`MergifyRule` that of Mergify's worker balancer. Both are reimplemented from their published
+descriptions, and share no code with our planner. Where a description leaves a detail open, the
+class docstring states our choice, which favours that method.
 
 A pass is one run of a method, with a limited number of moves. "Hot" and "cold" mean high and low
 load. Executors are identified by number.
@@ -94,15 +94,15 @@ class UberRule:
     ) -> str | None:
         """Return the shard that most reduces the gap between the two executors, if any."""
         gap = placement.executor_loads[source] - placement.executor_loads[target]
-        # The most load that the target may receive.
-        room = self.hot_ratio * mean - placement.executor_loads[target] if self.is_guarded else gap
+        load_until_target_is_hot = self.hot_ratio * mean - placement.executor_loads[target]
+        movable_load_max = load_until_target_is_hot if self.is_guarded else gap
         # Moving half of the gap would make the two executors equal.
-        ideal_load = min(gap / 2.0, room)
+        ideal_load = min(gap / 2.0, movable_load_max)
         gains_and_keys = [
             # The gain is proportional to the drop in the sum of squared executor loads.
             (load * (gap - load), key)
             for load, key in placement.shards_nearest_load(source, ideal_load, excluded)
-            if 0.0 < load < gap and load <= room
+            if 0.0 < load < gap and load <= movable_load_max
         ]
         if not gains_and_keys:
             return None

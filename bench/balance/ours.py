@@ -23,6 +23,7 @@ from coordinator.core.planner import (
 
 DEFAULT_BALANCER_POLICY: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006
+"""Both gaps of the level `tight`, which operators can choose when they preview a plan."""
 
 
 @dataclass(slots=True)
@@ -33,7 +34,7 @@ class OurPlanner:
     """
 
     start_gap: float = DEFAULT_BALANCER_POLICY.start_gap
-    """Balancing starts when it could close a gap of this size."""
+    """Balancing starts when a move or swap would close a gap of at least this size."""
     stop_gap: float = DEFAULT_BALANCER_POLICY.stop_gap
     """Once it has started, it continues down to gaps of this size."""
     quiet_mark: float | None = None

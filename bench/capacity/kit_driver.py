@@ -50,8 +50,8 @@ def _make_executor(group: KitGroup, name: str, counts: ExecutorCounts) -> Execut
     async def stop(shard: Shard) -> None:
         running_keys.discard(shard.key)
         counts.shards_owned -= 1
-        # At rest, a shard stops only if its executor loses the lease. This counts each such shard,
-        # which is enough because the benchmark only checks for zero.
+        # No shard moves in this benchmark, so a stop means a lost lease. An executor is counted
+        # once for each of its shards, but the benchmark only checks that the count is zero.
         counts.lost_lease += 1
 
     async def loads() -> dict[str, float]:

@@ -37,6 +37,9 @@ SHARDS_PER_EXECUTOR: Final = 10
 """If the cluster refuses some executors, the others get more."""
 LARGE_JOIN_GRACE_S: Final = 60.0
 """With the large settings, how long a group's refused executors get to retry their joins."""
+LARGE_CPU_WINDOW_HEARTBEATS: Final = 2 / 3
+"""With the large settings, the length of a CPU measurement in heartbeat intervals: 10 s in the full
+run."""
 
 
 async def measure(folder: Path, sizes: Sizes) -> Table:
@@ -53,6 +56,7 @@ async def _measure_default_settings(folder: Path, sizes: Sizes, samples: Samples
     executor_count = sizes.group_count * sizes.executors_per_group
     shard_count = executor_count * SHARDS_PER_EXECUTOR
     async with running_cluster(folder, shard_count, sizes.policy_overrides) as cluster:
+        # Refusals are expected here, so the grace is short. It is 5 s in the full run.
         await _grow_fleet(cluster, sizes, executor_count, grace_s=sizes.cpu_window_s)
         await cluster.allow_and_await_assignment()  # none were assigned during the joins
         await _record_size_and_cpu(cluster, samples, DEFAULT_COLUMN, sizes.cpu_window_s)
@@ -64,14 +68,15 @@ async def _measure_large_settings(folder: Path, sizes: Sizes, samples: Samples) 
     settings = tomllib.loads(LARGE_SETTINGS.read_text(encoding="utf-8"))
     policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy_overrides}
     heartbeat_interval_s = policy["heartbeat_interval_s"]
-    cpu_window_s = 2 / 3 * heartbeat_interval_s  # 10 s in the full run
+    cpu_window_s = LARGE_CPU_WINDOW_HEARTBEATS * heartbeat_interval_s
     executor_count = sizes.group_count * sizes.executors_per_group
     shard_count = executor_count * SHARDS_PER_EXECUTOR
     async with running_cluster(folder, shard_count, policy, limits=settings["limits"]) as cluster:
-        group = SimulatedGroup(
+        # The victims, one for each round, are the executors that will crash.
+        victim_group = SimulatedGroup(
             cluster.nodes.urls, NAMESPACE, executor_count=sizes.rounds, join_spread_s=0.0
         )
-        async with running_simulated_group(group) as victims:
+        async with running_simulated_group(victim_group) as victims:
             await _grow_fleet(cluster, sizes, executor_count - len(victims), LARGE_JOIN_GRACE_S)
             await cluster.allow_and_await_assignment(local_executors=victims)
             for _ in range(sizes.rounds):

@@ -74,11 +74,10 @@ async def _measure_without_replacement(
 
 async def _kill_a_worker(server: AppServer) -> Kill:
     """Request each key once, through the workers in turn, and kill the first key's owner."""
+    # All servers share one SQLite file of counts, so each uses keys of its own.
+    keys = [f"{server.name}-{key}" for key in KEYS]
     async with server.connect_clients(count=2) as clients:
-        responses = [
-            await clients[index % 2].increment(f"{server.name}-{key}")
-            for index, key in enumerate(KEYS)
-        ]
+        responses = [await clients[index % 2].increment(key) for index, key in enumerate(keys)]
     require_consecutive_counts(responses)
     kill = Kill(time.monotonic(), responses[0].worker_pid, responses)
     os.kill(kill.worker_pid, signal.SIGKILL)
@@ -98,7 +97,8 @@ async def _wait_until_keys_served(server: AppServer, kill: Kill) -> float:
         later = await asyncio.gather(*(_increment_with_retries(server, old.key) for old in earlier))
     served_at = time.monotonic()
     if server.app is SHARDED_COUNTER:
-        # It saves a count only when the key's shard stops, so the killed worker's start again at 1.
+        # This counter saves a count only when the key's shard stops. The kill therefore lost the
+        # counts of that worker's keys, and they begin at 1 again.
         earlier = [old for old in earlier if old.worker_pid != kill.worker_pid]
     require_consecutive_counts(earlier + later)
     return served_at
