@@ -68,8 +68,10 @@ def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
     # `cooldown_h`. The excess is the fraction by which the hottest executor is above the bound.
     hourly_loads = read_flights()
     uber = replay(hourly_loads, UberRule(), horizon_h=72, cooldown_h=0)
-    ours = replay(hourly_loads, OurPlanner(), horizon_h=72, cooldown_h=18)
-    assert ours.mean_excess <= min(0.06, 0.9 * uber.mean_excess)
+    # The coordinator's default cooldown is a quarter of the horizon.
+    ours = replay(hourly_loads, OurPlanner(), horizon_h=72, cooldown_h=72 / 4)
+    assert ours.mean_excess <= 0.06
+    assert ours.mean_excess <= 0.9 * uber.mean_excess
     assert ours.move_count <= 20
 
 
@@ -78,8 +80,9 @@ def test_the_command_compares_the_methods_on_a_users_own_files(tmp_path, capsys)
     assert command.main(["--data", str(tmp_path), "--solver-seconds", "0", "--json"]) == 0
     table = json.loads(capsys.readouterr().out)["tables"]["balance"]
     row = dict(zip(table["head"], table["lines"][0], strict=True))
-    # Each cell is the hottest executor's load divided by the mean.
-    assert float(row["Hashing"]) > float(row["Ours, tight"]) >= float(row["Bound"]) == 1.0
+    # Each cell is the hottest executor's load divided by the mean, so 1 is a perfect balance.
+    assert float(row["Bound"]) == 1.0
+    assert float(row["Hashing"]) > float(row["Ours, tight"]) >= 1.0
 
 
 @pytest.mark.parametrize(

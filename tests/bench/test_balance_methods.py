@@ -63,8 +63,9 @@ def test_uber_skips_shards_in_cooldown() -> None:
 
 
 def test_without_a_cold_executor_uber_acts_only_if_the_hottest_is_far_above_the_mean() -> None:
-    at_129_percent = placement_of(a=[9, 5], b=[9.8], c=[9.8], d=[9.8])
-    assert UberRule(is_guarded=False).run_pass(at_129_percent, in_cooldown=()) == []
+    at_129_percent = placement_of(a=[13, 1], b=[9.8], c=[9.8], d=[9.8])
+    assert UberRule().run_pass(at_129_percent, in_cooldown=()) == []
+    assert UberRule(severe_ratio=1.25).run_pass(at_129_percent, in_cooldown=()) == ["a1"]
     at_145_percent = placement_of(a=[10, 4, 1, 0.6], b=[9.8], c=[9.8], d=[9.8], e=[9.8], f=[9.8])
     assert UberRule().run_pass(at_145_percent, in_cooldown=()) == ["a2"]
 
@@ -86,9 +87,12 @@ def test_mergify_moves_nothing_below_its_high_mark() -> None:
     assert MergifyRule().run_pass(at_130_percent, in_cooldown=()) == ["a1"]
 
 
-def test_mergify_makes_no_move_that_only_overloads_another_executor() -> None:
-    placement = placement_of(a=[9, 0.1], b=[5, 4], c=[4])
-    assert MergifyRule().run_pass(placement, in_cooldown=()) == []
+def test_mergify_makes_no_move_that_overloads_another_executor_or_hardly_helps() -> None:
+    # Moving the load of 10 would raise c to 14, and moving that of 0.1 improves too little.
+    placement = placement_of(a=[10, 0.1], b=[5, 4], c=[4])
+    method = MergifyRule()
+    assert method.run_pass(placement, in_cooldown=()) == []
+    assert method.overloaded == {placement.owner_by_key["a0"]}
 
 
 def test_a_pass_of_our_planner_that_runs_out_of_moves_is_marked_unfinished() -> None:

@@ -29,6 +29,8 @@ WARM_UP_S: Final = 180.0
 AT_REST_MINUTES: Final = 16
 """A fleet is at rest after this long without a move: more than a moved shard's cooldown."""
 SHARDS_PER_EXECUTOR: Final = 25
+UTILISATION: Final = 0.45
+"""The mean load of an executor, unless a scenario chooses another."""
 
 Scenario = Callable[["SimulatedFleet"], Awaitable[None]]
 Trace = Callable[[str], object]
@@ -56,7 +58,8 @@ class ScenarioResult:
     downtime_s: float
     """The time for which shards did not run, summed over all shards."""
     peak_imbalance: float
-    """The highest load that an executor reached by receiving shards, over the best possible."""
+    """The highest load that an executor reached by receiving shards, divided by the best possible
+    load of the hottest executor."""
     peak_load: float
     failed_start_count: int
     park_count: int
@@ -145,7 +148,7 @@ class SimulatedFleet:
         self,
         executor_count: int,
         *,
-        utilisation: float = 0.45,
+        utilisation: float = UTILISATION,
         shard_count: int | None = None,
         version: str = "",
         warm_up_s: float = WARM_UP_S,
@@ -213,6 +216,7 @@ class SimulatedFleet:
     # Requirements
 
     def require(self, is_met: object, failure_message: str) -> None:
+        """Record the failure unless `is_met` is truthy. The scenario continues either way."""
         if not is_met:
             self._log(f"UNMET {failure_message}")
             self._unmet_requirements.append(failure_message)
@@ -267,10 +271,9 @@ class SimulatedFleet:
 
     def _result(self) -> ScenarioResult:
         ledger, balanced_since = self.ledger, self.monitor.balanced_since
+        balanced_after_s = None if balanced_since is None else balanced_since - self._last_event_at
         return ScenarioResult(
-            balanced_after_s=None
-            if balanced_since is None
-            else balanced_since - self._last_event_at,
+            balanced_after_s=balanced_after_s,
             move_count=ledger.moves_by_shard.total(),
             downtime_s=ledger.downtime_s(self.cluster.now()),
             peak_imbalance=max(self.monitor.peak_imbalance_by_executor.values(), default=0.0),
@@ -323,8 +326,10 @@ class SimulatedFleet:
 
 
 class _LoopStartingAtZero(asyncio.SelectorEventLoop):
+    """Makes virtual time start at 0, so that times round the same way in every run."""
+
     def time(self) -> float:
-        """Virtual time starts from this value, so that times round the same way in every run."""
+        """`LocalCluster` starts its virtual clock from this value, and replaces this method."""
         return 0.0
 
 

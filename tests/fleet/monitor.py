@@ -6,7 +6,7 @@ executor's capacity. *Live* executors are neither paused nor dead, and *serving*
 carry load.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from tests.fleet.ledger import Ledger
@@ -54,18 +54,27 @@ class BalanceMonitor:
         hottest_load = max(loads.values(), default=0.0)
         self.peak_load = max(self.peak_load, hottest_load)
         self.imbalance = self._relative_to_best(hottest_load, executor_count=max(1, len(serving)))
-        if self.imbalance > IMBALANCE_MAX + ROUNDING or self.count_down_shards(now, HANDOFF_S):
+        # A brief handoff does not end a balanced period, but none begins during a handoff.
+        has_lasting_outage = self.count_down_shards(now, for_at_least_s=HANDOFF_S) > 0
+        if self.imbalance > IMBALANCE_MAX + ROUNDING or has_lasting_outage:
             self.balanced_since = None
-        elif self.balanced_since is None and not self.count_down_shards(now):
+        elif self.balanced_since is None and self.count_down_shards(now) == 0:
             self.balanced_since = now
 
+        # Executors that joined during a shard's handoff could not have taken that shard. The best
+        # possible load is therefore computed without them, unless there are no others.
+        joined_earlier_count = sum(process.joined_at <= now - HANDOFF_S for process in serving)
+        self._update_peak_imbalances(loads, executor_count=joined_earlier_count or len(live))
+
+    def _update_peak_imbalances(
+        self, loads: Mapping[ExecutorProcess, float], executor_count: int
+    ) -> None:
+        """Consider only executors that have started shards and gained load since the last call."""
+        peaks = self.peak_imbalance_by_executor
         for process, load in loads.items():
             has_started_shards = process.start_count > self._previous_start_counts.get(process, 0)
             if has_started_shards and load > self._previous_loads.get(process, 0.0):
-                # An executor that joined after these shards were assigned could not take them.
-                available_count = sum(other.joined_at <= now - HANDOFF_S for other in serving)
-                imbalance = self._relative_to_best(load, available_count or len(live))
-                peaks = self.peak_imbalance_by_executor
+                imbalance = self._relative_to_best(load, executor_count)
                 peaks[process.name] = max(imbalance, peaks.get(process.name, 0.0))
             self._previous_start_counts[process] = process.start_count
             self._previous_loads[process] = load

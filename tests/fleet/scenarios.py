@@ -13,7 +13,13 @@ exceeds `IMBALANCE_MAX`, which is 1.25. Serving executors are those that should 
 import asyncio
 from typing import Final
 
-from tests.fleet.harness import SHARDS_PER_EXECUTOR, WARM_UP_S, Scenario, SimulatedFleet
+from tests.fleet.harness import (
+    SHARDS_PER_EXECUTOR,
+    UTILISATION,
+    WARM_UP_S,
+    Scenario,
+    SimulatedFleet,
+)
 from tests.fleet.monitor import IMBALANCE_MAX
 from tests.fleet.process import NAMESPACE
 
@@ -30,7 +36,7 @@ def _require_no_parked_shards(fleet: SimulatedFleet) -> None:
 
 async def _start_one_executor_early(fleet: SimulatedFleet, shards_each: int) -> None:
     size = fleet.requested_size(default=8)
-    await fleet.declare_shards(count=shards_each * size, total_load=0.45 * size)
+    await fleet.declare_shards(count=shards_each * size, total_load=UTILISATION * size)
     fleet.launch_executor()
     await asyncio.sleep(20)
     fleet.mark_event(f"{size - 1} executors join")
@@ -52,7 +58,7 @@ async def idle_shards(fleet: SimulatedFleet) -> None:
     size = fleet.requested_size(default=8)
     fleet.workload.load_reporting = "add_load"
     keys = await fleet.declare_shards(
-        count=SHARDS_PER_EXECUTOR * size, total_load=0.45 * (size // 2)
+        count=SHARDS_PER_EXECUTOR * size, total_load=UTILISATION * (size // 2)
     )
     for key in fleet.rng.sample(keys, round(0.06 * len(keys))):
         fleet.workload.demand_by_shard[key] = 0.0
@@ -68,7 +74,7 @@ async def mostly_idle(fleet: SimulatedFleet) -> None:
     size = fleet.requested_size(default=8)
     fleet.workload.load_reporting = "add_load"
     count = SHARDS_PER_EXECUTOR * size
-    await fleet.declare_shards(count=count // 10, total_load=0.45 * (size // 2))
+    await fleet.declare_shards(count=count // 10, total_load=UTILISATION * (size // 2))
     await fleet.declare_shards(count=count - count // 10, total_load=0.0)
     fleet.launch_executors(size // 2)
     await asyncio.sleep(WARM_UP_S)
@@ -172,17 +178,20 @@ async def database_down(fleet: SimulatedFleet) -> None:
     fleet.workload.is_database_down = True
     joined = fleet.launch_executors(size - size // 2)
     await asyncio.sleep(60)
-    failures_minute_1, stops_minute_1 = len(ledger.failed_starts), ledger.stop_count
+    failures_in_minute_1, stops_in_minute_1 = len(ledger.failed_starts), ledger.stop_count
     await asyncio.sleep(60)
-    failures_minute_2 = len(ledger.failed_starts) - failures_minute_1
-    # The leader must back off: fewer attempts, and at most one more shard per new executor.
+    failures_in_minute_2 = len(ledger.failed_starts) - failures_in_minute_1
+    # The leader must back off. In the second minute it makes fewer attempts, and takes at most one
+    # running shard away for each new executor.
     fleet.require_at_most(
-        f"failed starts in minute 2, after {failures_minute_1} in minute 1",
-        failures_minute_2,
-        limit=0.75 * failures_minute_1,
+        f"failed starts in minute 2, after {failures_in_minute_1} in minute 1",
+        failures_in_minute_2,
+        limit=0.75 * failures_in_minute_1,
     )
     fleet.require_at_most(
-        "healthy shards stopped in minute 2", ledger.stop_count - stops_minute_1, limit=len(joined)
+        "healthy shards stopped in minute 2",
+        ledger.stop_count - stops_in_minute_1,
+        limit=len(joined),
     )
     fleet.mark_event("the database is back")
     fleet.workload.is_database_down = False
@@ -275,16 +284,13 @@ async def new_shards(fleet: SimulatedFleet) -> None:
     await fleet.operator.cordon_executor(NAMESPACE, empty_executor)
     # Loads are unknown at placement, so heavier shards could overload an executor by chance alone.
     shard_load_max = 0.05
-    await fleet.declare_shards(
-        count=250 * size, total_load=0.45 * size, shard_load_max=shard_load_max
-    )
+    old_count, old_load = 250 * size, UTILISATION * size
+    await fleet.declare_shards(old_count, old_load, shard_load_max)
     fleet.launch_executors(size - 1)
     await asyncio.sleep(90)
     fleet.mark_event("new shards are declared")
     await fleet.operator.uncordon_executor(NAMESPACE, empty_executor)
-    await fleet.declare_shards(
-        count=125 * size, total_load=0.225 * size, shard_load_max=shard_load_max
-    )
+    await fleet.declare_shards(old_count // 2, old_load / 2, shard_load_max)
     await fleet.require_balanced(after_event_s=300)
     fleet.require_at_most("peak load", fleet.monitor.peak_load, limit=1)
 
@@ -303,7 +309,7 @@ async def failing_executor(fleet: SimulatedFleet) -> None:
     later_failures = fleet.ledger.failed_starts - early_failures
     probe_loads = [demand[failure.key] for failure in later_failures]
     mean_shard_load = sum(demand.values()) / len(demand)
-    fleet.require(probe_loads, "the executor was never probed after the first 2 min")
+    fleet.require(bool(probe_loads), "the executor was never probed after the first 2 min")
     fleet.require_at_most("heaviest probe", max(probe_loads, default=0), limit=mean_shard_load)
     _require_no_parked_shards(fleet)
 
@@ -312,14 +318,15 @@ async def crashing_executor(fleet: SimulatedFleet) -> None:
     """An executor crashes every minute for 20 min."""
     await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=8))
     process = fleet.rng.choice(fleet.serving_executors)
-    starts_by_restart = []
+    start_counts_after_each_crash = []
     for _ in range(20):
         fleet.mark_event(f"{process.name} crashes")
         process = await fleet.crash_and_restart(process)
         await fleet.sleep_until(after_event_s=60)
-        starts_by_restart.append(process.start_count)
+        start_counts_after_each_crash.append(process.start_count)
+    _after_first, _after_second, *later_start_counts = start_counts_after_each_crash
     fleet.require_at_most(
-        "shards given to it after its third crash", sum(starts_by_restart[2:]), limit=10
+        "shards given to it after its third crash", sum(later_start_counts), limit=10
     )
     await fleet.require_all_running(after_event_s=60)
     _require_no_parked_shards(fleet)
@@ -328,8 +335,8 @@ async def crashing_executor(fleet: SimulatedFleet) -> None:
 async def slow_drain(fleet: SimulatedFleet) -> None:
     """One of 4 executors is drained of about 251 shards whose starts take 20 s."""
     size = fleet.requested_size(default=4)
-    # Each executor gets almost four times as many shards as a drain may move at once.
-    await fleet.start_and_warm_up(executor_count=size, shard_count=251 * size)
+    shards_each = 251  # almost four times `DRAIN_HANDOFFS_MAX`
+    await fleet.start_and_warm_up(executor_count=size, shard_count=shards_each * size)
     process = max(fleet.serving_executors, key=lambda process: len(process.running_shards))
     fleet.workload.shard_start_s = 20.0
     fleet.mark_event(f"{process.name} is drained of {len(process.running_shards)} shards")
@@ -370,6 +377,7 @@ async def undeclared_capacity(
 
 async def undeclared_capacity_low(fleet: SimulatedFleet) -> None:
     """As undeclared_capacity, at 0.9 requests/s each, which looks like 90 % of a capacity of 1."""
+    # At 45 % of this full load, each executor serves 0.9 requests/s.
     await undeclared_capacity(fleet, full_load_requests_per_s=2.0)
 
 

@@ -106,7 +106,7 @@ async def poison_crash(fleet: SimulatedFleet) -> None:
 
 
 async def square_wave(fleet: SimulatedFleet) -> None:
-    """Two halves of 4 executors alternate between 1.6 and 0.4 times their load for 30 min."""
+    """For 30 min, two of 4 executors get 1.6 times their load and two 0.4 times, in turns."""
     await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=4))
     await fleet.wait_until_at_rest()
     demand, moves = fleet.workload.demand_by_shard, fleet.ledger.moves_by_shard
@@ -136,13 +136,13 @@ async def brief_spikes(fleet: SimulatedFleet) -> None:
     await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=4), utilisation=0.65)
     await fleet.wait_until_at_rest()
     demand = fleet.workload.demand_by_shard
+    spike_load = 0.63  # takes an executor from about 65 % to about 128 % of its capacity
     for process in fleet.serving_executors:
         key = fleet.rng.choice(sorted(process.running_shards))
         fleet.mark_event(f"{key} spikes")
-        # This takes the executor from about 65 % to about 128 % of its capacity.
-        demand[key] += 0.63
+        demand[key] += spike_load
         await asyncio.sleep(20)
-        demand[key] -= 0.63
+        demand[key] -= spike_load
         await asyncio.sleep(100)
     fleet.require_at_most("shards stopped", fleet.ledger.stop_count, limit=0)
 

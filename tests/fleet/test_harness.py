@@ -22,10 +22,8 @@ async def start_two_executors(fleet: SimulatedFleet):
     return fleet.serving_executors
 
 
-@pytest.mark.parametrize(
-    ("move_count", "imbalance", "is_balanced"), [(1, 5 / 4, True), (2, 6 / 4, False)]
-)
-def test_moves_downtime_and_imbalance_are_measured(move_count, imbalance, is_balanced):
+@pytest.mark.parametrize(("move_count", "is_balanced"), [(1, True), (2, False)])
+def test_moves_downtime_and_imbalance_are_measured(move_count, is_balanced):
     async def scenario(fleet: SimulatedFleet):
         source, target = await start_two_executors(fleet)
         for key in list(source.running_shards)[:move_count]:
@@ -36,7 +34,8 @@ def test_moves_downtime_and_imbalance_are_measured(move_count, imbalance, is_bal
     assert result.move_count == move_count
     downtime_per_move_s = SHARD_STOP_S + Workload().shard_start_s
     assert result.downtime_s == pytest.approx(move_count * downtime_per_move_s, rel=0.3)
-    assert result.peak_imbalance == pytest.approx(imbalance)
+    # The target had four shards, which is the best possible, and now also has the moved ones.
+    assert result.peak_imbalance == pytest.approx((4 + move_count) / 4)
     assert (result.balanced_after_s is not None) == is_balanced
     assert (result.unmet_requirements == ()) == is_balanced
 
@@ -66,21 +65,27 @@ def test_a_second_owner_within_the_first_ones_lease_fails_the_run():
     assert result.unmet_requirements == ("double owners: 1, allowed 0",)
 
 
-def test_a_killed_executors_shards_wait_for_its_lease_and_the_seed_determines_the_trace():
-    async def scenario(fleet: SimulatedFleet):
-        await fleet.start_and_warm_up(executor_count=4, shard_count=20, warm_up_s=20)
-        fleet.mark_event("kill")
-        victim = fleet.serving_executors[0]
-        victims_keys = set(victim.running_shards)
-        assert victims_keys
-        victim.kill()
-        await asyncio.sleep(7)  # less than the default lease of 10 s
-        assert victims_keys <= fleet.ledger.down_since_by_shard.keys()
-        await fleet.require_all_running(after_event_s=20)
+async def kill_one_executor(fleet: SimulatedFleet):
+    """A scenario that requires the killed executor's shards to be down, and later to run again."""
+    await fleet.start_and_warm_up(executor_count=4, shard_count=20, warm_up_s=20)
+    fleet.mark_event("kill")
+    victim = fleet.serving_executors[0]
+    victims_keys = set(victim.running_shards)
+    assert victims_keys
+    victim.kill()
+    await asyncio.sleep(7)  # less than the default lease of 10 s
+    assert victims_keys <= fleet.ledger.down_since_by_shard.keys()
+    await fleet.require_all_running(after_event_s=20)
 
+
+def test_a_killed_executors_shards_are_down_until_its_lease_has_ended():
+    assert run_scenario(kill_one_executor, RunParameters()).unmet_requirements == ()
+
+
+def test_the_seed_determines_the_trace():
     def trace_of(seed):
         lines = []
-        result = run_scenario(scenario, RunParameters(seed), trace=lines.append)
+        result = run_scenario(kill_one_executor, RunParameters(seed), trace=lines.append)
         assert result.unmet_requirements == ()
         return lines
 

@@ -1,7 +1,7 @@
 """Random kills and pauses of real executor processes get no healthy shard parked as poison.
 
 Three real nodes run with the default policy. Each executor is a tests/system/worker.py process,
-which logs its starts and stops to a file.
+whose shards keep writing to a SQLite store. It logs their starts and stops to an events file.
 """
 
 import asyncio
@@ -59,10 +59,10 @@ async def test_five_kills_and_pauses_in_three_minutes_park_no_shard(tmp_path, se
                 name,
                 nodes.urls,
                 NAMESPACE,
-                # Each has its own SQLite file, since a paused process may hold the file's lock.
+                # Each has its own store, since a paused process may hold the store's lock.
                 store=str(tmp_path / f"{name}.db"),
                 events_file=str(events_files[name]),
-                pause_s=2.0,  # between a shard's writes to that file
+                pause_s=2.0,  # between a shard's writes to the store
             )
             settings_json = msgspec.json.encode(settings).decode()
             await executors.start(

@@ -25,9 +25,11 @@ CEILING_RATIO: Final = 1.25
 """Each executor's memory ceiling, as a multiple of the mean memory per executor."""
 PASSES_MAX: Final = 500
 
-# The load differences at which balancing starts and stops. The preset "tight" balances as evenly as
-# it can, however many moves that takes.
-_START_GAP, _STOP_GAP = LEVELS["tight"] or (0.0, 0.0)
+# A level gives the load differences at which balancing starts and stops. "tight" balances as evenly
+# as it can, however many moves that takes.
+_TIGHT_GAPS: Final = LEVELS["tight"]
+assert _TIGHT_GAPS is not None  # only the level "default" has no gaps of its own
+_START_GAP, _STOP_GAP = _TIGHT_GAPS
 _OPTIONS: Final = PlanOptions(start_gap=_START_GAP, stop_gap=_STOP_GAP, budget=32, per_executor=4)
 
 
@@ -45,11 +47,11 @@ class CeilingCase:
 
     @classmethod
     def with_derived_ceiling(
-        cls, loads: dict[str, float], memory: dict[str, int], executors: int
+        cls, loads: dict[str, float], memory: dict[str, int], executor_count: int
     ) -> "CeilingCase":
         """Name the executors and derive their ceiling."""
-        names = tuple(f"e{number}" for number in range(executors))
-        ceiling = floor(CEILING_RATIO * sum(memory.values()) / executors)
+        names = tuple(f"e{number}" for number in range(executor_count))
+        ceiling = floor(CEILING_RATIO * sum(memory.values()) / executor_count)
         return cls(loads, memory, names, ceiling)
 
     def hottest_to_mean(self, owners: Mapping[str, str]) -> float:

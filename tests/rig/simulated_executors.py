@@ -82,6 +82,7 @@ class SimulatedExecutor:
         self.lease_ends_at = math.inf
         """When the lease ends; infinite until the executor has joined."""
         self.renewed_at = NEVER
+        """When the last successful heartbeat was sent."""
         self.is_refused = False
         self.has_lost_lease = False
         self._group = group
@@ -135,8 +136,10 @@ class SimulatedExecutor:
         )
         self.has_lost_lease |= time.monotonic() > self.lease_ends_at
         if status != 200:
-            # A connection that failed well before the timeout is a different error.
-            if status == NO_RESPONSE and time.monotonic() > sent_at + 0.99 * timeout_s:
+            # `NO_RESPONSE` covers timeouts and failed connections, but the kit's retry delays
+            # distinguish them. The 1 % allows for a timer that fires slightly early.
+            has_timed_out = time.monotonic() > sent_at + 0.99 * timeout_s
+            if status == NO_RESPONSE and has_timed_out:
                 self._last_error = TimedOut("no response")
             else:
                 self._last_error = error_of(Response(status, body=content))
@@ -208,8 +211,8 @@ class SimulatedExecutor:
         return Report(
             epochs=self.epoch_by_shard.copy(),
             memory={},
-            connected=(),
-            measured=count,
+            connected=(),  # the shards with open client connections
+            measured=count,  # the number of shards with a load
             load=load,
             needs_attention=load >= NEARLY_FULL_RATIO,
         )

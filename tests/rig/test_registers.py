@@ -1,8 +1,10 @@
 """The rig's registers detect lost writes in a cluster.
 
-A register holds one number: 0 at first, then 1, 2, 3 and so on. Its history judges a read that
-began after `newest_write` was acknowledged and that returned `value`. The verdict is an error
-message, or None if the value is valid.
+A register is one number in the cluster. It is 0 at first, and a writer sets it to 1, 2, 3 and so
+on. A write is acknowledged, definitely refused, or has an unknown outcome.
+
+`error_in_read` checks the `value` that a read returned, given the `newest_write` that had been
+acknowledged when the read began. It returns an error message, or None if the value is valid.
 """
 
 import asyncio
@@ -91,14 +93,14 @@ async def test_writes_are_classified_as_acknowledged_refused_or_unknown():
     nodes.error_reasons = ["no_leader", "outcome_unknown"]
     refused = await registers.write(register_index=0, node="n1")
     unknown = await registers.write(register_index=0, node="n1")
-    unanswered = await registers.write(register_index=0, node="n2")
+    unreachable = await registers.write(register_index=0, node="n2")
 
     assert acknowledged.is_acknowledged
     assert refused.is_refused
     assert not refused.is_acknowledged
     assert not unknown.is_refused
-    assert unanswered.status is None
-    assert not unanswered.is_acknowledged
+    assert unreachable.status is None
+    assert not unreachable.is_acknowledged
     # The four writes had the values 1 to 4.
     (history,) = registers.histories
     assert history.acknowledged_at_by_value.keys() == {1}

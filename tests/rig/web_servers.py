@@ -35,7 +35,8 @@ class Servers:
         """Start `python -m ARGV` with these environment variables. It will listen on `port`."""
         variables |= {
             "SHARDCTL_ENDPOINTS": self.endpoints,
-            "TMPDIR": str(self.folder),  # where web workers lock the numbers in their names
+            # The middleware numbers its workers by lock files there, which tests must not share.
+            "TMPDIR": str(self.folder),
             "XDG_STATE_HOME": str(self.folder),
             "PYTHONPATH": str(_ROOT),
         }

@@ -119,13 +119,13 @@ def hashed_fleet(loads: Mapping[str, float], executor_count: int) -> Fleet:
 def plan_fine_tuning(
     executors: Sequence[PlanExecutor], shards: Mapping[str, Sequence[PlanShard]], **options: Any
 ) -> Plan:
-    """Plan one pass of fine tuning. The options must include both gaps and the budget."""
+    """Like `plan_tuning`, but without a `Fleet` and without defaults for the gaps and budget."""
     slices = rebalance.plan_tuning(executors, Holdings.of(shards), PlanOptions(**options))
     return run_to_completion(slices)
 
 
 def plan_tuning(fleet: Fleet, **options: Any) -> Plan:
-    """Plan fine tuning. By default, it closes load gaps of 10 % with up to 100 moves."""
+    """Plan a pass of fine tuning. By default, it closes load gaps of 10 % in up to 100 moves."""
     defaults = {"start_gap": 0.1, "stop_gap": 0.1, "budget": 100}
     return plan_fine_tuning(fleet.executors, fleet.shards, **(defaults | options))
 

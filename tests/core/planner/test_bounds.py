@@ -70,8 +70,11 @@ def test_as_many_equal_shards_as_executors_are_not_dominant(load: float) -> None
 
 
 @pytest.mark.parametrize("executor_count", [-1, 0])
-def test_the_bound_is_zero_without_executors_or_without_shards(executor_count: int) -> None:
+def test_the_bound_is_zero_without_executors(executor_count: int) -> None:
     assert bound_for_equal_executors({"x": 1.0}, executor_count) == ZERO_BOUND
+
+
+def test_the_bound_is_zero_without_shards() -> None:
     assert bound_for_equal_executors({}, executor_count=3) == ZERO_BOUND
 
 

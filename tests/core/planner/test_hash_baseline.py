@@ -67,11 +67,12 @@ def test_the_hash_baseline_runs_in_small_slices() -> None:
     slices = hash_baseline_incrementally(
         [shards_of_load_1(2_000)], equal_capacities(executor_count=200)
     )
-    # Each slice yields an estimate of its work, in which hashing one key counts as 20.
-    work_by_slice = list(slices)
-    assert max(work_by_slice) <= 100 * 20
-    # The ring is stored in 256 buckets. Each is built, and later freed, in a slice of its own.
-    assert len(work_by_slice) > 2 * 256
+    work_by_slice = list(slices)  # each slice yields an estimate of its work
+    work_to_hash_one_key = 20
+    assert max(work_by_slice) <= 100 * work_to_hash_one_key
+    # The ring is stored in buckets. Each is built in one slice, and later freed in another.
+    bucket_count = 256
+    assert len(work_by_slice) > 2 * bucket_count
 
 
 def test_the_ring_in_buckets_matches_a_plain_sorted_ring() -> None:

@@ -58,6 +58,7 @@ def test_the_budget_limits_the_number_of_moves() -> None:
 
 
 def test_the_limit_on_concurrent_handoffs_per_executor_applies_to_sources_and_targets() -> None:
+    # `per_executor` is that limit, and `in_flight` counts the handoffs that are already running.
     assert shard_counts_after_plan(SIXTY_IDLE_ON_A, per_executor=3)["a"] == 60 - 3
     with_busy_targets = SIXTY_IDLE_ON_A.with_executors_changed("b", "c", in_flight=1)
     assert plan_idle_levelling(with_busy_targets, per_executor=1) == ()

@@ -60,7 +60,8 @@ def build_scenario(loads, memory_by_key=None, **ceilings) -> Scenario:
         new_executor=unused,
     )
     scenario = Scenario(executors, replace(Holdings.of(shards), limits=limits))
-    # This also counts each executor's shards and memory into its `Usage`.
+    # There are no holds. The call is for its other effect: it counts each executor's shards and
+    # memory into its `Usage`.
     return whatif.without_temporary_holds(scenario)
 
 
@@ -68,8 +69,12 @@ def plan_one_pass(scenario: Scenario, **changes) -> Plan:
     return plan_pass(scenario.executors, scenario.holdings, replace(OPTIONS, **changes))
 
 
+REGRESSION_SEED = 1048
+"""Guards against a light shard that makes room for a heavy one and then moves back."""
+
+
 @pytest.mark.parametrize("is_urgent", [False, True], ids=["routine", "urgent"])
-@pytest.mark.parametrize("seed", [*range(40), 1048])
+@pytest.mark.parametrize("seed", [*range(40), REGRESSION_SEED])
 def test_passes_on_a_random_fleet_respect_the_budget_pools_and_ceilings_and_converge(
     seed, is_urgent
 ):
@@ -119,7 +124,7 @@ def test_a_cold_executor_at_its_ceiling_gives_up_a_light_shard_to_make_room(monk
     # A simulation runs further passes, which use that room: us2 gets a heavy shard.
     simulated = whatif.simulate_scenario(scenario, OPTIONS).plan
     assert simulated.after.hottest_utilisation == pytest.approx(5.0 + 2 * 0.1)
-    # If it may run no further pass, it ends after making room.
+    # `PASSES_MAX` limits the passes after the first. With none, it ends after making room.
     monkeypatch.setattr(whatif, "PASSES_MAX", 0)
     assert len(whatif.simulate_scenario(scenario, OPTIONS).plan.moves) == 1
 
@@ -148,7 +153,7 @@ def test_the_largest_zone_is_the_one_with_the_most_capacity():
 
 def test_shards_of_a_removed_executor_stay_unplaced_if_their_pool_has_no_room():
     without_eu1 = whatif.without_executors(TWO_EU_AND_THREE_US, {"eu1"})
-    assert without_eu1.unplaced == 1
+    assert without_eu1.unplaced == 1  # eu2 has room for three of the pool's four shards
     assert whatif.without_executors(without_eu1, {"eu2"}).unplaced == 4
 
 
@@ -159,7 +164,7 @@ def test_an_added_executor_goes_to_the_pool_that_lacks_room():
 
 def test_shrinking_spares_the_pool_that_needs_its_executors_for_as_long_as_it_can():
     assert whatif.resized(TWO_EU_AND_THREE_US, executors=3).unplaced == 0
-    assert whatif.resized(TWO_EU_AND_THREE_US, executors=2).unplaced == 1
+    assert whatif.resized(TWO_EU_AND_THREE_US, executors=2).unplaced == 1  # each pool keeps one
 
 
 @pytest.mark.parametrize(("shard_count", "executor_count"), [(53, 4), (1350, 8), (1350, 20)])

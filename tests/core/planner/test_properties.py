@@ -56,6 +56,7 @@ WIDE_GAP_OPTIONS = st.sampled_from(
 BUDGETS = st.sampled_from([0, 1, 2, 3, 100])
 HANDOFF_LIMITS = st.sampled_from([None, None, 1, 2, 4])
 ROUNDING = 1e-9
+IDLE_RATIO = 1e-4
 
 # Enough examples to detect the bugs that were injected into the planner to check these tests.
 HYPOTHESIS_SETTINGS = settings(max_examples=50, deadline=None)
@@ -226,12 +227,14 @@ def test_no_plan_beats_its_bound(fleet: Fleet, gaps) -> None:
     capacities=st.lists(st.sampled_from([0.25, 1.0, 1.0, 2.0, 5.0]), min_size=1, max_size=6),
     owner_indexes=st.lists(st.integers(0, 5), min_size=30, max_size=30),
 )
+# These tiny loads are subnormal floats, and vanish when added to the first.
 @example(shard_loads=[1.0, 2e-311, 2e-311], capacities=[0.25, 1.0], owner_indexes=[0] * 30)
 def test_no_random_placement_beats_the_bound_under_any_capacities(
     shard_loads, capacities, owner_indexes
 ) -> None:
     names = [f"e{index}" for index in range(len(capacities))]
     load_by_executor = dict.fromkeys(names, 0.0)
+    # There is an owner index for each of the up to 30 shards. It wraps around in a small fleet.
     for load, owner_index in zip(shard_loads, owner_indexes, strict=False):
         load_by_executor[names[owner_index % len(names)]] += load
     stats = fleet_stats(load_by_executor, dict(zip(names, capacities, strict=True)))
@@ -256,8 +259,9 @@ def test_each_unassigned_shard_is_placed_once_where_it_is_allowed_or_stays_unpla
         for index, load in enumerate(loads)
     ]
     counts = {name: len(owned) for name, owned in fleet.shards.items()}
-    ramping_up = names[0]
-    ramps = {ramping_up: RampAllowance(load=3.0, count=2)}
+    # One executor is in its ramp-up, and may receive only this much.
+    ramping_up, allowance = names[0], RampAllowance(load=3.0, count=2)
+    ramps = {ramping_up: allowance}
 
     result = place(shards, fleet.executors, fleet.loads, counts, ramps)
 
@@ -270,8 +274,8 @@ def test_each_unassigned_shard_is_placed_once_where_it_is_allowed_or_stays_unpla
     for key in result.unplaced:  # only the ramp can have kept it off an allowed executor
         assert allowed_targets[key] <= {ramping_up}
     ramped_loads = [placement.load for placement in result.placed if placement.target == ramping_up]
-    assert len(ramped_loads) <= 2
-    assert sum(ramped_loads) <= 3.0
+    assert len(ramped_loads) <= allowance.count
+    assert sum(ramped_loads) <= allowance.load
     # The order of the input does not matter.
     assert place(shards[::-1], fleet.executors[::-1], fleet.loads, counts, ramps) == result
 
@@ -308,7 +312,8 @@ def test_evening_out_counts_moves_only_idle_shards_and_never_raises_the_hottest(
 ) -> None:
     moves = plan_idle_levelling(fleet, budget=budget, per_executor=handoff_limit)
     assert len(moves) <= budget
-    idle_load_max = 1e-4 * sum(fleet.loads.values())
+    # An idle shard has at most `IDLE_RATIO` of the mean executor load, and so of the total too.
+    idle_load_max = IDLE_RATIO * sum(fleet.loads.values())
     for move in moves:
         assert move.key not in fleet.holdings.holds
         assert move.load <= idle_load_max

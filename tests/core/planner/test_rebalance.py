@@ -58,11 +58,12 @@ def test_a_load_of_51_against_49_is_not_worth_a_move() -> None:
 
 
 def test_a_gap_just_wider_than_the_stop_gap_is_closed_by_the_ideal_shard() -> None:
-    # The moved load adds to the cost, so a gap of 10 % is not quite enough, but one of 13 % is.
-    assert plan_tuning(fleet_with_loads(a=[0.952, 0.048], b=[0.904])).moves == ()
-    assert keys_sources_and_targets(plan_tuning(fleet_with_loads(a=[0.94, 0.06], b=[0.88]))) == [
-        ("a1", "a", "b")
-    ]
+    # In both fleets, moving a1 would make the two loads equal. The moved load adds to the cost, so
+    # a gap of 10 % is not quite enough.
+    gap_of_10_percent = fleet_with_loads(a=[0.952, 0.048], b=[0.904])
+    assert plan_tuning(gap_of_10_percent).moves == ()
+    gap_of_13_percent = fleet_with_loads(a=[0.94, 0.06], b=[0.88])
+    assert keys_sources_and_targets(plan_tuning(gap_of_13_percent)) == [("a1", "a", "b")]
 
 
 def test_a_gap_between_the_stop_gap_and_the_start_gap_starts_nothing() -> None:
@@ -116,9 +117,9 @@ def test_light_shards_still_move_in_a_fleet_with_a_few_heavy_and_many_idle_ones(
 
 
 def test_a_small_gap_is_not_closed_with_many_very_light_shards() -> None:
-    fleet = fleet_with_loads(a=[3, 2, *[0.001] * 400], b=[4, 1])
-    assert plan_tuning(fleet).moves == ()
-    assert plan_tuning(fleet).stop is StopReason.LEVEL
+    gap_of_8_percent = fleet_with_loads(a=[3, 2, *[0.001] * 400], b=[4, 1])
+    assert plan_tuning(gap_of_8_percent).moves == ()
+    assert plan_tuning(gap_of_8_percent).stop is StopReason.LEVEL
 
 
 def test_a_single_executor_is_level() -> None:
@@ -160,7 +161,8 @@ def test_a_dominant_shard_moves_if_that_takes_fewer_moves_than_moving_its_neighb
     assert keys_sources_and_targets(plan) == [("a1", "a", "d"), ("a2", "a", "d")]
 
 
-def test_a_heavy_shard_is_moved_if_all_the_lighter_ones_together_gain_less() -> None:
+def test_a_heavy_shard_is_moved_if_the_light_ones_need_many_moves_for_the_same_gain() -> None:
+    # Moving the load of 18 leaves a and b at 3 and 19. That balance takes 20 moves of light shards.
     plan = plan_tuning(fleet_with_loads(a=[18.0, *[0.1] * 30], b=[1.0], c=[6.0], d=[6.0]))
     assert keys_sources_and_targets(plan)[0] == ("a0", "a", "b")
 
@@ -213,5 +215,6 @@ def test_without_a_load_cost_the_larger_gain_wins() -> None:
 @pytest.mark.parametrize("gap", [1e-9, 0.1])
 @pytest.mark.parametrize("load", [1e-300, 5e-324, 1e15])
 def test_extreme_loads_move_at_most_half_of_the_shards(load: float, gap: float) -> None:
+    # The squares of the tiny loads round to zero, which must cause no error or needless move.
     plan = plan_tuning(fleet_with_loads(a=[load] * 4, b=[]), start_gap=gap, stop_gap=gap)
     assert len(plan.moves) <= 2

@@ -26,6 +26,10 @@ NPM = "npm_packages_2000.csv.gz"
 TENANTS = "mergify_like.csv"
 """Synthetic loads in percent of a core, modelled on figures that Mergify published."""
 
+TIGHT_GAPS = {"start_gap": 0.0063, "stop_gap": 0.0063}
+"""With these, even a tiny imbalance is corrected."""
+DEFAULT_GAPS = {"start_gap": 0.2, "stop_gap": 0.1}
+
 
 class Outcome(NamedTuple):
     reached: FleetStats
@@ -55,7 +59,7 @@ def test_tight_gaps_come_very_close_to_the_best_possible_spread(
     file_name: str, executor_count: int
 ) -> None:
     fleet = hashed_fleet(read_loads(file_name), executor_count)
-    outcome = balance_until_stable(fleet, start_gap=0.0063, stop_gap=0.0063)
+    outcome = balance_until_stable(fleet, **TIGHT_GAPS)
     assert outcome.reached.spread <= outcome.best_possible.spread * 1.01 + 0.005
 
 
@@ -67,7 +71,7 @@ def test_the_default_gaps_come_close_to_the_best_possible_spread_in_few_moves(
     file_name: str, executor_count: int, excess_spread_max: float, moves_max: int
 ) -> None:
     fleet = hashed_fleet(read_loads(file_name), executor_count)
-    outcome = balance_until_stable(fleet, start_gap=0.2, stop_gap=0.1)
+    outcome = balance_until_stable(fleet, **DEFAULT_GAPS)
     assert outcome.reached.spread <= outcome.best_possible.spread + excess_spread_max
     assert outcome.move_count <= moves_max
 
@@ -79,13 +83,14 @@ def test_the_tenants_are_balanced_to_the_best_possible_or_to_the_quiet_mark(
     executor_count: int, best_hottest_load: int
 ) -> None:
     fleet = hashed_fleet(read_loads(TENANTS), executor_count)
-    outcome = balance_until_stable(fleet, start_gap=0.045, stop_gap=0.045)
+    gaps = {"start_gap": 0.045, "stop_gap": 0.045}  # about 2 to 3 % of a core in these fleets
+    outcome = balance_until_stable(fleet, **gaps)
     assert round(outcome.best_possible.max) == best_hottest_load
     near_the_best = 1.03 * outcome.best_possible.max
     assert outcome.reached.hottest_utilisation <= near_the_best
 
     # An executor at or below the quiet mark keeps its shards, which saves moves.
-    outcome = balance_until_stable(fleet, start_gap=0.045, stop_gap=0.045, quiet_mark=65.0)
+    outcome = balance_until_stable(fleet, **gaps, quiet_mark=65.0)
     assert outcome.reached.hottest_utilisation <= max(65.0, near_the_best)
     assert outcome.move_count <= 15
 

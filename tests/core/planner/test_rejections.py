@@ -68,7 +68,8 @@ def test_a_source_that_may_not_give_up_shards_is_reported_as_waiting() -> None:
     assert rule_against_move(source=replace(A, is_source=False)) is RejectionRule.SOURCE_WAITS
 
 
-def test_a_source_at_the_utilisation_below_which_nothing_moves_is_reported_as_quiet() -> None:
+def test_a_source_at_the_quiet_mark_is_reported_as_quiet() -> None:
+    # An executor keeps its shards if its utilisation is at most the quiet mark. The source's is 4.
     options = replace(OPTIONS, quiet_mark=4.0)
     assert rule_against_move(PlanShard("s", load=1.5), options=options) is RejectionRule.QUIET
 
@@ -94,7 +95,7 @@ def test_an_allowed_move_is_explained_by_the_shards_load(
 
 
 @pytest.mark.parametrize(("source", "target"), [("a", "excluded"), ("a", "a"), ("unknown", "a")])
-def test_a_move_is_evaluated_only_between_two_executors_that_are_balanced(
+def test_a_move_is_evaluated_only_between_two_executors_that_take_part_in_balancing(
     source: str, target: str
 ) -> None:
     excluded = PlanExecutor("excluded", is_open=False, is_source=False)

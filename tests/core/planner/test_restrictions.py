@@ -53,7 +53,7 @@ def test_a_blocked_hot_executor_causes_no_moves_among_quiet_ones() -> None:
         (ShardHold.PINNED, BlockedReason.PINNED),
         (ShardHold.COOLDOWN, BlockedReason.COOLDOWN),
         (ShardHold.UNMEASURED, BlockedReason.STALE_DATA),
-        (ShardHold.IN_FLIGHT, BlockedReason.BUDGET),
+        (ShardHold.IN_FLIGHT, BlockedReason.BUDGET),  # the shard is already being moved
     ],
 )
 def test_held_shards_count_as_load_and_are_reported_as_the_blocker(
@@ -100,11 +100,14 @@ def test_the_search_skips_a_banned_shard() -> None:
     assert keys_sources_and_targets(plan) == [("a2", "a", "b")]
 
 
-@pytest.mark.parametrize(("banned_count", "moved_keys"), [(12, ["allowed"]), (40, [])])
+@pytest.mark.parametrize(
+    ("banned_count", "moved_keys"), [(12, ["allowed"]), (15, ["allowed"]), (16, []), (40, [])]
+)
 def test_the_search_gives_up_after_16_banned_shards(
     banned_count: int, moved_keys: list[str]
 ) -> None:
-    # The search starts at the ideal load, and so passes all these heavier shards first.
+    # The search goes down from the load that would make a and b equal, and so reaches all these
+    # heavier shards before the allowed one.
     banned = [
         PlanShard(f"a{index:02d}", load=2.0 + index, banned=frozenset({"b"}))
         for index in range(banned_count)

@@ -44,7 +44,7 @@ def plan_urgently(fleet: Fleet, **changes) -> Plan:
 
 
 def fleet_after_all_plans(fleet: Fleet, **changes) -> Fleet:
-    """Carry out urgent plans until one has no moves, and return the resulting fleet."""
+    """Carry out urgent plans, which start at any gap, until one has no moves. Return the fleet."""
     for _ in range(200):
         moves = plan_urgently(fleet, start_gap=0.0, **changes).moves
         if not moves:
@@ -125,6 +125,7 @@ def test_an_unimprovable_fleet_gets_no_moves(fleet: Fleet):
 
 @pytest.mark.parametrize("load", [5e-324, 1e-310, 1e-170, 1e15])
 def test_extreme_loads_move_at_most_half_of_the_shards(load):
+    # The squares of the tiny loads round to zero, which must cause no error or needless move.
     assert len(plan_urgently(fleet_with_loads(a=[load] * 4, b=[])).moves) <= 2
 
 
@@ -158,7 +159,9 @@ def test_a_target_at_its_handoff_limit_does_not_delay_the_others():
 def test_shards_are_swapped_only_if_two_concurrent_handoffs_are_allowed():
     fleet = fleet_with_loads(a=[6, 6], b=[4, 4])
     assert fleet_after_all_plans(fleet).loads == {"a": 10, "b": 10}
-    assert plan_urgently(fleet, start_gap=0.0, per_executor=1).stop is StopReason.LEVEL
+    with_one_handoff = plan_urgently(fleet, start_gap=0.0, per_executor=1)
+    assert with_one_handoff.moves == ()
+    assert with_one_handoff.stop is StopReason.LEVEL
 
 
 # A shard of 10 helps nowhere until light shards have left its target. The total load is 53, so the
@@ -182,8 +185,8 @@ def test_making_room_moves_no_shard_that_is_banned_from_all_other_executors(exec
 
 
 def test_no_room_is_made_for_a_move_that_unequal_capacities_forbid():
-    # b has a utilisation of 31 / 4. The heavy shard stays on a.
-    fleet = fleet_with_loads(a=[12], b=[7] + [1] * 24, c=[5]).with_executors_changed(
-        "b", capacity=4.0
-    )
-    assert fleet_after_all_plans(fleet, per_executor=1).loads["a"] == 12
+    # No move may leave its source colder than its target was. Without its only shard, a would be
+    # colder than b, however many light shards b had given to c.
+    fleet = fleet_with_loads(a=[12], b=[7] + [1] * 24, c=[5])
+    fleet = fleet.with_executors_changed("b", capacity=4.0)
+    assert fleet_after_all_plans(fleet, per_executor=1).loads == fleet.loads
