@@ -60,7 +60,7 @@ class FakeCoordinator:
         self.on_lease_loss = "stop"
         self.not_renewed: list[str] = []  # keys that renewals exclude from the lease
 
-        # Faults. While one of the first three is set, every such request gets that response.
+        # Faults. While an override is set, every such request gets that response.
         self.heartbeat_override: Response | None = None
         self.poll_override: Response | None = None
         self.ack_override: Response | None = None
@@ -70,7 +70,7 @@ class FakeCoordinator:
         self.heartbeat_delay_s = 0.0
         self.on_heartbeat: Callable[[], object] = lambda: None
 
-        # The requests so far: bodies of the first two kinds, and URLs of the others.
+        # The requests so far: bodies of heartbeats and acks, and URLs of the others.
         self.heartbeats: list[dict[str, Any]] = []
         self.acks: list[dict[str, Any]] = []
         self.polls: list[str] = []

@@ -256,7 +256,8 @@ async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, 
     await run_shell_block("switch-on", cluster.endpoints[0])
     policy = (await operator.namespace("tenants")).policy
     assert policy.balancer.mode == "on"
-    # Other tests share the node, and one of them creates "tenants" too. The fixture made "jobs".
+    # Other tests share the node, and one of them creates "tenants" too. "jobs" stays, because
+    # the `cluster` fixture had already created it.
     for name in ("sessions", "tenants"):
         await operator.delete_namespace(name, force=True)
 

@@ -196,6 +196,7 @@ async def test_a_refresh_that_fails_leaves_the_last_table():
     ):
         await until(lambda: len(node.requests) == 2)
         assert (await router.misdirected("a", epoch=5)).epoch == 5
+        assert len(node.requests) >= 3  # the refresh was sent
 
 
 @pytest.mark.parametrize("error_class", [ZeroDivisionError, asyncio.CancelledError])

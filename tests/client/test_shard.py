@@ -77,9 +77,9 @@ def test_a_report_that_was_lost_is_covered_by_the_next():
     meter = LoadMeter(now=0.0)
     meter.add(4.0)
     assert meter.report(now=2.0, window_min_s=1.0) == pytest.approx(2.0)
-    meter.add(4.0)
+    meter.add(8.0)
     # The first report was not acknowledged, so this one covers its period too.
-    assert meter.report(now=4.0, window_min_s=1.0) == pytest.approx(2.0)  # 8 in 4 s
+    assert meter.report(now=4.0, window_min_s=1.0) == pytest.approx(3.0)  # 12 in 4 s
     meter.acknowledge()
     assert meter.report(now=6.0, window_min_s=1.0) == pytest.approx(0.0)
 

@@ -133,7 +133,7 @@ async def test_a_call_is_served_by_the_new_owner_after_the_old_owners_lease_expi
     a = await start_process("a")
     b = await start_process("b")
     await cluster.place({"orders": "a"})
-    expiry = asyncio.create_task(cluster.expire("a"))
+    expiry = asyncio.create_task(cluster.expire("a"))  # drops its heartbeats until it expires
     await cluster.until(lambda: not a.executor.owned("orders"))
     assert await b.served_by("orders", timeout_s=20) == "b"
     await expiry
@@ -146,7 +146,7 @@ async def test_a_request_for_an_unserved_shard_times_out(cluster, start_process)
     cluster.cut("a")  # from the coordinator; other processes still reach it
     await cluster.until(lambda: not a.executor.owned("orders"))
     began_at = cluster.now()
-    with pytest.raises((TimedOut, Misdirected)):
+    with pytest.raises(TimedOut):
         await b.call("orders", timeout_s=0.5)
     assert cluster.now() - began_at < 2
     assert b.forward_count < 40  # retries back off

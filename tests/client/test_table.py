@@ -75,9 +75,10 @@ def test_removed_and_parked_shards_have_no_owner(table):
 
 
 def test_an_executor_that_changes_its_address_changes_it_for_all_its_shards(table):
-    assert table.owner("a").address == E1.address
-    table.apply(delta(revision=6, executors={"e1": RoutedExecutor("10.0.0.9:1")}))
-    assert table.owner("a").address == "10.0.0.9:1"
+    table.apply(delta(revision=6, owners={"c": ("e1", 3)}))
+    assert table.owner("a").address == table.owner("c").address == E1.address
+    table.apply(delta(revision=7, executors={"e1": RoutedExecutor("10.0.0.9:1")}))
+    assert table.owner("a").address == table.owner("c").address == "10.0.0.9:1"
     assert table.owner("b").address == E2.address
 
 

@@ -101,7 +101,7 @@ async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rat
     took_s = service.cluster.now() - began_at
     polls_per_executor = service.transport.requests_by_route["assignments"] / len(PROCESS_NAMES)
     assert polls_per_executor <= POLL_BURST + POLLS_PER_S * took_s
-    assert polls_per_executor > POLLS_PER_S * took_s / 2
+    assert polls_per_executor > POLLS_PER_S * took_s / 2  # the load came near the limit
 
 
 @pytest.mark.parametrize("caller", PROCESS_NAMES, ids=["old owner", "new owner", "neither"])

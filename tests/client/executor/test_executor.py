@@ -407,7 +407,7 @@ async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_
     async with new_executor("e1", on_stop=hanging_stop, on_lease=states.append) as first:
         await until(first.running)
         shard, incarnation = callback_log.handles["e1", "a"], first.incarnation
-        await cluster.advance(15.0)  # until only the longer lease applies
+        await cluster.advance(15.0)  # heartbeats have renewed the lease under the new policy
         cluster.cut("e1")
         # The executor gives up its lease and begins the stop a little before the real expiry.
         await cluster.until(lambda: first.lease_state is LeaseState.LOST)
@@ -416,6 +416,8 @@ async def test_a_shard_whose_stop_hangs_moves_away_even_if_its_executor_regains_
         await cluster.until(lambda: first.lease_state is LeaseState.CONNECTED)
         assert first.incarnation == incarnation
         async with new_executor("e2") as second:
+            # e1 cannot restart the shard during its stop. After another lease it reports the start
+            # as failed, so the coordinator assigns the shard to e2.
             await cluster.until(second.running)
             # The lease under which the stop began has expired by then.
             assert cluster.now() > lease_ends_at

@@ -71,7 +71,7 @@ async def test_a_generator_that_fails_while_running_is_an_event():
         assert (event.cause, event.detail) == ("crashed", "OSError: connection lost")
 
 
-async def test_before_format_3_failed_stops_are_counted_once_and_become_events_later(caplog):
+async def test_before_format_3_failed_stops_are_counted_once_and_errors_become_events_later(caplog):
     """The event needs log format 3, which the cluster uses only once every node supports it.
 
     The stop of shard "0" raises at once, and that of shard "1" outlasts its lease.
@@ -94,7 +94,9 @@ async def test_before_format_3_failed_stops_are_counted_once_and_become_events_l
         cluster._node.consensus.format_for_all = 3  # the last node is back, or upgraded
         await cluster.advance(20)
         events = await failed_stop_events(cluster)
-        assert [event.shard for event in events if event.cause == "error"] == ["0"]
+        # The executor repeats its report of "0". The leader itself found "1" to be late, and does
+        # not record that afterwards.
+        assert [(event.shard, event.cause) for event in events] == [("0", "error")]
         assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
         # The metric has counted each failure once.
         response = await cluster.transport().request(

@@ -21,7 +21,7 @@ async def test_leadership_goes_to_the_node_that_was_named(three_nodes):
         before = await operator.cluster()
         target = next(node.node for node in before.nodes if node.node != before.leader)
         await operator.transfer_leadership(target)
-        await operator.create_namespace("after", kind="open")
+        await operator.create_namespace("after", kind="open")  # writes still succeed
         await until(lambda: three_nodes.nodes[target].leader.is_leading)
         assert (await operator.cluster()).leader == target
 

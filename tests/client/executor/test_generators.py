@@ -216,6 +216,7 @@ async def test_both_halves_of_a_synchronous_generator_share_a_thread_and_a_conte
 
 
 async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(caplog):
+    """Six shards share the pool's two threads, and each stop needs the thread of its start."""
     saved, hung_save_may_end = [], threading.Event()
 
     def run(shard):
@@ -229,8 +230,9 @@ async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(ca
         generator_executor(cluster, run, max_concurrent_callbacks=1) as a,
     ):
         await cluster.until(lambda: len(a.running()) == 6)
+        # Make "0" the most recently used shard, because that one stops first.
         await cluster.advance(1)
-        a.owned("0").touch()  # the most recently used shard stops first
+        a.owned("0").touch()
     assert sorted(saved) == list("12345")
     hung_save_may_end.set()
     # The other stops moved to another thread, with a warning. Only the hung shard is unsaved.

@@ -1,7 +1,8 @@
 """When the policy `on_lease_loss = "continue"` keeps shards running, and when it does not.
 
 With it, a lease that expires while no quorum is reachable becomes CONTINUED: shards keep running,
-but none start. Any sign of a working coordinator makes it LOST instead, and the shards stop.
+but none start. A sign of a working coordinator before the expiry makes it LOST instead, and the
+shards stop. A CONTINUED lease becomes LOST if the coordinator rejects the executor.
 
 `fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 While `fake.heartbeat_override` or `poll_override` is set, it is the response to every such request.
@@ -101,11 +102,11 @@ async def test_repeated_cancellation_during_shutdown_revokes_continued_shards(fa
 async def test_nothing_starts_while_continued(fake):
     async with fake.new_executor(leave_timeout_s=0.2) as executor:
         await run_outage_until_continued(fake, executor)
+        # Polls succeed again and assign "b". Heartbeats get no renewal, and no rejection either.
         fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
         fake.heartbeat_override = error_response(503, "recovering")
         fake.is_down = False
-        await asyncio.sleep(0.2)
-        # A leaderless node's response does not affect ownership.
+        await fake.wait_for_polls(2)
         assert executor.lease_state is LeaseState.CONTINUED
         assert executor.running() == {"a": 5}
 

@@ -91,10 +91,10 @@ async def test_last_held_is_reported_until_assignments_arrive(fake):
         await until(lambda: executor.lease_state is LeaseState.LOST and not executor.running())
         switch_to_new_cluster(fake)
         fake.is_down = False
-        first_checked = len(fake.heartbeats) + 1  # from the second heartbeat to the new cluster
+        count_before = len(fake.heartbeats)
         await fake.wait_for_heartbeats(6)
         # Nothing runs, so heartbeats claim no shards, but name the last held ones.
-        for heartbeat in fake.heartbeats[first_checked:]:
+        for heartbeat in fake.heartbeats[count_before:]:
             assert (heartbeat["shards"], heartbeat["last_held"]) == ({}, {"a": 5, "b": 6})
         fake.assign(a=to_run(epoch=50), b=to_run(epoch=60))
         fake.poll_override = None

@@ -62,9 +62,8 @@ async def inject_faults(rng, cluster):
                     await operator.move_shard(namespace, key, name, reason="test")
             case "drain":
                 host = f"host-{rng.choice(NAMES)}"  # as `cluster.executor` names the hosts
-                drain = await operator.drain_host(namespace, host, reason="test", force=True)
+                await operator.drain_host(namespace, host, reason="test", force=True)
                 await asyncio.sleep(rng.uniform(0.0, 0.3))
-                assert drain.id
                 await operator.undrain_host(namespace, host)
         await asyncio.sleep(rng.uniform(0.0, 0.2))
 

@@ -27,7 +27,8 @@ async def test_acknowledgements_are_retried_until_they_get_a_response(fake):
     async with fake.new_executor() as executor:
         await until(executor.running)
         fake.acks_to_drop = 2
-        fake.assign(a=to_release(epoch=5))
+        # Withdraw "a" without a release request, which each poll would acknowledge again.
+        fake.assign()
         await until(lambda: len(fake.acks) >= 3)
         assert fake.acks[0] == fake.acks[1] == fake.acks[2]
         assert fake.acks[0]["released"] == [{"key": "a", "epoch": 5}]

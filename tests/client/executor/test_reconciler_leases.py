@@ -180,6 +180,7 @@ def test_an_overdue_shard_is_not_started_by_older_assignments():
     driver.feed(renewed(revision=3, overdue={"a"}))
     assert driver.feed(assigned(revision=2, a=to_run(epoch=5))) == []
     assert driver.feed(renewed(revision=4)) == []
+    # The assignments need only be as new as the last renewal that listed the shard as overdue.
     assert driver.feed(assigned(revision=3, a=to_run(epoch=6))) == [Start("a", epoch=6)]
 
 

@@ -117,8 +117,9 @@ async def test_a_small_change_is_averaged_into_the_periodic_report():
 async def test_after_a_change_every_heartbeat_is_a_report_for_one_report_interval(change):
     async with settled_service() as service:
         change(service.shards["0"])
-        await service.wait_for_heartbeats(total=5)
-        assert all(service.report_flags)
+        await service.wait_for_heartbeats(total=10)
+        assert all(service.report_flags[:5])
+        assert not all(service.report_flags[5:])
 
 
 async def test_heartbeats_list_a_shard_as_connected_while_its_in_use_block_is_open():

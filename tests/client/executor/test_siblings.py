@@ -134,7 +134,7 @@ def test_a_changed_folder_proves_nothing_until_the_holder_has_a_new_file(
     assert same_name.predecessor == ""
     same_name.close()
 
-    # The holder notices at its next write, and locks a new file.
+    # The holder notices at its next write, and locks a new file. Neither folder shows it as dead.
     holder.write("i2")
     assert new_lock("e1").exited_siblings() == {}
     assert MachineLock(moved, "jobs", "e1").exited_siblings() == {}

@@ -70,7 +70,7 @@ def test_asyncio_timeout_uses_virtual_time():
 @pytest.mark.parametrize(
     "in_thread", [asyncio.to_thread, run_callback], ids=["to_thread", "run_callback"]
 )
-def test_work_in_threads_is_waited_for_and_takes_no_time(in_thread):
+def test_brief_work_in_threads_is_waited_for_and_takes_no_virtual_time(in_thread):
     async def main(clock):
         began_at = clock.now()
         timer = asyncio.create_task(asyncio.sleep(0.01))
@@ -82,7 +82,7 @@ def test_work_in_threads_is_waited_for_and_takes_no_time(in_thread):
 
 
 def test_time_advances_while_a_thread_is_blocked():
-    """Otherwise a test of a hung stop would itself hang."""
+    """The loop waits only 0.5 s of real time for a thread, or a test of a hung stop would hang."""
 
     async def main(_clock):
         may_end = threading.Event()
