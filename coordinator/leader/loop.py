@@ -22,6 +22,7 @@ from coordinator.core.commands import (
     Applied,
     Bootstrap,
     Command,
+    FinishOverdue,
     Outcome,
     RaiseMassFailure,
     RecordLoads,
@@ -398,5 +399,8 @@ def _log_decision(command: Command, result: Outcome | BaseException) -> None:
         )
     elif isinstance(result, Applied):
         log.info("decided command=%s namespace=%s count=%d", kind, namespace, result.count)
+        if isinstance(command, FinishOverdue) and result.count:
+            for claim in command.claims:  # before format 3, these get no `stop_failed` event
+                log.error("stop_failed namespace=%s shard=%s cause=late", namespace, claim.key)
     else:
         log.warning("not_decided command=%s namespace=%s why=%s", kind, namespace, result)

@@ -94,10 +94,11 @@ async def test_before_format_3_failed_stops_are_counted_once_and_errors_become_e
         cluster._node.consensus.format_for_all = 3  # the last node is back, or upgraded
         await cluster.advance(20)
         events = await failed_stop_events(cluster)
-        # The executor repeats its report of "0". The leader itself found "1" to be late, and does
-        # not record that afterwards.
+        # The executor repeats its report of "0". The leader itself found "1" to be late, and only
+        # logs that.
         assert [(event.shard, event.cause) for event in events] == [("0", "error")]
         assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
+        assert "stop_failed namespace=test shard=1 cause=late" in caplog.text
         # The metric has counted each failure once.
         response = await cluster.transport().request(
             "GET", f"{cluster.url}/metrics", headers={}, body=None, timeout_s=5
