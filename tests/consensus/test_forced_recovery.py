@@ -21,8 +21,9 @@ OLD_VALUE_COUNT = 20
 def force_new_cluster_on_n1(cluster, folder):
     """Convert the journal of n1, and return the new cluster id.
 
-    The procedure commits `payload`, and passes the result of applying it to `cluster_id_of`. The id
-    is thus "new" only if "force" is applied right after the old values.
+    `force_new_cluster` commits `payload`, and derives the id from the result of applying it. Here
+    that result is the position of "force" in the list, and the id is "new" only if it comes right
+    after the old values.
     """
     return force_new_cluster(
         cluster.config("n1", storage_dir=str(folder)),

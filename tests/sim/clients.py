@@ -2,9 +2,10 @@
 
 The clients write and read *registers*: small, independent parts of the state, which `registers.py`
 models. A register is a shard's pin ("pin:0"), an executor's drain ("drain:d1") or a shard's owner
-("own:2"). A request that may have taken effect is retried only if it has an idempotency key, which
-`commands.Once` adds. Its `digest` identifies the request, and is arbitrary here because no key is
-reused. Clients know neither the injected faults nor the expected responses.
+("own:2"). Clients know neither the injected faults nor the expected responses.
+
+A write that may have taken effect is retried only if it has an idempotency key. `commands.Once`
+adds that key to a command. The `digest` in `Once` is arbitrary here, because no key is reused.
 
 A node responds to an attempt with "done" and the result, with "refused" and the leader's name if
 the attempt can never take effect, or with "unknown". `world` is the virtual clock and scheduler.
@@ -128,7 +129,7 @@ class Clients:
     def build_random_call(self, client: str) -> Call:
         self._operation_number += 1
         build = self.rng.choice(
-            (self._build_pin_call, self._build_drain_call, self._build_own_call)
+            (self._build_pin_call, self._build_drain_call, self._build_owner_call)
         )
         return build(client)
 
@@ -201,8 +202,8 @@ class Clients:
             case _:
                 return self._build_read(client, register, partial(_read_drain, target))
 
-    def _build_own_call(self, client: str) -> Call:
-        """Build a move, a read, or the release of the owner and epoch that were last read."""
+    def _build_owner_call(self, client: str) -> Call:
+        """Build a move, a read or a release. A release names the last owner and epoch read."""
         key = self.rng.choice(MOVED_SHARDS)
         register = f"own:{key}"
         command: commands.Command
@@ -276,7 +277,8 @@ class Clients:
                 self._on_timeout(call, attempt)
 
     def _on_timeout(self, call: Call, attempt: int) -> None:
-        # Ignore the timer of an earlier attempt. If all were rejected, a retry is already due.
+        # Ignore the timer of an earlier attempt. Also ignore it if every attempt was refused,
+        # because the last refusal has already scheduled a retry.
         if call.is_over or attempt != call.attempts or call.refused_attempts == call.attempts:
             return
         if call.is_retry_safe and self.rng.random() < 0.8:

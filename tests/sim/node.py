@@ -47,6 +47,7 @@ class SimNode:
         self._cluster = cluster
         self._is_scheduled = False
         self._is_suspended = False
+        """Whether it has closed its connections because its disk is full."""
         self._pending_callbacks: list[Callable[[], None]] = []
         clock = cluster.clock(name)
         self._tick_s = TICK_S / cluster.rates[name]

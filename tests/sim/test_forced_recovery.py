@@ -164,8 +164,8 @@ def test_forcing_a_second_time_leaves_the_journal_unchanged():
     ("notes", "former_id", "reason"),
     [
         ({}, "ancient", "belongs to cluster old, not ancient"),
-        # The note `admitted` is not the one that this node wrote when it caught up.
-        ({"admitted": "another"}, "old", "never caught up"),
+        # A node that has caught up copies its nonce, the id of its state, to the note `admitted`.
+        ({"admitted": "another nonce"}, "old", "never caught up"),
     ],
 )
 def test_wrong_or_incomplete_journal_is_left_unchanged(notes, former_id, reason):

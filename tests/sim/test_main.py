@@ -1,14 +1,8 @@
 """The command line of the simulator, `python -m tests.sim`.
 
-It runs one script of faults per seed and prints a summary. `--without` disables fixes to the Raft
-library (*patches*), `--shrink` minimizes a failing script for up to that many seconds, `--only`
-selects lines of a script, and `--resume` saves outcomes in a file so that a later run skips those
-seeds.
-
-A *scope* is the kind of simulation; the default, "consensus", runs Raft alone. The exit status is 1
-if a seed fails. In the summary, `operations` counts the clients' requests and `committed` the log
-entries, over all seeds. A resume file has one line per outcome, after a first line with a hash of
-the source code, and is valid only for that source.
+It runs one script of faults per seed, prints a summary, and exits with status 1 if a seed fails. A
+*scope* is the kind of simulation; the default, "consensus", runs Raft alone. `--without` disables
+*patches*, which are our fixes to the Raft library.
 """
 
 import io
@@ -46,11 +40,12 @@ def test_summary_is_one_line_with_stable_keys(capsys):
     assert summary["seeds"] == 2
     assert summary["failed"] == 0
     assert summary["first_failure"] is None
-    assert summary["operations"] > 100
+    assert summary["operations"] > 100  # the requests of the simulated clients
     assert summary["cpu_s_per_seed"] > 0
 
 
 def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
+    """`--shrink` minimizes the script for up to that many seconds. `--only` selects its lines."""
     arguments = ["--seeds", f"{BAD_SEED}-{BAD_SEED}", "--json"]
     assert main([*arguments, *WITHOUT_THREE_PATCHES, "--shrink", "4"]) == 1
     output = capsys.readouterr()
@@ -73,6 +68,7 @@ def test_failing_seed_is_reported_minimized_with_a_reproduction_command(capsys):
 
 
 def test_resume_skips_saved_outcomes(tmp_path, capsys):
+    """A resume file has a header and one line per outcome, so a skipped seed adds no line."""
     resume_file = tmp_path / "outcomes.jsonl"
 
     def run_with_resume(*arguments):
@@ -90,7 +86,7 @@ def test_resume_skips_saved_outcomes(tmp_path, capsys):
         file.write('{"without": [], "cpu_s": 0.1, "se')  # killed in the middle of a line
     three_seeds = run_with_resume("--seeds", "0-2")
     assert three_seeds["seeds"] == 3
-    assert three_seeds["committed"] > two_seeds["committed"]
+    assert three_seeds["committed"] > two_seeds["committed"]  # log entries, over all seeds
     assert run_with_resume("--seeds", "0-2")["committed"] == three_seeds["committed"]
     assert saved_line_count() == 4  # three seeds and the truncated line
 
@@ -100,6 +96,7 @@ def test_resume_skips_saved_outcomes(tmp_path, capsys):
 
 
 def test_resume_file_of_another_source_is_rejected_with_advice(tmp_path, capsys):
+    """The header has a hash of the source code, because other code gives other outcomes."""
     resume_file = tmp_path / "outcomes.jsonl"
     resume_file.write_text(json.dumps({"commit": "c0ffee", "source": "another"}) + "\n")
     assert main(["--seeds", "0-0", "--resume", str(resume_file)]) == 2

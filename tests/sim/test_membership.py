@@ -1,11 +1,12 @@
 """The members of a simulated Raft cluster change safely, whatever the nodes' settings say.
 
 `cluster_with_command_1` starts Raft nodes n1, n2 and so on in virtual time, and commits the command
-1. A cluster is *settled* when all members vote, follow one leader and have applied the same
-entries. Commands are just numbers. `founders` is how many of the `size` machines are members at
-first, and `cluster.peers` holds the member list in each node's settings. A *journal* is a node's
-Raft state on disk. An empty node is *quarantined*, and does not vote, until it has caught up and is
-*admitted*. `raft.quorum.voters` is one node's view of the voting members.
+1; commands are just numbers. Of its `size` machines, the first `founders` are members at the start.
+A cluster is *settled* when all members vote, follow one leader and have applied the same entries.
+
+A node has a member list in its settings, `cluster.peers[name]`, and another in its *journal*, the
+Raft state on its disk. A node that starts empty is *quarantined*, and does not vote, until it has
+caught up and is *admitted*.
 """
 
 import pytest
@@ -123,7 +124,8 @@ def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, p
     # `notes` is the journal's metadata, in which a node normally stores the member list.
     del cluster.disks["n1"].notes["members"]
     cluster.peers["n1"] = peers
-    # The node infers the members from the peers that it has met: "n1", or "n1, n2, n3".
+    # The node infers the members from the peers that it has met. The message lists them as "n1" or
+    # as "n1, n2, n3", and the pattern matches both.
     with pytest.raises(JournalRefused, match="but the members are n1"):
         cluster.boot("n1")
 

@@ -2,13 +2,8 @@
 
 There is a model for each of three *registers*: a shard's pin, an executor's drain and a shard's
 owner. It takes a state and an operation, and returns the next state, or None if the operation's
-result is impossible. The state of a drain register is the drain's id, such as "d-1", or "" without
-a drain. A read of an owner returns (owner, handoff target, epoch). A *release* is the owner's
-acknowledgement (executor, epoch) that completes a handoff. After a handoff, the model cannot
-predict the new epoch: until a read shows it, `is_epoch_known` is False and `epoch` is the old one.
-
-A write results in `Applied` or `Refused`. In `Applied`, `resource` names what was acted on, and
-`count` is how many records changed.
+result is impossible. A write results in `Refused` or in `Applied`, whose `resource` names what was
+acted on and whose `count` is how many records changed.
 """
 
 from types import SimpleNamespace
@@ -75,7 +70,7 @@ def test_real_state_machine_matches_the_models():
     [
         # A read returns a pin that does not exist.
         (registers.pin_model, UNPINNED, observed("read", result=Pinned("e1", "note"))),
-        # A read misses a drain.
+        # A read misses a drain. The state is the drain's id, or "" without a drain.
         (registers.drain_model, "d-1", observed("read", result="")),
         # A second drain replaces the first.
         (
@@ -89,19 +84,21 @@ def test_real_state_machine_matches_the_models():
             "",
             observed("undrain", "e1", result=Applied(resource="d-1", count=1)),
         ),
-        # The owner changes without a move.
+        # The owner changes without a move. A read returns (owner, handoff target, epoch).
         (
             registers.owner_model,
             Owned("e1", target=None, epoch=4, is_epoch_known=True),
             observed("read", result=("e2", None, 5)),
         ),
-        # A new owner has the previous owner's epoch.
+        # A new owner has the previous owner's epoch. After a handoff, the model keeps the old epoch
+        # with `is_epoch_known=False` until a read shows the new one.
         (
             registers.owner_model,
             Owned("e1", target=None, epoch=4, is_epoch_known=False),
             observed("read", result=("e1", None, 4)),
         ),
-        # A valid release has no effect.
+        # A valid release has no effect. A release is the owner's acknowledgement (executor, epoch),
+        # which completes a handoff.
         (
             registers.owner_model,
             Owned("e1", target="e2", epoch=4, is_epoch_known=True),

@@ -109,9 +109,9 @@ class SlowDisk(SimDisk):
 
 @pytest.mark.parametrize(("commit_s", "is_leader"), [(0.4, True), (5.0, False)])
 def test_a_short_sync_stall_keeps_the_leadership_and_a_long_one_costs_it(commit_s, is_leader):
-    """A leader steps down after 0.45 s without messages, which both cases exceed.
+    """A leader steps down after 0.45 s without messages, but up to 0.5 s of a sync is excused.
 
-    It does not count up to 0.5 s, the shortest election timeout, that it spent in its own sync.
+    In both cases, the wait of 0.1 s and the sync together take longer than 0.45 s.
     """
     disk = SlowDisk("n1")
     harness = Harness(disk=disk)

@@ -22,7 +22,7 @@ from tests.sim.disk import Fault, PowerCut, SimDisk
 # Sync before send.
 
 
-def test_a_vote_is_synced_before_it_is_sent():
+def test_a_vote_is_stored_by_the_step_that_releases_it():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.step()
@@ -150,16 +150,18 @@ def test_only_a_leaders_appends_are_sent_before_the_sync():
     assert {message["type"] for message in sent_after_sync} == {"probe_ack", "append_entries"}
 
 
-def test_a_leader_counts_itself_only_for_synced_entries():
+def test_a_leader_does_not_commit_an_entry_that_it_sent_but_failed_to_sync():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.become_leader()
-    harness.raft.send_early = lambda _outbox: None
+    sent_before_sync = {}
+    harness.raft.send_early = sent_before_sync.update
     committed = harness.engine.commit_index
     disk.is_full = True
     harness.propose(b"x")
     harness.step()
-    harness.receive_ack("n2")  # n2 has the entry, but the leader's own sync failed
+    assert "n2" in sent_before_sync
+    harness.receive_ack("n2")  # with the leader's own copy, this would be a majority
     harness.advance(0.3)
     assert harness.engine.commit_index == committed
     assert harness.proposal_results == []

@@ -34,7 +34,7 @@ def follower_with_entries_2_to_5(without=()):
 @pytest.mark.parametrize(
     ("without", "commit"), [((), 1), (("snapshot-cap",), 5)], ids=["patched", "unpatched"]
 )
-def test_a_snapshot_that_is_not_installed_yet_commits_nothing_only_with_the_patch(without, commit):
+def test_only_the_patch_keeps_an_incomplete_snapshot_from_committing_entries(without, commit):
     harness = follower_with_entries_2_to_5(without)
     # A leader whose snapshot is not ready yet sends None in place of a chunk.
     harness.receive_snapshot_chunk(None, leader="n3", term=2, commit_index=9)
@@ -182,7 +182,7 @@ def commit_and_compact(harness, count):
     [((), True), (("snapshot-cap",), False)],
     ids=["patched", "unpatched"],
 )
-def test_a_slow_receiver_can_continue_from_its_snapshot(without, keeps_entries):
+def test_only_the_patch_keeps_the_entries_that_a_slow_receiver_needs_next(without, keeps_entries):
     harness = Harness(without=without, compaction_min_entries=10)
     harness.become_leader()
     commit_and_compact(harness, count=15)

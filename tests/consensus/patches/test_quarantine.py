@@ -1,14 +1,13 @@
 """The `quarantine` patch: a node that starts empty must not contradict its forgotten votes.
 
-Until it is admitted, such a node does not vote. It sends `rejoin` with a nonce that identifies its
-new state. Each `rejoin_ack` gives the peer's term, the nonces that it knows (`views`), whether it
-is `admitted` itself and whether it is `fresh` (still at term 0). The node is admitted when it has
-caught up with a leader, or when all members are fresh and found a cluster (`proceed` lists the
-founders). With `bootstrap`, the flag `--bootstrap`, a fresh majority is enough for that.
+Such a node does not vote until it is admitted. It sends `rejoin` with a nonce that identifies its
+new state, and each peer replies with `rejoin_ack`. The node is admitted when it has caught up with
+a leader, or when it founds a new cluster with the others.
 
-`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
-the Raft library's object, with the term and the log. Their own nonces are "n2-nonce" and
-"n3-nonce". A log starts with a placeholder at index 1.
+`Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3, whose nonces are
+"n2-nonce" and "n3-nonce". `harness.engine` is the Raft library's object, with the term and the log.
+In a message, `views` holds the nonces that the sender knows, and `admitted` says that the sender is
+not quarantined itself.
 
 Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
 which follow the placeholder entry at index 1 and are not committed.
@@ -157,9 +156,13 @@ def test_a_new_nonce_resets_the_peers_match_index():
     assert reply["admitted"] is True
 
 
-def receive_fresh_acks(harness, nonce, peers=("n2", "n3"), known=("n2", "n3")):
-    """Deliver replies from fresh `peers`, which know the nonces of n1 and of `known`."""
-    views = {"n1": nonce, **{peer: f"{peer}-nonce" for peer in known}}
+# Founding a cluster. A member is *fresh* while it is in term 0. Normally all members must be fresh,
+# but with the flag `--bootstrap` a majority is enough. A `proceed` message lists the founders.
+
+
+def receive_fresh_acks(harness, nonce, peers=("n2", "n3"), known_to_peers=("n2", "n3")):
+    """Deliver replies from fresh `peers`, which know the nonces of n1 and of `known_to_peers`."""
+    views = {"n1": nonce, **{peer: f"{peer}-nonce" for peer in known_to_peers}}
     for peer in peers:
         receive_rejoin_ack(harness, peer, nonce, term=0, fresh=True, admitted=False, views=views)
 
@@ -173,13 +176,13 @@ def test_a_cluster_is_bootstrapped_once_all_members_are_fresh_and_know_each_othe
 
 
 @pytest.mark.parametrize(
-    ("peers", "known"),
+    ("peers", "known_to_peers"),
     [(("n2",), ("n2", "n3")), (("n2", "n3"), ("n2",))],
     ids=["one is missing", "they do not know each other"],
 )
-def test_bootstrap_is_blocked_by_an_unmet_condition(peers, known):
+def test_no_cluster_is_founded_until_all_reply_and_know_each_other(peers, known_to_peers):
     harness, nonce = start_quarantined_member()
-    receive_fresh_acks(harness, nonce, peers, known)
+    receive_fresh_acks(harness, nonce, peers, known_to_peers)
     assert harness.raft.is_quarantined
 
 
@@ -189,6 +192,7 @@ def test_a_member_with_state_prevents_bootstrap():
     receive_rejoin_ack(
         harness, "n3", nonce, term=4, views={"n1": nonce, "n2": "n2-nonce", "n3": "n3-nonce"}
     )
+    # A further fresh reply does not make n1 forget that n3 is in term 4.
     receive_fresh_acks(harness, nonce, peers=("n2",))
     assert harness.raft.is_quarantined
 

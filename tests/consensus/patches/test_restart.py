@@ -61,8 +61,14 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
     harness.receive_append(term=1)
     harness.step()
     harness.discard_sent()
+    # A message either goes to `send_early` or waits in the outbox until the step has synced.
+    sent_before_sync = {}
+    harness.raft.send_early = sent_before_sync.update
+
     harness.receive_snapshot(encoded, leader="n2", term=1, chunk_count=1, commit_index=1)
     harness.step()
+
+    assert sent_before_sync == {}
     assert harness.take_acked_indexes("n2") == [source.raft.snapshots.index]
     assert disk.snapshot is not None
     restarted = Harness(disk=disk)

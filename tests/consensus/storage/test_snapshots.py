@@ -238,7 +238,7 @@ def test_every_chunk_is_answered_with_a_keepalive():
 
 def test_a_new_leaders_append_installs_the_previous_leaders_snapshot():
     harness = follower_with_received_snapshot(*VALUES)
-    receive_empty_append(harness, leader="n2", term=5)
+    receive_empty_append(harness, leader="n2", term=5)  # n2 takes over before the snapshot is read
     while not harness.raft.snapshots.is_read:
         run_one_slice(harness)
     receive_empty_append(harness, leader="n2", term=5)
@@ -248,7 +248,7 @@ def test_a_new_leaders_append_installs_the_previous_leaders_snapshot():
 
 def test_a_stale_leaders_append_installs_nothing():
     harness = follower_with_received_snapshot(*VALUES)
-    receive_empty_append(harness, leader="n2", term=5)
+    receive_empty_append(harness, leader="n2", term=5)  # n2 takes over before the snapshot is read
     while not harness.raft.snapshots.is_read:
         run_one_slice(harness)
     receive_empty_append(harness, leader="n3", term=2)

@@ -1,11 +1,9 @@
 """The SQLite journal stores every commit durably, and reuses its space.
 
-A journal is a node's Raft state on disk. Each Raft step commits one `Batch` to it. `opened_journal`
-yields the file and the state recovered from it. That state has log entries, the term and vote,
-notes (node metadata), and snapshot chunks keyed by (snapshot index, chunk number).
-`snapshot=(index, chunk count)` makes a snapshot the current one, and `drops` deletes chunks.
-`delete_from` and `delete_before` cut the log at an index. WAL is SQLite's write-ahead file, and
-`ram_dir` a temporary folder whose syncs cost nothing.
+A journal is a node's Raft state on disk: log entries, the term and vote, notes (node metadata) and
+snapshot chunks. Each Raft step commits one `Batch` of changes to it. `opened_journal` yields the
+file and the state recovered from it. WAL is SQLite's write-ahead file, and `ram_dir` is a temporary
+folder whose syncs cost nothing.
 """
 
 import functools
@@ -72,6 +70,8 @@ def test_commits_survive_a_kill(tmp_path):
 
 
 def test_a_snapshot_is_current_from_its_last_chunk_on(tmp_path):
+    # Chunks are keyed by (snapshot index, chunk number). A batch makes a snapshot the current one
+    # with `snapshot=(snapshot index, chunk count)`, and deletes chunks with `drops`.
     with opened_journal(tmp_path) as (file, _):
         file.commit(
             Batch(entries=make_entries(first=1, count=1), chunks={(9, 0): b"one", (9, 1): b"two"})
@@ -89,12 +89,12 @@ def test_a_snapshot_is_current_from_its_last_chunk_on(tmp_path):
 
 LOG_CHANGES = st.lists(
     st.one_of(
-        st.tuples(st.just("add"), st.integers(1, 4)),
-        st.tuples(st.just("cut_end"), st.integers(0, 6)),
-        st.tuples(st.just("cut_front"), st.integers(0, 6)),
-        st.tuples(st.just("install"), st.integers(5, 9)),
-        st.tuples(st.just("vote"), st.integers(0, 3)),
-        st.tuples(st.just("snapshot"), st.integers(0, 3 * CHUNK_BYTES)),
+        st.tuples(st.just("add"), st.integers(1, 4)),  # entries to append
+        st.tuples(st.just("cut_end"), st.integers(0, 6)),  # entries to delete
+        st.tuples(st.just("cut_front"), st.integers(0, 6)),  # entries to delete
+        st.tuples(st.just("install"), st.integers(5, 9)),  # how far the snapshot is ahead
+        st.tuples(st.just("vote"), st.integers(0, 3)),  # terms to advance
+        st.tuples(st.just("snapshot"), st.integers(0, 3 * CHUNK_BYTES)),  # its size
         st.tuples(st.just("sync"), st.just(0)),
     ),
     max_size=40,
@@ -113,15 +113,15 @@ def apply_script(log, script):
         _command, last, _term = log[-1]
         if action == "add":
             for offset in range(number):
-                log.add(b"\0" + bytes(offset), last + 1 + offset, term)
+                log.add(*entry(index=last + 1 + offset, term=term, payload=bytes(offset)))
         elif action == "cut_end":
             log.deleteEntriesFrom(max(1, len(log) - number))
         elif action == "cut_front":
             log.deleteEntriesTo(number)
         elif action == "install":  # a snapshot from the leader replaces the log
             log.clear()
-            log.add(b"\0f", last + number, term)
-            log.add(b"\0l", last + number + 1, term)
+            log.add(*entry(index=last + number, term=term, payload=b"first"))
+            log.add(*entry(index=last + number + 1, term=term, payload=b"last"))
             log.snapshot_storage.put(b"i" * number, last + number + 1, at_once=True)
             log.sync()
         elif action == "vote":

@@ -64,6 +64,7 @@ EDITED_TABLE = TABLE | {"n1": "e:5"}
     ids=["the replaced process", "its successor"],
 )
 def test_only_the_process_at_the_moved_address_announces_an_edited_one(ran_at, announced_moves):
+    """`ran_at` is where n1 ran before the edit. The process left at a:1 must not take n1 back."""
     before_edit = Addresses(own_name="n1", configured=TABLE | {"n1": ran_at}, stored=None)
     before_edit.learn({"n1": Move(revision=7, address="d:4")})
     restarted = Addresses(own_name="n1", configured=EDITED_TABLE, stored=before_edit.to_json())

@@ -150,7 +150,8 @@ async def test_a_link_returns_while_dns_does_not_respond(pools: Pools):
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
     await until(lambda: a.up and b.up)
     pools.dns.delay_s = 3600
-    a.abort_all()  # breaks its links
+    a.abort_all()
+    assert not a.up
     await until(lambda: a.up)
 
 

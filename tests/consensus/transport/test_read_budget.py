@@ -39,7 +39,7 @@ def open_link():
     pool = Mock(loop=asyncio.get_running_loop(), policy=LinkPolicy())
     pool.deliver = lambda _link, message: delivered.append(message)
     pool.create_session.return_value = None  # no TLS
-    link = Link(pool, None)
+    link = Link(pool, dialled=None)
     link.transport, link.is_up = FakeTransport(), True
     return link, link.transport, delivered
 

@@ -109,15 +109,18 @@ class SimConfig:
     def convergence_timeout_s(self) -> float:
         """The time allowed from the last fault until every shard runs again.
 
-        Covers an election, the new leader's full lease, a hung release, that shard's lease,
-        placement, startup and one save of every shard. In an open namespace, it also covers the
-        last lookups, a request, the idle timeout and a stop.
+        It is an upper bound with margins, not an estimate.
         """
-        # A script can lengthen the lease by a factor of 1.5. The other numbers are margins.
-        waiting_leases = (3.0 + self.release_timeout_leases) * 1.5 + 3.0
+        election_and_startup_s = 6.0
+        # The new leader grants a full lease, a release hangs, and that shard's lease runs out.
+        longest_lease_factor, margin_leases = 1.5, 3.0  # a script can lengthen the lease
+        waiting_leases = (3.0 + self.release_timeout_leases) * longest_lease_factor + margin_leases
+        # Every shard is saved once.
         saving_leases = self.save_leases * ceil(self.shards / self.concurrent_callbacks)
-        ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + 4.0
-        return 6.0 + (waiting_leases + saving_leases) * self.lease_s + ending_s
+        # In an open namespace, the last lookups, a request, the idle timeout and a stop follow.
+        lookups_and_stop_s = 4.0
+        ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + lookups_and_stop_s
+        return election_and_startup_s + (waiting_leases + saving_leases) * self.lease_s + ending_s
 
 
 def draw_config(seed: int) -> SimConfig:

@@ -1,8 +1,9 @@
 """Carries out the faults and operator actions of a system simulation's script.
 
 A line of kind `x` runs the method `Injector._x`. The line's `names` are the machines that it
-affects, `span_s` is its duration, and `fraction` is a random number from 0 to 1 that sets its
-severity or variant. To *wipe* a node is to restart it without its state.
+affects. `span_s` is its duration, in seconds unless the method says that it counts leases.
+`fraction` sets its severity or variant, and is from 0 to 1 in a random script. To *wipe* a node is
+to restart it without its state.
 
 A `NodeHost` is a node's machine, whose `node` is None while it is down. A node that starts empty is
 *admitted* once it has caught up and may vote, and it `has_state` once it also knows of an election.
@@ -40,6 +41,7 @@ from tests.sim.world import World
 OPERATION_POLL_S: Final = 0.05
 """How often a waiting node fault checks whether its operation has begun."""
 SECOND_CRASH_MAX_S: Final = 0.2
+"""The longest delay of a second crash in a random script. A test's own script may exceed it."""
 HANG_MIN_LEASES: Final = 0.5
 HANG_EXTRA_LEASES: Final = 6.0
 

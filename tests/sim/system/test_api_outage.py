@@ -1,9 +1,8 @@
 """Executors keep their shards while the leader's API port is closed and its Raft port works.
 
-The test runs the system simulation with no other fault, and keeps the port closed for four leases.
-A shard that stopped would have to start again, so it counts starts: `checker.starts` has those so
-far, and `outcome.starts` those of the whole run. `faults_s` is how long the run lasts after the
-processes have started at `BOOT_S`.
+The system simulation runs without faults for a while. The leader then closes the port for good, and
+the run goes on for at least four leases. A shard that stopped would have to start again, so the
+test compares the number of starts at the closing with that at the end.
 """
 
 import pytest
@@ -16,13 +15,14 @@ pytestmark = pytest.mark.long
 
 def test_closing_the_leaders_api_port_stops_no_shard():
     lease_s, healthy_s = 3.0, 8.0
+    # `faults_s` counts from `BOOT_S`, by which all processes have started.
     scenario = scripted_scenario([], lease_s=lease_s, skew=0.01, faults_s=healthy_s + 4 * lease_s)
     starts_at_closing = []
 
     def close_if_leading(node):
         if node.leader.is_leading:
             starts_at_closing.append(scenario.checker.starts)
-            node._listener._acceptor.close()
+            node._listener._acceptor.close()  # the API's listening socket
             for slot in list(node._listener._slots):  # the open connections
                 slot.abort()
 

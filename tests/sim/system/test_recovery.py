@@ -6,8 +6,7 @@ n3, executors e1 to e3, eight shards and a lease of 2 s, unless the test sets ot
 
 In a *recovery*, the cluster has lost log entries and rebuilds ownership from the executors' claims.
 Without `has_disks`, a node that restarts is empty. `faults_s` is the length of the phase with
-faults. A *journal* is a node's Raft state on disk, and `spares` is how many of the `nodes` are not
-members at first. With `--bootstrap`, a majority of empty nodes may found a new cluster.
+faults. A *journal* is a node's Raft state on disk.
 """
 
 import pytest
@@ -60,7 +59,7 @@ def test_old_journals_cause_one_recovery(lost_change, down_leases):
 def test_a_restart_from_current_journals_changes_nothing():
     scenario = run_without_violation([lines.crash_all_nodes(at_s=FAULT_S)], has_disks=True)
     assert count_recoveries(scenario) == 0
-    # No entry needed a newer storage format.
+    # The storage format is still the first one, so no entry has required a newer one.
     assert last_run_of_node(scenario, "n1").store.state.format == 1
     assert not stops_after_the_fault(scenario)
 
@@ -99,9 +98,10 @@ def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
         lines.isolate_executor("e1", at_s=FAULT_S, for_s=6.0),
     ]
     scenario = run_without_violation(script)
-    # The leader changes every 1.4 s, and waits 1 % longer than the lease of 2 s.
-    term_s, lease_s, startup_s = 1.4, 2.02, 0.5
-    deadline_s = FAULT_S + term_s + lease_s + startup_s
+    # Failover may take one term, then the leader's wait for the lease of 2 s, which it stretches by
+    # 1 % for clock drift, and then the start on another executor.
+    term_s, stretched_lease_s, startup_s = 1.4, 2.02, 0.5
+    deadline_s = FAULT_S + term_s + stretched_lease_s + startup_s
     assert shard_start_times(scenario, since_s=FAULT_S, until_s=deadline_s)
 
 
@@ -123,6 +123,7 @@ def test_an_executor_is_failed_over_while_the_leader_keeps_changing():
     ],
 )
 def test_node_faults_stop_no_shard_and_keep_an_earlier_cordon(fault, nodes):
+    """Even with `--bootstrap`, empty nodes must not found a new cluster, which has no cordon."""
     scenario = run_without_violation(
         [lines.cordon("e1", at_s=9.0), fault], nodes=nodes, lease_s=4.0
     )
@@ -131,6 +132,7 @@ def test_node_faults_stop_no_shard_and_keep_an_earlier_cordon(fault, nodes):
 
 
 def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
+    # `spares` is how many of the `nodes` are not members at first.
     added, removed = ["n2", "n3", "n4", "n5"], ["n1", "n2"]
     script = [
         lines.add_or_remove_member(node, at_s=FAULT_S + 2.5 * turn)
@@ -144,7 +146,7 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
 
 
 def test_shrinking_to_one_node_during_a_leadership_check_stops_no_shard():
-    # n3 is a spare, so the members are n1 and n2. The leader checks with a majority that it still
+    # With one spare, the members are n1 and n2. The leader checks with a majority that it still
     # leads before it responds to a heartbeat. n2's replies are slow, so such a check is likely to
     # be waiting when n2 is removed.
     script = [

@@ -67,7 +67,9 @@ def test_two_processes_with_one_name_never_act_concurrently():
 # A suspended machine differs from a paused process in that its timers stop too.
 @pytest.mark.parametrize("pause", [lines.pause_executor, lines.suspend_executor_machine])
 @pytest.mark.parametrize(("leases", "loses_shards"), [(0.4, False), (3.0, True)])
-def test_a_paused_executor_keeps_its_shards_for_a_lease_and_no_longer(pause, leases, loses_shards):
+def test_an_executor_keeps_its_shards_in_a_short_pause_and_loses_them_in_a_long_one(
+    pause, leases, loses_shards
+):
     scenario, _starts, moves = run_faults(pause("e1", at_s=BOOT_S + 6.0, for_s=leases * LEASE_S))
     assert (moves > 0) == loses_shards
     # `settled_s` is how long the system took to converge after the faults.
