@@ -65,8 +65,9 @@ class DivergingCluster(MixedVersionCluster):
     async def pin_shards_to_e1(self, count):
         """Pin shards to e1 for an hour, and return when the pins expire."""
         until_ms = self.jobs_replica("n1").info.created_at_ms + HOUR_MS
+        # The index of expiring pins gets this reversed order, which a snapshot does not preserve.
         keys = [f"k{number}" for number in reversed(range(count))]
-        # The shards run before they get the expiry, or their assignment would reorder the index.
+        # Add the expiry only after the shards are assigned, because assigning reorders that index.
         for fields in ({"pin": "e1"}, {"pin": "e1", "pin_until_ms": until_ms}):
             for start in range(0, count, 500):
                 body = {"shards": [{"key": key, **fields} for key in keys[start : start + 500]]}

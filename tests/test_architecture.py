@@ -50,13 +50,13 @@ IMPORT_WHOLE_CORE = (
 
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
-    """msgspec itself loads `uuid`. The import contracts keep the core from importing that."""
+    # What msgspec itself loads does not count. That includes `uuid` at present, so it is
+    # `test_import_contracts_hold` that keeps the core from importing `uuid`.
     loaded = modules_loaded_by(IMPORT_WHOLE_CORE) - modules_loaded_by("import msgspec")
-    third_party = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
-    outside_the_core = {name for name in third_party if not name.startswith("coordinator.core")}
+    not_standard = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
+    outside_the_core = {name for name in not_standard if not name.startswith("coordinator.core")}
     assert outside_the_core == {"coordinator"}  # the core's parent package
-    for forbidden in ("asyncio", "socket", "random", "logging", "threading", "uuid"):
-        assert forbidden not in loaded
+    assert not loaded & {"asyncio", "socket", "random", "logging", "threading", "uuid"}
 
 
 @pytest.mark.parametrize("package", ["coordinator", "shard_coordinator"])

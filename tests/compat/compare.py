@@ -80,7 +80,7 @@ def _has_compatible_item(new_items, old_item):
 
 def _is_relaxed(key, old, new):
     """Whether a numeric bound became wider or was removed, or a parameter became optional."""
-    if not isinstance(old, int | float):
+    if not isinstance(old, bool | int | float):
         return False
     if key in LOWER_BOUNDS:
         return new is None or new <= old

@@ -1,12 +1,8 @@
 """Failover after a web worker's crash, while nodes or web workers of 0.2.0 are still running.
 
-A worker's executor name is its base name and a number, such as "old-0", on which it holds a file
-lock. A free lock proves that the worker has exited. Either a *replacement* takes over its name, or
-a *sibling* (another worker on the machine) reports the exit. Release 0.2.0 knows no such reports.
-
-`servers` starts real uvicorn processes, whose application answers `/k/KEY` with the PID of the
-key's owner. `workers` runs a node and in-process workers of the current code. The released worker
-has the base name "old" and owns the key "x".
+A worker's executor name is a base name and a number, such as "old-0". The worker holds a file lock
+on that name, so a free lock proves that it has exited. A replacement worker can then take over the
+name, or a sibling on the same machine can report the exit. Release 0.2.0 knows no such reports.
 """
 
 import os
@@ -49,6 +45,7 @@ def release_version():
 async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_report(
     servers: Servers, http, release_dir
 ):
+    """`servers` starts uvicorn processes, which answer `/k/KEY` with the PID of the key's owner."""
     program = released_node_program(release_dir)
     nodes = NodeProcesses(servers.folder, servers.processes, size=1, program=program)
     await nodes.start_all()
@@ -73,13 +70,16 @@ async def test_an_older_node_fails_over_to_a_replacement_but_not_on_a_siblings_r
 async def test_a_running_worker_of_the_release_is_not_taken_for_dead_by_a_new_sibling(
     workers: WebWorkers, processes: Processes, release_dir
 ):
+    """`workers` runs a node, and in-process workers of the current code."""
+    # The released worker has the base name "old", and owns the key "x".
     old_url = await start_released_web_worker(release_dir, workers, processes)
-    # Start a server called "new", whose worker runs the current code under the same base name.
-    base_name = "old"
-    await workers.start("new", name=base_name)
-    new_worker = workers[base_name]
+    # The server "new" runs a worker of the current code under the same base name.
+    shared_base_name = "old"
+    await workers.start("new", name=shared_base_name)
+    new_worker = workers[shared_base_name]
+
     # The released worker still holds number 0, and the new one does not list it as exited.
-    assert new_worker.name == f"{base_name}-1"
+    assert new_worker.name == f"{shared_base_name}-1"
     name_lock = new_worker.executor._components.lock
     assert name_lock.exited_siblings() == {}
     # The released worker still serves "x", whichever worker receives the request.

@@ -35,12 +35,14 @@ from tests.waiting import until
 COMMANDS = read_fixture_of_each_release("commands.msgpack.gz")
 """Encoded samples of each command type, by its tag in the log."""
 SNAPSHOTS = read_fixture_of_each_release("snapshot.msgpack.gz")
-"""A snapshot's "parts", the "shards" and "tenures" in it with their field names, and "loads": an
-encoded "chunk" of a load checkpoint with its "entries"."""
+"""A snapshot's encoded "parts". For comparison, "shards" and "tenures" list those rows decoded.
+"loads" has an encoded "chunk" of a load checkpoint, and the "entries" that it decodes to."""
 REPLAYS = read_fixture_of_each_release("replays.msgpack.gz")
-"""Named sequences of steps, each with an "entry", its "outcome" and sometimes the "state"."""
+"""Named sequences of steps. A step has a log "entry" and the "outcome" of applying it. Some steps
+also have a snapshot of the resulting "state"."""
 JOURNALS = read_fixture_of_each_release("journal.msgpack.gz")
-"""A node's "files", with the "state", Raft position and named values ("notes") in them."""
+"""The "files" of a node's journal, and what they must restore: a snapshot of the "state", the Raft
+"term" and "applied_index", and the "notes", which are named values such as the cluster ID."""
 
 each_release = pytest.mark.parametrize("version", VERSIONS)
 
@@ -163,9 +165,10 @@ async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version
         nodes = Nodes(tmp_path, processes, size=1, has_journal=True)
         restore_journal(version, nodes.journal_dir("n1"), "stopped")
         try:
-            # The journal records that it was already forced with this ID, so the option must
-            # not found another cluster.
-            await nodes.start("n1", "--force-new-cluster", JOURNALS[version]["notes"]["forced"])
+            # The release has already recovered this journal with `--force-new-cluster FORMER_ID`.
+            # Repeating that option after the upgrade must not start yet another cluster.
+            former_id = JOURNALS[version]["notes"]["forced"]
+            await nodes.start("n1", "--force-new-cluster", former_id)
             await nodes.create_namespace_with_retries("after-upgrade", timeout_s=30)
             status = await until(lambda: nodes.cluster_view("n1"))
             assert status.cluster_id == JOURNALS[version]["notes"]["cluster_id"]

@@ -28,7 +28,7 @@ def release_version():
     return "0.2.0"
 
 
-async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(
+async def test_sticky_sessions_are_never_served_by_a_worker_of_the_release(
     workers: WebWorkers, processes: Processes, release_dir
 ):
     """Sticky routing keeps each session on one worker. Release 0.2.0 does not support it."""
@@ -36,8 +36,11 @@ async def test_sticky_sessions_are_never_sent_to_a_worker_of_the_release(
     # Only "new" has sticky routing, so it must serve every session, known or not.
     await start_sticky_worker(workers, "new")
     assert {(await begin_session(workers, via="new")).worker for _ in range(5)} == {"new"}
-    for value in "abcdefgh":  # unknown ids, for some of which the old worker is tried first
-        assert await workers.get_json("/plain", via="new", headers={"x-session": value}) == "new"
+    # An unknown session ID goes to the worker that its hash selects. If that is "old", it rejects
+    # the request, and "new" serves it instead.
+    for unknown_id in "abcdefgh":
+        headers = {"x-session": unknown_id}
+        assert await workers.get_json("/plain", via="new", headers=headers) == "new"
     assert await serving_worker(workers.http, old_url) == "old"
 
 
@@ -64,7 +67,7 @@ async def test_each_version_forwards_to_the_other(
             await workers.begin_handoff("x", to=successor)
             # The move closes the WebSocket with 1012 (service restart) and ends the stream.
             assert (await socket.receive()).data == 1012
-            assert await stream.read() == b"\n"
+            assert await stream.read() == b"\n"  # the blank line that ends the first event
         assert await serving_worker(http, url) == successor
 
     # "old" owns the key again, and hands it over when it exits.

@@ -46,7 +46,7 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
             assert (await api.get(ns_path + path)).status == 200, path
         ids = [event["id"] for event in (await api.get(f"{ns_path}/events")).body["events"]]
         assert ids == sorted(ids)
-        # The operator actions may have moved shards, but no epoch is below the first one.
-        for key in "abcd":
-            assert (await api.look_up_owner(ns_path, key))["epoch"] >= epochs[0]
+        # The operator actions may have moved shards, but no shard's epoch has fallen.
+        for key, first_epoch in zip("abcd", epochs, strict=True):
+            assert (await api.look_up_owner(ns_path, key))["epoch"] >= first_epoch
         assert (await api.get("/metrics")).status == 200

@@ -70,7 +70,7 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
         port = int(nodes.urls[0].rpartition(":")[2])
         with RawClients(port) as clients:
             statuses = [await status_on_new_connection(clients) for _ in range(FILES)]
-            # Connections get half of the descriptors. Later ones are rejected with 503 or reset.
+            # Connections get at most half of the descriptors. Later ones get a 503 or are reset.
             assert statuses.count(200) >= FILES // 4
             assert set(statuses[-10:]) - {None} == {503}
             # A write over an existing connection still commits.

@@ -83,6 +83,7 @@ def test_invalid_settings_fail_with_a_reason_and_no_restart(machine: BootedDebia
     try:
         assert machine.exit_status("systemctl restart shard-coordinator") != 0
         machine.wait_for_unit_property("ActiveState", "failed")
+        # The manual restart has reset this count of automatic restarts.
         assert machine.unit_property("NRestarts") == "0"
         assert "nonsense: unknown key" in machine.execute(
             "systemctl status shard-coordinator || true"

@@ -28,7 +28,10 @@ class Scenario:
 
 
 def histogram(name: str, duration_s: float, labels: str = "") -> dict[str, float]:
-    """Bucket increases per minute for one observation a second, each of `duration_s` seconds."""
+    """Bucket increases per minute for one observation a second, each of `duration_s` seconds.
+
+    `labels` is put before each bucket's label `le`, so it must end in a comma.
+    """
     bounds_s = (0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
     lines = {
         f'{P}{name}_bucket{{{labels}le="{bound_s}"}}': 60.0 if duration_s <= bound_s else 0.0

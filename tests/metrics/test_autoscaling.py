@@ -53,10 +53,12 @@ def test_an_empty_result_is_an_error_that_keeps_the_replicas() -> None:
     assert SPEC["minReplicaCount"] > 0
 
 
-def test_the_autoscaler_tolerates_no_shortfall() -> None:
+def test_enough_replicas_run_even_at_the_edge_of_the_autoscalers_tolerance() -> None:
     assert TRIGGER["metricType"] == "AverageValue"
-    # Replicas = value / threshold, so the threshold must add at least the tolerance as spare.
-    assert float(TRIGGER["metadata"]["threshold"]) * (1 + HPA_TOLERANCE) <= 1
+    # With this type, the metric is the executors needed per replica, and `threshold` is its target.
+    target = float(TRIGGER["metadata"]["threshold"])
+    most_needed_per_replica = target * (1 + HPA_TOLERANCE)
+    assert most_needed_per_replica <= 1
 
 
 def test_the_manual_shows_the_query_of_the_example() -> None:

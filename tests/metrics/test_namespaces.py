@@ -54,7 +54,7 @@ def test_newest_executors_are_omitted_first() -> None:
     assert listed_executors(namespace_of(state), limit=-1) == []
 
 
-def test_limits_fit_the_series_budget() -> None:
+def test_the_limits_allow_at_most_twelve_thousand_series() -> None:
     # The approximate number of series that each one adds.
     per_namespace, per_executor = 80, 4
     assert NAMESPACES_MAX * per_namespace <= 8_000

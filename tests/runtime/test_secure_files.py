@@ -73,7 +73,7 @@ def test_a_root_owned_key_may_be_group_readable_unless_running_as_root(
 def test_a_file_of_token_hashes_may_be_group_readable(tmp_path: Path) -> None:
     path = create_file(tmp_path, 0o640)
     assert read_secure_file(path, forbidden=WRITABLE_BY_OTHERS, bytes_max=len(CONTENT)) == CONTENT
-    # `forbidden_bits` gives the bits that apply to one file. None was waived to let this one pass.
+    # The file passes under the ordinary rule, and needs no exception for its owner.
     assert forbidden_bits(Path(path).stat(), WRITABLE_BY_OTHERS) == WRITABLE_BY_OTHERS
 
 

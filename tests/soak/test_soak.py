@@ -40,7 +40,7 @@ def test_noise_is_flat_and_a_leak_is_not():
     rng = random.Random(1)
     noise = [(second, 60.0 + rng.gauss(0.0, 0.5)) for second in range(1_200)]
     assert fit_trend(noise).is_flat(negligible_per_hour=2.0, leak_per_hour=10.0)
-    # 10 MB per hour.
+    # Growth of 10 MB per hour is not flat even below the leak threshold, as it is not negligible.
     leak = [(second, memory_mb + second * 10.0 / 3_600.0) for second, memory_mb in noise]
     assert fit_trend(leak).per_hour == pytest.approx(10.0, abs=1.0)
     assert not fit_trend(leak).is_flat(negligible_per_hour=2.0, leak_per_hour=20.0)

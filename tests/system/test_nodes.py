@@ -61,8 +61,9 @@ async def test_each_node_is_killed_as_leader_in_turn_and_nothing_moves_or_is_los
 
 async def test_a_node_that_restarted_empty_regains_the_whole_state_and_its_vote(tmp_path):
     async with three_running_nodes(tmp_path) as nodes:
-        for number in range(50):
-            await nodes.create_namespace_with_retries(f"kept-{number}")
+        earlier_namespaces = [f"kept-{number}" for number in range(50)]
+        for namespace in earlier_namespaces:
+            await nodes.create_namespace_with_retries(namespace)
         leader, (restarted, _) = await nodes.leader_and_followers()
         await nodes.kill(restarted)
         await nodes.create_namespace_with_retries("while-away")
@@ -72,7 +73,7 @@ async def test_a_node_that_restarted_empty_regains_the_whole_state_and_its_vote(
         await nodes.kill(leader)
         took_s = await nodes.create_namespace_with_retries("needs-its-vote")
         assert took_s < WRITES_RESUME_S
-        expected = {"kept-0", "kept-49", "while-away", "needs-its-vote"}
+        expected = {*earlier_namespaces, "while-away", "needs-its-vote"}
         assert expected <= await nodes.namespaces_on(restarted)
 
 

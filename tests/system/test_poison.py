@@ -21,7 +21,8 @@ NAMESPACE = "work"
 NAMES = ("one", "two", "three", "four")
 SHARDS = 12
 CRASHES_MAX = 8
-"""Five crashes isolate one of 12 shards on 4 executors. A start slower than placement adds more."""
+"""The leader needs five crashes to single out one of 12 shards on 4 executors. The other three
+allow for the timing of real processes."""
 POLICY = {
     "lease_ttl_s": 4.0,
     "heartbeat_interval_s": 0.4,

@@ -1,11 +1,8 @@
 """Tests the example configurations in configs/proxy with real nginx and HAProxy.
 
 Only addresses and paths are replaced. The `site` fixture puts three in-process nodes behind the
-proxy, under the path prefix /shards. Its namespace "jobs" has `on_lease_loss = "continue"`, so an
-executor that reaches no quorum keeps its shards after its lease ends.
-
-Clients are created without endpoints or a token, because the fixture sets those in the environment.
-A node throttles an address after `STRIKES_MAX` rejections in a minute.
+proxy, under the path prefix /shards. Clients are created without endpoints or a token, because the
+fixture sets those in the environment.
 """
 
 import asyncio
@@ -122,7 +119,7 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site: Site):
 async def test_one_client_without_a_token_does_not_throttle_the_others(site: Site, caplog):
     """Nodes must count rejections against the forwarded client address, not the proxy's."""
     async with site.anonymous_session(source="127.0.0.2") as session:
-        # Enough rejected requests to pass the limit on each of the three nodes.
+        # Each of the three nodes throttles an address after `STRIKES_MAX` rejections in a minute.
         for _ in range(3 * (STRIKES_MAX + 10)):
             async with session.get(f"{site.url}/v1/cluster") as response:
                 await response.read()
@@ -156,7 +153,10 @@ async def test_a_write_whose_response_is_lost_has_an_unknown_outcome(site: Site,
 
 @pytest.mark.parametrize("surviving_role", ["leader", "follower", None])
 async def test_shards_continue_without_a_quorum(site: Site, surviving_role):
-    """All nodes stop, except one with the role `surviving_role`."""
+    """All nodes stop, except one with the role `surviving_role`.
+
+    "jobs" has `on_lease_loss = "continue"`, so the executor keeps its shards after its lease ends.
+    """
     states = set()
     async with (
         new_executor(on_lease=states.add) as executor,

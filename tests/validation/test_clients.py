@@ -85,7 +85,7 @@ async def test_cluster_check_names_a_removed_token_that_is_still_used(caplog):
 
 
 @pytest.mark.long
-async def test_a_client_keeps_its_token_until_the_new_one_is_accepted(monkeypatch):
+async def test_a_client_keeps_its_token_while_its_file_holds_an_unusable_one(monkeypatch):
     monkeypatch.setattr(token_file, "CHECK_INTERVAL_S", 0.0)
     token_path = Path(shutil.copy("clients/operator.token", "client.token"))
     access = {

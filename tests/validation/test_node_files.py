@@ -199,6 +199,7 @@ async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_th
 
 
 async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_new_one_has_expired():
+    """A reload accepts a fault that the file in use has too, here a wrong host, but no new one."""
     reissue_api_certificate("proxy.example", days=1)
     async with running_nodes(read_settings()) as (node,):
         reissue_api_certificate("proxy.example", days=30)
@@ -212,8 +213,10 @@ async def test_a_certificate_for_a_proxys_host_name_can_be_renewed_unless_the_ne
 
 
 async def test_an_expired_certificate_can_be_replaced_together_with_its_ca():
+    """This is an exception to `CA_CHANGES`: no client accepts the old certificate anyway."""
     reissue_api_certificate("localhost", days=-1)
     async with running_nodes(read_settings()) as (node,):
+        assert "has expired" in reported_faults(node)
         copy_from_other_cluster("api-ca.pem", "api.key", "api.pem")
         await until(lambda: not reported_faults(node))
 

@@ -147,7 +147,8 @@ async def check_node(full_bin: Path, base_bin: Path) -> None:
             assert await processes.terminate("node") == 0, "the node did not stop cleanly"
             for line in map(json.loads, (await asyncio.to_thread(log.read_text)).splitlines()):
                 assert line["level"] not in {"error", "critical"}, line
-                # The node may warn about its aiohttp version only if it lists others as supported.
+                # This warning is expected with an untested aiohttp version. With a tested one, it
+                # means that the node did not find the aiohttp internals that it relies on.
                 if line["event"] == "aiohttp_unsupported":
                     assert line["installed"] not in line["supported"].split(","), line
         except Exception as error:
