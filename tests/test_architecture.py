@@ -50,13 +50,11 @@ IMPORT_WHOLE_CORE = (
 
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
-    # What msgspec itself loads does not count. That includes `uuid` at present, so it is
-    # `test_import_contracts_hold` that keeps the core from importing `uuid`.
     loaded = modules_loaded_by(IMPORT_WHOLE_CORE) - modules_loaded_by("import msgspec")
     not_standard = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
     outside_the_core = {name for name in not_standard if not name.startswith("coordinator.core")}
     assert outside_the_core == {"coordinator"}  # the core's parent package
-    assert not loaded & {"asyncio", "socket", "random", "logging", "threading", "uuid"}
+    assert not loaded & {"asyncio", "socket", "random", "logging", "threading"}
 
 
 @pytest.mark.parametrize("package", ["coordinator", "shard_coordinator"])
