@@ -31,6 +31,7 @@ from tests.rig.simulated_executors import SimulatedGroup, running_simulated_grou
 
 SHARD_COUNT: Final = 600
 EXECUTORS_LEFT_AT_END: Final = 8
+"""The run starts with one more executor for each round, since each round crashes one."""
 LEADER_SIGNAL_BY_ROW: Final = {
     "Leader killed: until a write succeeds": signal.SIGKILL,
     "Leader frozen: until a write succeeds": signal.SIGSTOP,
@@ -39,7 +40,7 @@ EXECUTOR_CRASH_ROW: Final = "Executor crashed: until other executors have its sh
 WRITE_TIMEOUT_S: Final = 30.0
 
 
-async def sleep_randomly(rng: random.Random) -> None:
+async def wait_before_failure(rng: random.Random) -> None:
     """Delay the next failure, so that it has no fixed timing relative to the heartbeats."""
     await asyncio.sleep(rng.uniform(0.3, 1.0))
 
@@ -70,16 +71,17 @@ async def measure(folder: Path, rounds: int) -> Result:
             await wait_until_assigned(executors, SHARD_COUNT)
             survivors = list(executors)
             for _ in range(rounds):
+                # `epoch_by_shard` has an entry for each shard that the executor owns.
                 shards_before = [dict(executor.epoch_by_shard) for executor in survivors]
                 for row, failure in LEADER_SIGNAL_BY_ROW.items():
-                    await sleep_randomly(rng)
+                    await wait_before_failure(rng)
                     outage_s = await time_leader_outage(nodes, writers, failure)
                     samples.add(row, "Time", outage_s, "s")
                     failures += await writers.find_consistency_errors()
                 if shards_before != [executor.epoch_by_shard for executor in survivors]:
                     failures.append("the loss of a leader moved a shard")
 
-                await sleep_randomly(rng)
+                await wait_before_failure(rng)
                 with_most_shards = max(survivors, key=lambda executor: len(executor.epoch_by_shard))
                 survivors.remove(with_most_shards)
                 with_most_shards.crash()

@@ -3,11 +3,12 @@
 A scenario (see tests/fleet) disturbs a fleet of executors, for example by adding or killing some.
 Each runs once per seed, with shard loads drawn from a data file. The table shows:
 
-- the seconds from the last disturbance until the fleet is balanced ("level"): every shard runs, and
-  the hottest executor's load is at most 1.25 times a lower bound on what any placement could
-  achieve;
+- the seconds from the last disturbance until the fleet is balanced, which the table calls "level";
 - the number of shard moves;
 - the time without an owner, summed over all shards.
+
+A fleet is balanced when every shard runs, and the hottest executor's load is at most 1.25 times the
+best possible.
 
 Each scenario also states requirements, such as a deadline. The run fails if one is not met.
 """
@@ -39,6 +40,7 @@ def measure(args: argparse.Namespace) -> Result:
     """Run each selected scenario with each seed."""
     samples, failures = Samples(), []
     for name, seed in itertools.product(args.names or SCENARIOS, args.seeds):
+        # Unless `--loads` names a file, consecutive seeds take the files in turn.
         load_file = args.loads or list(LOAD_FILES)[seed % len(LOAD_FILES)]
         parameters = RunParameters(seed=seed, size=args.size, load_file=load_file)
         result = run_scenario(

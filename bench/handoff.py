@@ -37,8 +37,8 @@ from tests.rig.results import percentile
 EXECUTOR_NAMES: Final = ("first", "second")
 SHARD_COUNT: Final = 20
 BETWEEN_MOVES_S: Final = 0.05
-"""The kit polls at most 50 times per second and a move takes two updates, so moves without a delay
-between them would measure that limit."""
+"""An executor polls for assignments at most 50 times per second, and a move changes them twice.
+Without this delay, the benchmark would measure that rate limit."""
 TIMEOUT_S: Final = 30.0
 
 RequestMove = Callable[[str, str], Awaitable[object]]

@@ -36,10 +36,12 @@ from tests.rig.nodes import running_nodes
 
 EXECUTOR_COUNT: Final = 64
 LOAD_BY_SHARD: Final = {str(key): 0.0051 for key in range(100)}
+"""What an executor reports to etcd or Redis. The coordinator's executors report as many loads."""
 HEARTBEATS_PER_REPORT_BY_ROW: Final = {
     "Loads in every heartbeat": 1,
     "Loads in every fifth heartbeat": 5,
 }
+"""For each table row, the number of heartbeats from one load report to the next."""
 
 
 class Executor(Protocol):

@@ -41,7 +41,7 @@ async def create_namespace(
     kind = (
         {"kind": "open"} if shard_count is None else {"kind": "fixed", "shard_count": shard_count}
     )
-    first_policy = {
+    policy_at_creation = {
         "initial_hold_s": 1.0,  # the wait for more executors before the first assignment
         "max_shards": 1_000_000,
         "balancer": {"mode": "dry_run"},  # it still plans, but only the benchmark causes moves
@@ -49,7 +49,7 @@ async def create_namespace(
         # shorten that wait, it is created with a short lease and gets `policy` afterwards.
         **SHORT_LEASE,
     }
-    await nodes.request_leader("PUT", NAMESPACE_PATH, {**kind, "policy": first_policy})
+    await nodes.request_leader("PUT", NAMESPACE_PATH, {**kind, "policy": policy_at_creation})
     await nodes.request_leader("PATCH", NAMESPACE_PATH, {"policy": policy})
 
 
@@ -74,7 +74,8 @@ async def create_idle_executors(
 ) -> list[SimulatedExecutor]:
     """Create the namespace, and return executors that own its shards but send no more requests.
 
-    They keep their shards under the long lease, and the caller can still call their `heartbeat`.
+    They keep their shards under the long lease. Each call of an executor's `heartbeat` method still
+    sends one heartbeat.
     """
     shard_count = executor_count * shards_each
     await create_namespace(nodes, shard_count, LONG_LEASE)

@@ -39,7 +39,7 @@ from tests.rig.raw_http import RawHttpClient
 
 SHARD_COUNT: Final = 1_000
 CHANGES_PER_ROUND: Final = 3
-"""A round's value is the median of their times."""
+"""A round times this many changes, and reports the median."""
 BEFORE_CHANGE_S: Final = 1.0
 """Long enough for every router's next poll to reach its node."""
 CONNECTS_AT_ONCE: Final = 250
@@ -141,6 +141,7 @@ async def long_poll_routing_table(
 
 
 async def read_cursor(nodes: Nodes) -> str:
+    """Return the cursor of the leader's current routing table."""
     routing_table = json.loads(await nodes.request_leader("GET", f"{NAMESPACE_PATH}/routing"))
     return str(routing_table["cursor"])
 
@@ -155,7 +156,7 @@ async def time_coordinator(folder: Path, router_count: int) -> tuple[float, floa
     async with running_nodes(folder) as nodes:
 
         async def park_shard(shard: int) -> int:
-            path = f"{NAMESPACE_PATH}/shards/{shard}/drain"
+            path = f"{NAMESPACE_PATH}/shards/{shard}/drain"  # draining a shard parks it
             await nodes.request_leader("POST", path, {"reason": "bench"})
             return revision_of(await read_cursor(nodes))
 

@@ -13,13 +13,13 @@ from tests.rig.results import Table
 
 @dataclass(slots=True)
 class Samples:
-    """The values of each table cell, one per round. Rows and columns keep their order."""
+    """The values of each table cell, one per round. Rows and columns appear in the order added."""
 
     _values: dict[tuple[str, str], list[float]] = field(default_factory=dict)
     _units: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def add(self, row: str, column: str, value: float, unit: str = "") -> None:
-        """Record one round's value. Short times in the unit `s` are shown in milliseconds."""
+        """Record one round's value. A cell in `s` is shown in `ms` if its median is below 1."""
         self._values.setdefault((row, column), []).append(value)
         self._units[row, column] = unit
 
@@ -40,7 +40,7 @@ class Samples:
 
 
 def _format_median_and_range(values: list[float], unit: str) -> str:
-    """The range is omitted if both of its ends round to the same text."""
+    """Format a cell. The range is omitted if both of its ends round to the same text."""
     if unit == "s" and 0 < median(values) < 1:
         values, unit = [value * 1e3 for value in values], "ms"
     low, high = _format_number(min(values)), _format_number(max(values))

@@ -2,10 +2,11 @@
 
 Each round starts a new cluster and times these steps:
 
-1. Declaring the shards.
+1. Declaring the shards: creating them by key in an open namespace.
 2. Assigning them to simulated executors, which report a load for every shard but run none.
 3. Fetching the full routing table.
-4. Reassigning the shards after a tenth of the executors crash. This includes their lease.
+4. Reassigning the shards after a tenth of the executors crash. This includes the wait for their
+   leases to expire.
 5. Restarting a follower from its journal.
 
 It then reports the peak memory of a node and the number of leader changes. A round ends early if a
@@ -98,6 +99,7 @@ def peak_memory_mb(nodes: Nodes) -> float:
 
 
 def count_elections(log_folder: Path, nodes: Nodes) -> int:
+    """Return the number of Raft terms for which the nodes' logs name a leader."""
     return len(leaders_by_term(log_folder, nodes.names))
 
 
@@ -119,7 +121,7 @@ async def run_round(
             join_spread_s=JOIN_SPREAD_S,
         )
         async with running_simulated_group(group) as executors:
-            gc.freeze()  # the executors' objects live until the round ends
+            gc.freeze()  # spares the collector from scanning the long-lived executors
             assign_s = await wait_until_assigned(executors, shard_count)
             yield Measurement("Assign all shards, from the first join", assign_s, "s")
 

@@ -65,11 +65,12 @@ async def running_coordinator(folder: Path) -> AsyncIterator[Workload]:
             owned_keys = list(executor.epoch_by_shard)
             pins += [Write(f"{NAMESPACE_PATH}/shards/{key}/pin", body) for key in owned_keys]
         leader = await nodes.wait_for_leader()
-        yield Workload(nodes.api_urls[leader], random.Random(1).sample(pins, KEY_COUNT))
+        yield Workload(nodes.api_urls[leader], writes=random.Random(1).sample(pins, KEY_COUNT))
 
 
 @contextlib.asynccontextmanager
 async def running_etcd(folder: Path) -> AsyncIterator[Workload]:
+    """Run three etcd nodes. Every write stores the same made-up assignment."""
     assignment = {"owner": "executor-17", "epoch": 1_829_347_823_616}
     bodies = [etcd.put_body(f"/shards/{key}", assignment) for key in range(KEY_COUNT)]
     puts = [Write("/v3/kv/put", json.dumps(body).encode()) for body in bodies]
@@ -86,6 +87,7 @@ async def send_write(client: RawHttpClient, writes: Sequence[Write], request_num
 
 async def time_writes(workload: Workload, connection_count: int, duration_s: float) -> list[float]:
     """Send one write after another on each connection. Return the sorted latencies in seconds."""
+    # A client uses its random generator to choose a URL, and here there is only one.
     clients = [
         RawHttpClient([workload.leader_url], random.Random(1)) for _ in range(connection_count)
     ]

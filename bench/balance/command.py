@@ -5,7 +5,8 @@ table uses constant loads, with a solver's placement as the reference. The other
 change every hour. Both show the load of the hottest executor and the number of moves; lower is
 better.
 
-The results do not depend on the machine. By default it uses the data that ships with the project.
+The results do not depend on the machine. By default, the loads come from the data files that ship
+with the project.
 """
 
 from collections.abc import Sequence

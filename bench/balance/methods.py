@@ -59,7 +59,8 @@ class UberRule:
     severe_ratio: float = 1.30
     """From this multiple of the mean load, shards move even if no executor is cold."""
     is_guarded: bool = True
-    """Forbids a move that makes its target hot. Cadence describes this, but its code lacks it."""
+    """Forbids a move that makes its target hot. Uber's description has this guard, but
+    Cadence's code does not."""
 
     def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
         budget = max(1, ceil(len(placement.owner_by_key) / 100))

@@ -23,7 +23,7 @@ from coordinator.core.planner import (
 
 DEFAULT_BALANCER_POLICY: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006
-"""Both gaps of the level `tight`, which operators can choose when they preview a plan."""
+"""The start gap and stop gap that `shardctl balance plan --level tight` uses."""
 
 
 @dataclass(slots=True)
@@ -38,9 +38,9 @@ class OurPlanner:
     stop_gap: float = DEFAULT_BALANCER_POLICY.stop_gap
     """Once it has started, it continues down to gaps of this size."""
     quiet_mark: float | None = None
-    """If set, no shard is taken from an executor whose load is at most this."""
+    """If set, an executor keeps its shards while its absolute load is at most this."""
     is_unfinished: bool = False
-    """Whether the last pass ran out of moves. The next then continues down to `stop_gap`."""
+    """Whether the last pass used up its budget. The next then continues down to `stop_gap`."""
 
     @classmethod
     def tight(cls) -> Self:
@@ -49,19 +49,22 @@ class OurPlanner:
 
     def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
         """Move shards that are not in cooldown, and return the moved keys."""
-        shards = {}
+        shards_by_executor = {}
         for number, owned in enumerate(placement.shards_by_executor):
             keys, loads = [shard.key for shard in owned], [shard.load for shard in owned]
-            shards[executor_name(number)] = ShardLoads.of(keys, loads)
+            shards_by_executor[executor_name(number)] = ShardLoads.of(keys, loads)
         # The planner's input: each executor's shards, and those that it may not move.
-        holdings = Holdings(shards, holds=dict.fromkeys(in_cooldown, ShardHold.COOLDOWN))
+        holdings = Holdings(
+            shards_by_executor, holds=dict.fromkeys(in_cooldown, ShardHold.COOLDOWN)
+        )
         options = PlanOptions(
             start_gap=self.stop_gap if self.is_unfinished else self.start_gap,
             stop_gap=self.stop_gap,
             budget=max(2, ceil(len(placement.owner_by_key) / 100)),  # a swap takes two moves
             quiet_mark=self.quiet_mark,
         )
-        plan = plan_pass([PlanExecutor(name) for name in shards], holdings, options)
+        executors = [PlanExecutor(name) for name in shards_by_executor]
+        plan = plan_pass(executors, holdings, options)
         self.is_unfinished = plan.stop is StopReason.BUDGET
         for move in plan.moves:
             placement.move(move.key, executor_number(move.target))

@@ -13,7 +13,7 @@ from coordinator.core.planner import best_possible, hash_place
 
 
 class Shard(NamedTuple):
-    """The load comes first, so that shards sort by load."""
+    """A shard and its load. The load comes first, so that shards sort by it."""
 
     load: float
     key: str
@@ -73,7 +73,10 @@ class Placement:
     def shards_nearest_load(
         self, executor: int, load: float, excluded_keys: Collection[str]
     ) -> Iterator[Shard]:
-        """Yield the executor's heaviest shard up to `load`, and its lightest above it, if any."""
+        """Yield up to two of the executor's shards, skipping `excluded_keys`.
+
+        They are the heaviest one whose load is at most `load`, and the lightest one above it.
+        """
         shards = self.shards_by_executor[executor]
         first_heavier = bisect_right(shards, load, key=lambda shard: shard.load)
         for nearest_first in (reversed(shards[:first_heavier]), shards[first_heavier:]):

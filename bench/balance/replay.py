@@ -19,7 +19,7 @@ from bench.balance.methods import Hashing, MergifyRule, Method, UberRule
 from bench.balance.ours import OurPlanner
 from bench.balance.placement import Placement, executor_name, hottest_load_bound
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from coordinator.demo.workload import SERIES
+from coordinator.demo.workload import SERIES as FLIGHTS_FILE
 from shard_coordinator.transfer.sheet import read_sheet
 from tests.rig.results import Table
 
@@ -27,6 +27,7 @@ EXECUTOR_COUNT: Final = 10
 HOUR_S: Final = 3600.0
 DAY_H: Final = 24
 SMOOTHING_HORIZONS_H: Final = (72, 24)
+"""One table row each. The horizon is the time in which a report's weight decays to 1/e."""
 
 HourlyLoads = Sequence[Mapping[str, float]]
 """For each hour, the load of every shard."""
@@ -40,8 +41,11 @@ class Score(NamedTuple):
 
 
 def read_flights() -> HourlyLoads:
-    """Read the demo's flight data. A route's departures are given like `5:1 6:2` (hour:count)."""
-    sheet = read_sheet(SERIES, required=("cells_every_hour",))
+    """Read the demo's flight data, a CSV file with one row per route.
+
+    The column `cells_every_hour` lists the route's departures as hour:count, such as `5:1 6:2`.
+    """
+    sheet = read_sheet(FLIGHTS_FILE, required=("cells_every_hour",))
     routes: dict[str, dict[int, float]] = {}
     for row in sheet.rows:
         pairs = (cell.split(":") for cell in sheet.text(row, "cells_every_hour").split())

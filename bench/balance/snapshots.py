@@ -37,7 +37,7 @@ class CaseResult:
     label: str
     placement_by_method: dict[str, Placement]
     reference_load: float
-    """The load of the hottest executor in the solver's placement, or its lower bound."""
+    """The load of the hottest executor in the solver's placement, or else a lower bound on it."""
 
     def table_row(self) -> list[str]:
         mean_load = self.placement_by_method["Hashing"].mean_load  # the same for every method
@@ -50,7 +50,10 @@ class CaseResult:
 
 
 def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> CaseResult:
-    """Run every method, and the solver from their best result. If `solver_s` is 0, use a bound."""
+    """Run every method, and let the solver improve their best placement for `solver_s` seconds.
+
+    If `solver_s` is 0, the reference is a lower bound instead.
+    """
     label = f"`{snapshot.name}` on {executor_count}"
     print_progress(label)
     placement_by_method = {
@@ -66,7 +69,7 @@ def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> CaseRe
 
 
 def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
-    """Return a row for each snapshot and number of executors, and three summary rows."""
+    """Return two rows per snapshot, for two numbers of executors, and three summary rows."""
     cases = [
         run_case(snapshot, executor_count, solver_s)
         for snapshot in snapshots

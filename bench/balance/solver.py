@@ -12,7 +12,8 @@ from typing import Any, Final
 from bench.balance.placement import Placement
 
 UNITS_PER_MEAN: Final = 1_000_000
-"""The solver needs integers, so loads are rounded to this fraction of the mean executor load."""
+"""The solver needs integers, so loads are rounded down to whole units. The mean executor load
+is this many units."""
 
 
 def is_installed() -> bool:

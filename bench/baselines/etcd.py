@@ -71,6 +71,7 @@ class Cluster:
 
     async def compare_and_swap(self, entry: Entry, value: object) -> None:
         """Write a key in a transaction. Raises RuntimeError if it changed after `entry`."""
+        # `MOD` compares the revision at which the key was last modified.
         unchanged = {"target": "MOD", "key": _base64(entry.key), "mod_revision": entry.revision}
         body = {"compare": [unchanged], "success": [{"request_put": put_body(entry.key, value)}]}
         if not (await self._post(f"{self.leader_url}/v3/kv/txn", body)).get("succeeded"):

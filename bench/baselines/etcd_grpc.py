@@ -1,7 +1,7 @@
 """Sends etcd the equivalent of executor heartbeats, to compare its cost with the coordinator's.
 
-It uses gRPC, etcd's fastest interface. The three messages are encoded here, so that no generated
-protobuf code is needed.
+It uses gRPC, etcd's fastest interface. The requests (grant a lease, keep it alive, put a key) are
+encoded here, so that no generated protobuf code is needed.
 """
 
 import json

@@ -25,7 +25,10 @@ class Program:
         return shutil.which(self.name) or self.name
 
     def caption_note(self) -> str:
-        """Return a sentence with the version, for a table's caption. Warn if it is missing."""
+        """Return a sentence with the program's version, for a table's caption.
+
+        If the program is not installed, print a warning and return that instead.
+        """
         if not self.is_installed:
             warning = f"{self.name} is skipped: install it (Debian: {self.debian_package})."
             print_progress(warning)

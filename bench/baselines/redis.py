@@ -41,7 +41,7 @@ class Executor:
         self._reader = reader
         self._writer = writer
         self._renewal = encode_command("SET", f"alive:{name}", "1", "EX", str(LEASE_S))
-        keys_and_loads = []
+        keys_and_loads = []  # alternating, as HSET takes them
         for key, load in loads.items():
             keys_and_loads += [key, str(load)]
         self._report = encode_command("HSET", f"loads:{name}", *keys_and_loads)

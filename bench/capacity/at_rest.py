@@ -77,7 +77,7 @@ async def _start_real_executors(cluster: Cluster, sizes: Sizes) -> None:
             NAMESPACE,
             names_in_driver,
             shards_each=SHARDS_PER_REAL_EXECUTOR,
-            join_spread_s=sizes.join_spread_s / 2,
+            join_spread_s=sizes.join_spread_s / 2,  # far fewer join than in a simulated group
         )
         await cluster.start_driver("bench.capacity.kit_driver", group)
     await cluster.wait_for_counts(lambda counts: counts.joined == sizes.real_executor_count)

@@ -35,12 +35,13 @@ POLL_INTERVAL_S: Final = 0.5
 INITIAL_HOLD_S: Final = 600.0
 """The policy's delay before the first assignment. `allow_and_await_assignment` ends it early.
 
-All executors must join before that, because simulated executors cannot hand off shards.
+All executors must join before the first assignment. A later join would cause handoffs, which
+simulated executors cannot perform.
 """
 
 
 class CpuUse(NamedTuple):
-    """In percent of one core."""
+    """The nodes' CPU use, in percent of one core."""
 
     leader_percent: float
     busier_follower_percent: float
@@ -85,7 +86,7 @@ class Cluster:
         await self.start_driver("tests.rig.simulated_executors", group)
 
     async def read_counts(self) -> ExecutorCounts:
-        """Add up the counts of all drivers."""
+        """Add up the counts of all drivers, and take the earliest of their lease renewal times."""
         reports = await asyncio.gather(
             *(driver.request_report(ExecutorCounts) for driver in self.drivers)
         )

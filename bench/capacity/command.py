@@ -1,9 +1,11 @@
 """Measures the nodes' CPU use for a fleet of executors, and how large that fleet can be.
 
-The part `rest` reports CPU use with the default policy while no shard moves. In `largest`, 10,000
-simulated executors try to join a cluster with default settings, and one with
-configs/large-fleet.toml; it then kills leaders and executors. Together the parts take up to 15
-minutes, and need 20,000 open files.
+- The part `rest` reports CPU use with the default policy while no shard moves.
+- The part `largest` lets 10,000 simulated executors try to join, first with the default settings
+  and then with configs/large-fleet.toml. It also times the recovery from a killed leader and from
+  crashed executors.
+
+Together the parts take up to 15 minutes, and need 20,000 open files.
 """
 
 from collections.abc import Sequence

@@ -35,7 +35,7 @@ class KitGroup(msgspec.Struct, frozen=True):
     names: list[str]
     shards_each: int
     join_spread_s: float
-    """Joins are spread over this time, and with them the heartbeats."""
+    """The executors join evenly over this time, so that their heartbeats do not coincide."""
 
 
 def _make_executor(group: KitGroup, name: str, counts: ExecutorCounts) -> Executor:
@@ -64,7 +64,7 @@ def _make_executor(group: KitGroup, name: str, counts: ExecutorCounts) -> Execut
         namespace=group.namespace,
         name=name,
         host=f"host-{name}",
-        address=f"{name}:7933",
+        address=f"{name}:7933",  # nothing connects to it
         capacity=1.0,
         on_start=start,
         on_stop=stop,

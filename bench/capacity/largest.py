@@ -1,18 +1,23 @@
 """Grows a fleet until the cluster refuses joins, and then kills leaders and executors.
 
-The same number of simulated executors tries to join with the default settings, and with those of
-configs/large-fleet.toml. The table shows how many hold a lease, the leader's CPU use in percent of
-one core, and the time from killing the leader until every lease is renewed. With the large settings
-it also shows the time from an executor's crash until others own its shards.
+A cluster refuses joins when its leader is short of CPU time or connections. A fleet of simulated
+executors, 10,000 in the full run, tries to join two clusters: one with the default settings, and
+one with those of configs/large-fleet.toml. For each, the table shows:
 
-Executors start in groups, each in a child process called a driver. Only those that are to crash run
-in this process.
+- how many executors were admitted and still hold a lease;
+- the leader's CPU use, in percent of one core;
+- the time from killing the leader until every lease is renewed;
+- with the large settings only, the time from an executor's crash until others own its shards.
+
+Executors start in groups, each in a child process called a driver. The few that the benchmark
+crashes, called victims, run in this process. No shard is assigned until the joins are over.
 """
 
 import asyncio
 import contextlib
 import time
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -34,12 +39,11 @@ LARGE_SETTINGS: Final = Path(__file__).parents[2] / "configs" / "large-fleet.tom
 DEFAULT_COLUMN: Final = "Default settings"
 LARGE_COLUMN: Final = "`large-fleet.toml`"
 SHARDS_PER_EXECUTOR: Final = 10
-"""If the cluster refuses some executors, the others get more."""
+"""The namespace has this many shards for each executor that tries to join, admitted or not."""
 LARGE_JOIN_GRACE_S: Final = 60.0
 """With the large settings, how long a group's refused executors get to retry their joins."""
-LARGE_CPU_WINDOW_HEARTBEATS: Final = 2 / 3
-"""With the large settings, the length of a CPU measurement in heartbeat intervals: 10 s in the full
-run."""
+LARGE_CPU_WINDOW_FRACTION: Final = 2 / 3
+"""With the large settings, a CPU measurement lasts for this fraction of the heartbeat interval."""
 
 
 async def measure(folder: Path, sizes: Sizes) -> Table:
@@ -56,44 +60,37 @@ async def _measure_default_settings(folder: Path, sizes: Sizes, samples: Samples
     executor_count = sizes.group_count * sizes.executors_per_group
     shard_count = executor_count * SHARDS_PER_EXECUTOR
     async with running_cluster(folder, shard_count, sizes.policy_overrides) as cluster:
-        # Refusals are expected here, so the grace is short. It is 5 s in the full run.
+        # Refusals are expected here, so refused executors get little time to retry: as long as one
+        # CPU measurement, which is 5 s in the full run.
         await _grow_fleet(cluster, sizes, executor_count, grace_s=sizes.cpu_window_s)
-        await cluster.allow_and_await_assignment()  # none were assigned during the joins
+        await cluster.allow_and_await_assignment()
         await _record_size_and_cpu(cluster, samples, DEFAULT_COLUMN, sizes.cpu_window_s)
         await _record_leader_failover(cluster, samples, DEFAULT_COLUMN)
 
 
 async def _measure_large_settings(folder: Path, sizes: Sizes, samples: Samples) -> None:
-    """Run all rounds on one cluster with the large settings. Then crash one executor per round."""
+    """Run all rounds on one cluster with the large settings. Then crash `rounds` victims."""
     settings = tomllib.loads(LARGE_SETTINGS.read_text(encoding="utf-8"))
     policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy_overrides}
     heartbeat_interval_s = policy["heartbeat_interval_s"]
-    cpu_window_s = LARGE_CPU_WINDOW_HEARTBEATS * heartbeat_interval_s
+    cpu_window_s = LARGE_CPU_WINDOW_FRACTION * heartbeat_interval_s
     executor_count = sizes.group_count * sizes.executors_per_group
     shard_count = executor_count * SHARDS_PER_EXECUTOR
     async with running_cluster(folder, shard_count, policy, limits=settings["limits"]) as cluster:
-        # The victims, one for each round, are the executors that will crash.
         victim_group = SimulatedGroup(
             cluster.nodes.urls, NAMESPACE, executor_count=sizes.rounds, join_spread_s=0.0
         )
         async with running_simulated_group(victim_group) as victims:
-            await _grow_fleet(cluster, sizes, executor_count - len(victims), LARGE_JOIN_GRACE_S)
+            await _grow_fleet(
+                cluster, sizes, executor_count - len(victims), grace_s=LARGE_JOIN_GRACE_S
+            )
             await cluster.allow_and_await_assignment(local_executors=victims)
             for _ in range(sizes.rounds):
                 await _record_size_and_cpu(
                     cluster, samples, LARGE_COLUMN, cpu_window_s, local_executor_count=len(victims)
                 )
                 await _record_leader_failover(cluster, samples, LARGE_COLUMN)
-
-            # Failover time depends on how recent the last heartbeat was. The victims joined
-            # together, so these delays spread their crashes evenly over one heartbeat interval.
-            failovers = []
-            for number, victim in enumerate(victims):
-                delay_s = heartbeat_interval_s * (1 + number / len(victims))
-                failovers.append(_time_executor_failover(cluster, victim, delay_s))
-            row = "Executor crashed: until its shards have new owners"
-            for failover_s in await asyncio.gather(*failovers):
-                samples.add(row, LARGE_COLUMN, failover_s, "s")
+            await _record_executor_failovers(cluster, samples, victims, heartbeat_interval_s)
 
 
 async def _grow_fleet(cluster: Cluster, sizes: Sizes, executor_count: int, grace_s: float) -> None:
@@ -141,7 +138,7 @@ async def _record_leader_failover(cluster: Cluster, samples: Samples, column: st
     leader = await nodes.wait_for_leader()
     await nodes.kill(leader)
     killed_at = time.monotonic()
-    # `oldest_renewal_at` ignores executors whose lease has run out.
+    # `oldest_renewal_at` is the time of the least recent renewal among the leases still valid.
     await cluster.wait_for_counts(lambda counts: counts.oldest_renewal_at > killed_at)
     failover_s = time.monotonic() - killed_at
     lost = (await cluster.read_counts()).lost_lease - lost_before
@@ -150,6 +147,24 @@ async def _record_leader_failover(cluster: Cluster, samples: Samples, column: st
     samples.add("Leader killed: leases lost", column, lost)
     await nodes.start(leader)
     await nodes.wait_until_ready([leader])
+
+
+async def _record_executor_failovers(
+    cluster: Cluster,
+    samples: Samples,
+    victims: Sequence[SimulatedExecutor],
+    heartbeat_interval_s: float,
+) -> None:
+    """Crash every victim, and record one sample for each."""
+    # Failover time depends on how recent the last heartbeat was. The victims joined together, so
+    # these delays spread their crashes evenly over one heartbeat interval.
+    failovers = []
+    for number, victim in enumerate(victims):
+        delay_s = heartbeat_interval_s * (1 + number / len(victims))
+        failovers.append(_time_executor_failover(cluster, victim, delay_s))
+    row = "Executor crashed: until its shards have new owners"
+    for failover_s in await asyncio.gather(*failovers):
+        samples.add(row, LARGE_COLUMN, failover_s, "s")
 
 
 async def _time_executor_failover(

@@ -24,6 +24,7 @@ from shard_coordinator.asgi import ShardMiddleware
 
 def _query_sqlite(query: str, *values: object) -> Any:
     """Run one query on a SQLite file, as the README's example does, and return the first row."""
+    # `closing` closes the connection, and the second `database` commits the transaction.
     with closing(sqlite3.connect("counts.db", timeout=30)) as database, database:
         database.execute("CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count)")
         return database.execute(query, values).fetchone()
@@ -89,7 +90,7 @@ def bare_counter() -> FastAPI:
 
 
 def tenants() -> FastAPI:
-    """A handler that uses as much CPU time as it is asked to."""
+    """An application that uses `cpu_s` seconds of CPU for any tenant, and returns its PID."""
     app = FastAPI()
 
     @app.get("/tenants/{_tenant}")

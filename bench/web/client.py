@@ -20,7 +20,7 @@ _CONTENT_LENGTH: Final = re.compile(rb"content-length: (\d+)")
 
 
 class CounterResponse(msgspec.Struct):
-    """The JSON body of a counter application's response."""
+    """The JSON body of a counter application's response. `/worker` returns only the PID."""
 
     worker_pid: int = msgspec.field(name="worker")
     """The process that ran the handler."""

@@ -1,8 +1,10 @@
-"""Measures the ASGI middleware under uvicorn, with `local://` and default options.
+"""Measures the ASGI middleware under uvicorn, with default options and a local node (`local://`).
 
-The application is the README's counter of requests per key. Its rounds alternate with those of a
-version that counts in Redis, and of a bare one without middleware or store. A wrong count ends the
-run with an error. Each part is one experiment:
+The application is the README's counter of requests per key. It is compared with a version that
+counts in Redis, and with a bare one that has neither middleware nor store. The versions are
+measured in turn, in several rounds. A wrong count ends the run with an error.
+
+Each part is one experiment:
 
 - crash: how long keys are unavailable after their worker is killed
 - first: the latency of the first request for a key

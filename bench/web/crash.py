@@ -6,7 +6,8 @@ The application counts the requests for each key. The outage is measured in two 
 - uvicorn's supervisor is paused, so the other worker must take over. This is compared with an
   application that keeps its counts in Redis.
 
-The run fails if a count is lost or repeated, except for those that the killed worker had in memory.
+The run fails if a count is lost or repeated. Only the counts that the killed worker had in memory
+may be lost.
 """
 
 import asyncio
@@ -37,7 +38,10 @@ class Kill(NamedTuple):
 
 
 async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
-    """Each kill gets a new server, because repeated crashes make the coordinator back off."""
+    """Measure both situations in every round.
+
+    Each kill gets a new server, because repeated crashes make the coordinator back off.
+    """
     for _ in range(sizes.rounds):
         await _measure_with_replacement(launcher, samples)
         await _measure_without_replacement(launcher, samples, SHARDED_COUNTER)
@@ -94,12 +98,14 @@ async def _wait_until_keys_served(server: AppServer, kill: Kill) -> float:
     """Request every key until it is served again, check the counts, and return the time."""
     earlier = kill.earlier_responses
     async with asyncio.timeout(WAIT_S):
-        later = await asyncio.gather(*(_increment_with_retries(server, old.key) for old in earlier))
+        later = await asyncio.gather(
+            *(_increment_with_retries(server, response.key) for response in earlier)
+        )
     served_at = time.monotonic()
     if server.app is SHARDED_COUNTER:
         # This counter saves a count only when the key's shard stops. The kill therefore lost the
         # counts of that worker's keys, and they begin at 1 again.
-        earlier = [old for old in earlier if old.worker_pid != kill.worker_pid]
+        earlier = [response for response in earlier if response.worker_pid != kill.worker_pid]
     require_consecutive_counts(earlier + later)
     return served_at
 

@@ -24,6 +24,7 @@ from tests.rig.results import percentile
 from tests.rig.web_servers import WAIT_S, Servers
 
 NAMESPACE: Final = "counts"
+"""The namespace that the counter application gives to the middleware."""
 KEY: Final = "busy"
 _BETWEEN_REQUESTS_S: Final = 0.001
 _SQLITE_REPEATS: Final = 20
@@ -37,7 +38,7 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
         with mock.patch.dict(os.environ, SHARDCTL_LOCAL_DIR=str(server.node_folder)):
             operator = Operator("local://")
         async with operator, server.connect_clients(count=2) as clients:
-            responses = [await clients[0].increment(KEY)]
+            responses = [await clients[0].increment(KEY)]  # starts the key's shard
             for _ in range(sizes.rounds):
                 pauses_s = [
                     await _time_move(operator, clients, responses) for _ in range(sizes.move_count)
@@ -56,7 +57,10 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
 async def _time_move(
     operator: Operator, clients: list[CounterClient], responses: list[CounterResponse]
 ) -> float:
-    """Move the key to the other worker, and return the pause. Appends to `responses`."""
+    """Move the key to the other worker, and return the pause.
+
+    The last of `responses` must come from the present owner. New responses are appended.
+    """
     old_owner_pid = responses[-1].worker_pid
 
     async def slowest_request_until_moved(client: CounterClient) -> float:
@@ -81,6 +85,7 @@ async def _time_move(
 
 
 def _time_save_and_load(count: int) -> float:
+    """Return the seconds to save `count` and load it again, under a key that no worker uses."""
     began_at = time.monotonic()
     apps.save_count("timed", count)
     apps.load_count("timed")

@@ -4,6 +4,8 @@ Each measurement takes turns on three applications that count the requests for e
 the middleware, one that counts in Redis, and a bare one with neither. Throughput is also given
 relative to Redis in the same round, since the machine's speed varies.
 
+`launcher` starts the servers, and `samples` collects one value per round for each table cell.
+
 The run fails if a count is lost or repeated. The bare application is exempt, because each of its
 workers counts separately.
 """
@@ -86,7 +88,7 @@ async def measure_warm_keys(
     """Record the throughput and cost of concurrent clients that pick running keys at random."""
     row = f"Warm keys, {workers} workers"
     keys = [f"warm-{workers}-{index}" for index in range(WARM_KEY_COUNT)]
-    # Throughput varies more than the other figures, so it gets more rounds: 5 instead of 3.
+    # Throughput varies more than the other figures, so it gets more rounds, except in a run of one.
     rounds = 2 * sizes.rounds - 1
     async with running_counters(launcher, workers) as servers:
         responses_so_far = {}

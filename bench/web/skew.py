@@ -37,9 +37,9 @@ TENANT_WEIGHTS: Final = [1 / rank for rank in range(1, TENANT_COUNT + 1)]
 worker's share, so an even placement exists."""
 REQUESTS_PER_S: Final = 100
 REQUEST_CPU_S: Final = 0.010
-CONSISTENT_HASH: Final = "hash $key consistent;"
-ROUND_ROBIN: Final = ""
-"""The nginx directives that choose a worker. Round robin is the default, and so needs none."""
+CONSISTENT_HASH_DIRECTIVE: Final = "hash $tenant consistent;"
+ROUND_ROBIN_DIRECTIVE: Final = ""
+"""Round robin is nginx's default way to choose a worker, and so needs no directive."""
 _NGINX_CONFIG: Final = """
 daemon off; master_process off; pid nginx-{port}.pid; error_log stderr;
 events {{ worker_connections 4096; }}
@@ -47,7 +47,7 @@ http {{
     access_log off;
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .;
     uwsgi_temp_path .; scgi_temp_path .;
-    map $uri $key {{ ~^/tenants/([^/]+) $1; }}
+    map $uri $tenant {{ ~^/tenants/([^/]+) $1; }}
     upstream workers {{ {balancing} {upstreams} keepalive 64; keepalive_timeout 2s; }}
     server {{
         listen 127.0.0.1:{port};
@@ -67,16 +67,21 @@ class Deployment(NamedTuple):
 
 
 async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
-    """Run both deployments at once, and send them traffic in turn."""
+    """Start both deployments with `launcher`, and send them traffic in turn."""
     connector = aiohttp.TCPConnector(limit=0)  # never queue requests in the client
     async with (
         aiohttp.ClientSession(raise_for_status=True, connector=connector) as http,
-        _running_deployment(launcher, app="tenants", balancing=CONSISTENT_HASH) as hashed,
-        _running_deployment(launcher, app="sharded_tenants", balancing=ROUND_ROBIN) as sharded,
+        _running_deployment(
+            launcher, factory="tenants", balancing=CONSISTENT_HASH_DIRECTIVE
+        ) as hashed,
+        _running_deployment(
+            launcher, factory="sharded_tenants", balancing=ROUND_ROBIN_DIRECTIVE
+        ) as sharded,
     ):
         tenants = await _pick_tenant_names(http, hashed.url, sizes.skew_name_set_count)
-        # Let the balancer learn the loads, from unmeasured traffic with a seed that no round uses.
-        await _send_requests(http, sharded.url, tenants, sizes.skew_warm_up_s, seed=sizes.rounds)
+        # Let the coordinator's balancer learn the loads from unmeasured traffic.
+        unused_seed = sizes.rounds  # the rounds use the seeds below this one
+        await _send_requests(http, sharded.url, tenants, sizes.skew_warm_up_s, seed=unused_seed)
         for round_number in range(sizes.rounds):
             for column, deployment in {"Middleware": sharded, "nginx's hash": hashed}.items():
                 cpu_before_s = {pid: cpu_s([pid]) for pid in deployment.worker_pids}
@@ -93,18 +98,18 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
 
 @contextlib.asynccontextmanager
 async def _running_deployment(
-    launcher: Servers, app: str, balancing: str
+    launcher: Servers, factory: str, balancing: str
 ) -> AsyncIterator[Deployment]:
-    """Run one uvicorn process per worker, with a factory of `bench.web.apps`, behind nginx."""
+    """Run nginx and one uvicorn process per worker. `factory` is a function in `bench.web.apps`."""
     port, *worker_ports = free_ports(1 + WORKER_COUNT)
-    port_by_worker = {f"{app}-{worker_port}": worker_port for worker_port in worker_ports}
+    port_by_worker = {f"{factory}-{worker_port}": worker_port for worker_port in worker_ports}
     starts = [
-        launcher.start_uvicorn(name, worker_port, f"bench.web.apps:{app}", "--factory")
+        launcher.start_uvicorn(name, worker_port, f"bench.web.apps:{factory}", "--factory")
         for name, worker_port in port_by_worker.items()
     ]
     await asyncio.gather(*starts)
     upstreams = " ".join(f"server 127.0.0.1:{worker_port};" for worker_port in worker_ports)
-    config = launcher.folder / f"{app}.conf"
+    config = launcher.folder / f"{factory}.conf"
     config.write_text(_NGINX_CONFIG.format(balancing=balancing, upstreams=upstreams, port=port))
     proxy = f"nginx-{port}"
     await launcher.processes.start(proxy, [NGINX, "-p", str(launcher.folder), "-c", str(config)])
@@ -138,7 +143,10 @@ async def _pick_tenant_names(
 async def _send_requests(
     http: aiohttp.ClientSession, url: str, tenants: Sequence[str], duration_s: float, *, seed: int
 ) -> list[float]:
-    """Send requests at random (Poisson) times. Return the sorted latencies from those times."""
+    """Send requests at random (Poisson) times, and return their latencies in ascending order.
+
+    A latency counts from the time at which the request was due, even if it was sent late.
+    """
     rng, latencies_s = random.Random(seed), []
 
     async def request(tenant: str, due_at: float) -> None:
