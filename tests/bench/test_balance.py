@@ -42,23 +42,26 @@ def test_the_planner_beats_the_uber_rule_and_can_get_near_the_bound(file_name, e
 
 @pytest.mark.parametrize("executor_count", range(8, 17))
 def test_the_shipped_policy_for_small_tenants_is_no_worse_than_mergifys_rule(executor_count):
-    # Mergify starts to unload an executor at 75 % of a core and stops at 65 %. The policy has the
-    # same two marks as fractions, and the file's loads are in percent.
+    # Mergify starts to unload an executor at 75 % of a core and stops at 65 %. The loads in the
+    # file are in percent of a core too, but the policy states its marks as fractions.
+    start_percent, stop_percent = 75.0, 65.0
     settings = tomllib.loads((ROOT / "configs" / "policies" / "small-tenants.toml").read_text())
     policy = settings["namespaces"]["tenants"]["policy"]["balancer"]
-    assert (policy["high_mark"], policy["quiet_mark"]) == (0.75, 0.65)
-    planner = OurPlanner(policy["start_gap"], policy["stop_gap"], quiet_mark=65.0)
-    # With a `threshold_unit` of 1, the rule's thresholds are absolute loads.
-    rule = MergifyRule(high_mark=75, low_mark=65, improvement_min=2, threshold_unit=1.0)
+    assert (policy["high_mark"], policy["quiet_mark"]) == (start_percent / 100, stop_percent / 100)
+    planner = OurPlanner(policy["start_gap"], policy["stop_gap"], quiet_mark=stop_percent)
+    rule = MergifyRule(
+        high_mark=start_percent,
+        low_mark=stop_percent,
+        improvement_min=2,  # a move must gain 2 % of a core
+        threshold_unit=1.0,  # the three values above are loads, and not multiples of the mean
+    )
 
     ours = balance_file(planner, "mergify_like.csv", executor_count)
     theirs = balance_file(rule, "mergify_like.csv", executor_count)
 
     assert ours.hottest_load <= theirs.hottest_load + 1e-9
-    # Ours ends below 65 %, where it stops balancing, or within 4 % of the best possible.
-    assert ours.hottest_load <= max(
-        65.0, 1.04 * hottest_load_bound(ours.load_by_key, executor_count)
-    )
+    near_the_best = 1.04 * hottest_load_bound(ours.load_by_key, executor_count)
+    assert ours.hottest_load <= max(stop_percent, near_the_best)
     assert ours.move_count <= 10
 
 

@@ -65,6 +65,7 @@ def test_uber_skips_shards_in_cooldown() -> None:
 def test_without_a_cold_executor_uber_acts_only_if_the_hottest_is_far_above_the_mean() -> None:
     at_129_percent = placement_of(a=[13, 1], b=[9.8], c=[9.8], d=[9.8])
     assert UberRule().run_pass(at_129_percent, in_cooldown=()) == []
+    # `severe_ratio` replaces the threshold of 1.3 times the mean.
     assert UberRule(severe_ratio=1.25).run_pass(at_129_percent, in_cooldown=()) == ["a1"]
     at_145_percent = placement_of(a=[10, 4, 1, 0.6], b=[9.8], c=[9.8], d=[9.8], e=[9.8], f=[9.8])
     assert UberRule().run_pass(at_145_percent, in_cooldown=()) == ["a2"]
@@ -92,6 +93,7 @@ def test_mergify_makes_no_move_that_overloads_another_executor_or_hardly_helps()
     placement = placement_of(a=[10, 0.1], b=[5, 4], c=[4])
     method = MergifyRule()
     assert method.run_pass(placement, in_cooldown=()) == []
+    # The rule did want to unload a.
     assert method.overloaded == {placement.owner_by_key["a0"]}
 
 

@@ -82,6 +82,7 @@ async def mostly_idle(fleet: SimulatedFleet) -> None:
     fleet.launch_executors(size - size // 2)
     await fleet.require_balanced(after_event_s=120, and_for_s=0)
     counts = [len(process.running_shards) for process in fleet.serving_executors]
+    # The counts may differ by a fifth of their mean.
     fleet.require_at_most(
         "difference in shards", max(counts) - min(counts), limit=0.2 * SHARDS_PER_EXECUTOR
     )
@@ -324,9 +325,10 @@ async def crashing_executor(fleet: SimulatedFleet) -> None:
         process = await fleet.crash_and_restart(process)
         await fleet.sleep_until(after_event_s=60)
         start_counts_after_each_crash.append(process.start_count)
-    _after_first, _after_second, *later_start_counts = start_counts_after_each_crash
+    # Each restart is a new process, which counts its shard starts from zero.
+    starts_since_third_crash = sum(start_counts_after_each_crash[2:])
     fleet.require_at_most(
-        "shards given to it after its third crash", sum(later_start_counts), limit=10
+        "shards given to it after its third crash", starts_since_third_crash, limit=10
     )
     await fleet.require_all_running(after_event_s=60)
     _require_no_parked_shards(fleet)
@@ -335,7 +337,7 @@ async def crashing_executor(fleet: SimulatedFleet) -> None:
 async def slow_drain(fleet: SimulatedFleet) -> None:
     """One of 4 executors is drained of about 251 shards whose starts take 20 s."""
     size = fleet.requested_size(default=4)
-    shards_each = 251  # almost four times `DRAIN_HANDOFFS_MAX`
+    shards_each = 251  # more than `DRAIN_HANDOFFS_MAX`, so the drain takes several rounds
     await fleet.start_and_warm_up(executor_count=size, shard_count=shards_each * size)
     process = max(fleet.serving_executors, key=lambda process: len(process.running_shards))
     fleet.workload.shard_start_s = 20.0

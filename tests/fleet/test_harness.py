@@ -1,8 +1,8 @@
 """The harness of the fleet scenarios reports correct figures, and its requirements can fail.
 
 Each test plays a small scenario with a known outcome, in virtual time. Figures and deadlines count
-from `mark_event`. The *imbalance* is an executor's load divided by the best possible. A fleet is
-*balanced* if every shard runs and the imbalance is at most 1.25.
+from `mark_event`. The *imbalance* is the hottest executor's load divided by what it would be in the
+best placement. A fleet is *balanced* if every shard runs and the imbalance is at most 1.25.
 """
 
 import asyncio
@@ -22,7 +22,11 @@ async def start_two_executors(fleet: SimulatedFleet):
     return fleet.serving_executors
 
 
-@pytest.mark.parametrize(("move_count", "is_balanced"), [(1, True), (2, False)])
+@pytest.mark.parametrize(
+    ("move_count", "is_balanced"),
+    [(1, True), (2, False)],
+    ids=["an imbalance of exactly 1.25", "an imbalance of 1.5"],
+)
 def test_moves_downtime_and_imbalance_are_measured(move_count, is_balanced):
     async def scenario(fleet: SimulatedFleet):
         source, target = await start_two_executors(fleet)
@@ -40,7 +44,7 @@ def test_moves_downtime_and_imbalance_are_measured(move_count, is_balanced):
     assert (result.unmet_requirements == ()) == is_balanced
 
 
-def test_a_parked_shard_is_counted_and_fails_both_requirements():
+def test_a_parked_shard_is_counted_and_the_fleet_is_neither_all_running_nor_balanced():
     async def scenario(fleet: SimulatedFleet):
         executor, _ = await start_two_executors(fleet)
         key = next(iter(executor.running_shards))
@@ -59,6 +63,7 @@ def test_a_second_owner_within_the_first_ones_lease_fails_the_run():
     async def scenario(fleet: SimulatedFleet):
         first, second = await start_two_executors(fleet)
         shard_of_first = next(iter(first.running_shards.values()))
+        # The coordinator would never do this, so the test writes the second start into the ledger.
         fleet.ledger.record_acquired(second, shard_of_first)
 
     result = run_scenario(scenario, RunParameters())

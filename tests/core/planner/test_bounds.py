@@ -46,7 +46,7 @@ def test_light_shards_can_be_balanced_exactly() -> None:
     assert bound == ImbalanceBound(spread=0.0, max=3.0, level=3.0, dominant=())
 
 
-def test_a_shard_can_be_dominant_among_those_that_a_heavier_one_leaves() -> None:
+def test_a_second_shard_is_dominant_if_it_exceeds_the_mean_of_the_remaining_executors() -> None:
     # 9 exceeds the mean of 16 / 3. That leaves 7 for two executors, and 4 exceeds their mean too.
     bound = bound_for_equal_executors({"x": 4.0, "y": 9.0, "z": 2.0, "w": 1.0}, executor_count=3)
     assert [shard.key for shard in bound.dominant] == ["y", "x"]

@@ -67,10 +67,12 @@ def test_the_hash_baseline_runs_in_small_slices() -> None:
     slices = hash_baseline_incrementally(
         [shards_of_load_1(2_000)], equal_capacities(executor_count=200)
     )
-    work_by_slice = list(slices)  # each slice yields an estimate of its work
-    work_to_hash_one_key = 20
-    assert max(work_by_slice) <= 100 * work_to_hash_one_key
-    # The ring is stored in buckets. Each is built in one slice, and later freed in another.
+    # Each slice yields an estimate of its work, in units of which hashing one key takes 20.
+    work_by_slice = list(slices)
+    work_to_hash_100_keys = 100 * 20
+    assert max(work_by_slice) <= work_to_hash_100_keys
+    # The ring is stored in one bucket for each value of a hash's first byte. Sorting a bucket takes
+    # a slice of its own, and so does freeing it.
     bucket_count = 256
     assert len(work_by_slice) > 2 * bucket_count
 

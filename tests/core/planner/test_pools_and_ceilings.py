@@ -43,7 +43,10 @@ def zone_of(executor_or_key: str) -> str:
 
 
 def build_scenario(loads, memory_by_key=None, **ceilings) -> Scenario:
-    """Take each executor's shard loads, and the ceilings of all. Keys are `EXECUTOR/INDEX`."""
+    """`loads={"us1": [5.0, 2.0]}` gives us1 the shards us1/0 and us1/1 with these loads.
+
+    `ceilings` apply to every executor.
+    """
     executors = tuple(
         PlanExecutor(name, zone=zone_of(name), pool=POOLS.of_key(name)) for name in loads
     )
@@ -52,17 +55,18 @@ def build_scenario(loads, memory_by_key=None, **ceilings) -> Scenario:
         shards[name] = [
             PlanShard(f"{name}/{index}", load) for index, load in enumerate(shard_loads)
         ]
-    unused = Usage(**ceilings)
+    memory_by_key = memory_by_key or {}
+    usage_by_executor = {}
+    for executor in executors:
+        keys = [shard.key for shard in shards[executor.name]]
+        memory = sum(memory_by_key.get(key, 0) for key in keys)
+        usage_by_executor[executor.name] = Usage(
+            pool=executor.pool, shards=len(keys), memory=memory, **ceilings
+        )
     limits = Limits(
-        usage=dict.fromkeys(loads, unused),
-        memory=memory_by_key or {},
-        pools=POOLS,
-        new_executor=unused,
+        usage=usage_by_executor, memory=memory_by_key, pools=POOLS, new_executor=Usage(**ceilings)
     )
-    scenario = Scenario(executors, replace(Holdings.of(shards), limits=limits))
-    # There are no holds. The call is for its other effect: it counts each executor's shards and
-    # memory into its `Usage`.
-    return whatif.without_temporary_holds(scenario)
+    return Scenario(executors, replace(Holdings.of(shards), limits=limits))
 
 
 def plan_one_pass(scenario: Scenario, **changes) -> Plan:
@@ -70,7 +74,8 @@ def plan_one_pass(scenario: Scenario, **changes) -> Plan:
 
 
 REGRESSION_SEED = 1048
-"""Guards against a light shard that makes room for a heavy one and then moves back."""
+"""In this seed's fleet, a light shard moves away to make room for a heavy one. If it then moved
+back instead, the passes would never end."""
 
 
 @pytest.mark.parametrize("is_urgent", [False, True], ids=["routine", "urgent"])
@@ -117,20 +122,28 @@ def test_the_best_possible_balance_shares_load_only_within_a_pool():
     assert plan.after.spread == pytest.approx(plan.bound.spread)
 
 
-def test_a_cold_executor_at_its_ceiling_gives_up_a_light_shard_to_make_room(monkeypatch):
-    scenario = build_scenario({"us1": [5.0, 5.0], "us2": [0.1] * 3}, max_shards=3)
-    (move,) = plan_one_pass(scenario).moves
+COLD_EXECUTOR_IS_FULL = build_scenario({"us1": [5.0, 5.0], "us2": [0.1] * 3}, max_shards=3)
+
+
+def test_a_cold_executor_at_its_ceiling_gives_up_a_light_shard_to_make_room():
+    (move,) = plan_one_pass(COLD_EXECUTOR_IS_FULL).moves
     assert (move.source, move.reason) == ("us2", MoveReason.MAKE_ROOM)
-    # A simulation runs further passes, which use that room: us2 gets a heavy shard.
-    simulated = whatif.simulate_scenario(scenario, OPTIONS).plan
-    assert simulated.after.hottest_utilisation == pytest.approx(5.0 + 2 * 0.1)
-    # `PASSES_MAX` limits the passes after the first. With none, it ends after making room.
-    monkeypatch.setattr(whatif, "PASSES_MAX", 0)
-    assert len(whatif.simulate_scenario(scenario, OPTIONS).plan.moves) == 1
+
+
+def test_a_simulation_runs_further_passes_that_use_the_room_made():
+    plan = whatif.simulate_scenario(COLD_EXECUTOR_IS_FULL, OPTIONS).plan
+    # us2 ends with one heavy shard and two light ones.
+    assert plan.after.hottest_utilisation == pytest.approx(5.0 + 2 * 0.1)
+
+
+def test_the_further_passes_of_a_simulation_are_limited(monkeypatch):
+    monkeypatch.setattr(whatif, "PASSES_MAX", 0)  # does not count the first pass
+    plan = whatif.simulate_scenario(COLD_EXECUTOR_IS_FULL, OPTIONS).plan
+    assert [move.reason for move in plan.moves] == [MoveReason.MAKE_ROOM]
 
 
 def test_a_full_pool_is_reported_as_blocked_by_its_ceiling():
-    # Both us executors have their two shards, and the empty eu1 is in another pool.
+    # us1 and us2 are both at the ceiling, and the empty eu1 is in another pool.
     scenario = build_scenario({"us1": [5.0, 5.0], "us2": [0.1, 0.1], "eu1": []}, max_shards=2)
     plan = plan_one_pass(scenario)
     assert plan.moves == ()

@@ -50,13 +50,14 @@ GAP_OPTIONS = st.sampled_from(
         {"start_gap": 0.0, "stop_gap": 0.0},
     ]
 )
-WIDE_GAP_OPTIONS = st.sampled_from(
+GAP_OPTIONS_FROM_5_PERCENT = st.sampled_from(
     [{"start_gap": 0.2, "stop_gap": 0.1}, {"start_gap": 0.05, "stop_gap": 0.05}]
 )
 BUDGETS = st.sampled_from([0, 1, 2, 3, 100])
 HANDOFF_LIMITS = st.sampled_from([None, None, 1, 2, 4])
 ROUNDING = 1e-9
 IDLE_RATIO = 1e-4
+"""An idle shard has at most this fraction of the mean executor load."""
 
 # Enough examples to detect the bugs that were injected into the planner to check these tests.
 HYPOTHESIS_SETTINGS = settings(max_examples=50, deadline=None)
@@ -137,7 +138,7 @@ def test_equal_inputs_in_any_order_give_equal_plans(
 
 
 @HYPOTHESIS_SETTINGS
-@given(fleet=arbitrary_fleets(), gaps=WIDE_GAP_OPTIONS)
+@given(fleet=arbitrary_fleets(), gaps=GAP_OPTIONS_FROM_5_PERCENT)
 def test_a_second_pass_with_the_moved_shards_in_cooldown_moves_nothing(fleet: Fleet, gaps) -> None:
     moves = plan_tuning(fleet, **gaps, budget=1000).moves
     assume(moves)
@@ -147,7 +148,7 @@ def test_a_second_pass_with_the_moved_shards_in_cooldown_moves_nothing(fleet: Fl
 
 
 @HYPOTHESIS_SETTINGS
-@given(fleet=arbitrary_fleets(), gaps=WIDE_GAP_OPTIONS, budget=st.sampled_from([2, 1000]))
+@given(fleet=arbitrary_fleets(), gaps=GAP_OPTIONS_FROM_5_PERCENT, budget=st.sampled_from([2, 1000]))
 def test_passes_without_cooldown_converge(fleet: Fleet, gaps, budget) -> None:
     for _ in range(40):
         plan = plan_tuning(fleet, **gaps, budget=budget)
@@ -185,7 +186,7 @@ def test_balancing_by_load_and_by_count_do_not_undo_each_other(loads_by_executor
 
 @HYPOTHESIS_SETTINGS
 @given(fleet=arbitrary_fleets(), gaps=GAP_OPTIONS, handoff_limit=HANDOFF_LIMITS)
-def test_the_predicted_statistics_and_gains_are_those_of_the_moves(
+def test_the_predicted_statistics_are_those_after_the_moves(
     fleet: Fleet, gaps, handoff_limit
 ) -> None:
     plan = plan_tuning(fleet, **gaps, budget=100, per_executor=handoff_limit)
@@ -198,14 +199,26 @@ def test_the_predicted_statistics_and_gains_are_those_of_the_moves(
     assert abs(plan.after.spread - expected.spread) <= ROUNDING * scale
     assert abs(plan.after.hottest_utilisation - expected.hottest_utilisation) <= ROUNDING * scale
     assert plan.after.spread <= plan.before.spread + ROUNDING
-    if plan.moves:  # else there are no gains, and there may be no open executor
-        # A move's gain is the fall of the squared imbalance, in multiples of `gain_unit`.
-        open_capacities = [executor.capacity for executor in fleet.executors if executor.is_open]
-        mean_load = expected.total / len(open_capacities)
-        gain_unit = mean_load**2 / fmean(open_capacities)
-        total_gain = sum(move.gain for move in plan.moves) * gain_unit
-        fall = squared_imbalance(before) - squared_imbalance(after)
-        assert abs(total_gain - fall) <= ROUNDING * scale**2
+
+
+@HYPOTHESIS_SETTINGS
+@given(fleet=arbitrary_fleets(), gaps=GAP_OPTIONS, handoff_limit=HANDOFF_LIMITS)
+def test_the_gains_of_the_moves_add_up_to_the_fall_of_the_squared_imbalance(
+    fleet: Fleet, gaps, handoff_limit
+) -> None:
+    moves = plan_tuning(fleet, **gaps, budget=100, per_executor=handoff_limit).moves
+    if not moves:
+        return  # there are no gains, and there may be no open executor
+    before = without_ignored_executors(fleet)
+    fall = squared_imbalance(before) - squared_imbalance(before.after_moves(moves))
+
+    # Gains are relative to the squared imbalance of an average open executor that has no load.
+    total_load = fsum(before.loads.values())
+    open_capacities = [executor.capacity for executor in fleet.executors if executor.is_open]
+    mean_load = total_load / len(open_capacities)
+    gain_unit = mean_load**2 / fmean(open_capacities)
+    total_gain = sum(move.gain for move in moves) * gain_unit
+    assert abs(total_gain - fall) <= ROUNDING * (1.0 + total_load) ** 2
 
 
 def assert_within_bound(stats: FleetStats, bound: ImbalanceBound) -> None:
@@ -312,7 +325,7 @@ def test_evening_out_counts_moves_only_idle_shards_and_never_raises_the_hottest(
 ) -> None:
     moves = plan_idle_levelling(fleet, budget=budget, per_executor=handoff_limit)
     assert len(moves) <= budget
-    # An idle shard has at most `IDLE_RATIO` of the mean executor load, and so of the total too.
+    # The total load stands in for the mean, which cannot exceed it.
     idle_load_max = IDLE_RATIO * sum(fleet.loads.values())
     for move in moves:
         assert move.key not in fleet.holdings.holds

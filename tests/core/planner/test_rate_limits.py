@@ -29,12 +29,12 @@ from tests.core.planner.fleets import (
 
 
 def test_the_budget_ends_a_plan_after_exactly_that_many_moves() -> None:
-    wide = fleet_with_loads(a=[1.0] * 40, b=[], c=[])
-    plan = plan_tuning(wide, budget=3)
+    all_on_a = fleet_with_loads(a=[1.0] * 40, b=[], c=[])
+    plan = plan_tuning(all_on_a, budget=3)
     assert len(plan.moves) == 3
     assert plan.stop is StopReason.BUDGET
     assert plan.blocked is None
-    assert plan.moves == plan_tuning(wide, budget=100).moves[:3]
+    assert plan.moves == plan_tuning(all_on_a, budget=100).moves[:3]
 
 
 @pytest.mark.parametrize("budget", [0, -1])
@@ -80,7 +80,7 @@ def test_a_move_that_helps_only_after_a_deferred_one_is_deferred_too() -> None:
     assert [move.key for move in plan.held_back] == ["a1", "b0"]
 
 
-def test_planning_ends_when_four_times_the_budget_has_been_deferred() -> None:
+def test_the_search_ends_once_the_deferred_moves_number_four_times_the_budget() -> None:
     fleet = fleet_with_loads(a=[1.0] * 400, b=[]).with_executors_changed("b", in_flight=1)
     plan = plan_tuning(fleet, per_executor=1, budget=5)
     assert plan.moves == ()
@@ -110,7 +110,7 @@ def test_a_ramp_on_a_source_or_without_limits_restricts_nothing() -> None:
     assert len(plan_tuning(ELEVEN_FULL_AND_ONE_NEW, ramps=ramps).moves) == 11
 
 
-def test_a_ramp_admits_its_at_least_shards_even_if_its_count_is_zero() -> None:
+def test_a_ramps_guaranteed_minimum_of_shards_overrides_its_count() -> None:
     # `RampUse` tracks what each executor has received in one plan.
     ramps = RampUse({"a": RampAllowance(count=0, at_least=1)})
     assert not ramps.is_full("a")

@@ -6,9 +6,7 @@ Tuning starts if it can close a gap of `start_gap`, and continues down to `stop_
 unless a test sets them.
 
 A move's *gain* is how much it lowers the sum of the executors' squared distances from the mean
-load. The planner weighs that against a cost, which grows with the load moved. `plan.stop` says why
-a plan ends: `LEVEL` if the executors are close enough. `plan.blocked` says why the hottest executor
-cannot be relieved: `FLOOR` if its shards would overload any other.
+load. The planner weighs that against a cost, which grows with the load moved.
 """
 
 import pytest
@@ -33,7 +31,7 @@ ELEVEN_NAMES = "abcdefghijk"
 def test_the_shard_that_balances_two_executors_is_moved() -> None:
     plan = plan_tuning(fleet_with_loads(a=[4, 3, 2, 1], b=[4]))
     assert keys_sources_and_targets(plan) == [("a1", "a", "b")]
-    assert plan.stop is StopReason.LEVEL
+    assert plan.stop is StopReason.LEVEL  # the plan ends because the loads are close enough
     (move,) = plan.moves
     assert move.reason is MoveReason.RELIEVE
     assert move.swap_with is None
@@ -53,11 +51,12 @@ def test_a_balanced_fleet_is_left_alone() -> None:
     assert plan.blocked is None
 
 
-def test_a_load_of_51_against_49_is_not_worth_a_move() -> None:
-    assert plan_tuning(fleet_with_loads(a=[1] * 51, b=[1] * 49)).moves == ()
+def test_a_gap_below_the_stop_gap_is_left_although_one_move_would_close_it() -> None:
+    gap_of_4_percent = fleet_with_loads(a=[1] * 51, b=[1] * 49)
+    assert plan_tuning(gap_of_4_percent).moves == ()
 
 
-def test_a_gap_just_wider_than_the_stop_gap_is_closed_by_the_ideal_shard() -> None:
+def test_a_gap_must_be_a_little_wider_than_the_stop_gap_to_be_closed() -> None:
     # In both fleets, moving a1 would make the two loads equal. The moved load adds to the cost, so
     # a gap of 10 % is not quite enough.
     gap_of_10_percent = fleet_with_loads(a=[0.952, 0.048], b=[0.904])
@@ -146,6 +145,7 @@ def test_a_dominant_shard_stays_while_the_other_shards_are_balanced() -> None:
     assert (plan.bound.max, plan.bound.level) == (20.0, 3.0)
     assert plan.after.spread == pytest.approx(plan.bound.spread)
     next_plan = plan_tuning(fleet.after_moves(plan.moves))
+    # Now a cannot be relieved. `FLOOR` means that its shard would overload any executor.
     assert next_plan.blocked == BlockedExecutor("a", BlockedReason.FLOOR)
 
 
@@ -162,7 +162,8 @@ def test_a_dominant_shard_moves_if_that_takes_fewer_moves_than_moving_its_neighb
 
 
 def test_a_heavy_shard_is_moved_if_the_light_ones_need_many_moves_for_the_same_gain() -> None:
-    # Moving the load of 18 leaves a and b at 3 and 19. That balance takes 20 moves of light shards.
+    # One move of the heavy shard leaves a and b at 3 and 19. To reach 19 and 3, which is no better,
+    # 20 light shards would have to move.
     plan = plan_tuning(fleet_with_loads(a=[18.0, *[0.1] * 30], b=[1.0], c=[6.0], d=[6.0]))
     assert keys_sources_and_targets(plan)[0] == ("a0", "a", "b")
 
@@ -213,8 +214,16 @@ def test_without_a_load_cost_the_larger_gain_wins() -> None:
 
 
 @pytest.mark.parametrize("gap", [1e-9, 0.1])
-@pytest.mark.parametrize("load", [1e-300, 5e-324, 1e15])
-def test_extreme_loads_move_at_most_half_of_the_shards(load: float, gap: float) -> None:
-    # The squares of the tiny loads round to zero, which must cause no error or needless move.
+@pytest.mark.parametrize("load", [1e-150, 1e15])
+def test_tiny_and_huge_loads_are_balanced_like_any_others(load: float, gap: float) -> None:
     plan = plan_tuning(fleet_with_loads(a=[load] * 4, b=[]), start_gap=gap, stop_gap=gap)
-    assert len(plan.moves) <= 2
+    assert [move.target for move in plan.moves] == ["b", "b"]
+
+
+@pytest.mark.parametrize("gap", [1e-9, 0.1])
+@pytest.mark.parametrize("load", [1e-300, 5e-324])
+def test_loads_whose_squares_round_to_zero_count_as_level(load: float, gap: float) -> None:
+    # The smoothed loads of an idle fleet decay to such values.
+    plan = plan_tuning(fleet_with_loads(a=[load] * 4, b=[]), start_gap=gap, stop_gap=gap)
+    assert plan.moves == ()
+    assert plan.stop is StopReason.LEVEL

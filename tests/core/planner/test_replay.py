@@ -139,7 +139,7 @@ def square_waves(draw: st.DrawFn) -> list[SquareWave]:
 
 @settings(max_examples=12, deadline=None)
 @given(waves=square_waves(), executor_count=st.integers(2, 5))
-def test_oscillating_loads_are_balanced_once_and_then_left_alone(
+def test_oscillating_loads_cause_few_moves_and_none_in_the_second_half_of_the_run(
     waves: list[SquareWave], executor_count: int
 ) -> None:
     period = waves[0].period
@@ -153,7 +153,9 @@ def test_oscillating_loads_are_balanced_once_and_then_left_alone(
         if step >= 2 * period:  # like a new leader, collect loads before moving anything
             balancer.run_pass(step, budget=4)
 
-    assert balancer.move_count <= 2 * len(waves)
+    moves_per_shard = balancer.move_count / len(waves)
+    assert moves_per_shard <= 2
     for move_steps in balancer.move_steps_by_key.values():
+        # `run_pass` only marks a shard as in cooldown. It is the planner that must leave it alone.
         assert all(later - earlier >= balancer.cooldown for earlier, later in pairwise(move_steps))
         assert all(step <= step_count // 2 for step in move_steps)

@@ -93,11 +93,11 @@ def test_banned_executors_are_never_targets() -> None:
     assert plan.blocked == BlockedExecutor("a", BlockedReason.NO_TARGET)
 
 
-def test_the_search_skips_a_banned_shard() -> None:
-    # Moving the load of 4 (a1) helps as much as moving that of 3 (a2).
+def test_the_next_best_shard_moves_if_the_best_is_banned() -> None:
     fleet = fleet_with_loads(a=[5, 4, 3, 2, 1], b=[8])
-    plan = plan_tuning(fleet.with_shards_changed("a1", banned=frozenset({"b"})))
-    assert keys_sources_and_targets(plan) == [("a2", "a", "b")]
+    assert keys_sources_and_targets(plan_tuning(fleet)) == [("a2", "a", "b")]
+    plan = plan_tuning(fleet.with_shards_changed("a2", banned=frozenset({"b"})))
+    assert keys_sources_and_targets(plan) == [("a1", "a", "b")]
 
 
 @pytest.mark.parametrize(

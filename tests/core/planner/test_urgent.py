@@ -3,10 +3,10 @@
 `fleet_with_loads(a=[1, 1], b=[])` builds executors from the loads of their shards. An executor may
 receive shards if it `is_open`, and give them up if it `is_source`.
 
-A *gap* is a difference in load as a fraction of the mean. Balancing starts at `start_gap` and ends
-at `stop_gap`. `budget` is the most moves in a plan, and `per_executor` the most concurrent handoffs
-of one executor, including those `in_flight`. `plan.stop` says why a plan ends: `LEVEL` if nothing
-more can be improved, and `BUDGET` if a limit prevents further moves.
+An urgent plan starts if the hottest executor exceeds the best possible by the fraction `start_gap`,
+or if another is twice that far below the level. It aims to bring all within half of `stop_gap` of
+the level. `budget` is the most moves in a plan, and `per_executor` the most concurrent handoffs of
+one executor, including those `in_flight`.
 """
 
 from dataclasses import replace
@@ -123,10 +123,18 @@ def test_an_unimprovable_fleet_gets_no_moves(fleet: Fleet):
     assert plan.stop is StopReason.LEVEL
 
 
-@pytest.mark.parametrize("load", [5e-324, 1e-310, 1e-170, 1e15])
-def test_extreme_loads_move_at_most_half_of_the_shards(load):
-    # The squares of the tiny loads round to zero, which must cause no error or needless move.
-    assert len(plan_urgently(fleet_with_loads(a=[load] * 4, b=[])).moves) <= 2
+@pytest.mark.parametrize("load", [1e-150, 1e15])
+def test_tiny_and_huge_loads_are_balanced_like_any_others(load):
+    plan = plan_urgently(fleet_with_loads(a=[load] * 4, b=[]))
+    assert [move.target for move in plan.moves] == ["b", "b"]
+
+
+@pytest.mark.parametrize("load", [5e-324, 1e-310, 1e-170])
+def test_loads_whose_squares_round_to_zero_count_as_level(load):
+    # The smoothed loads of an idle fleet decay to such values.
+    plan = plan_urgently(fleet_with_loads(a=[load] * 4, b=[]))
+    assert plan.moves == ()
+    assert plan.stop is StopReason.LEVEL
 
 
 def test_one_plan_moves_about_half_of_many_light_shards_to_an_empty_executor():
@@ -153,7 +161,7 @@ def test_a_target_at_its_handoff_limit_does_not_delay_the_others():
     plan = plan_urgently(fleet, per_executor=4)
     # c is filled to the mean load of 4, and the rest waits for b.
     assert [move.target for move in plan.moves] == ["c", "c", "c"]
-    assert plan.stop is StopReason.BUDGET
+    assert plan.stop is StopReason.BUDGET  # the reason for every limit, not only for `budget`
 
 
 def test_shards_are_swapped_only_if_two_concurrent_handoffs_are_allowed():
@@ -177,16 +185,24 @@ def test_light_shards_move_to_make_room_for_a_heavy_one(budget, handoff_limit):
     assert max(after.loads.values()) == 14
 
 
-@pytest.mark.parametrize("executor", ["a", "b"])
-def test_making_room_moves_no_shard_that_is_banned_from_all_other_executors(executor):
-    others = frozenset({"a", "b", "c", "d"} - {executor})
-    fleet = NO_ROOM_FOR_A_HEAVY_SHARD.with_all_shards_changed(on=executor, banned=others)
-    assert executor not in {move.source for move in plan_urgently(fleet).moves}
+def test_no_room_is_made_for_a_heavy_shard_that_is_banned_from_all_other_executors():
+    fleet = NO_ROOM_FOR_A_HEAVY_SHARD.with_all_shards_changed(
+        on="a", banned=frozenset({"b", "c", "d"})
+    )
+    assert plan_urgently(fleet).moves == ()
 
 
-def test_no_room_is_made_for_a_move_that_unequal_capacities_forbid():
-    # No move may leave its source colder than its target was. Without its only shard, a would be
-    # colder than b, however many light shards b had given to c.
+def test_room_is_made_elsewhere_if_the_light_shards_of_the_first_choice_may_not_move():
+    assert {move.source for move in plan_urgently(NO_ROOM_FOR_A_HEAVY_SHARD).moves} == {"b"}
+    fleet = NO_ROOM_FOR_A_HEAVY_SHARD.with_all_shards_changed(
+        on="b", banned=frozenset({"a", "c", "d"})
+    )
+    assert {move.source for move in plan_urgently(fleet).moves} == {"c"}
+
+
+def test_no_room_is_made_for_a_move_that_would_leave_its_source_colder_than_its_target_was():
+    # The utilisations are 12, 7.75 and 5, and b is large enough for a's shard. But that move would
+    # leave a at 0, below b, however many light shards b had first given to c.
     fleet = fleet_with_loads(a=[12], b=[7] + [1] * 24, c=[5])
     fleet = fleet.with_executors_changed("b", capacity=4.0)
     assert fleet_after_all_plans(fleet, per_executor=1).loads == fleet.loads

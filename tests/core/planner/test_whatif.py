@@ -133,12 +133,15 @@ def test_each_simulated_size_is_balanced_between_the_best_possible_and_hashing(
     assert on_12.displaced == 0
 
 
-def test_a_simulation_with_enough_executors_comes_close_to_the_high_mark(
+def test_the_executors_needed_are_the_total_load_over_the_high_mark(
     tenants_on_12: Scenario,
 ) -> None:
     assert executors_needed(tenants_on_12, high_mark=75.0) == 8  # 566 / 75, rounded up
+
+
+def test_a_shrunk_fleet_is_balanced_to_near_its_mean_load(tenants_on_12: Scenario) -> None:
     (on_8,) = simulate_sizes(tenants_on_12, [8], OPTIONS)
-    assert on_8.plan.after.hottest_utilisation <= 80.0
+    assert on_8.plan.after.hottest_utilisation <= 80.0  # the mean is 566 / 8, or about 71
 
 
 @given(
@@ -149,15 +152,16 @@ def test_the_needed_executor_count_is_minimal(loads: list[float], high_mark: flo
     if needed is None:  # no number of executors is enough
         assert max(loads) > high_mark
     else:
-        # `needed` executors can stay below the mark, and one fewer cannot.
+        # With `needed` executors, the best possible is within the mark. With one fewer, even the
+        # mean load is above it.
         load_by_key = {f"s{index}": load for index, load in enumerate(loads)}
         assert bound_for_equal_executors(load_by_key, needed).max <= high_mark * (1 + 1e-6)
         assert needed == 1 or sum(loads) / (needed - 1) > high_mark * (1 - 1e-6)
 
 
-def test_a_simulation_returns_the_planners_own_plan() -> None:
+def test_a_simulation_without_ceilings_is_a_single_pass_of_the_planner() -> None:
     scenario = scenario_of(fleet_with_loads(a=[3, 2, 2], b=[1]))
-    # Without the rate limits, one plan shows the result of many passes.
+    # `without_limits` lifts the rate limits, so that one pass goes as far as many real ones.
     options = without_limits(OPTIONS, scenario.shards)
     result = simulate_scenario(scenario, options)
     assert result.plan == plan_pass(scenario.executors, scenario.holdings, options)
