@@ -20,9 +20,9 @@ from tests.client.cluster import SHORT_LEASE_POLICY
         ("/rooms/{room}", "/rooms/a", "", "a"),
         ("/rooms/{room}/", "/rooms/a/users/b", "", "a"),
         ("/rooms/{room}", "/api/rooms/a", "/api", "a"),
-        ("/rooms/{room}", "/rooms/a", "/room", "a"),
-        ("/rooms/{room}", "/rooms/", "", None),
-        ("/v1.0/{room}", "/v1x0/a", "", None),
+        ("/rooms/{room}", "/rooms/a", "/room", "a"),  # a root must match whole segments
+        ("/rooms/{room}", "/rooms/", "", None),  # None: the request has no key
+        ("/v1.0/{room}", "/v1x0/a", "", None),  # the dot is not a wildcard
         ("/{room}/live", "/a/lively", "", None),
     ],
 )

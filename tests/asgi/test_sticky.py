@@ -148,7 +148,7 @@ async def test_a_browser_follows_a_rotated_cookie(workers: WebWorkers):
         # Even before a session exists, the middleware's own cookie keeps the browser on one worker.
         (worker,) = {await workers.get_json("/plain", via=via) for via in "abab"}
         await workers.get_json("/session", via="a")
-        # Each response sets a new id, such as "a1", which the next request presents there.
+        # Each response sets a new id, such as "a1". The next request brings it to that worker.
         for number, via in enumerate("abab"):
             body = await workers.get_json("/session?rotate=1", via=via)
             assert body == {"worker": worker, "id": f"{worker}{number}", "is_known": True}

@@ -63,7 +63,7 @@ def run_cert(arguments):
 
 
 @pytest.mark.parametrize(("nodes", "renewed"), [([], ["n1", "n2", "n3"]), (["n3"], ["n3"])])
-def test_renewal_replaces_only_certificates_and_keys_and_keeps_their_names(nodes, renewed):
+def test_renewal_replaces_only_certificates_and_keys_and_keeps_the_host_names(nodes, renewed):
     before = read_files()
     assert cert_main(["renew", *nodes, "--name", "198.51.100.7"]) == 0
     assert files_changed_since(before) == {

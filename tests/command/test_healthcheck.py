@@ -12,6 +12,7 @@ import asyncio
 import shutil
 import socket
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -62,4 +63,7 @@ async def test_a_wildcard_address_is_checked_on_loopback() -> None:
         {},
     )
     async with running_nodes(settings):
-        assert await asyncio.to_thread(is_alive, wildcard)
+        # Linux takes 0.0.0.0 for loopback by itself, so success alone would prove nothing.
+        with patch("socket.create_connection", wraps=socket.create_connection) as connect:
+            assert await asyncio.to_thread(is_alive, wildcard)
+    assert connect.call_args.args[0] == ("127.0.0.1", port)

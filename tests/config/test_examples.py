@@ -1,4 +1,4 @@
-"""The files in `configs/` are valid, and `node-1.toml` shows every setting with its default.
+"""The files in `configs/` are valid, and `node-1.toml` shows every setting.
 
 A namespace's `policy` in the settings is partial. `merged` applies it to a full `Policy`, and
 `contradictions` lists the fields of a policy that conflict with another. `MINIMAL` is the smallest
@@ -94,7 +94,7 @@ def test_every_setting_is_documented_and_every_documented_key_exists():
     assert documented_keys() | policy_keys == existing_keys(Settings)
 
 
-def test_every_documented_default_is_the_default():
+def test_the_example_shows_the_default_limits_logging_api_access_and_policy():
     text = (CONFIGS / "node-1.toml").read_text()
     # Uncomment every "# key = value" line.
     uncommented = parse_settings(re.sub(r"^# ([a-z_]+ = )", r"\1", text, flags=re.MULTILINE), {})

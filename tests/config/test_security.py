@@ -14,7 +14,7 @@ from tests.config.parsing import MINIMAL, assert_has_error, parse_errors
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:7070", "10.0.0.1:7070", "[::]:7070", "example.org:7070"])
-def test_a_bind_off_loopback_needs_insecure(bind: str):
+def test_an_unprotected_api_off_loopback_needs_the_insecure_setting(bind: str):
     api = f'[api]\nbind = "{bind}"\nadvertised_url = "http://10.0.0.1:7070"'
     (error,) = parse_errors(f"{MINIMAL}\n{api}")
     assert error.startswith("api.bind: ")
@@ -23,7 +23,7 @@ def test_a_bind_off_loopback_needs_insecure(bind: str):
     assert allowed.api_url == "http://10.0.0.1:7070"
 
 
-def test_a_raft_port_off_loopback_needs_insecure():
+def test_a_raft_port_off_loopback_is_refused_without_certificates():
     (error,) = parse_errors('[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }')
     assert error.startswith("node.peers.n1: 10.0.0.1 is not loopback")
 

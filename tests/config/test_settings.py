@@ -197,7 +197,7 @@ def test_an_environment_error_names_the_variable():
     assert "api (SHARD_COORDINATOR__API): must be a table, not a number" in errors
 
 
-def test_a_file_that_cannot_be_read_is_one_error(tmp_path: Path):
+def test_a_missing_or_malformed_file_is_reported_with_the_cause(tmp_path: Path):
     with pytest.raises(SettingsError, match="No such file"):
         load_settings(tmp_path / "absent.toml", environ={})
     path = tmp_path / "node.toml"
@@ -207,7 +207,10 @@ def test_a_file_that_cannot_be_read_is_one_error(tmp_path: Path):
     path.write_text("[node")
     with pytest.raises(SettingsError, match="is not TOML"):
         load_settings(path, environ={})
-    # The size limit is exactly 1 MiB.
+
+
+def test_a_file_may_have_at_most_one_mebibyte(tmp_path: Path):
+    path = tmp_path / "node.toml"
     path.write_text("#" * (2**20 + 1))
     with pytest.raises(SettingsError, match="is larger than"):
         load_settings(path, environ={})

@@ -25,7 +25,7 @@ async def test_a_deleted_namespace_is_restored(shardctl, operator, namespace, tm
     assert (await shardctl(f"backup save {backup}")).status == 0
     assert namespace in (await shardctl(f"backup verify {backup} -o json")).json["namespaces"]
     await operator.delete_namespace(namespace)
-    # The fixture passes `-n`, which does not limit a restore and is therefore refused.
+    # The fixture passes `-n`, which does not limit a restore, and is refused without `--only`.
     assert "use --only" in (await shardctl(f"backup restore {backup}")).err
     assert "3 shards" in (await shardctl(f"backup restore {backup} --only {namespace}")).err
     assert (await shardctl("shard export")).out == shards

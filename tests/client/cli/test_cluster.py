@@ -30,7 +30,8 @@ async def test_the_only_node_cannot_transfer_its_leadership(shardctl, option):
     assert "the target peer is not connected" in result.err
 
 
-async def test_the_only_node_cannot_be_moved(shardctl):
+async def test_a_running_node_cannot_be_moved(shardctl):
     api, raft = f"http://127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     result = await shardctl(f"cluster move-member n1 --api {api} --raft {raft}")
     assert result.status == cli_errors.CONFLICT
+    assert "n1 is still running" in result.err

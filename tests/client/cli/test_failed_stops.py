@@ -64,6 +64,8 @@ async def test_a_failed_stop_counts_for_its_own_drain_but_not_for_a_later_comman
 
 @pytest.mark.long
 async def test_a_stop_that_never_ends_is_reported(shardctl, new_executor, operator, namespace):
+    """After `handoff.release_timeout_s`, the lease on this one shard is no longer renewed."""
+
     async def hang(_shard):
         await asyncio.Event().wait()
 

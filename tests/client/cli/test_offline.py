@@ -30,24 +30,25 @@ def test_set_options_nest_at_dots_and_their_values_are_parsed_as_json():
 
 
 @pytest.mark.parametrize(
-    "arguments",
+    ("line", "message"),
     [
-        ("--endpoints", "ftp://127.0.0.1", "namespace", "list"),
-        ("--endpoints", ",", "namespace", "list"),
-        ("--token-file", "/nowhere", "namespace", "list"),
-        ("executor", "list"),  # no namespace
-        ("namespace", "list", "-o", "yaml"),
-        ("namespace", "update", "x"),
-        ("namespace", "update", "x", "--set", "nothing"),
-        ("namespace", "update", "x", "--set", "a=1", "--set", "a.b=2"),
-        ("-n", "x", "shard", "show"),
-        ("namespace", "update", "x", "--version", "3"),  # a mistake for --if-version
-        ("bogus",),
+        ("--endpoints ftp://127.0.0.1 namespace list", "invalid endpoint"),
+        ("--endpoints , namespace list", "at least one endpoint"),
+        ("--token-file /nowhere namespace list", "/nowhere cannot be read"),
+        ("executor list", "no namespace selected"),
+        ("namespace list -o yaml", "'yaml' is not one of"),
+        ("namespace update x", "nothing to change"),
+        ("namespace update x --set nothing", "--set takes FIELD=VALUE"),
+        ("namespace update x --set a=1 --set a.b=2", "a is already set to a value"),
+        ("-n x shard show", "specify exactly one shard"),
+        ("namespace update x --version 3", "No such option"),  # a mistake for --if-version
+        ("bogus", "No such command"),
     ],
 )
-def test_wrong_usage_gives_one_line_and_the_usage_exit_code(arguments):
-    result = run_shardctl(*arguments)
+def test_wrong_usage_gives_one_line_and_the_usage_exit_code(line, message):
+    result = run_shardctl(*line.split())
     assert result.status == cli_errors.USAGE
+    assert message in result.err
     assert result.err.count("\n") == 1
     assert result.out == ""
 

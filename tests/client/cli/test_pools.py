@@ -39,7 +39,7 @@ async def test_a_shard_waits_for_an_executor_of_its_pool_and_every_view_gives_th
             assert reason in (await lookup.json())["detail"]
             metrics = await (await http.get("/metrics")).text()
             assert f'shards_waiting{{namespace="{namespace}",reason="pool"}} 1' in metrics
-        # A simulation with a second executor finds a place for every shard.
+        # A simulation of two executors adds the second to the pool that is short of room.
         assert (await operator.what_if(namespace, executors=2)).unplaced == 0
 
         async with new_executor("member", zone="frankfurt") as member:

@@ -74,7 +74,8 @@ class OtherDialect:
         self.statements.append(statement)
         if statement.startswith("UPDATE"):
             statement += " AND epoch <> %s"
-            arguments = (*arguments, arguments[0])
+            new_epoch = arguments[0]
+            arguments = (*arguments, new_epoch)
         self._cursor.execute(statement.replace("%s", "?"), arguments)
         self.rowcount = self._cursor.rowcount
 

@@ -94,7 +94,7 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(backup_file
         await operator.pin_shard(NAMESPACE, "b", "e1", reason="test", expires_in_s=2)
         await operator.drain_host(NAMESPACE, "h1", reason="test")
         await operator.save_backup(backup_file)
-        # Make the cluster differ from the backup in every kind of record.
+        # Make the cluster differ from the backup in parks, drains, shards, pools and policy.
         await operator.undrain_shard(NAMESPACE, "a")
         await operator.undrain_host(NAMESPACE, "h1")
         await operator.retire_shard(NAMESPACE, "c")

@@ -102,7 +102,7 @@ async def test_epochs_end_above_those_of_the_backup(backup_file, is_same_cluster
         assert (await operator.shard(NAMESPACE, "a")).epoch >= ahead
 
 
-async def test_largest_records_fit_the_body_limit(backup_file):
+async def test_a_restore_of_the_largest_records_stays_within_the_request_size_limit(backup_file):
     reason = "\x01" * 1024  # six bytes each in JSON
     longest_keys = [str(number).zfill(256) for number in range(120)]
     records = [ShardRecord(key, pin="e", pin_reason=reason, parked=reason) for key in longest_keys]
