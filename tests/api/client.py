@@ -26,7 +26,7 @@ from tests.waiting import until
 TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
 """Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
 NAMESPACES_KEPT = 10
-"""A client deletes its oldest namespace beyond this, so that metrics stay small and complete."""
+"""A client deletes its oldest namespace beyond this, because a scrape lists only 100 namespaces."""
 _NAMESPACE_NUMBERS = itertools.count()
 
 

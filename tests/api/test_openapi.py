@@ -64,6 +64,7 @@ def test_everything_has_a_description(items):
         ("DeclareRequest.keys", "Shard keys. The request body is also limited to 1 MiB."),
         ("HeartbeatRequest.status", '`leaving` starts a graceful shutdown. Default: `"active"`.'),
     ],
+    ids=["comment", "docstring", "comment and default"],
 )
 def test_descriptions_come_from_comments_docstrings_and_defaults(name, description):
     assert PROPERTIES[name]["description"] == description

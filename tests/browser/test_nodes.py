@@ -99,8 +99,9 @@ async def test_divergence_is_shown(
 ):
     """The test makes n3 diverge through a bug of earlier releases.
 
-    Eight pins are due to expire, and the log entry of those releases does not name them. If it may
-    expire only four, a node that restarted from a snapshot picks other pins than the rest.
+    Those releases wrote a log entry that expires pins without naming them, so each node chose the
+    pins itself. Here eight pins are due, and one entry may expire only four. n3 has restarted from
+    a snapshot, and therefore chooses other pins than n1 and n2.
     """
     # Nodes compare their states every second.
     monkeypatch.setattr(divergence, "INTERVAL_S", 1.0)

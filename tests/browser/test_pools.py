@@ -10,10 +10,6 @@ The tests share a real cluster with four pools:
 The key of the shard of `acme`, and one zone's name, contain HTML that the page must show as text.
 Every shard counts as 100 units of memory.
 
-In the table of pools, "Available" counts the executors that accept shards, "Needed" those that the
-pool's shards would require under the ceilings and the policy's highest utilisation, and "Waiting"
-the shards without room.
-
 `open_tab(url)` opens a browser tab, whose `page` is Playwright's and whose `errors` come from its
 console. `read_table(tab, id)` returns a table as `{first cell: {heading: text}}`. `axe_source` is
 the script of the accessibility checker axe-core. Tabs that run it bypass the page's Content
@@ -95,6 +91,9 @@ async def test_pools_show_waiting_shards_with_their_reason(
     tab = await open_tab(cluster.nodes.urls[0])
     await wait_until_live(tab)
     pools = await read_table(tab, "pools")
+    # "Available" counts the executors that accept shards, and "Waiting" the shards without room.
+    # "Needed" is the number of executors that the pool's shards require. The default pool has 18
+    # shards at 10 per executor. `eu` needs one more than it has, because both of its own are full.
     columns = ("Executors", "Available", "Needed", "Shards", "Memory", "Waiting")
     assert {name: [row[column] for column in columns] for name, row in pools.items()} == {
         "acme": ["0", "0", "1", "0", "\N{EN DASH}", "1"],
@@ -188,6 +187,7 @@ async def test_a_namespace_without_pools_or_ceilings_shows_neither(
     await tab.page.wait_for_selector("#pools-card")
     await tab.page.select_option("#namespace", "plain")
     await tab.page.wait_for_selector("#pools-card", state="hidden")
+    # Wait for the capacity text of "plain", which has no high mark, to replace the earlier text.
     await tab.page.wait_for_selector("#capacity-text:has-text('Set balancer.high_mark')")
     assert "pool" not in (await read_text(tab, "main")).lower()
     assert "Memory" not in await read_text(tab, "main")

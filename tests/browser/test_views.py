@@ -242,7 +242,7 @@ async def test_narrow_page_is_accessible(open_tab: OpenTab, url: str, axe_source
 
 
 FIND_REORDERED_TEXT = r"""() => {
-  // Any character but those of the scripts before Hebrew, dashes, quotes and the like, and "→".
+  // Skip text that has only left-to-right letters (those below Hebrew), punctuation and "→".
   const mayReorder = /[^\0-\u058f\u2010-\u2027→]/;
   // Printable ASCII, and the first letters of HEBREW and ARABIC.
   const mustRunLeftToRight = /[!-~\u05e9\u0645]/g;

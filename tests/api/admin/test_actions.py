@@ -100,8 +100,13 @@ async def test_a_dry_run_of_a_namespace_action_changes_nothing(api: ApiClient):
 
 async def test_dry_run_returns_the_same_error_as_the_action(api: ApiClient):
     ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
-    response = await api.post(f"{ns_path}/shards/a/move?dry_run=true", {"to": "e9"})
-    assert response.reason == "executor_not_found"
+    for query in ("?dry_run=true", ""):
+        response = await api.post(f"{ns_path}/shards/a/move{query}", {"to": "e9"})
+        assert response.reason == "executor_not_found", query
+
+
+async def test_a_malformed_or_misspelled_dry_run_flag_is_rejected(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     assert (await api.post(f"{ns_path}/shards/a/unpin?dry_run=maybe")).reason == "invalid"
     assert (await api.post(f"{ns_path}/shards/a/unpin?dryrun=true")).reason == "invalid"
 

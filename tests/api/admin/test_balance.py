@@ -92,11 +92,15 @@ async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient)
     assert (resumed["paused"], resumed["pause"]) == (False, None)
 
 
-async def test_pause_expires_and_an_invalid_duration_is_rejected(api: ApiClient):
+async def test_a_pause_expires(api: ApiClient):
     ns_path = await create_namespace_with_e1_and_e2(api)
     await api.post(f"{ns_path}/balance/pause", {"expires_in_s": 0.05})
     await asyncio.sleep(0.1)
     assert not (await api.get(f"{ns_path}/balance")).body["paused"]
+
+
+async def test_a_pause_with_an_invalid_duration_is_rejected(api: ApiClient):
+    ns_path = await api.create_namespace()
     over_thirty_days_s = 30 * 86_400 + 1
     for invalid in (0, -1, over_thirty_days_s, "1"):
         response = await api.post(f"{ns_path}/balance/pause", {"expires_in_s": invalid})

@@ -128,11 +128,21 @@ async def test_large_placement_lists_heaviest_shards_and_sums_the_rest(
     api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(charts, "CELLS_MAX", 6)  # two cells for each of the three executors
-    placement = await get_placement(api, await create_uneven_namespace(api))
+    loads = {"e1": {"a": 1, "b": 5, "c": 2, "d": 6, "e": 3}, "e2": {"f": 1}, "e3": {"g": 1}}
+    placement = await get_placement(api, await create_namespace_with_pinned_loads(api, loads))
+
     column = columns_by_executor(placement)["e1"]
-    assert list(cells_by_key(column)) == ["k0", "k1"]
-    assert (column["rest"], column["rest_load"]) == (4, pytest.approx(4.0))
-    assert column["load"] == pytest.approx(6.0)
+    assert list(cells_by_key(column)) == ["d", "b"]
+    assert (column["rest"], column["rest_load"]) == (3, pytest.approx(1 + 2 + 3))
+    assert column["load"] == pytest.approx(sum(loads["e1"].values()))
+
+
+async def test_cells_of_equal_load_are_listed_by_key(
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(charts, "CELLS_MAX", 6)
+    placement = await get_placement(api, await create_uneven_namespace(api))
+    assert list(cells_by_key(columns_by_executor(placement)["e1"])) == ["k0", "k1"]
 
 
 @pytest.mark.parametrize("cells_max", [3, 6, 3_000])

@@ -146,7 +146,10 @@ async def test_an_executor_without_shards_may_always_be_drained(api: ApiClient):
 
 
 async def test_loads_far_above_a_capacity_of_one_are_limited_only_by_a_high_mark(api: ApiClient):
-    """The 0.1.0 kit sends a capacity of 1 by default, so with such loads it is not trusted."""
+    """The 0.1.0 kit sends a capacity of 1 even if its user gave none.
+
+    Loads this high are evidently in another unit, so the leader ignores that capacity.
+    """
     loads = {"e1": {"a": 300.0}, "e2": {"b": 100.0}}
     ns_path = await create_namespace_with_loads(api, loads)
     preview = (await api.post(f"{ns_path}/executors/e1/drain?dry_run=true")).body

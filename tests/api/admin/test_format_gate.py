@@ -5,14 +5,11 @@ cluster's `state.format`. Until then, it rejects the request, defers the setting
 equivalent.
 
 `cluster` has three real nodes and the namespace `jobs`. n1 leads at first, and n3 reads only format
-1 until `upgrade_n3`. Two values of the policy need format 2:
-- `mass_failure_hold_s = "forever"`.
-- `budget_scope`, which says which moves count against the *move budget*, the limit on how much the
-  balancer moves in a period. "tuning" exempts urgent moves, and "all" does not. `budget_caps_all`
-  is the resulting behaviour.
+1 until `upgrade_n3`.
 
-A budget that an operator sets should cap all moves. Format 1 infers that from a value other than
-the default, so an operator who sets the default value gets the cap only if the scope can be stored.
+Two policy settings need format 2: `mass_failure_hold_s = "forever"`, and `budget_scope`. The scope
+says whether the *move budget*, which limits how much the balancer moves in a period, also limits
+urgent moves ("all") or not ("tuning").
 """
 
 from unittest.mock import ANY, Mock
@@ -29,12 +26,16 @@ from tests.mixed_versions import OLD_VERSION
 from tests.waiting import until
 
 DEFAULT_BUDGET = {"move_budget_ratio": 0.01}
+"""A budget that an operator sets should limit all moves (`budget_caps_all`). Without a stored
+scope, a node recognizes such a budget only by its differing from the default. An operator who sets
+exactly the default value therefore gets that limit only if the scope can be stored."""
 
 
 async def test_a_stopped_old_member_holds_back_the_scope_but_not_the_budget(
     cluster: UpgradingCluster,
 ):
     await cluster.start_with_old_n3_stopped()
+    # The budget is accepted without the scope that it implies. An explicit scope is rejected.
     assert (await cluster.patch_jobs_policy(balancer=DEFAULT_BUDGET)).status == 200
     assert not cluster.jobs_policy.balancer.budget_caps_all
     assert (await cluster.patch_jobs_policy(balancer={"budget_scope": "all"})).status == 409
@@ -112,7 +113,7 @@ async def test_unchanged_settings_do_not_raise_the_format_of_an_existing_namespa
 
 
 @pytest.mark.parametrize("writable_format", [1, 2])
-async def test_an_operators_park_replaces_an_automatic_one(
+async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_action_to_undo(
     cluster: UpgradingCluster, writable_format
 ):
     await cluster.start_with_old_n3_stopped()
@@ -148,8 +149,8 @@ async def test_an_operators_park_replaces_an_automatic_one(
         assert not shards["7"].is_auto_parked
         assert (shards["7"].epoch, cluster.state.format) == (epoch, writable_format)
 
-        # Unpark the shard as the leader does for a trial. That must not be listed as an operator
-        # action (`orders=true`), because an undo without an ID takes the newest event of that list.
+        # An undo without an ID takes the newest operator action (`orders=true`). When the leader
+        # unparks the shard for a trial, that must still be the operator's park.
         automatic_unpark = UnparkShard(namespace="crashing", key="7", by="coordinator")
         assert (await leader.store.execute(automatic_unpark)).count == 1
         actions = (await api.get(f"{ns_path}/events?orders=true")).body["events"]

@@ -76,7 +76,9 @@ def assert_no_member_changed(leader: Node) -> None:
     assert leader.store.state.moved == {}  # the recorded moves
 
 
-async def test_a_dry_run_and_a_late_retry_change_nothing(tmp_path):
+async def test_a_member_is_added_and_removed_and_neither_a_dry_run_nor_a_retry_has_an_effect(
+    tmp_path,
+):
     async with running_cluster(tmp_path, size=1) as (leader, _, api):
         member = {"node": "new", "raft": free_address(), "api": f"http://{free_address()}"}
         addition_key, removal_key = {"Idempotency-Key": "add"}, {"Idempotency-Key": "remove"}
@@ -232,6 +234,7 @@ async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
 
 @pytest.mark.long
 async def test_addresses_in_the_settings_override_recorded_moves_after_a_full_stop(tmp_path):
+    """This holds both for a restart of all nodes and for a recovery from one node's disk."""
     peers = {name: free_address() for name in ("n1", "n2", "n3")}
     api_binds, nodes = {name: free_address() for name in peers}, {}
 
@@ -283,7 +286,7 @@ async def test_addresses_in_the_settings_override_recorded_moves_after_a_full_st
         # A move still works afterwards, even to the address of the earlier move.
         await replace_node("n3", old_address)
 
-        # Finally, recover the cluster from n1 alone, with empty nodes n2 and n3.
+        # Recover the cluster from n1 alone, with empty nodes n2 and n3 at yet other addresses.
         former_id = nodes["n1"].store.state.cluster_id
         await stop_all()
         for name in ("n2", "n3"):

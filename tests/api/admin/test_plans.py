@@ -178,6 +178,10 @@ async def test_balance_reports_both_hash_baselines(api: ApiClient):
     assert balance["static_hash"] >= balance["best_possible"]
     assert balance["static_ring"] >= balance["best_possible"]
     assert balance["static_hash_hottest"] >= balance["mean"]
+
+
+async def test_balance_explains_why_the_balancer_does_not_run(api: ApiClient):
+    balance = (await api.get(f"{await create_uneven_namespace(api)}/balance")).body
     assert balance["skipped_why"] == "the balancer is off"
 
 

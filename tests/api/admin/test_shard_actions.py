@@ -126,7 +126,9 @@ async def test_actions_for_an_unknown_shard_are_rejected(
 
 
 @pytest.mark.parametrize(("verb", "field"), [("pin", "executor"), ("move", "to")])
-async def test_unknown_target_executor_is_rejected(api: ApiClient, verb: str, field: str):
+async def test_an_unknown_malformed_or_missing_target_is_rejected(
+    api: ApiClient, verb: str, field: str
+):
     ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     response = await api.post(f"{ns_path}/shards/a/{verb}", {field: "e9"})
     assert response.reason == "executor_not_found"

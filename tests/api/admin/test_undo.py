@@ -84,6 +84,7 @@ async def test_events_filter_by_host_and_time(api: ApiClient):
     assert drained["kind"] == "drain_started"
     assert drained["by"] == "127.0.0.1"
     assert drained["reason"] == "kernel"
+    # The filter also matches an action on an executor of the host.
     (cordoned,) = await get_action_events(api, ns_path, "&host=h1")
     assert cordoned["executor"] == "e1"
     early, late = f"{before:%FT%TZ}", f"{before + timedelta(hours=1):%FT%TZ}"

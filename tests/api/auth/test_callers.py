@@ -218,7 +218,9 @@ async def test_token_rate_limit_is_enforced(tokens: TokensFile, api: ApiClient):
 @pytest.mark.parametrize(
     "header", ["", "Bearer", "Bearer ", "Basic Zm9v", "bearer\tx", "Token x", "Bearer x y"]
 )
-async def test_other_authentication_schemes_are_rejected(api: ApiClient, header: str):
+async def test_malformed_headers_and_other_authentication_schemes_are_rejected(
+    api: ApiClient, header: str
+):
     assert (await pause_balancer(api, {"Authorization": header})).status == 401
 
 

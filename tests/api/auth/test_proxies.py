@@ -24,6 +24,7 @@ from tests.api.tokens_file import write_tokens_file
         ("::1", "::ffff:192.0.2.1", "192.0.2.1"),
         ("::1", "", "::1"),
     ],
+    ids=["one proxy", "two proxies", "untrusted peer", "not an address", "mapped IPv4", "empty"],
 )
 def test_the_client_is_the_nearest_untrusted_address(peer, header, client):
     assert TrustedProxies(["10.0.0.0/24", "::1"]).client_of(peer, header) == client

@@ -329,20 +329,21 @@ def test_an_expired_certificate_is_read_with_its_end_time(folder: Path):
 
 
 @pytest.mark.parametrize(
-    ("corrupt", "expected"),
+    ("file_name", "corrupt", "explanation"),
     [
-        (lambda folder: (folder / "localhost.key").chmod(0o640), "mode 0640"),
-        (lambda folder: (folder / "localhost.pem").write_text(""), "localhost.pem with"),
-        (lambda folder: (folder / "ca.pem").write_text(""), "it must contain a CA"),
-        (lambda folder: (folder / "localhost.key").unlink(), "cannot be read: No such file"),
+        ("localhost.key", lambda path: path.chmod(0o640), "mode 0640"),
+        ("localhost.pem", lambda path: path.write_text(""), "localhost.pem with"),  # and its key
+        ("ca.pem", lambda path: path.write_text(""), "it must contain a CA"),
+        ("localhost.key", Path.unlink, "cannot be read: No such file"),
     ],
 )
 async def test_errors_name_the_invalid_file(
-    folder: Path, corrupt: Callable[[Path], object], expected: str
+    folder: Path, file_name: str, corrupt: Callable[[Path], object], explanation: str
 ):
-    corrupt(folder)
-    with pytest.raises(StartError, match=expected):
+    corrupt(folder / file_name)
+    with pytest.raises(StartError, match=explanation) as failed:
         Node(*tls_cluster_settings(folder))
+    assert file_name in str(failed.value)
 
 
 async def test_kit_reports_an_untrusted_certificate(folder: Path):

@@ -205,7 +205,7 @@ def test_deep_nesting_is_rejected():
 
 
 @pytest.mark.parametrize("mode", [0o660, 0o644, 0o602, 0o601])
-def test_a_file_that_others_can_read_or_change_is_refused(tmp_path: Path, mode: int):
+def test_a_file_may_be_readable_by_its_group_but_allow_no_wider_access(tmp_path: Path, mode: int):
     path = tmp_path / "tokens.toml"
     path.write_text("[tokens]")
     path.chmod(mode)

@@ -64,7 +64,7 @@ async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
 
 
 @pytest.mark.parametrize(("route", "parameter"), PARAMETERS)
-def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parameter: Parameter):
+def test_documented_constraints_agree_with_the_validation(route: Route, parameter: Parameter):
     operation = OPENAPI_DOCUMENT["paths"][route.path][route.method.lower()]
     (schema,) = (
         described["schema"]
@@ -75,6 +75,7 @@ def test_the_documented_pattern_is_the_one_that_is_enforced(route: Route, parame
     # Check whichever constraints the parameter documents: a pattern, choices or a range.
     if "pattern" in schema:
         assert not re.search(schema["pattern"], INVALID_FOR_EVERY_PARAMETER)
+        assert parameter.error_for(INVALID_FOR_EVERY_PARAMETER) != ""
     for choice in schema.get("enum", ()):
         assert parameter.error_for(choice) == ""
     if "maximum" in schema:

@@ -243,7 +243,7 @@ async def test_slow_first_header_is_aborted_after_the_configured_time(
 @pytest.mark.parametrize(
     ("expect", "status"), [(b"\xff", 400), (b"x", 400), (b"100-Continue", 100)]
 )
-async def test_an_expect_header_other_than_100_continue_is_rejected_without_a_traceback(
+async def test_expect_accepts_only_100_continue_and_never_logs_a_traceback(
     limited_node: Node, caplog: pytest.LogCaptureFixture, expect: bytes, status: int
 ):
     sent = b"GET /no HTTP/1.1\r\nHost: x\r\nConnection: close\r\nExpect: %s\r\n\r\n" % expect

@@ -290,7 +290,7 @@ async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
     ns_path = await api.create_namespace("fixed", shard_count=2, lease_ttl_s=300)
     await api.join(ns_path, "e1")
     await wait_for_assignments(api, ns_path, "e1-a", count=2)
-    # Both requests are validated before either is committed.
+    # Sent together, both requests can be validated before either is committed.
     await asyncio.gather(
         api.heartbeat(ns_path, "e1", incarnation="e1-b"),
         api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a"),

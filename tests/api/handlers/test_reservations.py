@@ -92,5 +92,10 @@ async def test_back_within_is_ignored_unless_leaving(api: ApiClient):
     await api.heartbeat(ns_path, "e1", sequence=2, status="leaving", back_within_s=9)
     body = (await api.get(f"{ns_path}/executors/e1")).body
     assert (body["leaving"], body["back_within_s"]) == (True, 9.0)
-    response = await api.heartbeat(ns_path, "e1", sequence=3, status="leaving", back_within_s=-1)
+
+
+async def test_a_negative_back_within_is_rejected(api: ApiClient):
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    response = await api.heartbeat(ns_path, "e1", sequence=2, status="leaving", back_within_s=-1)
     assert response.status == 422

@@ -270,7 +270,7 @@ async def test_the_table_comes_in_msgpack_on_request(api: ApiClient):
     assert len(packed.raw) < len(plain.raw)
 
 
-@pytest.mark.parametrize("shards", [200, 5000])
+@pytest.mark.parametrize("shards", [200, 5000], ids=["on the event loop", "in a thread"])
 async def test_a_table_over_a_kibibyte_is_compressed_on_request(api: ApiClient, shards: int):
     ns_path = await api.create_namespace("fixed", shard_count=shards)
     await api.join(ns_path, "e1")

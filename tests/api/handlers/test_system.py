@@ -83,9 +83,10 @@ async def test_membership_changes_are_rejected_without_disk_storage(
     api: ApiClient, refusing_address: str
 ):
     member = {"node": "n9", "raft": refusing_address, "api": f"http://{refusing_address}"}
-    unknown = await api.post("/v1/cluster/members", member)
-    assert (unknown.status, unknown.reason) == (409, "conflict")
-    assert "set storage.dir on every node" in unknown.body["detail"].lower()
+    addition = await api.post("/v1/cluster/members", member)
+    assert (addition.status, addition.reason) == (409, "conflict")
+    assert "set storage.dir on every node" in addition.body["detail"].lower()
+
     response = await api.request("DELETE", "/v1/cluster/members/n1")
     assert (response.status, response.reason) == (409, "conflict")
 
@@ -100,7 +101,7 @@ async def test_membership_changes_are_rejected_without_disk_storage(
         ({"node": "n1", "api": "http://h", "raft": "h:0"}, "raft"),
     ],
 )
-async def test_member_move_requires_valid_addresses(
+async def test_a_member_requires_a_valid_name_and_valid_addresses(
     api: ApiClient, member: dict[str, str], path: str
 ):
     response = await api.post("/v1/cluster/members", member)

@@ -29,7 +29,7 @@ def test_cursor_round_trip(cluster_id: str, revision: int):
         "c:x",
         "c:\u0661",
         "c:" + "9" * 17,
-        "c" * 127 + ":1",
+        "c" * 127 + ":1",  # longer than 128 characters
     ],
 )
 def test_malformed_cursor_parses_to_none(text: str):

@@ -1,7 +1,8 @@
 """The jitter of long-poll timeouts: a wait may end up to `JITTER` early, but never late.
 
-To save wake-ups, waits also end together at multiples of `ALIGN_S`. That applies only while few
-polls are open, and only to a wait whose jitter is at least `ALIGN_S` (5 s, but not 1 s).
+To save wake-ups, waits also end together at multiples of `ALIGN_S` (0.1 s), while few polls are
+open. A wait is aligned only if it may be shortened by that much. A wait of 5 s may end up to 0.31 s
+early, but one of 1 s only 0.06 s.
 """
 
 import asyncio

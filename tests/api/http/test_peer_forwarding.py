@@ -92,10 +92,9 @@ async def test_the_leader_checks_the_token_of_a_heartbeat_itself(cluster: Cluste
     assert response.reason == "unauthenticated"
 
 
-async def test_heartbeats_and_linearizable_lookups_need_no_ordinary_forwarding(cluster: Cluster):
+async def test_concurrent_heartbeats_are_forwarded_by_the_fast_path_alone(cluster: Cluster):
     names = [f"w{number}" for number in range(40)]
     await cluster.executor.join(cluster.ns_path, *names)
-    owner = await cluster.operator.look_up_owner(cluster.ns_path, "a")
     break_forwarding_on_the_ordinary_path(cluster)
 
     async def heartbeat_with_request_id(name):
@@ -109,8 +108,13 @@ async def test_heartbeats_and_linearizable_lookups_need_no_ordinary_forwarding(c
     results = await asyncio.gather(*map(heartbeat_with_request_id, names))
     assert results == [(200, name) for name in names]
 
-    # A linearizable lookup needs no forwarding on either path: the follower only has the leader
-    # confirm that its state is current. "%61" is "a" percent-encoded, and takes the ordinary path.
+
+async def test_a_follower_serves_a_linearizable_lookup_without_forwarding_it(cluster: Cluster):
+    """The follower only has the leader confirm that its own state is current."""
+    owner = await cluster.operator.look_up_owner(cluster.ns_path, "a")
+    break_forwarding_on_the_ordinary_path(cluster)
+
+    # "%61" is "a" percent-encoded, and takes the ordinary path.
     for key in ("a", "%61"):
         response = await cluster.operator.get(
             f"{cluster.ns_path}/shards/{key}/owner?consistency=linearizable"
@@ -192,6 +196,7 @@ async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(
 
 
 async def test_a_client_that_disconnects_frees_its_poll_on_the_leader(cluster: Cluster):
+    # Unlike a lookup, a linearizable read of the events is always forwarded to the leader.
     path = f"{cluster.ns_path}/events?consistency=linearizable"
     cursor = (await cluster.operator.get(path)).body["cursor"]
     poll = asyncio.ensure_future(cluster.operator.get(f"{path}&after={cursor}&wait=50s"))

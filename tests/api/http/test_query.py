@@ -21,7 +21,7 @@ KEY_SEGMENT = 4
     ("text", "seconds"),
     [("0", 0.0), ("30", 30.0), ("30s", 30.0), ("500ms", 0.5), ("5m", 300.0), ("1.5s", 1.5)],
 )
-def test_durations_take_a_unit(text: str, seconds: float):
+def test_durations_are_seconds_unless_they_have_a_unit(text: str, seconds: float):
     assert query.duration_s(text, "wait", upper_s=300.0) == seconds
 
 
@@ -57,7 +57,7 @@ def test_invalid_executor_names_are_rejected(name: str):
 
 
 @pytest.mark.parametrize("key", ["a", " ", "a/b", "ä" * 128, "a" * 256, "../..", "{}"])
-def test_shard_keys_are_any_printable_text_of_256_bytes(key: str):
+def test_shard_keys_are_any_printable_text_of_up_to_256_bytes(key: str):
     assert query.shard_key(key) == key
 
 

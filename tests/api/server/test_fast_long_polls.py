@@ -172,6 +172,7 @@ async def test_fast_path_bug_is_logged_and_falls_back(
     poll_failure, lookup_failure = (
         record for record in caplog.records if "express_failed" in record.getMessage()
     )
+    # Each failure is logged under the ID of its own request. Only the lookup chose its ID.
     assert "request_id=mine" not in poll_failure.getMessage()
     assert "request_id=mine" in lookup_failure.getMessage()
     assert poll_failure.exc_info
@@ -181,11 +182,13 @@ async def test_fast_path_bug_is_logged_and_falls_back(
 
 async def test_a_disconnect_ends_the_poll(api: ApiClient, node: Node):
     urls = await create_poll_urls(api)
+    # An executor closes its connection during an assignment poll.
     async with raw_connection(node) as (_, writer):
         url = f"{urls.assignments}&wait=60s"
         writer.write(encode_get(url, request_id="a", host=known_host(node)))
         await wait_for_polls(api, count=1)
     await wait_for_polls(api, count=0)
+    # A router cancels its poll, which also closes the connection.
     poll = asyncio.ensure_future(api.get(f"{urls.routing}&wait=60s"))
     await wait_for_polls(api, count=1)
     poll.cancel()

@@ -186,6 +186,7 @@ async def test_only_authorized_requests_are_accepted_and_denials_count_once(
         assert await look_up(Authorization="Bearer shc_unknown") == (401, "ordinary")
         assert await look_up(Authorization="Basic eA==") == (401, "ordinary")
         assert rejections["unknown_credential"] == 2
+        # Only an authenticated client may see this header, and the fast path sends it too.
         response = await api.get(path, **tokens.bearer("router"))
         assert response.headers["X-Cluster-Id"]
         tokens.revoke("router")

@@ -107,14 +107,14 @@ async def test_request_with_a_cached_header_falls_back_with_its_own_body(
 ):
     """A header that repeats on a connection is not parsed again, but each body must be read.
 
-    Every request has the same header. Each round changes the address in the body, which needs a
-    commit and so the ordinary path.
+    Each round sends two heartbeats with a new address. The first matches the header cached in the
+    previous round, but its new address needs a commit, so it falls back to the ordinary path. The
+    second changes nothing, stays on the fast path and leaves its header in the cache.
     """
     ns_path = await create_namespace_with_owned_shard(api)
     async with raw_connection(node) as (reader, writer):
         for number in range(40):  # more than aiohttp's limit of queued requests
             address = f"e:{number:02}"
-            # The first heartbeat needs a commit. The second does not, and fills the cache.
             for sequence in (2 * number + 2, 2 * number + 3):
                 writer.write(
                     encode_heartbeat(ns_path, sequence=sequence, request_id="same", address=address)
