@@ -25,7 +25,7 @@ SEEDS = range(200)
 def test_two_hundred_seeds_of_faults_break_no_invariant():
     summary = run(RunOptions(SEEDS, jobs=2), sys.stderr)
     failure = summary["first_failure"]
-    assert failure is None, f"{failure}; repeat: {repeat_command(failure['seed'], ())}"
+    assert failure is None, f"{failure}; repeat: {repeat_command(failure['seed'], without=())}"
     assert summary["seeds"] == 200
     # Lower bounds on the totals of all seeds, so that a simulation that does little cannot pass.
     assert summary["crashes"] > 400
@@ -49,7 +49,8 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 )
 def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, expected):
     # Five nodes, with 15 % of the messages duplicated up to 1 s later. Without the `ack-term`
-    # patch, a duplicated vote counts twice. These seeds are one combination that shows it.
+    # patch, a duplicated vote counts twice. The parameters of seed 29 with the faults of seed 9
+    # show that.
     config = replace(
         consensus.draw_config(seed=29), size=5, stray_ratio=0.15, fault_every_s=(0.1, 0.6)
     )

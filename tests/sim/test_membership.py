@@ -72,7 +72,7 @@ def test_members_survive_snapshots_restarts_and_a_lost_journal_with_old_settings
     cluster.commit(*range(2, 40))
     cluster.run_for(seconds=1)
     for name in cluster.names:
-        # A snapshot has replaced the membership entries.
+        # The membership entries were among the first 20, so only a snapshot has the members now.
         assert cluster.nodes[name].raft.engine.first_index > 20
         cluster.kill(name)
     # n2 restarts empty, with settings that list only two of the five members.
@@ -117,16 +117,17 @@ def test_a_node_with_edited_peers_follows_its_journal_and_never_leads_alone(peer
     assert cluster.nodes["n1"].raft.quorum.voters == set(cluster.names)
 
 
-@pytest.mark.parametrize(("founders", "peers"), [(1, ["n1", "n2", "n3"]), (3, ["n1"])])
-def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, peers):
+@pytest.mark.parametrize(
+    ("founders", "peers", "members"), [(1, ["n1", "n2", "n3"], "n1"), (3, ["n1"], "n1, n2, n3")]
+)
+def test_edited_peers_are_refused_on_a_journal_without_a_member_list(founders, peers, members):
     cluster = cluster_with_command_1(founders=founders, has_disks=True)
     cluster.kill("n1")
-    # `notes` is the journal's metadata, in which a node normally stores the member list.
+    # `notes` is the journal's metadata. Version 0.1.0 did not store the member list there.
     del cluster.disks["n1"].notes["members"]
     cluster.peers["n1"] = peers
-    # The node infers the members from the peers that it has met. The message lists them as "n1" or
-    # as "n1, n2, n3", and the pattern matches both.
-    with pytest.raises(JournalRefused, match="but the members are n1"):
+    # The node infers the members from the peers that it has met.
+    with pytest.raises(JournalRefused, match=f"but the members are {members}:"):
         cluster.boot("n1")
 
 

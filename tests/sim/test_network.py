@@ -102,8 +102,7 @@ def test_lost_segments_come_late_and_in_order():
     for number in range(20):
         network.send("a", "b", [b"%d" % number])
     world.run_for(0.1)
-    arrived = len(b.events)
-    assert arrived < 15  # many of the 20 still wait for a retransmission
+    assert len(b.events) < 15  # many of the 20 still wait for a retransmission
     world.run_for(10)
     assert b.events == ["opened a", *(b"%d" % number for number in range(20))]
     network.set_packet_loss("a", "b", ratio=0.0)

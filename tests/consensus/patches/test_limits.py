@@ -195,13 +195,13 @@ def test_a_peer_that_does_not_read_is_sent_nothing_more_only_with_the_patch(with
     assert Member("n3") in harness.engine.connected
 
 
-def leader_with_lagging_follower(entries, without=()):
+def leader_with_lagging_follower(missing_entries, without=()):
     """Return a leader whose follower n3 has reconnected and lacks this many entries."""
     harness = Harness(without=without)
     harness.become_leader()
     harness.raft.link_closed("n3")
     index_at_disconnect = harness.engine.last_index
-    for _ in range(entries - 1):
+    for _ in range(missing_entries - 1):
         harness.propose()
     harness.step()
     harness.discard_sent()
@@ -223,7 +223,7 @@ def step_and_take_append_sizes(harness):
 
 
 def test_a_backlog_is_sent_in_bounded_appends_over_several_steps():
-    harness = leader_with_lagging_follower(entries=2 * ENTRIES_PER_STEP_MAX + 1)
+    harness = leader_with_lagging_follower(missing_entries=2 * ENTRIES_PER_STEP_MAX + 1)
     full_step = [APPEND_ENTRIES_MAX] * APPENDS_PER_STEP_MAX
     for _ in range(2):
         assert step_and_take_append_sizes(harness) == full_step
@@ -234,7 +234,7 @@ def test_a_backlog_is_sent_in_bounded_appends_over_several_steps():
 
 def test_without_bounded_a_backlog_is_sent_in_one_step():
     backlog = 2 * ENTRIES_PER_STEP_MAX + 1
-    harness = leader_with_lagging_follower(entries=backlog, without=["bounded"])
+    harness = leader_with_lagging_follower(missing_entries=backlog, without=["bounded"])
     sizes = step_and_take_append_sizes(harness)
     assert sum(sizes) == backlog
     assert max(sizes) > APPEND_ENTRIES_MAX
@@ -242,8 +242,11 @@ def test_without_bounded_a_backlog_is_sent_in_one_step():
 
 
 def test_a_paused_peer_that_disconnects_stays_disconnected():
-    """The patch pauses a peer by marking it as disconnected until the step ends."""
-    harness = leader_with_lagging_follower(entries=2 * ENTRIES_PER_STEP_MAX)
+    """To stop the library at the limit of a step, the patch marks the peer as disconnected.
+
+    It undoes that afterwards, but must not do so for a peer whose link has really closed.
+    """
+    harness = leader_with_lagging_follower(missing_entries=2 * ENTRIES_PER_STEP_MAX)
     harness.step()
     assert harness.raft.has_unsent_entries
     harness.raft.link_closed("n3")

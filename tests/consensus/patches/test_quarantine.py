@@ -22,7 +22,8 @@ from coordinator.consensus.patches.quarantine import UNREACHABLE_AFTER_S, Quaran
 from tests.consensus.harness import Harness, entry
 from tests.consensus.rejoin import receive_rejoin_ack, start_quarantined_member
 
-SERIALIZED_MOVES = "the new addresses of members, which the journal stores as an opaque note"
+SERIALIZED_MOVES = '{"n3": [7, "new-host:1"]}'
+"""Gives n3 a new address. The journal stores this text unchanged, in the note `moved`."""
 
 
 def almost_caught_up_member():
@@ -277,9 +278,12 @@ def test_a_node_that_reaches_a_member_with_state_joins_no_bootstrap():
 
 
 def test_replies_count_only_if_they_know_the_other_empty_member():
-    """Otherwise their senders may still vote for the lost process of n5."""
+    """n1 and n5 have both restarted empty.
+
+    A peer that knows only the former nonce of n5 may still vote for the process that n5 has lost.
+    """
     harness, nonce = start_quarantined_member()
-    five = Membership(0, {f"n{number}": "h:1" for number in range(1, 6)})
+    five = Membership(version=0, addresses={f"n{number}": "h:1" for number in range(1, 6)})
     harness.raft.set_members(latest=five, committed=five)
     receive_rejoin_ack(harness, "n5", nonce, term=0, admitted=False)
     # n1 adopts term 5 only once the replies count.
@@ -297,9 +301,10 @@ def test_a_recovery_vote_needs_the_current_nonce_of_every_empty_member():
     The candidate must then list the nonce of each of them in the field `recovery` of its request.
     """
     harness, nonce = start_quarantined_member()
-    harness.receive("n3", "rejoin", nonce="new", views={})
+    harness.receive("n3", "rejoin", nonce="new", views={})  # n3 has restarted empty too
     request = {"term": 6, "last_log_index": 9, "last_log_term": 5}
-    for wrong_nonces in ({"n3": "new"}, {"n1": nonce, "n3": "old"}):
+    without_n1, with_former_n3 = {"n3": "new"}, {"n1": nonce, "n3": "old"}
+    for wrong_nonces in (without_n1, with_former_n3):
         harness.receive("n2", "request_vote", **request, recovery=wrong_nonces)
         assert harness.take_sent("n2", "response_vote") == []
     harness.receive("n2", "request_vote", **request, recovery={"n1": nonce, "n3": "new"})

@@ -36,8 +36,8 @@ def test_a_restart_restores_the_snapshot_and_then_replays_the_rest_of_the_log():
     assert harness.engine.first_index < snapshot_index
     restarted = Harness(disk=disk)
     assert restarted.engine.applied_index == restarted.engine.commit_index == snapshot_index
-    assert restarted.machine.values == harness.machine.values[: len(restarted.machine.values)]
-    assert len(restarted.machine.values) > 5
+    values_in_snapshot = snapshot_index - 2  # the log starts with a placeholder and a no-op
+    assert restarted.machine.values == harness.machine.values[:values_in_snapshot]
     assert restarted.engine.log[-1] == harness.engine.log[-1]
     restarted.become_leader()
     assert restarted.machine.values == harness.machine.values

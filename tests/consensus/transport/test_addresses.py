@@ -55,6 +55,7 @@ def test_a_move_of_an_unknown_member_is_ignored():
 
 
 # In the next tests, n1 has moved from a:1 to d:4, and an operator then edits its address to e:5.
+# An edit of the settings gets no revision of its own, so n1 announces it under that of the move.
 EDITED_TABLE = TABLE | {"n1": "e:5"}
 
 
@@ -64,7 +65,10 @@ EDITED_TABLE = TABLE | {"n1": "e:5"}
     ids=["the replaced process", "its successor"],
 )
 def test_only_the_process_at_the_moved_address_announces_an_edited_one(ran_at, announced_moves):
-    """`ran_at` is where n1 ran before the edit. The process left at a:1 must not take n1 back."""
+    """`ran_at` is where this process ran before the edit.
+
+    The process at a:1 was replaced by the move. If it announced an edit, it would become n1 again.
+    """
     before_edit = Addresses(own_name="n1", configured=TABLE | {"n1": ran_at}, stored=None)
     before_edit.learn({"n1": Move(revision=7, address="d:4")})
     restarted = Addresses(own_name="n1", configured=EDITED_TABLE, stored=before_edit.to_json())

@@ -115,4 +115,5 @@ def test_a_member_that_reads_the_log_format_of_the_cluster_is_accepted(formats, 
     ],
 )
 def test_a_member_that_cannot_read_log_format_2_is_refused_with_advice(formats, advice):
-    assert advice in str(check_formats(hello_from("n2", formats=formats), 2))
+    cluster_format = 2
+    assert advice in str(check_formats(hello_from("n2", formats=formats), cluster_format))

@@ -130,6 +130,7 @@ async def test_of_two_simultaneous_links_the_one_dialled_by_the_later_name_is_ke
 ):
     pools.dns.records.clear()  # so that only the test dials
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
+    # These coroutines start only in `gather`, in the order of its arguments.
     dial_of_a = a._connect("b", ["127.0.0.1"], pools.ports["b"])
     dial_of_b = b._connect("a", ["127.0.0.1"], pools.ports["a"])
     if first == "a":
@@ -158,7 +159,10 @@ async def test_a_link_returns_while_dns_does_not_respond(pools: Pools):
 async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_message(
     pools: Pools, monkeypatch
 ):
-    """The link stays open for REMOVAL_LINGER_S, so that b can read that it was removed."""
+    """A write to a closed socket causes a reset, which would discard what b has not read yet.
+
+    The removing node therefore keeps its socket open for `REMOVAL_LINGER_S`.
+    """
     monkeypatch.setattr("coordinator.consensus.transport.pool.REMOVAL_LINGER_S", 60.0)
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
     await asyncio.sleep(0.2)  # until both have dialled

@@ -146,8 +146,8 @@ async def test_a_slow_reader_pauses_only_its_own_writer(pair: Pair):
 async def test_refused_streams_do_not_use_up_the_window(pair: Pair, monkeypatch):
     monkeypatch.setattr(streams, "STREAMS_MAX", 1)
     unknown = [pair.open_stream(LARGE, service="unknown") for _ in range(8)]
-    # The server refuses the unknown service, and then the second of these for its stream limit.
-    _, excess = pair.open_stream(LARGE), pair.open_stream(LARGE)
+    pair.open_stream(LARGE)  # the only stream that the server accepts
+    excess = pair.open_stream(LARGE)
     await pair.deliver()
     assert {type(end.error) for end in (*unknown, excess)} == {ConnectionRefusedError}
     assert [len(end.received) for end in pair.server_ends] == [len(LARGE)]

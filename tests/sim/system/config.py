@@ -25,9 +25,11 @@ class SimConfig:
     delay_s: tuple[float, float]
     """The network delay of one message."""
     batch_bytes: int
-    """The size of a Raft append. This and the next two are often small, so a short run has many."""
+    """The size of a Raft append. It is often small, so that a short run has many appends."""
     chunk_bytes: int
+    """The size of a snapshot chunk."""
     compaction_entries: int
+    """How many log entries cause a snapshot."""
     fault_every_s: tuple[float, float]
     """The time between two lines of the script."""
     has_disks: bool

@@ -63,6 +63,11 @@ class FaultTargets:
     """The name of the operation that node faults wait for in order to interrupt it, if any."""
 
 
+def _downtime_s(event: Event) -> float:
+    """How long a node stays down after this line has stopped it."""
+    return event.span_s / 2
+
+
 class Injector:
     """Runs a script's lines, skipping faults outside the supported fault model.
 
@@ -75,8 +80,8 @@ class Injector:
         self.crashes = 0
         self.partitions = 0
         self.is_over = False
-        self._wipe_others: Callable[[], None] | None = None
-        """Completes the `wipe_all_but_stale_node` fault that is in progress."""
+        self._pending_wipe: Callable[[], None] | None = None
+        """The second step of a `wipe_all_but_stale_node` fault, while its follower falls behind."""
 
     def inject(self, event: Event) -> None:
         """Run one line, if it is allowed now."""
@@ -107,8 +112,8 @@ class Injector:
 
     def end(self) -> None:
         """Clear all faults and bring every process back."""
-        if self._wipe_others:
-            self._wipe_others()
+        if self._pending_wipe:
+            self._pending_wipe()
         self.is_over = True
         targets = self.targets
         targets.network.heal()
@@ -198,12 +203,13 @@ class Injector:
         self._call_later(span_s, lambda: hung.remove(route))
 
     def _hang_polls(self, event: Event) -> None:
-        """Hold back the long polls of one executor, or of all clients. Heartbeats continue."""
-        executors = self.targets.executors
-        is_all = event.fraction > 0.7
-        for name in executors if is_all else event.names[:1]:
-            self._hang_requests(executors[name], "/assignments", event.span_s)
-        for router in self.targets.routers.values() if is_all else ():
+        """Hold back the long polls of one executor, or with a high `fraction` of all clients."""
+        if event.fraction <= 0.7:
+            self._hang_requests(self._executor_of(event), "/assignments", event.span_s)
+            return
+        for executor in self.targets.executors.values():
+            self._hang_requests(executor, "/assignments", event.span_s)
+        for router in self.targets.routers.values():
             self._hang_requests(router, "/routing", event.span_s)
 
     def _hang_acks(self, event: Event) -> None:
@@ -233,28 +239,27 @@ class Injector:
             host.has_state and not host.is_leaving for host in hosts
         )
 
-    def _kill_and_restart(self, name: str, span_s: float) -> None:
-        """Keep the node down for half of `span_s`."""
+    def _kill_and_restart(self, name: str, down_s: float) -> None:
         host = self.targets.nodes[name]
         if host.is_up:
             self.crashes += 1
             host.kill()
-            self._call_later(span_s / 2, host.boot)
+            self._call_later(down_s, host.boot)
 
     def _wipe_node(self, event: Event) -> None:
         """Restart one node that has no disk, so that it forgets its state."""
         if self._may_wipe(event.target):
-            self._kill_and_restart(event.target, event.span_s)
+            self._kill_and_restart(event.target, _downtime_s(event))
 
     def _wipe_all(self, event: Event) -> None:
         """Wipe all nodes, so that ownership must be rebuilt from executors' claims."""
         if all(host.is_up and host.is_admitted for host in self.targets.nodes.values()):
-            self._wipe(list(self.targets.nodes), event.span_s)
+            self._wipe(list(self.targets.nodes), _downtime_s(event))
 
-    def _wipe(self, names: list[str], span_s: float) -> None:
+    def _wipe(self, names: list[str], down_s: float) -> None:
         """Restart nodes that have no disks."""
         for name in names:
-            self._kill_and_restart(name, span_s)
+            self._kill_and_restart(name, down_s)
         if 2 * len(names) > len(self.targets.nodes):  # a majority
             self.targets.replicas.record_loss()
 
@@ -273,23 +278,24 @@ class Injector:
             others = [name for name in nodes if name != event.target]
         for name in others[:2]:
             nodes[name].bootstrap = uses_bootstrap
-        self._wipe(others[:2], event.span_s)
+        self._wipe(others[:2], _downtime_s(event))
 
     def _wipe_all_but_stale_node(self, event: Event) -> None:
         """Pause or isolate a follower for up to a few leases. Then wipe all other nodes."""
         followers = self._followers()
         name = followers[event.number % len(followers)]
-        if self._wipe_others or not self._may_wipe(name):
+        if self._pending_wipe or not self._may_wipe(name):
             return
 
         def wipe_others() -> None:
-            self._wipe_others = None
+            self._pending_wipe = None
             if self._may_wipe(name):
-                self._wipe([other for other in self.targets.nodes if other != name], span_s=0.2)
+                self._wipe([other for other in self.targets.nodes if other != name], down_s=0.1)
 
-        self._wipe_others = wipe_others
+        self._pending_wipe = wipe_others
         self._call_later(event.span_s, wipe_others)
         make_lag = self._pause_node if event.fraction < 0.5 else self._isolate_node
+        # The follower returns just after the wipe, so that it cannot catch up before.
         make_lag(replace(event, names=(name,), span_s=event.span_s + 0.01))
 
     def _is_fully_connected(self) -> bool:
@@ -320,7 +326,7 @@ class Injector:
                 return  # the copies belong to other members
             down_s = 2 * event.fraction * self.targets.lease_s
             for name, disk in copies.items():
-                self._kill_and_restart(name, span_s=2 * down_s)
+                self._kill_and_restart(name, down_s)
                 assert disk is not None
                 nodes[name].disk, disk.is_full = disk, False
             self.targets.replicas.record_rollback()
@@ -353,18 +359,18 @@ class Injector:
     def _flap_leadership(self, event: Event) -> None:
         """Change the leader six times, every 0.7 leases."""
 
-        def change() -> None:  # the first of the names becomes the leader
+        def transfer_to_first_follower() -> None:
             self._transfer_leadership(replace(event, names=tuple(self._followers())))
 
         for turn in range(6):
-            self._call_later(0.7 * turn * self.targets.lease_s, change)
+            self._call_later(0.7 * turn * self.targets.lease_s, transfer_to_first_follower)
 
     def _crash_node(self, event: Event) -> None:
-        self._kill_and_restart(event.target, event.span_s)
+        self._kill_and_restart(event.target, _downtime_s(event))
 
     def _crash_all(self, event: Event) -> None:
         for name in self.targets.nodes:
-            self._kill_and_restart(name, event.span_s)
+            self._kill_and_restart(name, _downtime_s(event))
 
     def _restart_node(self, event: Event) -> None:
         host = self.targets.nodes[event.target]
@@ -372,9 +378,9 @@ class Injector:
             return
         host.stop()
         self.crashes += 1
-        # Restart after the graceful stop, even if the recovery phase has begun by then.
+        # Restart after the graceful stop, even if the faults have ended by then.
         host.process.on_exit.append(
-            lambda: self.targets.world.call_after(event.span_s / 2, host.boot)
+            lambda: self.targets.world.call_after(_downtime_s(event), host.boot)
         )
 
     def _power_cut(self, event: Event) -> None:

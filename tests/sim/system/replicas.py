@@ -117,20 +117,25 @@ class ReplicaChecker:
         """Check a lookup that named an owner."""
         position, owners = self._owners.get(cursor, (BEFORE_ANY_STATE, {}))
         if owners.get(key) != owner:
-            self._check(start, None, f"{key} on {owner} at {cursor}, but it was {owners.get(key)}")
+            description = f"{key} on {owner} at {cursor}, but it was {owners.get(key)}"
+            self._check_read(start, description, last_true_at=None)
         else:
-            self._check(start, position, f"{key} at {cursor}, which was outdated")
+            description = f"{key} at {cursor}, which was outdated"
+            self._check_read(start, description, last_true_at=position)
 
     def check_unowned(self, start: ReadStart, key: str) -> None:
         """Check a lookup that found the shard missing, parked or unassigned."""
-        self._check(start, self._last_unowned.get(key), f"no owner of {key}, which had one")
+        description = f"no owner of {key}, which had one"
+        self._check_read(start, description, last_true_at=self._last_unowned.get(key))
 
-    def _check(self, start: ReadStart, position: Position | None, description: str) -> None:
-        """Fail unless the result was true at a `position` no older than the start of the read.
+    def _check_read(
+        self, start: ReadStart, description: str, *, last_true_at: Position | None
+    ) -> None:
+        """Fail if the result was never true, or was already outdated when the read began.
 
-        None means that it was never true. Reads that span a rollback are not checked.
+        Reads that span a rollback are not checked.
         """
         if start.rollbacks == self._rollbacks:
             self.reads += 1
-            if position is None or position < start.position:
+            if last_true_at is None or last_true_at < start.position:
                 self._fail(f"a linearizable lookup returned {description}")

@@ -90,6 +90,9 @@ PROGRAM_FAULTS: Final = {
 }
 LOCK_FAULTS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
 """Every seed in which executors watch each other's locks has these."""
+KINDS_THAT_NAME_EXECUTORS: Final = frozenset(
+    PROGRAM_FAULTS | LOCK_FAULTS | ACTIONS | EXECUTOR_NETWORK_FAULTS
+)
 
 
 class InterruptibleOperation(NamedTuple):
@@ -118,8 +121,7 @@ INTERRUPTIBLE_OPERATIONS: Final = {
 }
 MOVES: Final = ("move", "move_many", "brief_drain")
 """Every seed has one of these, because a shard that never moves cannot get two owners."""
-# The weight of a kind that a seed is required to have.
-USUAL_WEIGHT: Final = 6
+REQUIRED_KIND_WEIGHT: Final = 6
 STOPS_ALL_SHARDS: Final = ("drain", "leave_executor", "deploy_executor")
 SLOW_SAVE_LEASES: Final = 0.2
 """Seeds whose stops take longer than this also get one line from `STOPS_ALL_SHARDS`."""
@@ -143,19 +145,48 @@ def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
         | _choose(rng, DISK_FAULTS if config.has_disks else DISKLESS_FAULTS, rng.randint(1, 3))
         | _choose(rng, PROGRAM_FAULTS, rng.randint(0, 3))
         | _choose(rng, actions, rng.randint(0, 4))
-        | {rng.choice(MOVES): USUAL_WEIGHT}
+        | {rng.choice(MOVES): REQUIRED_KIND_WEIGHT}
     )
     if config.interrupted_operation is not None:
-        kinds[rng.choice(INTERRUPTIBLE_OPERATIONS[config.interrupted_operation].causes)] = (
-            USUAL_WEIGHT
-        )
+        cause = rng.choice(INTERRUPTIBLE_OPERATIONS[config.interrupted_operation].causes)
+        kinds[cause] = REQUIRED_KIND_WEIGHT
     if config.has_locks and config.watches_siblings:
         kinds |= LOCK_FAULTS
     if "restore" in kinds:
         kinds["backup"] = kinds["restore"]
         if not kinds.keys().isdisjoint(STATE_LOSING_FAULTS):
-            kinds.pop("lease", None)  # a restore would lengthen it again; see `OperatorActions`
+            # Restoring a backup would lengthen a shortened lease again. A script that loses state
+            # must not do that; see `OperatorActions.may_lengthen_lease`.
+            kinds.pop("lease", None)
     return kinds
+
+
+def _draw_machines(
+    rng: random.Random, kind: str, nodes: list[str], executors: list[str]
+) -> tuple[str, ...]:
+    """Choose the machines that a line affects. Every kind makes the same draws."""
+    node, other_node = rng.sample(nodes, 2)
+    executor, target_executor = rng.sample(executors, 2)
+    # A fault of one link is between a node and either another node or an executor.
+    peer = rng.choice([other_node, executor])
+    sender, receiver = (node, peer) if rng.random() < 0.5 else (peer, node)
+    if kind in KINDS_THAT_NAME_EXECUTORS:
+        return executor, target_executor
+    if kind in NETWORK_FAULTS and kind != "isolate_node":
+        return sender, receiver
+    return (node,)
+
+
+def _draw_span_s(rng: random.Random, kind: str, lease_s: float) -> float:
+    """Choose the duration of a line."""
+    if kind in KINDS_THAT_NAME_EXECUTORS:
+        span_s = rng.choice(SPANS_IN_LEASES) * lease_s
+    else:
+        span_s = rng.choice(SPANS_S)
+    if kind == "wipe_all_but_stale_node":
+        # The survivor must fall far behind, because `wipe_two` covers one that is nearly current.
+        span_s = max(SPANS_IN_LEASES) * lease_s
+    return span_s * rng.uniform(0.5, 1.2)
 
 
 def draw_script(
@@ -168,35 +199,9 @@ def draw_script(
     at_s = BOOT_S + config.quiet_s + rng.uniform(0.0, 1.0)
     while at_s < BOOT_S + config.faults_s:
         kind = rng.choices([*weights], [*weights.values()])[0]
-        # Every line draws all these machines, whichever of them its kind uses.
-        node, other = rng.sample(nodes, 2)
-        executor, target = rng.sample(executors, 2)
-        # The remote end is equally likely to be a node or an executor.
-        peer = rng.choice([other, executor])
-        link_ends = (node, peer) if rng.random() < 0.5 else (peer, node)
-        about_executor = kind in PROGRAM_FAULTS | LOCK_FAULTS | ACTIONS | EXECUTOR_NETWORK_FAULTS
-        if about_executor:
-            span_s = rng.choice(SPANS_IN_LEASES) * config.lease_s
-        else:
-            span_s = rng.choice(SPANS_S)
-        if kind == "wipe_all_but_stale_node":  # `wipe_two` covers survivors that are nearly current
-            span_s = max(SPANS_IN_LEASES) * config.lease_s
-        if about_executor:
-            names: tuple[str, ...] = (executor, target)
-        elif kind in NETWORK_FAULTS and kind != "isolate_node":
-            names = link_ends
-        else:
-            names = (node,)
-        events.append(
-            Event(
-                number=len(events),
-                at_s=at_s,
-                kind=kind,
-                names=names,
-                span_s=span_s * rng.uniform(0.5, 1.2),
-                fraction=rng.random(),
-            )
-        )
+        names = _draw_machines(rng, kind, nodes, executors)
+        span_s = _draw_span_s(rng, kind, config.lease_s)
+        events.append(Event(len(events), at_s, kind, names, span_s, fraction=rng.random()))
         at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else config.fault_every_s))
     if config.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once
         at_s = BOOT_S + config.faults_s * rng.uniform(0.5, 0.9)

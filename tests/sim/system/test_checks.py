@@ -5,10 +5,8 @@ n3, executors e1 to e3, eight shards and a lease of 2 s, unless the test sets ot
 plant a bug, and expect the matching `violation` in the outcome. `faults_s` is the length of the
 phase with faults.
 
-Each simulated shard has a counter that its stop saves. Lost increments are a violation, unless the
-process was killed or lost its lease, or its stop failed or timed out and the operator was told. A
-*recovery* rebuilds ownership from the executors' claims, and is justified only after the nodes have
-lost state.
+A *recovery* rebuilds ownership from the executors' claims, and is justified only after the nodes
+have lost state.
 """
 
 import asyncio
@@ -36,8 +34,8 @@ def moves_between_e1_and_e2(count, every_s):
 
 
 def test_a_follower_that_serves_a_read_without_asking_the_leader_is_detected(monkeypatch):
-    # A follower calls `when_current` before a linearizable read, to catch up with the leader. It
-    # returns the pending read, if it could start one.
+    # Before a linearizable read, a follower calls `when_current`, which calls back once it has
+    # caught up with the leader. It returns None, and never calls back, if there is no leader.
     when_current = ConsensusNode.when_current
 
     def report_current_at_once(node, callback):
@@ -75,6 +73,11 @@ def test_a_recovery_without_a_recorded_loss_is_detected(monkeypatch):
     assert "no state was lost" in scenario.run().violation
 
 
+# Saved state. Each simulated shard has a counter that its stop saves. A lost increment is a
+# violation, unless the process was killed or lost its lease, or the stop failed or timed out and
+# this was reported to the operator.
+
+
 @pytest.mark.parametrize(
     "stop_all_shards", [lines.drain, lines.stop_executor_gracefully, lines.deploy_executor]
 )
@@ -106,6 +109,7 @@ def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
 def test_a_shard_that_starts_before_its_previous_stop_ends_or_times_out_is_detected():
     hang = lines.hang_callbacks("e1", at_s=9.9, for_s=1.0, hang_leases=6.5)
     scenario = scripted_scenario([hang, lines.drain("e1", at_s=10.0)])
-    # The hung stops exceed the real release timeout. Make the checker believe that there is none.
+    # The leader rightly reassigns these shards, because their stops exceed the release timeout.
+    # To a checker that believes in an endless timeout, they start too early.
     scenario.counters._release_timeout_s = inf
     assert "its stop had neither ended nor timed out" in scenario.run().violation

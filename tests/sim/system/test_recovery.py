@@ -59,7 +59,7 @@ def test_old_journals_cause_one_recovery(lost_change, down_leases):
 def test_a_restart_from_current_journals_changes_nothing():
     scenario = run_without_violation([lines.crash_all_nodes(at_s=FAULT_S)], has_disks=True)
     assert count_recoveries(scenario) == 0
-    # The storage format is still the first one, so no entry has required a newer one.
+    # The restart wrote no entry in a newer log format, which would prevent a downgrade.
     assert last_run_of_node(scenario, "n1").store.state.format == 1
     assert not stops_after_the_fault(scenario)
 
@@ -147,8 +147,8 @@ def test_growing_from_one_node_to_five_and_back_to_three_stops_no_shard():
 
 def test_shrinking_to_one_node_during_a_leadership_check_stops_no_shard():
     # With one spare, the members are n1 and n2. The leader checks with a majority that it still
-    # leads before it responds to a heartbeat. n2's replies are slow, so such a check is likely to
-    # be waiting when n2 is removed.
+    # leads before it responds to a heartbeat. With many executors and slow replies from n2, such a
+    # check is likely to be waiting when n2 is removed.
     script = [
         lines.make_leader("n1", at_s=8.0),
         lines.delay_messages(
@@ -157,4 +157,5 @@ def test_shrinking_to_one_node_during_a_leadership_check_stops_no_shard():
         lines.add_or_remove_member("n2", at_s=FAULT_S),
     ]
     scenario = run_without_violation(script, has_disks=True, spares=1, executors=8)
+    assert [name for name, host in scenario.nodes.items() if host.is_member] == ["n1"]
     assert not stops_after_the_fault(scenario)

@@ -35,7 +35,7 @@ class RuleCase:
 
 
 def slow_commits_on_n1(up_to_leases):
-    """From 9 s on, delay what n1 sends to the other nodes."""
+    """From 9 s on, delay what n1 sends to the other nodes, so that it commits slowly as leader."""
     return [
         lines.delay_messages(
             sender="n1", receiver=node, up_to_leases=up_to_leases, at_s=9.0, for_s=20.0
@@ -116,7 +116,8 @@ CASES = {
     # responses must say that this lease is no longer renewed.
     "overdue-lease": HUNG_STOPS,
     "not-renewed": HUNG_STOPS,
-    # A heartbeat arrives while the entry that ends its incarnation is still being committed.
+    # An executor reconnects just after its lease has expired, while the entry that reassigns its
+    # shards is still being committed. Its heartbeat must not renew the lease.
     "closing-unanswered": RuleCase(
         [
             lines.make_leader("n1", at_s=8.0),
@@ -126,7 +127,8 @@ CASES = {
         seeds=(2, 4, 5, 6, *range(12, 30)),
         config={"faults_s": 28.0},
     ),
-    # With this `stray_ratio`, every acknowledgement of a handoff is sent again later.
+    # With this `stray_ratio`, every acknowledgement of a handoff is sent again later. The copy must
+    # not complete a later handoff of the same shard, whose stop is still running.
     "ack-epoch": RuleCase(
         [
             lines.slow_callbacks("e1", at_s=7.9, for_s=12.0, up_to_leases=0.6),
@@ -157,7 +159,8 @@ CASES = {
         ],
         config={"lease_s": 4.0},
     ),
-    # At 12 s, the nodes go back to their disks from before e1 was drained.
+    # At 12 s, the nodes go back to their disks from before e1 was drained. They must not give e1
+    # its former shards, which now run on e2 and e3.
     "restart-hold": RuleCase(
         [
             lines.restore_old_journals(copied_at_s=8.0, age_leases=2.0),
@@ -172,7 +175,8 @@ CASES = {
         seeds=range(1, 12),
         config={"has_disks": True, "has_locks": True},
     ),
-    # The second process inherits the shards, but dies before its join is committed.
+    # The second process of an executor inherits the shards, but dies before its join is committed.
+    # The leader has then never renewed its lease, and must grant one so that it can expire.
     "adopted-unknown": RuleCase(
         [
             lines.make_leader("n1", at_s=7.0),

@@ -24,7 +24,7 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     summary = run(RunOptions(SEEDS, jobs=2, scope="system"), sys.stderr)
     failure = summary["first_failure"]
     assert failure is None, (
-        f"{failure}; repeat: {repeat_command(failure['seed'], (), scope='system')}"
+        f"{failure}; repeat: {repeat_command(failure['seed'], without=(), scope='system')}"
     )
     # Lower bounds on the totals of all seeds, so that a simulation that does little cannot pass.
     assert summary["crashes"] > 15
