@@ -84,8 +84,8 @@ def test_member_limit_allows_moving_known_members() -> None:
 
 def test_adding_or_removing_a_member_forgets_its_move() -> None:
     state = ClusterState()
-    state.apply(move_member_command(node="n1"))
+    state.apply(move_member_command(node="n1", raft="10.0.0.1:1"))
     assert state.apply(commands.ChangeMembers(node="n1")) == commands.Applied(resource="n1")
     # n1's address is free again.
-    outcome = state.apply(move_member_command(node="n2"))
+    outcome = state.apply(move_member_command(node="n2", raft="10.0.0.1:1"))
     assert outcome == commands.Applied(resource="n2", created=True)

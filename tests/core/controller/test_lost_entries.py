@@ -56,6 +56,11 @@ from tests.core.controller_world import (
 from tests.core.heartbeats import NOW, new_soft_state, reported_epochs
 
 NEW_EPOCH_BASE = EPOCH_BASE + EPOCHS_PER_CLUSTER
+LOST_EPOCH = 9_999
+"""An epoch above any in the stale state."""
+
+# A cluster recovers when an operator forces one surviving node to continue, when running nodes have
+# lost state, or when it finds that it has been serving from old copies of its journals (Raft logs).
 FORCED_RECOVERY = commands.ForceNewCluster(
     cluster_id="c2", former_id="cluster", epoch_base=NEW_EPOCH_BASE, at_ms=0
 )
@@ -118,7 +123,7 @@ def test_a_successor_is_not_renewed_while_it_still_inherits_shards_in_batches():
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     # The stale state knows only e1-1. An epoch above all of its own shows that e1-2 is newer.
-    successor = heartbeat_with_report(incarnation="e1-2", shards=reported_epochs({"1": 9_999}))
+    successor = heartbeat_with_report(incarnation="e1-2", shards=reported_epochs({"1": LOST_EPOCH}))
     apply_ok(state, join_command(namespace, soft, successor, AT_MS))
     assert namespace.executors["e1"].ending  # the transfer from e1-1 is unfinished
     # INHERIT: the leader must commit the rest of the transfer before it renews the lease.
@@ -145,6 +150,7 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     "ending", [cmd.join("e1", incarnation="e1-2"), cmd.evict("e1")], ids=["replaced", "evicted"]
 )
 def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evicted_owner(ending):
+    """The shard needs a new epoch, but can get one only when that owner's lease has expired."""
     state = state_with(executors=2, shards=2)
     namespace = namespace_of(state)
     apply_ok(state, cmd.move_shard("0", target="e2"))
@@ -161,7 +167,8 @@ def test_the_window_stays_open_while_an_old_handoff_waits_for_a_replaced_or_evic
     assert extended_to == pytest.approx(NOW + 3 * LEASE_EXPIRY_S)
 
 
-# The last thing that the stale state knows about an executor. Each function returns its name.
+# Each of these functions causes the last event that the stale state knows of an executor, and
+# returns that executor's name.
 def add_empty_executor(world: World):
     world.add_executor("e3")
     world.run_for(seconds=0.2)

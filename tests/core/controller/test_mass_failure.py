@@ -26,7 +26,7 @@ from coordinator.core.commands import (
     Reason,
     Refused,
 )
-from coordinator.core.controller import mass_failure as guard
+from coordinator.core.controller import mass_failure
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.mass_failure import proceed_command
 from coordinator.core.model.events import EventKind
@@ -336,23 +336,23 @@ def test_a_drain_during_an_alarm_moves_only_shards_of_live_executors() -> None:
 def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     policy = replace(NO_BALANCING, handoff=HandoffPolicy(release_timeout_s=4.0))
     world = settled_world(policy=policy)
-    key = world.keys_owned_by("e1")[0]
-    hung = world.keys_owned_by("e12")[0]
+    on_silent = world.keys_owned_by("e1")[0]
+    on_live = world.keys_owned_by("e12")[0]
     world.partition(*executor_range(1, 6))
-    world.executors["e12"].hangs_stopping.add(hung)
+    world.executors["e12"].hangs_stopping.add(on_live)
     world.run_for(seconds=9)
     # Neither stop is acknowledged: e1 is silent, and the live e12 hangs.
-    world.apply_command(cmd.move_shard(key, target="e7"))
-    world.apply_command(cmd.move_shard(hung, target="e8"))
+    world.apply_command(cmd.move_shard(on_silent, target="e7"))
+    world.apply_command(cmd.move_shard(on_live, target="e8"))
     world.run_for(LONG_OUTAGE_S)
     assert is_holding(world)
     # Only the stop on the live executor times out (becomes overdue), so only that shard moves.
-    assert world.owners[key] == "e1"
-    assert world.owners[hung] == "e8"
+    assert world.owners[on_silent] == "e1"
+    assert world.owners[on_live] == "e8"
     overdue = [
         claim.key for command in world.leader_commands(MarkOverdue) for claim in command.claims
     ]
-    assert overdue == [hung]
+    assert overdue == [on_live]
     # The unfinished handoff causes no busy loop in the controller.
     assert world.max_steps_per_tick <= 4
     steps_before = world.steps
@@ -362,7 +362,7 @@ def test_a_pending_stop_on_a_silent_executor_is_not_treated_as_done() -> None:
     # The other handoff completes when e1 returns.
     world.heal_partition(*executor_range(1, 6))
     world.run_for(seconds=4)
-    assert world.owners[key] == "e7"
+    assert world.owners[on_silent] == "e7"
 
 
 def test_an_overdue_shard_stays_with_its_silent_executor() -> None:
@@ -557,7 +557,7 @@ def test_a_truncated_proceed_command_raises_the_alarm_again_for_the_rest(
 ) -> None:
     world = settled_world()
     record_bytes = len("e1") + len("e1-1") + 32  # the name, the incarnation and overhead
-    monkeypatch.setattr(guard, "GIVEN_UP_BYTES_MAX", 3 * record_bytes)
+    monkeypatch.setattr(mass_failure, "GIVEN_UP_BYTES_MAX", 3 * record_bytes)
     world.partition(*executor_range(1, 9))
     world.run_for(2 * LEASE_S)
     for still_silent in (6, 3, 0):

@@ -53,10 +53,17 @@ def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():
     world.add_executor("e3")
     world.run_until_settled()
     assert world.owners[large_on_e1] == "e3"
-    # When e2's large shard grows to the ceiling, its small ones move away.
-    world.shard_memory[large_on_e2] = 100
+
+
+def test_the_other_shards_move_away_from_one_that_grows_to_the_ceiling():
+    world = world_with_executors(["e1", "e2"], shards=6, max_memory_per_executor=100)
+    growing, *others = world.keys_owned_by("e2")
+    world.shard_memory = dict.fromkeys(world.owners, 10) | {growing: 60}
+    world.run_for(seconds=5)
+    assert world.keys_owned_by("e2") == [growing, *others]
+    world.shard_memory[growing] = 100
     world.run_for(seconds=10)
-    assert world.keys_owned_by("e2") == [large_on_e2]
+    assert world.keys_owned_by("e2") == [growing]
 
 
 @pytest.mark.parametrize(("sizes", "executors_needed"), [((60, 60, 60), 3), ((110, 1, 1), 2)])

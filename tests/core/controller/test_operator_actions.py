@@ -9,6 +9,7 @@ test at its time limit. `namespace.in_flight` holds the shards with an open hand
 import pytest
 
 from coordinator.core import commands
+from coordinator.core.controller.fleet import load_distribution
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import (
@@ -59,7 +60,7 @@ def test_a_drain_respects_its_handoff_limit() -> None:
     assert world.executor_status("e1") == "drained"
 
 
-def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
+def test_a_drain_of_the_last_executor_waits_for_another_without_a_busy_loop() -> None:
     world = World(executors=1, shards=4, policy=fast_balancing_policy()).run_until_settled()
     world.run_for(seconds=20)
     world.apply_command(cmd.drain("e1"))
@@ -68,9 +69,23 @@ def test_a_drain_of_the_last_executor_waits_without_commands() -> None:
     world.run_for(seconds=20)
     assert world.executor_status("e1") == "draining"
     assert set(world.owners.values()) == {"e1"}
-    assert world.steps - steps <= 80  # no busy loop
+    assert world.steps - steps <= 4 * 20  # at most four steps per second
     world.add_executor("e2")
     world.run_until(lambda w: w.executor_status("e1") == "drained", within_s=5)
+
+
+def test_a_drained_executor_has_no_load_left() -> None:
+    world = World(executors=2, shards=12, policy=fast_balancing_policy()).run_until_settled()
+    world.load_of = lambda key: 0.1 / (int(key) + 3)  # fractions whose sums are inexact
+    world.run_for(seconds=30)
+    world.apply_command(cmd.drain("e1"))
+    for _ in range(20):
+        world.run_for(seconds=0.5)
+        fleet = world.fleet_totals()
+        # Once e1 is empty, its total is exactly zero, without a rounding residue.
+        assert fleet.counts["e1"] > 0 or fleet.loads["e1"] == 0.0
+    assert fleet.counts["e1"] == 0
+    assert load_distribution(fleet).loads.keys() == {"e2"}
 
 
 def test_a_leaving_executor_is_emptied() -> None:

@@ -49,16 +49,7 @@ def expire_and_remove(state: ClusterState, executor: str) -> None:
     """Expire an executor and complete its removal."""
     apply_ok(state, cmd.close_incarnation(executor))
     while executor in namespace_of(state).executors:
-        apply_ok(
-            state,
-            commands.ContinueRemoval(
-                namespace=NS,
-                executor=executor,
-                incarnation=f"{executor}-1",
-                placements=(),
-                at_ms=AT_MS,
-            ),
-        )
+        apply_ok(state, cmd.continue_removal(executor))
 
 
 class Move(NamedTuple):
@@ -182,19 +173,17 @@ def test_an_executor_that_changes_during_collection_is_reread() -> None:
 
 
 def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
+    key, target = moves_of(LargeNamespace().finish_pass())[0]
+    # In an identical namespace, that shard has failed to start on that target, which bans it there.
     large = LargeNamespace()
-    step = large.finish_pass()
-    key, target = moves_of(step)[0]
-    second = LargeNamespace()
-    # In an identical namespace, that shard has failed to start on that target.
-    record = second.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
-    second.soft.failures.record_failure(record, ["e1", "e2", "e3"], PASS_AT)
-    # It runs again on e1, at a later epoch, and only the ban remains.
-    second.soft.failures.record_running("e1", {key: record.epoch + 1})
-    other = second.finish_pass()
-    assert moves_of(other)
-    assert (key, target) not in moves_of(other)
-    planner_input = planner_input_of(second)
+    failed = large.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
+    large.soft.failures.record_failure(failed, open_names=["e1", "e2", "e3"], now=PASS_AT)
+    # The ban remains although the shard runs again on e1, under a later epoch.
+    large.soft.failures.record_running("e1", {key: failed.epoch + 1})
+    moves = moves_of(large.finish_pass())
+    assert moves
+    assert (key, target) not in moves
+    planner_input = planner_input_of(large)
     assert planner_input.holdings.bans == {key: frozenset({target})}
     load, no_hold, banned = 1.0, None, frozenset({target})
     assert planner_input.holdings.shard(key, load) == PlanShard(key, load, no_hold, banned)
@@ -263,16 +252,22 @@ def test_stale_loads_skip_the_pass_after_collection() -> None:
     assert large.soft.balancer.last_pass.skipped == "stale_data"
 
 
-def test_unmeasured_shards_count_as_the_mean_load_and_may_not_move() -> None:
+def test_an_executor_removed_during_collection_is_omitted_with_its_unmeasured_shard() -> None:
     large = LargeNamespace()
-    for key in ("1", "2"):  # "1" is on e1, which is removed below, and "2" on e2
-        large.soft.loads.forget(key)
+    large.soft.loads.forget("1")  # a shard of e1
     collecting = build_planner_input(large.namespace, large.soft, PASS_AT)
     next(collecting)
     expire_and_remove(large.state, "e1")
     planner_input = run_to_completion(collecting)
     assert "e1" not in planner_input.holdings.by_executor
     assert [executor.name for executor in planner_input.executors] == ["e2", "e3"]
+    assert planner_input.holdings.holds == {}
+
+
+def test_unmeasured_shards_count_as_the_mean_load_and_may_not_move() -> None:
+    large = LargeNamespace()
+    large.soft.loads.forget("2")  # a shard of e2
+    planner_input = planner_input_of(large)
     shards_of_e2 = planner_input.holdings.by_executor["e2"]
     loads = dict(zip(shards_of_e2.keys, shards_of_e2.loads, strict=True))
     assert loads["2"] == large.soft.loads.mean()

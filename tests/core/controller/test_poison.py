@@ -331,6 +331,8 @@ def test_a_shard_that_no_executor_can_start_is_parked() -> None:
         executor.fails_to_start = {"7"}
     world.run_until(has_parked_shard, within_s=30)
     assert parked_keys(world) == ["7"]
+    # It fails on all three executors, and once more after other shards have started. Only that
+    # last failure rules out an outage that affects every start.
     assert world.namespace.shards["7"].note.startswith("poison: present at 4 failed starts")
     world.run_until_settled()
 

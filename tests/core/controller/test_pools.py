@@ -54,8 +54,10 @@ def check_every_assignment():
     ids=["waits", "runs elsewhere"],
 )
 def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owner, expected_holds):
+    # There are three pools: "eu" has shards 0 to 3, "asia" has 7, and "default" has the rest.
     asia_pool = Pool(name="asia", keys=("7",), zones=("as",))
     world = world_with_executors(["eu1", "us1", "as1"], pools=(pool, asia_pool))
+    # A shard that is pinned to the lost executor must be treated like the others of its pool.
     apply_ok(world.state, cmd.pin("0", "eu1"))
     # Losing eu1 is an overload only if its shards cannot run elsewhere.
     assert bool(overload_without(world, "eu1")) == (expected_owner is None)
@@ -63,8 +65,6 @@ def test_an_empty_pool_waits_or_runs_elsewhere_and_returns(pool, expected_owner,
     world.run_for(seconds=15)
     assert {world.owners[key] for key in EU_POOL.keys} == {expected_owner}
     assert hold_messages(world).keys() & {"pool", "misplaced"} == expected_holds
-    # Without a ceiling or a `high_mark`, no number of executors is required.
-    assert total_needed(list(status_by_pool(world).values())) is None
     # A new executor in the zone gets all four shards.
     world.add_executor("eu2").zone = "eu"
     world.run_for(seconds=5)
@@ -157,6 +157,12 @@ def executors_needed_by_pool(world: World):
     return {pool: status.needed for pool, status in status_by_pool(world).items()}
 
 
+@pytest.mark.parametrize("pool", [EU_POOL, ROAMING_POOL], ids=["waits", "runs elsewhere"])
+def test_without_a_ceiling_or_a_high_mark_an_empty_pool_needs_no_number_of_executors(pool):
+    world = world_with_executors(["us1"], pools=(pool,))
+    assert total_needed(list(status_by_pool(world).values())) is None
+
+
 def test_the_executors_that_a_pool_needs_follow_from_its_load_including_reserved_shards():
     world = world_with_executors(
         ["eu1", "us1", "us2"],
@@ -164,7 +170,7 @@ def test_the_executors_that_a_pool_needs_follow_from_its_load_including_reserved
         max_shards_per_executor=4,
         balancer=BalancerPolicy(high_mark=3.0),
     )
-    # Each pool has a load of 4, and an executor may carry 3.
+    # One executor could hold a pool's four shards, but may carry only 3 of their load of 4.
     assert executors_needed_by_pool(world) == {"default": 2, "eu": 2}
     world.executors["eu1"].announce_leaving(back_within_s=30.0)
     world.run_for(seconds=1)

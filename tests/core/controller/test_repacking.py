@@ -43,7 +43,7 @@ def fragmented_world(*, large, small, ceiling=100, mode=BalancerMode.OFF, **poli
     world.add_executor("e3")
     world.run_for(seconds=0.1)
     world.apply_command(cmd.declare_shards("large"))
-    world.apply_command(cmd.pin("large", "e3"))
+    world.apply_command(cmd.pin("large", "e3"))  # so that it starts there
     world.run_for(seconds=3)
     world.crash("e3")
     return world

@@ -146,14 +146,21 @@ def test_an_empty_fleet_is_not_sampled() -> None:
     assert empty.soft_state.samples.recent.newest is None
 
 
-def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With both limits at 10, the 40 shards are too many to recount or to compute a bound for."""
+@pytest.fixture
+def forty_shards_count_as_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make 40 shards too many for a sample to recount, or to compute a bound for."""
     monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
     monkeypatch.setattr(sampling, "BOUND_MAX", 10)
+
+
+@pytest.mark.usefixtures("forty_shards_count_as_large")
+def test_a_large_namespace_without_a_pass_is_sampled_from_its_executors_total_loads() -> None:
     world = world_with_uneven_loads(mode=BalancerMode.OFF).run_for(seconds=30.0)
-    # Without a pass, the sample comes from the executors' total loads.
     assert world.soft_state.samples.recent.newest.mean == pytest.approx(120 / 4)
-    # After a pass, it repeats the figures of that pass.
+
+
+@pytest.mark.usefixtures("forty_shards_count_as_large")
+def test_the_sample_of_a_large_namespace_repeats_the_figures_of_the_last_pass() -> None:
     balanced = world_with_uneven_loads().run_for(seconds=60.0)
     soft = balanced.soft_state
     assert soft.balancer.last_pass is not None
@@ -168,7 +175,7 @@ def test_a_large_namespace_reuses_the_last_pass(monkeypatch: pytest.MonkeyPatch)
     assert repeated.best_possible == soft.balancer.last_pass.plan.bound.max
 
 
-def test_a_medium_namespace_takes_its_bound_only_from_a_pass(
+def test_a_sample_computes_no_bound_for_too_many_shards(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The 40 shards exceed `BOUND_MAX`, and with balancing off no pass supplies a bound."""

@@ -13,11 +13,8 @@ from unittest.mock import patch
 
 import pytest
 
-from coordinator.core import commands
-from coordinator.core.controller.fleet import load_distribution
 from coordinator.core.controller.poison import place_suspects
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, InitialPlacement
-from coordinator.core.queries.holds import REFUSED_JOIN_S
 from coordinator.core.queries.pools import total_needed
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok
@@ -118,7 +115,7 @@ def test_an_executor_that_is_full_of_light_shards_swaps_some_for_a_heavy_one():
 def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
     """An executor that crashed twice is backed off: placement avoids it for a while."""
     world = world_with_executors(["e1", "e2"], shards=0, max_shards_per_executor=3)
-    for incarnation in ("a", "b"):
+    for incarnation in ("first", "second"):
         world.soft_state.backoff.record_crash("e2", incarnation, world.now)
     world.apply_command(cmd.declare_shards("a", "b", "c", "d"))
     world.run_for(seconds=1)
@@ -153,31 +150,3 @@ def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
     assert "so the shard will be moved" in reason_for_staying(world, world.keys_owned_by("e1")[0])
     world.run_for(seconds=4)
     assert world.shard_counts["e1"] == 0
-
-
-def test_a_refused_join_is_a_hold_until_it_succeeds_or_the_executor_stops_trying():
-    world = world_with_executors(["e1"])
-    rollout = world.soft_state.rollout
-    refusal = commands.Refused(commands.Reason.QUOTA_EXCEEDED, "too many")
-    rollout.record_join("e2", refusal, world.now)
-    rollout.record_join("e1", commands.Applied(), world.now)
-    assert hold_messages(world)["join_refused"] == "Executor e2 cannot join: too many."
-    world.run_for(REFUSED_JOIN_S + 1)  # without a further attempt
-    assert "join_refused" not in hold_messages(world)
-    rollout.record_join("e2", refusal, world.now)
-    rollout.record_join("e2", commands.Applied(), world.now)
-    assert "join_refused" not in hold_messages(world)
-
-
-def test_a_drained_executor_has_no_load_left():
-    world = world_with_executors(["e1", "e2"], shards=12)
-    world.load_of = lambda key: 0.1 / (int(key) + 3)  # fractions whose sums are inexact
-    world.run_for(seconds=30)
-    world.apply_command(cmd.drain("e1"))
-    for _ in range(20):
-        world.run_for(seconds=0.5)
-        fleet = world.fleet_totals()
-        # Once e1 is empty, its total is exactly zero, without a rounding residue.
-        assert fleet.counts["e1"] > 0 or fleet.loads["e1"] == 0.0
-    assert fleet.counts["e1"] == 0
-    assert load_distribution(fleet).loads.keys() == {"e2"}

@@ -21,14 +21,16 @@ import shlex
 
 import pytest
 
+from coordinator.core import commands
 from coordinator.core.controller import messages
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
-from coordinator.core.queries.holds import remedy
+from coordinator.core.queries.holds import REFUSED_JOIN_S, remedy
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from tests.client.cli_run import commands_by_name
 from tests.core import command_builders as cmd
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.queries.world_queries import current_holds, explain_shard, rebalance_obstacle
+from tests.core.simulated_executor import UNDECLARED_CAPACITY
 
 
 def holds_by_name(world: World):
@@ -207,6 +209,22 @@ def test_a_backed_off_executor_is_named():
     assert ": e2. Next probe in" in run_until_hold(world, "backed_off/failed_starts").message
 
 
+def test_a_refused_join_is_a_hold_until_it_succeeds_or_the_executor_stops_trying():
+    world = running_world(executors=1)
+    record_join = world.soft_state.rollout.record_join
+    refusal = commands.Refused(commands.Reason.QUOTA_EXCEEDED, "too many")
+    record_join("e2", refusal, world.now)
+    record_join("e1", commands.Applied(), world.now)
+    hold = holds_by_name(world)["join_refused/join_refused"]
+    assert hold.message == "Executor e2 cannot join: too many."
+    assert remedy("jobs", hold.reason)
+    world.run_for(REFUSED_JOIN_S + 1)  # without a further attempt
+    assert holds_by_name(world) == {}
+    record_join("e2", refusal, world.now)
+    record_join("e2", commands.Applied(), world.now)
+    assert holds_by_name(world) == {}
+
+
 def test_a_full_fleet_cannot_be_relieved():
     # Each executor has a load of 2, which is its whole capacity.
     hold = holds_by_name(running_world(executors=6, capacity=2.0))["saturated/no_relief"]
@@ -214,8 +232,8 @@ def test_a_full_fleet_cannot_be_relieved():
 
 
 def test_an_undeclared_capacity_is_never_full():
-    # A simulated executor with a capacity of 1.0 declares none. Each has a load of 4.
-    assert holds_by_name(running_world(capacity=1.0)) == {}
+    # Each executor has a load of 4, far above the default capacity of 1.
+    assert holds_by_name(running_world(capacity=UNDECLARED_CAPACITY)) == {}
 
 
 @pytest.mark.parametrize("by", [BalanceBy.AUTO, BalanceBy.COUNT])

@@ -334,9 +334,12 @@ def test_undo_without_effect_is_refused() -> None:
     assert "is over" in expect_refusal(state, undo_command(event)).detail
 
 
+# Repeating a drain or cordon changes its expiry, but only if the command sets `replaces_expiry`.
+
+
 @pytest.mark.parametrize("build_command", [cmd.drain, cmd.cordon])
 @pytest.mark.parametrize("first_until_ms", [None, UNDO_MS])
-def test_a_repeated_action_changes_nothing_unless_it_replaces_the_expiry_with_another(
+def test_a_repeat_with_the_same_expiry_or_without_replaces_expiry_changes_nothing(
     build_command, first_until_ms
 ):
     state = state_with(executors=1, shards=0)
@@ -359,7 +362,6 @@ def test_undo_of_a_changed_expiry_restores_the_first_one_unless_it_has_passed(
     namespace = namespace_of(state)
     records = namespace.drains if build_command is cmd.drain else namespace.cordons
     target = (TargetKind.HOST, "h")
-    # With `replaces_expiry`, repeating an action changes its expiry.
     first = replace(
         build_command("h", TargetKind.HOST), until_ms=first_until_ms, replaces_expiry=True
     )

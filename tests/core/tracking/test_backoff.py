@@ -90,13 +90,16 @@ def test_shards_that_fail_everywhere_do_not_count():
     assert backoff.excluded(EXECUTORS, now=1.0) == {}
 
 
-def test_enough_executors_stay_in_service():
-    # Failed starts may exclude all executors but one, and crashes at most a third of them.
+def test_no_executor_is_excluded_if_all_fail_their_starts():
     assert backoff_after_failed_starts("a", "b").excluded(EXECUTORS, now=1.0) == {
         "a": FAILED,
         "b": FAILED,
     }
     assert backoff_after_failed_starts(*EXECUTORS).excluded(EXECUTORS, now=1.0) == {}
+
+
+def test_no_executor_is_excluded_if_more_than_a_third_crash():
+    assert backoff_after_crashes("a").excluded(EXECUTORS, now=1.0) == {"a": CRASHES}
     assert backoff_after_crashes("a", "b").excluded(EXECUTORS, now=1.0) == {}
 
 

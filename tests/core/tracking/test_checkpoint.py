@@ -28,7 +28,7 @@ from coordinator.core.tracking.loads.checkpoint import PERIOD_S, LoadCheckpointe
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy, namespace_of, state_without_executors
-from tests.core.controller_world import World
+from tests.core.controller_world import LEASE_S, World
 
 HORIZON_S = 240.0
 MEASURING_S = HORIZON_S / 2
@@ -117,13 +117,17 @@ def test_a_checkpoint_of_too_few_reports_does_not_start_fine_tuning_early() -> N
     assert soft.balancer.tuning_from > soft.began_at + MEASURING_S - 1
 
 
-def test_a_new_executor_gets_a_shard_soon_after_an_election() -> None:
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_a_new_executor_gets_a_shard_soon_after_an_election(*, has_checkpoint: bool) -> None:
+    """A join starts an urgent rebalance, which does not wait for `MEASURING_S`."""
     world = world_with_uneven_loads().run_for(MEASURING_S + 2 * PERIOD_S)
+    if not has_checkpoint:
+        world.namespace.saved_loads = SavedLoads()
     world.elect_leader()
     world.add_executor("e5")
     took_s = world.run_until(lambda w: w.shard_counts.get("e5", 0) > 0, within_s=MEASURING_S)
-    # Without the checkpoint, the leader would measure loads for MEASURING_S (120 s) before tuning.
-    assert took_s < 60.0
+    # A new leader makes its first balancing pass after one lease.
+    assert took_s < LEASE_S + 1
 
 
 def test_a_checkpoint_starts_over_if_the_commit_of_a_chunk_is_in_doubt() -> None:

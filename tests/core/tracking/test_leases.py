@@ -98,13 +98,14 @@ def test_a_closing_incarnation_is_not_renewed_until_it_is_reopened() -> None:
 
 def test_renewal_resumes_only_after_all_close_proposals_end() -> None:
     tracker = tracker_with("a")
-    # Each call names its proposal, which is by default the expiry. Repeated calls count once.
-    close_command = object()
-    tracker.close("a", "i1", close_command)
+    # Two proposals are pending: an eviction, and the expiry, which a call without `by` stands for.
+    # Closing or reopening twice for the same proposal counts once.
+    eviction = object()
+    tracker.close("a", "i1", by=eviction)
     tracker.close("a", "i1")
     tracker.close("a", "i1")
-    tracker.reopen("a", "i1", close_command)
-    tracker.reopen("a", "i1", close_command)
+    tracker.reopen("a", "i1", by=eviction)
+    tracker.reopen("a", "i1", by=eviction)
     assert tracker.is_closing("a", "i1")
     assert not tracker.renew("a", "i1", ttl_s=10.0, received_at=5.0)
     tracker.reopen("a", "i1")

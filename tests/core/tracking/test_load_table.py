@@ -58,8 +58,9 @@ def test_the_table_behaves_like_a_dict_with_bounded_slots(changes) -> None:
                 )
     assert {key: table.get(key) for key in table} == model
     assert len(table) == len(model)
-    # A block is at least half full, unless it is smaller than SPARSE slots.
-    assert table.slots <= 2 * len(model) + SPARSE * len(model)
+    # An empty block is dropped, and one of SPARSE slots or more is kept at least half full. No
+    # shard therefore accounts for more than SPARSE slots.
+    assert table.slots <= SPARSE * len(model)
     known = sorted(model)
     assert table.means_of(known) == [model[key].total / model[key].weight for key in known]
     # A shard is fresh if its last report is not older than `oldest`.

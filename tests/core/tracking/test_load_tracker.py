@@ -175,7 +175,7 @@ def test_changing_the_horizon_keeps_means_and_observed_time() -> None:
     tracker.record_loads("a", {"s": 100.0}, owned={"s"}, now=6.0)
     long_horizon_mean = tracker.smoothed("s")
     short_horizon = tracker_after_reports(1.0, 2.0, 3.0)
-    short_horizon.set_horizon(60.0)
+    short_horizon.set_horizon(60.0)  # the same as before
     short_horizon.record_loads("a", {"s": 100.0}, owned={"s"}, now=6.0)
     assert long_horizon_mean is not None
     assert long_horizon_mean < (short_horizon.smoothed("s") or 0.0)

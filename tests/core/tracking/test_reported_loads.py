@@ -163,7 +163,10 @@ def test_loads_of_retired_shards_are_forgotten_with_the_next_pass() -> None:
 
 
 def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
-    state = state_with(executors=1, shards=1)
+    state = state_with(executors=1, shards=0)
+    # The key has several characters, because Python may share all strings of one character.
+    apply_ok(state, cmd.declare_shards("tenant"))
+    apply_ok(state, cmd.assign_shards(("tenant", "e1")))
     soft = new_soft_state(state)
     (own_key,) = namespace_of(state).owned("e1")
     equal_copy = "".join([*own_key])  # as decoded from a request

@@ -35,6 +35,7 @@ def send_heartbeat_and_get_interval(state, soft, executor="e1", keys=None):
 @pytest.mark.parametrize(
     ("keys", "interval_s"),
     [(["0", "1"], 10.0), (None, 0.0), (["0"], 0.0), (["0", "1", "2"], 0.0), (["0", "2"], 0.0)],
+    ids=["the assigned shards", "no list", "one missing", "one too many", "one different"],
 )
 def test_only_a_list_that_matches_the_assignments_may_be_omitted(keys, interval_s):
     state = state_with(executors=1, shards=2)

@@ -154,12 +154,20 @@ def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
         executor.fails_to_start.clear()
     world.run_for(2 * delay_s + 2)
     assert world.executors_running("0")
-    # Long after the retry, the next search for due retries drops the record of the park.
+
+
+def test_a_retry_is_forgotten_long_after_it_succeeded_and_postponing_does_not_renew_it():
+    world = world_with_broken_shard()
+    world.run_until(is_broken_shard_parked, within_s=90)
+    for executor in world.executors.values():
+        executor.fails_to_start.clear()
+    world.run_for(parks.FIRST_DELAY_S[StrikeKind.FAILED_START] + 2)
+    assert world.executors_running("0")
     retries = world.soft_state.parks
+    assert retries.retry_at("0") is not None
+    # The search for due retries also drops the records that are older than `MEMORY_S`.
     retries.take_due(world.namespace, world.now + parks.MEMORY_S)
     assert retries.retry_at("0") is None
-
-    # Postponing the retry of a shard without such a record does not schedule one.
     retries.postpone("0", world.now)
     assert retries.retry_at("0") is None
 

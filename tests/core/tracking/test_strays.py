@@ -108,7 +108,7 @@ def test_a_shard_owned_by_now_is_not_a_stray() -> None:
     for at in (10.0, 14.0):
         tracker.record_report("e1", stray_report("0", "1"), at)
     # e1 owns "0", so only "1" is a stray.
-    assert len(confirmed_strays(state, tracker, now=14.0)) == 1
+    assert confirmed_strays(state, tracker, now=14.0) == [("e1", "1", EPOCH)]
 
 
 def test_a_leader_stall_does_not_confirm_a_stray() -> None:
