@@ -7,8 +7,9 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import settings
 
-# Fixed examples make failures reproducible. Deadlines are off because they measure the machine, not
-# the code. `--hypothesis-profile=explore` tries more examples, at random.
+# A fixed seed makes failures reproducible, if the same tests are selected: Hypothesis also draws
+# constants from the product modules that are loaded. Deadlines are off because they measure the
+# machine, not the code. `--hypothesis-profile=explore` tries more examples, at random.
 settings.register_profile("same", derandomize=True, deadline=None, database=None)
 settings.register_profile("explore", deadline=None, max_examples=2000)
 settings.load_profile("same")

@@ -36,6 +36,8 @@ from coordinator.core.planner.working_state import MovableShards, WorkingState
 
 NEGLIGIBLE_RATIO: Final = 0.01
 """Shards below this fraction of the mean shard load stay: they carry under 1 % of the load."""
+ROUNDING_RATIO: Final = 1e-9
+"""A difference below this fraction of a utilisation is a rounding error."""
 
 
 def plan_urgent(
@@ -190,6 +192,8 @@ class _Search:
         capacity = state.capacities[step.source]
         target_after = (state.loads[step.target] + step.transfer) / state.capacities[step.target]
         relief = min(step.transfer / capacity, state.utilisation(step.source) - target_after)
+        if relief <= ROUNDING_RATIO * state.utilisation(step.source):
+            return False
         return relief >= min(step.shard.load / capacity / 2.0, self._tolerance * self._bound.level)
 
     def _clearing_steps(self) -> list[Step]:
@@ -199,7 +203,7 @@ class _Search:
         """
         state, margin = self._state, self._tolerance * self._bound.level
         hottest, source = state.sources[-1]
-        noise = 1e-9 * hottest  # if every shard is dominant, the level is a rounding error
+        noise = ROUNDING_RATIO * hottest  # the level is no more than this if all shards dominate
         if not noise < 3.0 * margin < hottest - self._bound.max or not self._has_excess(source):
             return []
         index = bisect_right(state.movable(source).loads, margin * state.capacities[source])

@@ -89,6 +89,12 @@ def test_repeated_plans_converge(fleet: Fleet, gap, budget, handoff_limit):
     assert max(after.utilisations) <= max(before.utilisations) * (1 + ROUNDING)
 
 
+def test_a_move_that_only_exchanges_two_utilisations_is_not_planned():
+    """Moving the 0.1 to b gains only a rounding error, so the next plan would move it back."""
+    fleet = fleet_with_loads(a=[1, 0.1], b=[1])
+    assert plan_urgently(fleet, start_gap=0.0, stop_gap=0.0, per_executor=1).moves == ()
+
+
 @HYPOTHESIS_SETTINGS
 @given(
     shard_counts=st.lists(st.integers(0, 20), min_size=1, max_size=6), handoff_limit=HANDOFF_LIMITS
