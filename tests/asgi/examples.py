@@ -1,4 +1,7 @@
-"""Extracts the `ShardMiddleware` examples from the manual, and reads what they save."""
+"""Extracts the `ShardMiddleware` examples from the manual, and reads what they save.
+
+The tests of the README and of docs/web.md run these examples of the kit's ASGI middleware.
+"""
 
 import contextlib
 import re
@@ -15,5 +18,6 @@ def write_examples(page, folder):
 
 
 def read_saved_counts(folder):
+    """Return the request count of each shard key, as the examples saved it in SQLite."""
     with contextlib.closing(sqlite3.connect(folder / "counts.db")) as database:
         return dict(database.execute("SELECT * FROM counts"))

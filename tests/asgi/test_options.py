@@ -1,4 +1,9 @@
-"""`ShardMiddleware` checks its options, and passes those of the executor on."""
+"""`ShardMiddleware` checks its options, and passes those of the executor on.
+
+This ASGI middleware runs an executor in each web worker. `key` says where a request's shard key is,
+as in "/rooms/{room}", and `state` is a generator that loads and saves a shard's state. The first
+argument is the wrapped application, which checking the options does not need.
+"""
 
 import asyncio
 import inspect

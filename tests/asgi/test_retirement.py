@@ -5,6 +5,9 @@ limits how many shards exist at once.
 
 `workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
 receives a request, and `workers.events` lists what the shards and handlers of all workers did.
+
+A request for "/k/KEY" goes to the shard KEY, whose start runs the `state` generator up to its
+`yield`.
 """
 
 import asyncio
@@ -47,7 +50,7 @@ async def test_an_open_websocket_keeps_its_shard(workers: WebWorkers):
     await workers.start("b")
     async with workers.open_websocket("/k/x/ws", via="b"):
         await workers.operator.change_policy(NAMESPACE, {"idle_shard_ttl_s": 0.5})
-        await asyncio.sleep(2)
+        await asyncio.sleep(2)  # four times the idle timeout
         assert "shard stopped" not in workers.events
     await workers.wait_for_event("shard stopped")
 

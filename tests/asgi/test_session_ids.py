@@ -3,6 +3,9 @@
 It prefixes the application's session id with `wTAG~`, where the *tag* names the worker, and removes
 the prefix from requests. While the application sets no session cookie, the middleware sets its own,
 `sid-worker`.
+
+The kit's ASGI middleware can thus send every request of a session to the web worker in which the
+session began. `Sticky` names the cookie or header that holds the id.
 """
 
 import asyncio

@@ -3,6 +3,9 @@
 `HandleState` is the executor's mutable state behind a handle. `LoadMeter` takes counts (`add`) and
 a gauge (`set`). Its `report(now, window_min_s)` returns the mean load per second since the last
 acknowledged report, or None if that period is shorter than `window_min_s`. Time starts at 0.
+
+`running_shard` returns the handle of shard "a" in the namespace "jobs", its `HandleState` and a
+manual clock.
 """
 
 import threading

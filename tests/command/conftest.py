@@ -1,4 +1,4 @@
-"""Fixtures of the tests of `local://`."""
+"""Fixtures for the endpoint `local://`: a private node that its clients start on demand."""
 
 from pathlib import Path
 

@@ -1,9 +1,10 @@
 """Forwards a fixed HTTP request and WebSocket between two web workers, and returns their frames.
 
 A *link* is the connection over which the ASGI middleware forwards requests from the worker that
-received them (the caller) to the shard's owner. Here it runs in memory. The recorder runs this
-module under a release and `test_files_and_link.py` under the current code, to show that the wire
-format is unchanged.
+received them (the caller) to the shard's owner. Here it runs in memory. Each request has its own
+*channel* on the link. The package `recorder` runs this module under an earlier release and stores
+the frames. `test_files_and_link.py` runs it under the current code, to show that the wire format is
+unchanged.
 """
 
 import asyncio
@@ -80,7 +81,8 @@ async def exchange_frames(name):
     async def serve():
         """Act as the owner's application: read the request, respond, and end the link."""
         channel, payload = await opened_channels.get()
-        request = ForwardedRequest(channel, payload, {})
+        lifespan_scope = {}  # the application has no state from its startup
+        request = ForwardedRequest(channel, payload, lifespan_scope)
         assert [await request.receive() for _ in requests] == requests
         for message in responses:
             await channel.send(message)

@@ -1,6 +1,9 @@
 """Runs the nodes, executors, routers and web workers of an earlier release as subprocesses.
 
 `release_dir` is the release's unpacked source. The module names below are those of the releases.
+
+The compatibility tests mix these programs with the current code. A *web worker* is a server process
+with the kit's ASGI middleware, which serves each request in the worker that owns its key.
 """
 
 import asyncio
@@ -36,7 +39,8 @@ def released_node_program(release_dir: Path):
 def released_executor_command(release_dir: Path, folder: Path, *, name, urls, namespace, pause_s):
     """Return the command of an executor whose shards each write every `pause_s` seconds.
 
-    They write to the `FencingStore` in `folder/store.sqlite`.
+    They write to the `FencingStore` in `folder/store.sqlite`, which records each write and refuses
+    those of former owners.
     """
     settings = {
         "name": name,

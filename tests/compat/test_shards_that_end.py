@@ -28,6 +28,7 @@ policy = { lease_ttl_s = 5, heartbeat_interval_s = 0.5, initial_hold_s = 0 }
 
 @pytest.fixture(scope="module")
 def release_version():
+    """Selects the release whose source the fixture `release_dir` unpacks."""
     return "0.1.0"
 
 
@@ -49,7 +50,7 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
         # its second to forward the call.
         switchboard = Switchboard(executor, router)
         epochs = set()
-        for _ in range(3):
+        for _ in range(3):  # each call asks to finish the shard
             epochs.add(await switchboard.call("job", finish_and_return_epoch, noop, timeout_s=60))
     # Had a call retired the shard, the next would have created it again under a higher epoch.
     assert len(epochs) == 1

@@ -2,6 +2,8 @@
 
 `python -m tests.consensus.member NAME PEERS_JSON` prints one JSON line for each change of role and
 each committed write. It exits when its stdin closes.
+
+`PEERS_JSON` maps the name of each member to its Raft address.
 """
 
 import asyncio
@@ -39,7 +41,7 @@ def emit(**event):
 
 
 async def propose(node):
-    """Propose continuously and report each result on stdout."""
+    """Propose continuously and report the entry count after each commit on stdout."""
     while True:
         with contextlib.suppress(ConsensusError):  # usually, this node does not lead
             emit(written=await node.propose(b"x"))
@@ -47,7 +49,7 @@ async def propose(node):
 
 
 async def main(name, peers):
-    config = ConsensusConfig(name=name, peers=peers, api_url="")
+    config = ConsensusConfig(name=name, peers=peers, api_url="")  # it serves no HTTP API
     node = ConsensusNode(config, Counter(), rng=random.Random())
     await node.start()
     proposing = asyncio.create_task(propose(node))

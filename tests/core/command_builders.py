@@ -105,7 +105,10 @@ def close_incarnation(
     cause: CloseCause = CloseCause.EXPIRED,
     reserve_s: float = 0.0,
 ) -> commands.CloseIncarnation:
-    """Ends an incarnation. Each item of `new_owners` is a shard key and its next executor."""
+    """Ends an incarnation. Each item of `new_owners` is a shard key and its next executor.
+
+    Freed shards stay reserved for the executor's next incarnation for `reserve_s`.
+    """
     return commands.CloseIncarnation(
         namespace=NS,
         executor=executor,
@@ -176,7 +179,10 @@ def acknowledge(
     prepared: Iterable[tuple[str, int]] = (),
     failed: Iterable[tuple[str, int]] = (),
 ) -> commands.Acknowledge:
-    """Each item of `released`, `prepared` and `failed` is a shard key and its epoch."""
+    """Reports the shards that an executor stopped, warmed up for a handoff or failed to start.
+
+    Each item of `released`, `prepared` and `failed` is a shard key and its epoch.
+    """
     return commands.Acknowledge(
         namespace=NS,
         executor=executor,
@@ -199,6 +205,7 @@ def assign_shards(*placements: tuple[str, str], at_ms: int = AT_MS) -> commands.
 
 
 def import_shards(*rows: commands.ImportedShard, wait_until_ms: int = 0) -> commands.ImportShards:
+    """Creates shards from a list. They wait until `wait_until_ms` for the owners that it names."""
     return commands.ImportShards(
         namespace=NS, shards=rows, wait_until_ms=wait_until_ms, by="ops", at_ms=AT_MS
     )
@@ -267,6 +274,7 @@ def pause_balancer(
 
 
 def undo(event_id: int, *, reason: str = "", at_ms: int = AT_MS) -> commands.UndoAction:
+    """Reverses the operator action that emitted this event."""
     return commands.UndoAction(namespace=NS, event=event_id, reason=reason, by="ops", at_ms=at_ms)
 
 

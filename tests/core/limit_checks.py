@@ -1,7 +1,9 @@
 """Checks pools and ceilings from the raw records, independently of the product's limit checks.
 
-A shard record's `executor` is its owner, and its `target` is the executor that a handoff is moving
-it to.
+The controller's tests and the `limits` simulation use this as their reference. A shard may run only
+on the executors of its own pool, and a ceiling limits an executor's number of shards or their
+memory. A shard record's `executor` is its owner, and its `target` is the executor that a handoff is
+moving it to.
 """
 
 from collections.abc import Callable, Iterator

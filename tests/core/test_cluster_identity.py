@@ -6,6 +6,8 @@ cluster may then issue, and comes from the leader's clock.
 
 An outcome's `created` is false if the command was a repeat, and its `resource` is the cluster's id.
 `state.check` is a dry run of a command. `state_with` builds a cluster with the id "cluster".
+
+`image()` is a comparable copy of the replicated state.
 """
 
 import pytest

@@ -8,6 +8,12 @@ Deadlines count from the last `mark_event`. The counts in `fleet.ledger` and the
 `fleet.monitor` count from the first. An executor's *imbalance* is its load divided by the best
 possible load of the hottest executor. A fleet is *balanced* if every shard runs and no imbalance
 exceeds `IMBALANCE_MAX`, which is 1.25. Serving executors are those that should carry load.
+
+`test_defaults.py` and `bench/fleet.py` run them on a `SimulatedFleet`. Its `ledger` records the
+executors' starts and stops, and its `require` methods record a failure without ending the scenario.
+`require_balanced` waits for its deadline, and the fleet must then stay balanced for `and_for_s`, by
+default 30 s. Executors report loads exactly ("set_load"), in random amounts ("add_load") or not at
+all ("none").
 """
 
 import asyncio

@@ -7,6 +7,12 @@ capacity unless stated. Loads are fractions of one executor's capacity.
 Deadlines count from the last `mark_event`, and the counts in `fleet.ledger` from the first. A fleet
 is *balanced* if every shard runs and the highest load is close to the best possible. Serving
 executors are those that should carry load.
+
+`test_defaults.py` and `bench/fleet.py` run them on a `SimulatedFleet`. Its `ledger` records the
+executors' starts and stops, and its `require` methods record a failure without ending the scenario.
+A run can override the number of executors (`requested_size`). A fleet is *at rest* once no shard
+has stopped for 16 min. Executors report loads exactly ("set_load"), in random amounts ("add_load")
+or not at all ("none").
 """
 
 import asyncio

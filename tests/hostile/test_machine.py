@@ -2,6 +2,9 @@
 
 `RequestMachine` generates the requests and `ThreadedCluster` runs three real nodes. `python -m
 tests.hostile` runs thousands of sequences.
+
+`Model` tracks one namespace from requests and responses. Its `check_and_record` raises if a routing
+table breaks a guarantee, given the tables that it saw before.
 """
 
 import pytest
@@ -28,7 +31,7 @@ def table_with(**owners: Ownership) -> RoutingTable:
 
 
 def model_that_saw_a_on_e1_at_epoch_5() -> Model:
-    """The executors are e1 and e2, and the shards a and b."""
+    """The executors are e1 and e2, with the incarnations i and j. The shards are a and b."""
     model = Model(alive={"e1": ExecutorProcess("i"), "e2": ExecutorProcess("j")}, keys={"a", "b"})
     model.check_and_record(table_with(a=Ownership("e1", epoch=5)))
     return model

@@ -1,4 +1,8 @@
-"""Plants one bug at a time in a copy of the tree, and runs the check that should catch it."""
+"""Plants one bug at a time in a copy of the tree, and runs the check that should catch it.
+
+`python -m tests.planted` uses this to show that the tests notice deliberate safety bugs. A bug
+*survives* if its check still passes.
+"""
 
 import json
 import os
@@ -87,7 +91,11 @@ def _write_source(path: Path, source: str) -> None:
 
 
 def _run_checks(tree: Path, checks: list[str]) -> dict:
-    """Run tests until one fails. Raise InconclusiveError for any failure except an assertion's."""
+    """Run tests until one fails. Raise InconclusiveError for any failure except an assertion's.
+
+    Return the report of `plugin.py`: the tests that "passed" and "failed", and the files that were
+    "imported".
+    """
     (tree / REPORT).unlink(missing_ok=True)
     options = ["-xq", "--tb=short", "-m", "not slow", "-p", "tests.planted.plugin"]
     path = f"{tree}{os.pathsep}{tree / 'client'}"

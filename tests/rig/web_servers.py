@@ -35,7 +35,8 @@ class Servers:
         """Start `python -m ARGV` with these environment variables. It will listen on `port`."""
         variables |= {
             "SHARDCTL_ENDPOINTS": self.endpoints,
-            # The middleware numbers its workers by lock files there, which tests must not share.
+            # The kit's ASGI middleware numbers a server's workers by lock files in these folders,
+            # which tests must not share.
             "TMPDIR": str(self.folder),
             "XDG_STATE_HOME": str(self.folder),
             "PYTHONPATH": str(_ROOT),

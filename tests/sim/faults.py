@@ -117,6 +117,7 @@ class Injector:
         self.cluster = cluster
         self.may_lose_majority = may_lose_majority
         self.may_wipe_nodes = may_wipe_nodes
+        # How many faults of each sort were injected, for the outcome of the run.
         self.crashes = 0
         self.wipes = 0
         self.partitions = 0
@@ -136,7 +137,7 @@ class Injector:
         network.losses.clear()
         # A snapshot with duplicated chunks is rejected every time. That is safe, but the node can
         # catch up only once the network behaves like TCP again.
-        network.stray_ratio = 0.0
+        network.stray_ratio = 0.0  # the fraction of messages that arrive twice
         for disk in cluster.disks.values():
             disk.is_full, disk.fault = False, None
         for name in cluster.names:

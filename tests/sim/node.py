@@ -50,6 +50,7 @@ class SimNode:
         """Whether it has closed its connections because its disk is full."""
         self._pending_callbacks: list[Callable[[], None]] = []
         clock = cluster.clock(name)
+        # `rates` has the speed of each node's clock relative to the simulation's time.
         self._tick_s = TICK_S / cluster.rates[name]
         self.raft = RaftMember(
             cluster.config(name),
@@ -166,6 +167,7 @@ class SimNode:
             raise Violation(f"{self.node_id} exits: {raft.fatal}")
         if engine.is_leader:
             checker.check_leader(self.node_id, engine.term)
+            # A leader is ready once it has applied an entry of its own term.
             if raft.is_ready_leader:
                 checker.record_ready_leader(engine.term, self._cluster.world.now)
         applied = engine.applied_index
@@ -198,6 +200,7 @@ class SimNode:
             self._pending_callbacks.append(lambda: callback(kind, result))
 
         try:
+            # With `in_flight=0`, the limit on waiting proposals never refuses this one.
             self.raft.propose(payload, on_outcome, in_flight=0)
         except (NotLeader, Overloaded):
             callback("refused", self.raft.leader)
@@ -235,6 +238,7 @@ class SimNode:
             planned = changes.plan_remove(name)
         else:
             planned = changes.plan_add(name, f"{name}:1")
+        # The entry carries no command besides the member list, and nobody awaits its result.
         changes.append(planned, payload=b"", callback=lambda _result, _error: None)
         self.schedule_step()
 

@@ -4,6 +4,10 @@
 `limits` adds pools and ceilings to that, and `ending` uses an open namespace whose shards end by
 themselves. Each can disable safety measures by name, to show that they are needed: *patches* to the
 Raft library in `consensus`, and ownership *rules* in the others.
+
+`python -m tests.sim` takes that option. A seed determines a run and its *script*, which has one
+fault per line. The runner (`runner.py`) runs many seeds, and can save their outcomes in a *resume
+file* to skip them next time. The shrinker (`shrink.py`) removes lines from a failing script.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,4 +1,8 @@
-"""Virtual time: a seeded event queue, independent of nodes and networks."""
+"""Virtual time: a seeded event queue, independent of nodes and networks.
+
+The consensus and system simulations schedule everything on one `World`, so a seed repeats a run
+exactly.
+"""
 
 import heapq
 import random

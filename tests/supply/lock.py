@@ -1,7 +1,9 @@
 """Parses and validates the lock file, offline.
 
-The file pins every package of a server installation. Each entry has a version, an optional
-environment marker, the hashes of its files, and a comment that names the packages that require it:
+`python -m tests.supply` uses this to compare the file with pyproject.toml, and to write a bill of
+materials. The file pins every package of a server installation. Each entry has a version, an
+optional environment marker, the hashes of its files, and a comment that names the packages that
+require it:
 
     uvloop==0.23.0 ; sys_platform != 'win32'
         --hash=sha256:...

@@ -15,7 +15,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(autouse=True)
 def _own_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make node processes take their ports from the tests' allocator, instead of the demo's."""
+    """Give node processes ports that no parallel test process can take.
+
+    These tests start nodes with the code of `shard-coordinator demo`, which picks any free port.
+    """
     monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
 
 

@@ -1,7 +1,8 @@
 """A real Kubernetes control plane on loopback, whose pods run as local processes.
 
-There is no kubelet. `start_pod` does its work: it gives the process the files and variables that
-the pod's spec names.
+`test_kubernetes.py` uses it to run the deployment guide's commands, which put three coordinator
+nodes in the Kubernetes namespace "shards". There is no kubelet. `start_pod` does its work: it gives
+the process the files and variables that the pod's spec names.
 """
 
 import base64
@@ -25,6 +26,8 @@ class PodPorts(NamedTuple):
 
 
 class Kubernetes:
+    """Keeps its files in `folder`, and starts its programs with the manager `processes`."""
+
     def __init__(self, folder, processes):
         self.folder, self.processes = folder, processes
         self.ports = {pod: PodPorts(*free_ports(2)) for pod in PODS}
@@ -74,6 +77,7 @@ class Kubernetes:
         await self.processes.start(program, [shutil.which(program), *arguments])
 
     async def run(self, script, **environ):
+        """Run a bash script whose `kubectl` uses this control plane, and return its output."""
         config = str(self.folder / "kubeconfig")
         return await run_script(
             script, self.folder, KUBECONFIG=config, HOME=str(self.folder), **environ

@@ -1,4 +1,8 @@
-"""Records a coordinator's metrics on virtual time and evaluates the alert rules on them."""
+"""Records a coordinator's metrics on virtual time and evaluates the alert rules on them.
+
+`test_alerts.py` uses this to check which Prometheus alerts fire for the metrics of a real node.
+`LocalCluster` runs that node in this process, and promtool is Prometheus's tool for testing rules.
+"""
 
 from pathlib import Path
 
@@ -39,7 +43,7 @@ class MetricsRecording:
         """Return the value of each of the coordinator's own series, by name with labels."""
         node = self._cluster._node
         assert node is not None
-        body, _ = await node._runner.app[APP_CONTEXT].metrics.render("")
+        body, _ = await node._runner.app[APP_CONTEXT].metrics.render(accept="")
         values = {}
         for family in parse_metrics(body.decode()):
             if family.name.startswith(PREFIX):

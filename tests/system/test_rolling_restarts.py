@@ -6,6 +6,8 @@ none was retried twice.
 
 `processes.terminate` sends SIGTERM and returns the exit status. A rollout is a period in which
 executors report different versions.
+
+The sleeps between restarts let calls reach the fleet in each intermediate state.
 """
 
 import asyncio
@@ -56,7 +58,7 @@ async def fleet_under_traffic(
             traffic = Traffic(Caller(fleet.router, session), fleet.keys, CALLS_PER_S)
             async with traffic.sending():
                 yield fleet, traffic
-                await asyncio.sleep(0.5)
+                await asyncio.sleep(0.5)  # send calls after the last restart too
 
 
 async def look_up_forever(router, keys, lookup_errors):

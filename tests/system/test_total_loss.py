@@ -127,7 +127,7 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
         before = e1.running()
         await cluster.node.stop()
         await until(lambda: e1.lease_state is LeaseState.CONTINUED)
-        await asyncio.sleep(2 * lease_s)
+        await asyncio.sleep(2 * lease_s)  # well past the end of the lease
         # These are the `Shard` objects that e1's start callback received.
         shards = [callbacks.handles["e1", key] for key in KEYS]
         assert all(shard.may_act() for shard in shards)

@@ -3,6 +3,9 @@
 Each test works in a folder written by `shard-coordinator init`: `n1/` has the node's files, `good/`
 an intact copy, `clients/` the clients' tokens, and `other/` the files of an unrelated cluster.
 `api.*` and `api-ca.pem` secure the HTTP API, and `n1.*` and `ca.pem` the Raft port.
+
+`ca/` has the certificate authorities that issue them. The tests of this folder use these helpers to
+break a file and see how the node and `shardctl cluster check` report it.
 """
 
 import asyncio
@@ -48,6 +51,7 @@ def reissue_raft_certificate(node_name, *, days):
 
 
 def add_to_every_token(field):
+    """Append a TOML field, such as `namespaces = []`, to each token's inline table."""
     replace_in_file(NODE / "tokens.toml", '" }', f'", {field} }}')
 
 

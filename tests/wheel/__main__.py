@@ -29,6 +29,7 @@ from tests.wheel import readme
 ROOT = Path(__file__).parents[2]
 UV = (sys.executable, "-m", "uv")
 RESOLUTIONS = {"lowest": "lowest-direct", "highest": "highest"}
+"""The values of our option `--resolution`, each with its name in uv."""
 COMMAND_TIMEOUT_S = 300
 IGNORED_VARIABLES = [name for name in os.environ if name.startswith(("PYTHON", "SHARD"))]
 """Variables that could point the installed programs at the checkout or at another cluster."""
@@ -105,7 +106,8 @@ def install_wheel(wheel: Path, python: str, resolution: str, *extras: str) -> Pa
 def check_clients(full_bin: Path, base_bin: Path, url: str) -> None:
     """Run shardctl and a user's program against the node at `url`.
 
-    `full_bin` belongs to the install with extras, and `base_bin` to the one without.
+    `full_bin` belongs to the install with extras, and `base_bin` to the one without. The user's
+    program, service.py, runs an executor and a router.
     """
     shardctl = (full_bin / "shardctl", "--endpoints", url, "--request-timeout", "60", "-n", "jobs")
     run(*shardctl, "namespace", "create", "other")  # retries until the node is the leader
@@ -165,7 +167,7 @@ def install_from_url(url: str, python: str) -> Path:
 
 
 async def check_dev(bin_dir: Path) -> None:
-    """Run a user's program against `shard-coordinator dev`, which needs two adjacent ports."""
+    """Run a user's program against `dev`, the development node, which needs two adjacent ports."""
     port = free_port_pair()
     service = shutil.copy(Path(__file__).with_name("service.py"), ".")
     argv = ["/usr/bin/env", f"XDG_STATE_HOME={Path.cwd()}", str(bin_dir / "shard-coordinator")]
@@ -176,6 +178,7 @@ async def check_dev(bin_dir: Path) -> None:
 
 
 def check_demo(bin_dir: Path) -> None:
+    """The demo runs a cluster with ten executors. It must find no fault and even out the load."""
     result = run(bin_dir / "shard-coordinator", "demo", "--seconds", "40", "--json")
     summary = json.loads(result.stdout)
     assert (summary["faults"], summary["executors"]) == ([], 10), summary

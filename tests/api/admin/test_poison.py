@@ -1,4 +1,4 @@
-"""Poison shards over HTTP: the leader parks a shard that keeps crashing its executors.
+"""Poison shards over HTTP: the parking of a shard that crashes executors, and its threshold.
 
 The routes, events and metrics show why it was parked, and an operator's `undrain` unparks it. `api`
 is a client of a real node that the tests share, and `ns_path` is the URL path of a new namespace.
@@ -50,6 +50,7 @@ async def test_a_crashing_shard_is_parked_with_a_reason_until_it_is_undrained(ap
 
 
 async def test_the_poison_threshold_can_be_turned_off_or_raised_but_not_set_to_one(api: ApiClient):
+    # The threshold is the least number of crashes or failed starts for which a shard is parked.
     ns_path = await api.create_namespace(poison_threshold=None)
     assert (await api.get(ns_path)).body["policy"]["poison_threshold"] is None
     changed = await api.request("PATCH", ns_path, {"policy": {"poison_threshold": 5}})

@@ -3,6 +3,8 @@
 Each route requires one permission, and `GRANTS` maps roles to permissions. An *open* route needs no
 credential. `REPORT` allows heartbeats, and `FOLLOW` allows reading an executor's assignments. A
 `Scope` limits a credential to names or prefixes; an empty one allows all.
+
+A route with `filters_namespaces` omits from its response the namespaces outside the caller's scope.
 """
 
 import pytest
@@ -100,8 +102,8 @@ def test_only_a_valid_authorization_header_is_accepted(text: str):
     for header in (text, f"Bearer {text}", f"Bearer {token}{suffix}", f"Basic {token}"):
         request = make_mocked_request("GET", "/v1/namespaces", headers={"Authorization": header})
         with pytest.raises(ApiError) as raised:
-            access.authorize(request, {}, VIEWER_ROUTE)
+            access.authorize(request, path={}, route=VIEWER_ROUTE)
         assert raised.value.reason in {"unauthenticated", "rate_limited"}
     # The scheme's case and surrounding spaces do not matter.
     valid_request = make_mocked_request("GET", "/", headers={"Authorization": f"bEARER  {token} "})
-    assert access.authorize(valid_request, {}, VIEWER_ROUTE).label == "a"
+    assert access.authorize(valid_request, path={}, route=VIEWER_ROUTE).label == "a"

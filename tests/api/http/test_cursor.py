@@ -27,8 +27,8 @@ def test_cursor_round_trip(cluster_id: str, revision: int):
         "c:-1",
         "c:1.0",
         "c:x",
-        "c:\u0661",
-        "c:" + "9" * 17,
+        "c:\u0661",  # a digit, but not an ASCII one
+        "c:" + "9" * 17,  # above `REVISION_MAX`
         "c" * 127 + ":1",  # longer than 128 characters
     ],
 )

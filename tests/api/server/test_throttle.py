@@ -53,7 +53,7 @@ def test_one_queued_connection_starts_per_interval_newest_first(throttle: Addres
     assert throttle.due(now=INTERVAL_S) == "newest"
     assert throttle.due(now=INTERVAL_S) is None
 
-    # A connection that is removed from the queue never starts. Removing it twice is harmless.
+    # A connection that is removed from the queue never starts. A second removal must not raise.
     throttle.remove("middle")
     throttle.remove("middle")
     assert throttle.due(now=3 * INTERVAL_S) == "oldest"

@@ -1,4 +1,4 @@
-"""`shardctl shard import` and `shard export` preserve shards, and report what they applied.
+"""`shardctl shard import` and `export` copy shards from and to files, and report what they did.
 
 In an imported file, `executor` is the *preferred owner*: an unassigned shard waits for it, while a
 running shard stays where it is. With `pinned`, the shard is pinned there instead.

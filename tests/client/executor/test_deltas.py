@@ -43,7 +43,7 @@ async def test_shards_move_away_and_back(kinds):
     async with LocalCluster(shard_count=20, policy={"balancer": {"mode": "on"}}) as cluster:
         transport = RecordingTransport(cluster, kinds)
         async with cluster.executor("a", transport=transport, **callbacks) as first:
-            await asyncio.sleep(30)
+            await asyncio.sleep(30)  # "a" starts all shards
             transport.poll_responses.clear()
             # The balancer moves half of the shards to "b". They return when "b" leaves.
             async with cluster.executor("b", **callbacks) as second:

@@ -140,6 +140,7 @@ async def test_an_error_in_the_body_is_raised_after_all_shards_stop(
 
 
 async def test_a_signal_ends_the_body(new_executor, caplog):
+    """Inside `async with`, the wait for a signal also logs no warning about a missing start."""
     async with new_executor("e1") as executor:
         loop = asyncio.get_running_loop()
         loop.call_later(0.1, os.kill, os.getpid(), signal.SIGTERM)
@@ -487,7 +488,7 @@ async def test_restart_under_a_drained_name_logs_the_remedy_once(
             await until(lambda: executor.status == "drained")
         caplog.clear()
         async with new_executor("e1"):
-            await asyncio.sleep(LEASE_S)
+            await asyncio.sleep(LEASE_S)  # several heartbeats, each of which could warn
     (warning,) = [line for line in caplog.messages if "executor_takes_no_shards" in line]
     assert "executor=e1 status=drained" in warning
     assert "shardctl executor undrain" in warning

@@ -150,7 +150,7 @@ async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_
         fake.clock.skip(2 * LEASE_TTL_S)
         first_start_may_end.set()
         await until(lambda: ("e1", "stop", "a") in callback_log.calls)
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # time for the start of "b" to run, if it could
         assert callback_log.calls == [("e1", "start", "a"), ("e1", "stop", "a")]
 
 

@@ -2,6 +2,8 @@
 
 A first join that times out backs off for seconds. After any other failure, or once the executor has
 joined, it retries within a heartbeat interval. The tests run on virtual time.
+
+`fake` is a scripted coordinator, whose `request` method receives the executor's requests.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""How often an executor polls for assignments, which decides what a large fleet costs.
+"""How often an executor polls, which decides what a large fleet costs, and its request timeouts.
 
 A long poll waits 5 s by default. It may wait up to 20 s, but no longer than half of the lease or a
 sixth of the *release timeout*, the time that an owner has to stop a shard in a handoff.
@@ -37,7 +37,7 @@ async def test_polls_wait_longer_only_if_the_lease_and_the_release_timeout_are_b
         LocalCluster(shard_count=1, policy=policy) as cluster,
         cluster.executor("a", on_start=noop, on_stop=noop),
     ):
-        await asyncio.sleep(lease_s + 10)
+        await asyncio.sleep(lease_s + 10)  # observe only the steady state
         monkeypatch.setattr(calls, "assignments", record_wait)
         await asyncio.sleep(100)
         assert 0.75 * longest_wait_s <= min(waits) <= max(waits) <= longest_wait_s  # jittered

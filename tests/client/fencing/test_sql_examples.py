@@ -20,6 +20,7 @@ from tests.client.fencing.examples import BLOCKS, PAGE, run_example, token
 
 
 def test_the_page_has_no_untested_block():
+    """A new example must be listed here, as a reminder to test it in a module of this folder."""
     python = {"sql", "async", "conditional", "redis", "objects", "s3", "service"}
     assert set(BLOCKS) == python | {"postgresql_timeout", "mariadb_timeout"}
     # Each block has two lines of backticks, so this shows that no block lacks a name.

@@ -1,8 +1,13 @@
-"""Runs an operator session: random `shardctl` commands, and reloads with broken node files.
+"""Runs a session: a random series of `shardctl` commands, and reloads with broken node files.
 
 Some commands are interrupted or lose a response. Each has a `Plan`, with its arguments and its
 expected changes to the *facts*, which are everything that operators can set. `Step.check` compares
 the command's outcome with that plan, and with its own dry run.
+
+`test_sessions.py` runs these sessions to find commands that do something other than what they
+report. A backup file holds the facts for `backup restore`, and an export file holds one namespace's
+shards for `shard import`. These two commands are *batched*: they send several write requests. A
+*bad file* is a broken version of a file that a node rereads while it runs.
 """
 
 # ruff: noqa: T201 - pytest shows the transcript of a failed session
@@ -79,7 +84,8 @@ class Session:
     async def use_log_format_3(self):
         """Commit an entry that needs log format 3 and has no effect.
 
-        Until one is committed, a repeated drain keeps its old expiry while a member is down, which
+        The log format is the version of the Raft entries, which rises when a newer entry is first
+        committed. Until then, a repeated drain keeps its old expiry while a member is down, which
         the plans do not model.
         """
         await until(lambda: self.cluster.leader.consensus.format_for_all >= 3)
@@ -104,7 +110,10 @@ class Session:
                 assert is_noticed, "a misspelt name was accepted silently"
 
     async def run_command(self, name, plan, namespace=SERVED_NAMESPACE, fault=None, write_number=0):
-        """Run a command after its dry run, and check both."""
+        """Run a command after its dry run, and check both.
+
+        `fault`, if any, hits the write request with `write_number`, counted from 1.
+        """
         cluster = self.cluster
         line = f"{name} {plan.arguments}"
         if name != "backup restore":  # which refuses this option

@@ -1,4 +1,8 @@
-"""Sample user tests with pytest-asyncio fixtures, run by `test_plugin.py`."""
+"""Sample user tests with pytest-asyncio fixtures, run by `test_plugin.py`.
+
+They check the kit's pytest plugin. Its fixture `shard_cluster` is a node in this process, with the
+namespace "test". A test that uses it runs on virtual time.
+"""
 
 import asyncio
 import time

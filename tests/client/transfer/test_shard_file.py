@@ -20,6 +20,7 @@ PLAIN = "key,executor,load,pinned\nzoë,e1,1234.5,true\n007,,0.25,\n"
 
 
 def parse_with_notes(data):
+    """Return the shard records, and the notes that tell the user what was skipped."""
     file = io.BytesIO(data.encode() if isinstance(data, str) else data)
     name = "shards.csv"  # for error messages
     return parse_shards(read_text(file, name), name)

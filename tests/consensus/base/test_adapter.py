@@ -3,6 +3,8 @@
 Two of our modules touch the library. `adapter` replaces its clock and codec, and supplies its
 transport and its node class, `Member`. `engine` subclasses `SyncObj`, whose private names it uses
 and overrides. These tests read the library's source, and fail if a new version changes any of that.
+
+The last tests cover the adapter's own parts: `Member`, its result codes and its log filter.
 """
 
 import inspect

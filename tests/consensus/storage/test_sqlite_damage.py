@@ -182,6 +182,7 @@ def test_a_changed_row_is_refused(tmp_path, statement, expected):
                 notes={"nonce": "a"},
             )
         )
+        # A snapshot at log index 3, in two chunks with the numbers 0 and 1.
         file.commit(Batch(chunks={(3, 0): b"one", (3, 1): b"two"}, snapshot=(3, 2)))
     execute_sql(tmp_path, statement)
     assert expected in refusal_message(tmp_path)

@@ -1,4 +1,8 @@
-"""A controller whose next balancing pass is large enough to take several slices."""
+"""A controller whose next balancing pass is large enough to take several slices.
+
+Tests use it to observe or interrupt a pass between two slices. A step's `wake_at` is when the
+controller wants its next step, which is at once while a pass is unfinished.
+"""
 
 from itertools import cycle
 
@@ -16,6 +20,7 @@ from tests.core.command_builders import AT_MS
 from tests.core.heartbeats import NOW, build_heartbeat, reported_loads
 
 PASS_AT = NOW + 20
+"""When the pass is due. The leader's term begins at `NOW`, and `step` always runs at this time."""
 SHARDS = 6_000
 """Enough shards for a pass of several slices, and few enough to create quickly."""
 

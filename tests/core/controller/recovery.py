@@ -1,4 +1,8 @@
-"""Setup that the tests of claim windows and of recovery from lost state share."""
+"""Setup that the tests of claim windows and of recovery from lost state share.
+
+`World` runs the real controller against simulated executors in virtual time. It is *settled* when
+every shard runs and no handoff is open.
+"""
 
 from dataclasses import replace
 
@@ -9,6 +13,7 @@ from tests.core.controller_world import LEASE_EXPIRY_S, NO_BALANCING, World
 from tests.core.heartbeats import build_heartbeat
 
 CLAIM_WINDOW_S = LEASE_EXPIRY_S
+"""A claim window lasts until any lease that was granted before it has expired."""
 
 
 def settled_world(
@@ -17,7 +22,7 @@ def settled_world(
     """A world without balancing, in which every executor has reported its running shards."""
     world = World(executors=executors, shards=shards, policy=NO_BALANCING, kind=kind)
     world.run_until_settled(within_s=20)
-    return world.run_for(seconds=3)
+    return world.run_for(seconds=3)  # time for another heartbeat from each executor
 
 
 def is_window_closed(world: World) -> bool:

@@ -94,7 +94,7 @@ def test_a_silent_successor_is_not_closed_before_its_predecessor_expires() -> No
     soft.leases.renew("e1", "e1-1", ttl_s=10, received_at=NOW + 5)
     step = controller.step(state, NOW + 11, AT_MS)
     assert step.commands == ()
-    assert step.wake_at > NOW + 11
+    assert step.wake_at > NOW + 11  # the controller waits, instead of stepping in a busy loop
     kinds = []
     for _ in range(2):
         (command,) = controller.step(state, NOW + 16, AT_MS).commands

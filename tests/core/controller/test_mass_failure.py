@@ -56,7 +56,7 @@ def settled_world(*, executors: int = 12, shards: int = 36, policy: Policy = NO_
     world = World(executors=executors, shards=shards, policy=policy)
     world.soft_state.samples.baseline_at = float("inf")
     world.run_until_settled()
-    return world.run_for(seconds=3)
+    return world.run_for(seconds=3)  # time for another heartbeat from each executor
 
 
 def executor_range(first: int, last: int) -> list[str]:
@@ -556,6 +556,7 @@ def test_a_truncated_proceed_command_raises_the_alarm_again_for_the_rest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = settled_world()
+    # A command can name only so many executors. Lower that limit to three.
     record_bytes = len("e1") + len("e1-1") + 32  # the name, the incarnation and overhead
     monkeypatch.setattr(mass_failure, "GIVEN_UP_BYTES_MAX", 3 * record_bytes)
     world.partition(*executor_range(1, 9))
@@ -622,6 +623,7 @@ def test_neither_silence_nor_a_later_crash_storm_leaves_strikes() -> None:
     world.run_for(LEASE_EXPIRY_S)
     for name in executor_range(1, 6):
         world.crash(name)
+        # The new process reports that the old one exited, so the crash is known at once.
         world.executors[name].restart(is_proven_dead=True)
     world.run_for(seconds=5)
     assert not world.namespace.strikes

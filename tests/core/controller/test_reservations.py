@@ -33,7 +33,7 @@ def test_shards_of_an_executor_that_returns_late_move_once() -> None:
     assert len(moves_since(world, since)) == 4  # the shards of e1
     world.executors["e1"].start_again(version="v1")
     world.run_for(seconds=60)
-    assert world.shard_count_gap <= 1
+    assert world.shard_count_gap <= 1  # balancing has evened out the shard counts again
 
 
 def test_shards_kept_for_a_restart_are_not_moved() -> None:

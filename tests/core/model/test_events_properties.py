@@ -1,4 +1,8 @@
-"""In random histories of commands, every change that matters to operators emits an event."""
+"""In random histories of commands, every change that matters to operators emits an event.
+
+Events are the entries of a namespace's event log, which operators read. `random_commands` yields
+the history of a seed. In a *warm-up*, a handoff's target prepares the shard before its owner stops.
+"""
 
 from coordinator.core import commands
 from coordinator.core.model.events import EventKind
@@ -8,9 +12,9 @@ from tests.core.random_histories import HISTORY_COUNT, history_start_state, rand
 
 MAY_EMIT_NOTHING = (
     commands.DeclareShards,
-    commands.SettleReserved,
-    commands.RestoreRecords,
-    commands.ImportShards,
+    commands.SettleReserved,  # grants or frees the shards of a reservation that has ended
+    commands.RestoreRecords,  # adds a part of a backup
+    commands.ImportShards,  # creates shards from an operator's list
     commands.ReissueEpochs,
 )
 """These commands may change shards without an event, because they can cover a million shards."""

@@ -2,7 +2,7 @@
 
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on host
 h1. An outcome's `count` is the number of shards, drains, cordons or pauses that the command
-affected.
+affected, and its `created` is false for a repeat. Its `resource` is, for a drain, the drain's id.
 """
 
 from dataclasses import replace

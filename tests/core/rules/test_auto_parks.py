@@ -50,7 +50,7 @@ def test_the_note_of_an_automatic_park_keeps_the_wording_of_earlier_releases():
 def test_an_operators_park_replaces_an_automatic_one_only_if_the_command_says_so():
     state = state_after_failed_start()
     apply_ok(state, ParkPoison(namespace=NS, key="0", strikes=1, note="poison", at_ms=0))
-    # Log entries written before storage format 2 lack `replaces_auto_park`.
+    # Log entries of earlier releases lack `replaces_auto_park`, and must keep their old effect.
     apply_ok(state, cmd.park("0", note="mine"))
     assert shard_record(state, "0").is_auto_parked
     apply_ok(state, replace(cmd.park("0", note="mine"), replaces_auto_park=True))

@@ -6,6 +6,9 @@ the window, executors report the shards that they run, and the highest epoch win
 
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, in a cluster with the
 id "cluster".
+
+`image()` is a comparable copy of a namespace's state. `leave_for_restart` makes an executor
+announce a quick restart and leave.
 """
 
 from coordinator.core import commands

@@ -7,6 +7,8 @@ incarnation. Batches here have two shards, so e1's seven shards take four.
 
 Incarnations of e1 are named e1-1, e1-2 and so on. A new one starts to inherit at once if it knows
 that its predecessor is dead. An outcome's `count` is the number of shards in the batch.
+
+`duties_by_key` returns what an incarnation is told to do with each shard, such as "run".
 """
 
 from collections.abc import Iterable

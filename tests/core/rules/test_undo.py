@@ -6,6 +6,8 @@ so an action with `until_ms=UNDO_MS` has expired by then.
 
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. With `WARMUP_POLICY`,
 a handoff's target warms the shard up before the owner is asked to stop.
+
+The last tests cover a repeated drain or cordon, which can change the expiry, and the undo of that.
 """
 
 from dataclasses import replace
@@ -270,6 +272,7 @@ def test_a_policy_change_can_be_undone_unless_the_policy_changed_again() -> None
     undo_event = apply_undo(state, event, reason="too short")
     assert namespace_of(state).info.policy == Policy(lease_ttl_s=10.0)
     assert (undo_event.reason, undo_event.detail) == ("too short", "lease_ttl_s 5.0 -> 10.0")
+    # The creation, the change and the undo each made a version.
     assert namespace_of(state).info.policy_version == 3
     # The undo itself changed the policy, so the same event cannot be undone again.
     outcome = expect_refusal(state, undo_command(event))

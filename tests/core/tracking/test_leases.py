@@ -1,4 +1,4 @@
-"""Lease renewal, expiry and silence in the leader's `LeaseTracker`.
+"""Lease renewal, expiry and silence in `LeaseTracker`, and when silence is a mass failure.
 
 A lease belongs to an executor ("a") and an incarnation ("i1"). The leader adds 1 % for clock error,
 so a 10 s lease ends after 10.1 s. While a proposal to end an incarnation is in the log, the

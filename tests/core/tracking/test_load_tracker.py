@@ -184,7 +184,7 @@ def test_changing_the_horizon_keeps_means_and_observed_time() -> None:
 def test_a_retired_shard_is_forgotten() -> None:
     tracker = tracker_after_reports(1.0)
     tracker.forget("s")
-    tracker.forget("s")
+    tracker.forget("s")  # must not raise
     assert tracker.smoothed("s") is None
     assert tracker.means() == {}
 

@@ -72,6 +72,7 @@ def test_a_moved_shard_counts_as_starting_until_its_new_owner_lists_it():
 
 
 def test_one_report_for_five_intervals_counts_like_five_reports():
+    """Loads are part of the list, so omitting it must not distort their smoothing."""
     frequent = LoadTracker(horizon_s=3600.0, interval_s=2.0)
     infrequent = LoadTracker(horizon_s=3600.0, interval_s=2.0)
     for tracker, times in ((frequent, (2, 4, 6, 8, 10)), (infrequent, (10,))):

@@ -127,6 +127,7 @@ def world_with_broken_shard(*, crashes=False, policy=None):
     for executor in world.executors.values():
         if crashes:
             executor.crashes_on_start = {"0"}
+            # The restarted process proves the old one dead, so it need not wait for its lease.
             executor.restarts_after_s, executor.proves_predecessor_dead = 1.0, True
         else:
             executor.fails_to_start = {"0"}

@@ -37,7 +37,7 @@ class ConvergenceChecker:
         self._operator = operator
         self._checker = checker
         self.lookups: LookupWorkload | None = None
-        """Set in an open namespace."""
+        """Set in an open namespace: the workload whose lookups create shards that later end."""
 
     def _running_nodes(self) -> list[Node]:
         return [host.node for host in self._nodes.values() if host.node]
@@ -82,7 +82,7 @@ class ConvergenceChecker:
         return None if keys == [DECLARED_KEY] else f"the remaining shards are {keys}"
 
     def may_stay_unassigned(self, _shard: Shard, /) -> bool:
-        """Whether a converged system may leave this shard without an owner."""
+        """Whether a converged system may leave this shard unassigned. `limits.py` overrides it."""
         return False
 
     def _find_wrong_owner(self, namespace: NamespaceState) -> str | None:
@@ -116,7 +116,10 @@ class ConvergenceChecker:
         return None
 
     def check_final_state(self, faults: Iterable[str]) -> None:
-        """Check that all nodes have the same final state and that no alarm was false."""
+        """Check that all nodes have the same final state and that no alarm was false.
+
+        `faults` are the kinds of fault in this run, some of which justify an alarm.
+        """
         digests = {node.store._machine.digest() for node in self._running_nodes()}
         if len(digests) != 1:
             self._checker.fail("the states differ at one index")

@@ -2,6 +2,9 @@
 
 The checks use only what the client library exposes: callbacks, `may_act`, `lease_left_s`, `epoch`
 and routing tables. They must not depend on faults or node state.
+
+Callbacks receive a `Shard` handle, whose `may_act()` says whether the executor may work on the
+shard now. A *script* is the list of faults of one simulated run.
 """
 
 import hashlib
@@ -40,12 +43,16 @@ class OwnershipChecker:
         self.world = world
         self.violation: str | None = None
         self.starts = 0
+        """The number of calls of `on_start`, for the outcome of the run."""
         self.moves = 0
+        """How many of those were on another executor than the shard's previous start."""
         self.epochs_may_drop = False
-        """Disables the epoch checks. Set for scripts with old journals or clocks set back, after
-        which epochs keep rising only if an executor survives to report the highest one."""
+        """Disables the epoch checks. Set for scripts that restore old copies of the nodes' disks
+        or set clocks back, after which epochs keep rising only if an executor survives to report
+        the highest one."""
         self.late_stops: set[str] = set()
-        """The shards that were started while another, unpaused process was still stopping them."""
+        """The shards that were started while another, unpaused process was still stopping them.
+        `alarms.py` accepts the coordinator's reports of a second owner for these."""
         self.history: list[str] = []
         self._digest = hashlib.blake2b(digest_size=8)
         # The inner dictionaries serve as sets whose order is deterministic.
