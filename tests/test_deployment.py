@@ -160,6 +160,7 @@ def test_the_pod_is_unprivileged_has_no_cpu_limit_and_runs_this_version() -> Non
         "readOnlyRootFilesystem": True,
         "capabilities": {"drop": ["ALL"]},
     }
+    # A leader whose CPU is throttled would lose its leadership.
     assert "cpu" not in CONTAINER["resources"]["limits"]
     assert CONTAINER["image"].endswith(f":{__version__}")
 

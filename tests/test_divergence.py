@@ -44,6 +44,8 @@ async def cluster(tmp_path):
 
 @pytest.fixture
 def _frequent_rounds(monkeypatch):
+    """Shorten the intervals for fetching hashes, repeating a bad round and starting a regular
+    one."""
     monkeypatch.setattr(divergence, "POLL_S", 0.05)
     monkeypatch.setattr(divergence, "RETRY_S", 0.2)
     monkeypatch.setattr(divergence, "INTERVAL_S", 1.0)

@@ -104,7 +104,7 @@ async def check_an_old_version_is_refused(cluster: MixedVersionCluster, caplog):
         f" {follower} needs a newer version"
     )
     await until(lambda: expected in caplog.text)
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(0.5)  # gives the old node time to join, which it must not
     assert not cluster.nodes[follower].consensus.status().has_quorum
     assert (await cluster.request(follower, "GET", "/readyz")).status == 503
     await cluster.restart_node(follower, NEW_VERSION)

@@ -1,4 +1,7 @@
-"""Runs real nodes in the test's event loop, on free loopback ports."""
+"""Runs real nodes in the test's event loop, on free loopback ports.
+
+Tests use these nodes when they need real HTTP and Raft, but also direct access to a node's state.
+"""
 
 import contextlib
 from collections.abc import AsyncIterator
@@ -10,7 +13,8 @@ from tests.clock import StallFreeClock
 from tests.ports import free_ports
 
 RUNNING_NODES: list[Node] = []
-"""The nodes that `running_nodes` has started and not yet stopped."""
+"""The nodes that `running_nodes` has started and not yet stopped. The API tests' client looks here
+for the nodes behind it, for example to close a claim window at once."""
 
 
 def cluster_settings(

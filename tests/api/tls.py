@@ -1,4 +1,8 @@
-"""Settings and clients for nodes whose API port uses TLS."""
+"""Settings and clients for nodes whose API port uses TLS.
+
+The tests that need HTTPS, such as those of client certificates, forwarding and the health check,
+build their in-process nodes with these.
+"""
 
 import contextlib
 import ssl
@@ -40,7 +44,10 @@ def _advertise_localhost(settings: Settings) -> Settings:
 
 @contextlib.asynccontextmanager
 async def tls_session(folder: Path, certificate: str = "") -> AsyncIterator[aiohttp.ClientSession]:
-    """A client that trusts the folder's CA, with an optional certificate."""
+    """Yield a client that trusts the folder's CA, and opens a new connection for each request.
+
+    `certificate` is the file name, without a suffix, of a client certificate to present.
+    """
     context = ssl.create_default_context(cafile=folder / "ca.pem")
     if certificate:
         context.load_cert_chain(folder / f"{certificate}.pem", folder / f"{certificate}.key")

@@ -4,6 +4,10 @@ Two workers run the same FastAPI or Litestar application, under uvicorn in this 
 owns the key "x", so it serves requests for it locally, and worker "b" forwards them to "a". The
 main test compares the two, for each way of installing the middleware. Applications record what they
 do in the list `workers.events`.
+
+The middleware's option `key` is the path pattern that holds the shard key. Its option `state` is a
+generator that runs for as long as a shard does. Handlers get what it yields as
+`request.state.shard_state`.
 """
 
 # ruff: noqa: FAST003 - the middleware reads the key

@@ -72,6 +72,8 @@ SERVERS = {
     "daphne": Server("daphne -b 127.0.0.1 -p {port}", instances=2, reveals_truncation=False),
 }
 WORK_KINDS = ("idle", "events", "ndjson", "websocket", "poll", "background")
+"""What is open on a key when its worker ends: nothing, a stream of server-sent events or of JSON
+lines, a WebSocket, a long poll or a background task."""
 # Each worker owns two keys of each kind. Chance decides which requests are forwarded. The key
 # "slow" takes longer to save, so that one worker ends well after the other.
 KEYS = ["slow", *(f"{kind}-{number}" for kind in WORK_KINDS for number in range(4))]

@@ -45,6 +45,7 @@ def test_the_shard_node_fixture_overrides_the_users_node_and_token(tmp_path, mon
     monkeypatch.setenv("SHARDCTL_TOKEN_FILE", str(tmp_path / "missing"))
     # The fixture is set up only now, after the user's own environment.
     request.getfixturevalue("shard_node")
+    # The endpoint `local://` normally starts the user's own node, in SHARDCTL_LOCAL_DIR.
     for options in ({}, {"endpoints": "local://"}):
         saved = {}
         with TestClient(counter_app(saved, **options)) as client:
@@ -68,7 +69,7 @@ def test_without_a_node_a_keyed_request_names_the_remedy():
 @pytest.mark.usefixtures("shard_node")
 def test_without_the_lifespan_a_keyed_request_names_the_remedy():
     client = TestClient(counter_app({}))
-    for _ in range(2):
+    for _ in range(2):  # the first error must not change later responses
         assert client.get("/plain").json() == "plain"
         with pytest.raises(RuntimeError, match=r"with TestClient\(app\)"):
             client.get("/c/a")

@@ -36,7 +36,9 @@ class Tab:
 
 
 OpenTab = Callable[..., Coroutine[Any, Any, Tab]]
+"""The type of the fixture `open_tab`, which opens a URL in a new browser context."""
 SaveScreenshot = Callable[[Any, str], Coroutine[Any, Any, None]]
+"""The type of the fixture `save_screenshot`, which saves one if `--screenshots` is given."""
 
 
 async def read_text(tab: Tab, selector: str) -> str:
@@ -80,7 +82,10 @@ async def wait_for_script(tab: Tab, script: str, value: Any = None) -> None:
 
 
 async def find_accessibility_violations(tab: Tab) -> list[tuple[str, list[str]]]:
-    """Run axe-core, which must be loaded, and return each rule with some offending elements."""
+    """Return each serious or critical violation, as a rule and up to three offending elements.
+
+    The page must have loaded axe-core, the accessibility checker.
+    """
     result = await tab.page.evaluate("axe.run()")
     return [
         (item["id"], [node["html"] for node in item["nodes"]][:3])

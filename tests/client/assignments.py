@@ -1,4 +1,8 @@
-"""What a coordinator can tell an executor to do with one shard."""
+"""What a coordinator can tell an executor to do with one shard.
+
+Tests of the kit's executor script its assignments with these, as in
+`fake.assign(a=to_run(epoch=5))`.
+"""
 
 from typing import NamedTuple
 

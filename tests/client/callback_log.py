@@ -1,4 +1,7 @@
-"""A log of start and stop callbacks, which also creates the executors that write to it."""
+"""A log of start and stop callbacks, which also creates the executors that write to it.
+
+Tests use it to assert which executor started or stopped which shard, and in what order.
+"""
 
 import threading
 from typing import Any, NamedTuple
@@ -19,6 +22,7 @@ class CallbackLog:
         self.calls: list[Call] = []
         # The `Shard` that the latest callback received, by executor name and shard key.
         self.handles: dict[tuple[str, str], Shard] = {}
+        # The threads on which callbacks ran.
         self.thread_names: set[str] = set()
 
     def record(self, executor: str, callback: str, shard: Shard) -> None:

@@ -28,7 +28,8 @@ def release_dir(tmp_path_factory, release_version):
         folder = unpack_release(tmp_path_factory.mktemp("release"), release_version)
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
-    # The installed `client` is an alias of the current kit, so check that the release's is used.
+    # Releases import the kit as `client`. The current kit is installed under that name too, so
+    # check that a program in this folder gets the release's own.
     (folder / "locate_kit.py").write_text("import client; print(client.router.__file__)")
     argv = [sys.executable, *python_args_for_release(folder, "locate_kit")]
     assert Path(subprocess.check_output(argv, text=True, timeout=30).strip()).is_relative_to(folder)
@@ -37,5 +38,6 @@ def release_dir(tmp_path_factory, release_version):
 
 @pytest.fixture
 async def processes(tmp_path):
+    """Starts the test's subprocesses, and ends those that still run afterwards."""
     async with Processes(tmp_path) as started:
         yield started

@@ -1,6 +1,8 @@
 """Declares shards and waits for their owners until SIGTERM, printing each routed key.
 
-Runs inside the unpacked release, so it must import the kit as `client`. Any error ends it.
+The compatibility tests run this program to check that an earlier release's operator and router keep
+working. It runs in a copy of that release's source, where the kit is imported as `client`. Any
+error ends it. Its arguments are a namespace and the nodes' URLs.
 """
 
 import asyncio
@@ -11,6 +13,8 @@ import sys
 from client import Operator, Router
 from tests.waiting import until
 
+OWNER_TIMEOUT_S = 60
+
 
 async def main(namespace, *urls):
     stop = asyncio.Event()
@@ -20,7 +24,7 @@ async def main(namespace, *urls):
             if stop.is_set():
                 return
             await operator.declare_shards(namespace, [key])
-            await until(lambda key=key: router.owner(key), 60)
+            await until(lambda key=key: router.owner(key), OWNER_TIMEOUT_S)
             sys.stdout.write(f"{key}\n")
             sys.stdout.flush()
             await asyncio.sleep(0.05)

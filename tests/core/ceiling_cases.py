@@ -11,7 +11,8 @@ from tests.rig.ceilings import CeilingCase
 def skewed_ceiling_case(shards: int, executors: int, seed: int = 0) -> CeilingCase:
     """Return a case whose loads and memory sizes are log-normal and independent.
 
-    One shard needs 0.8 of the mean memory per executor, which makes it hard to place.
+    One shard needs 0.8 of the mean memory per executor, which makes it hard to place. The ceiling
+    is 1.25 times that mean.
     """
     rng = random.Random(seed)
     keys = [f"shard-{number}" for number in range(shards)]

@@ -1,5 +1,7 @@
 """Builders for heartbeats and for the soft state of a new leader.
 
+Tests of the controller use them to supply single heartbeats, without simulating executors.
+
 `NOW` is the leader's monotonic time in seconds, and `AT_MS` its wall time in milliseconds. This
 `AT_MS` is an arbitrary small number, and differs from the realistic one in `command_builders`.
 """
@@ -42,7 +44,11 @@ def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) 
 
 
 def force_recovery(state: ClusterState) -> ClusterState:
-    """Open a claim window over existing assignments, as a forced recovery does."""
+    """Open a claim window over existing assignments, as a forced recovery does.
+
+    An operator forces a recovery when the other nodes are lost for good. The cluster then gets a
+    new ID, and new epochs of at least `epoch_base`.
+    """
     force = commands.ForceNewCluster(
         cluster_id="c2", former_id="cluster", epoch_base=1 << 40, at_ms=AT_MS
     )

@@ -1,4 +1,8 @@
-"""A model of correct executors, used to check that the rules never allow two owners."""
+"""A model of correct executors, used to check that the rules never allow two owners.
+
+The property tests pass random commands to `apply_and_follow`, and assert that `double_owners` stays
+empty. The rules are those by which the state machine applies a command.
+"""
 
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -41,13 +45,16 @@ class OwnershipModel:
         match command:
             case commands.JoinExecutor():
                 self.holders[Holder(command.executor, command.incarnation)] = None
+                # A join may name an earlier incarnation that is known to have exited.
                 self.stop_all_shards(Holder(command.executor, command.predecessor_dead))
             case commands.InheritShards():
+                # A restarted executor inherits shards once its predecessor's lease has expired.
                 self.stop_all_shards(Holder(command.executor, command.predecessor))
             case commands.CloseIncarnation():
                 self.stop_all_shards(Holder(command.executor, command.incarnation))
             case commands.Acknowledge():
                 holder = Holder(command.executor, command.incarnation)
+                # Here and below, a claim is a shard's key and epoch. `failed` lists failed starts.
                 for claim in (*command.released, *command.failed):
                     self._stop_shard(holder, claim.key, claim.epoch)
             case commands.FinishOverdue():
@@ -59,6 +66,8 @@ class OwnershipModel:
                             self._stop_shard(holder, claim.key, claim.epoch)
 
     def start_assigned_shards(self, state: ClusterState) -> None:
+        """Start each shard that an incarnation is told to run, unless that run has already
+        ended."""
         for holder in self.holders:
             for key, epoch, duty in namespace_of(state).assignments(*holder):
                 if duty == "run" and (holder, key, epoch) not in self.stopped:

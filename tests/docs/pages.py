@@ -1,4 +1,7 @@
-"""Finds and parses the project's Markdown pages and source files."""
+"""Finds and parses the project's Markdown pages and source files.
+
+The documentation tests use this to check the pages' links, commands and names against the product.
+"""
 
 import os
 from pathlib import Path
@@ -18,10 +21,13 @@ def find_files(folders, suffixes):
 PAGES = sorted(ROOT.glob("*.md")) + find_files(
     (*PRODUCT_FOLDERS, "docs", "bench", "tests"), {".md"}
 )
+"""The Markdown pages to check."""
 SOURCES = find_files(
     PRODUCT_FOLDERS,
     {".py", ".js", ".mjs", ".html", ".json", ".yml", ".yaml", ".toml", ".sh", ".service"},
 )
+"""The product's own files, in which the tests look for the names and commands that are
+mentioned."""
 
 
 def relative_to_root(path):

@@ -1,4 +1,8 @@
-"""Draws shard loads from the data files, and bounds how well any placement can balance them."""
+"""Draws shard loads from the data files, and bounds how well any placement can balance them.
+
+The simulated fleets of tests/fleet and bench/fleet.py take their loads from here, and count as
+balanced when their hottest executor is close to the bound.
+"""
 
 import random
 from collections.abc import Iterable
@@ -14,6 +18,7 @@ LOAD_FILES: Final = {
     "mergify": "mergify_like.csv",
     "npm": "npm_packages_2000.csv.gz",
 }
+"""Files of loads by key: flights per route, synthetic tenants, and downloads per npm package."""
 SHARD_LOAD_MAX: Final = 0.3
 """The largest load of one shard, as a fraction of an executor's capacity. A much heavier shard
 would alone decide the hottest executor's load, so almost any placement would be near the best."""

@@ -1,7 +1,10 @@
 """Schemathesis hooks for this API, loaded through SCHEMATHESIS_HOOKS.
 
-They count cases and ignore rejections by rules that a schema cannot express. Every other mismatch
-with the OpenAPI document is a finding.
+Schemathesis is a fuzzer that generates requests (*cases*) from the OpenAPI document.
+`python -m tests.fuzz_api` runs it, and reads the report that these hooks write.
+
+The hooks count cases and ignore rejections by rules that a schema cannot express. Every other
+mismatch with the OpenAPI document is a finding.
 """
 
 import atexit
@@ -59,6 +62,7 @@ def to_msgpack(_context: Any, value: Any) -> bytes:
 
 @schemathesis.hook
 def map_query(_context: Any, query: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Shorten each well-formed `wait`. A malformed one is kept, to test its rejection."""
     if query and re.fullmatch(r"[0-9.]+(ms|s|m)?", str(query.get("wait", ""))):
         query["wait"] = LONG_POLL_WAIT
     return query

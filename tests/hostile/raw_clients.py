@@ -1,4 +1,8 @@
-"""The node's HTTP listener on its own, and TCP clients that control what they send and read."""
+"""The node's HTTP listener on its own, and TCP clients that control what they send and read.
+
+Tests of the listener's limits use these to act as clients that stall, flood it or never read, which
+an HTTP library would not do.
+"""
 
 import asyncio
 import contextlib
@@ -17,7 +21,7 @@ READ_TIMEOUT_S = 20.0
 
 
 class RawClient:
-    """A TCP connection from a loopback address."""
+    """A TCP connection. Another loopback address as its `source` makes it another client."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -103,7 +107,10 @@ def only_server_connection(listener: Listener) -> Any:
 async def running_listener(
     handler: Any = None, **limits: Any
 ) -> AsyncIterator[tuple[Listener, RawClients]]:
-    """Run a listener with these limits that responds with `handler` or an empty 200."""
+    """Run a listener that responds with `handler` or an empty 200.
+
+    `limits` are fields of `LimitSettings`.
+    """
 
     async def respond_ok(_: web.Request) -> web.StreamResponse:
         return web.Response()

@@ -2,6 +2,9 @@
 
 `SCENARIOS` has one entry per rule of configs/prometheus/alerts.yml. The series describe a node "n1"
 or a namespace "orders".
+
+The values only have to satisfy the rule's expression, and several are just past its threshold. A
+selector is the labels of an input series, and `*_LABELS` are the same labels on the alert.
 """
 
 from dataclasses import dataclass, field
@@ -236,6 +239,8 @@ SCENARIOS: Final = {
     "CapacityShort": Scenario(
         fires_after_minutes=15,
         constant={
+            # Two nodes report the same 8 active executors, which must not add up to 16. The
+            # draining ones must not count either.
             f"{P}executors_needed{ORDERS_SELECTOR}": 9,
             f'{P}executors{{namespace="orders",state="active",instance="n1"}}': 8,
             f'{P}executors{{namespace="orders",state="active",instance="n2"}}': 8,

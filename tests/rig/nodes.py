@@ -24,13 +24,16 @@ RETRYABLE_STATUSES: Final = {503, 504}
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
-    """Write a certificate for each name into the folder, and return the folder. Reuses its CA."""
+    """Write a certificate for each name into the folder, and return the folder.
+
+    If the folder already has a CA, that CA signs them.
+    """
     issue_for_members(folder, names, days)
     return folder
 
 
 class Nodes(LocalNodes):
-    """A cluster with optional journals, tokens and TLS."""
+    """A cluster with optional journals (Raft state on disk), tokens and TLS."""
 
     def __init__(
         self,
@@ -75,7 +78,7 @@ class Nodes(LocalNodes):
         return ssl.create_default_context(cafile=self.ca_file) if self.ca_file else None
 
     def _sections(self, name: str) -> str:
-        """Return the TOML that follows the `[node]` section of a node's settings file."""
+        """Return the TOML that `LocalNodes` writes after `[node]` in a node's settings file."""
         storage = f'[storage]\ndir = "{self.journal_dir(name)}"\n' if self.has_journal else ""
         return self._api_section(name) + storage + self._security_section() + self._extra_settings
 

@@ -1,5 +1,8 @@
 """Minimizes a failing seed's fault script by removing lines while the run still fails.
 
+`python -m tests.sim` uses this to turn a failure of the simulation into a script that is short
+enough to debug.
+
 Each line is one fault, identified by its number. Any violation counts as a failure, so the
 minimized script is reported with its own message, which may differ from the original one.
 """
@@ -13,6 +16,7 @@ from tests.sim.faults import Event
 from tests.sim.scopes import CONSENSUS, Scope
 
 TRIES_MAX: Final = 120
+"""The most runs of the simulation that one minimization may try."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +39,10 @@ def shorten(
     fails: Callable[[Sequence[int]], bool],
     may_continue: Callable[[], bool] = lambda: True,
 ) -> list[int]:
-    """Delta debugging: drops halves, then quarters, down to single lines."""
+    """Return a subset of the line numbers for which `fails` is still true.
+
+    This is delta debugging: it drops halves, then quarters, down to single lines.
+    """
     remaining = list(numbers)
     size = max(1, len(remaining) // 2)
     while remaining:
@@ -62,7 +69,11 @@ def shrink(
     only: Sequence[int] | None = None,
     scope: Scope = CONSENSUS,
 ) -> MinimalScript:
-    """Minimize a failing seed's script. Raises ValueError if the seed passes."""
+    """Minimize a failing seed's script. Raises ValueError if the seed passes.
+
+    `scope` is the kind of simulation, and `without` names the safeguards that it disables. `only`
+    selects the lines to begin with, and `seconds` limits the search.
+    """
     script = scope.script(seed, without, only)
     full_run = scope.run_seed(seed, without, only)
     if full_run.violation is None:

@@ -58,7 +58,9 @@ class GrowthLimit(NamedTuple):
     """A field of the samples."""
     unit: str
     negligible_per_hour: float
+    """The check fails if the slope's whole confidence interval is above this."""
     leak_per_hour: float
+    """The check also fails if any part of that interval reaches this."""
 
 
 GROWTH_LIMITS: Final = (
@@ -69,7 +71,9 @@ GROWTH_LIMITS: Final = (
     GrowthLimit("descriptors", "descriptors", negligible_per_hour=4.0, leak_per_hour=60.0),
 )
 SETTLE_S: Final = 120.0
+"""The time limit of each wait for the cluster to recover after the churn."""
 JOIN_S: Final = 60.0
+"""The time limit for the executors to join, and again for the first placement."""
 
 
 @dataclass(slots=True)
@@ -94,7 +98,11 @@ class SampledNodes(NodeProcesses):
 
 
 class Soak:
+    """One run. Its `Fleet`, from the demo, manages the node and executor processes."""
+
     def __init__(self, folder: Path, processes: Processes, rng: random.Random) -> None:
+        # The demo's workload gives each key a load over time. The first `SHARDS` keys are declared
+        # at the start, and the churn gets all of them.
         series = read_series()
         keys = sorted(series)
         self._folder = folder

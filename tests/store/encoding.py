@@ -1,10 +1,14 @@
-"""Test helpers that encode and decode log entries and snapshots with this version's codec."""
+"""Test helpers that encode and decode log entries and snapshots with this version's codec.
+
+The codec numbers the versions of its encoding, called *formats*, and reads snapshots in slices.
+These helpers hide both from tests that only need the bytes or the decoded value.
+"""
 
 from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS, read_snapshot
 
 DEEPLY_NESTED = b"\x91" * 100_000 + b"\xc0"
-"""Arrays nested 100,000 deep, which exceed the decoder's recursion limit."""
+"""Bad input for a decoder: MessagePack arrays nested 100,000 deep, beyond its recursion limit."""
 
 
 def encode_entry(entry):

@@ -1,7 +1,7 @@
 """The regular server, except that it compacts its log every few hundred entries.
 
-`tests.system.rounds` runs it, so that a kill round of a few seconds includes snapshots, log
-truncation and snapshot installs.
+The tests that kill or upgrade nodes under load run it, so that even a few seconds of writes cause
+snapshots, log truncation and snapshot installs.
 """
 
 from functools import partial

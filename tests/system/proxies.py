@@ -1,4 +1,8 @@
-"""Adapts the example configurations in configs/proxy, to run nginx or HAProxy on loopback."""
+"""Adapts the example configurations in configs/proxy, to run nginx or HAProxy on loopback.
+
+The tests that put a reverse proxy in front of the nodes use this, so that they check the same files
+that users copy.
+"""
 
 import shutil
 import subprocess
@@ -8,7 +12,7 @@ EXAMPLES = Path(__file__).parents[2] / "configs" / "proxy"
 
 
 def make_certificate(folder):
-    """One self-signed certificate serves the proxy and the nodes, and is their CA."""
+    """Write a self-signed certificate for the proxy and the nodes. Return its copy as a CA file."""
     command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test"
         " -keyout proxy.pem.key -out proxy.pem -addext keyUsage=keyCertSign,digitalSignature"
@@ -19,7 +23,10 @@ def make_certificate(folder):
 
 
 def configure_proxy(proxy, folder, listen_address, settings):
-    """Write the example's configuration for these nodes, and return the proxy's arguments."""
+    """Write the example's configuration for these nodes, and return the proxy's arguments.
+
+    `proxy` is "nginx" or "haproxy", and `settings` has the settings of each node.
+    """
     (example,) = EXAMPLES.glob(f"{proxy}.*")
     text = example.read_text().replace("/etc/shard-coordinator/", f"{folder}/")
     addresses = {

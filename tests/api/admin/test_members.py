@@ -3,6 +3,8 @@
 Moving a member gives it new Raft and API addresses. Adding one raises the log format to 2. The
 nodes are real, are named n0, n1 and so on, and store their state on disk. `Operator` is the kit's
 client for operators.
+
+The tests also cover what `shardctl cluster check` and `shardctl status` report about the members.
 """
 
 import asyncio
@@ -218,6 +220,7 @@ async def test_clients_do_not_mistake_a_node_of_another_cluster_for_a_member(tmp
 
 
 async def test_status_explains_the_hold_after_a_restart_of_all_nodes(tmp_path):
+    """The nodes' disks may be old copies, so no assignments are delivered for one lease."""
     async with (
         running_cluster(tmp_path, size=1) as (node, _, _),
         Operator(node.settings.api_url) as operator,

@@ -83,6 +83,7 @@ async def tokens(tmp_path_factory: pytest.TempPathFactory) -> TokensFile:
     tokens = write_tokens_file(tmp_path_factory.mktemp("tokens"))
     for role in Role:
         tokens.add(f"any-{role}", role=role.value)
+        # A token for metrics cannot be limited to namespaces.
         if role is not Role.METRICS:
             tokens.add(f"mine-{role}", role=role.value, namespaces=["mine"])
     return tokens
@@ -178,6 +179,7 @@ async def test_each_role_can_use_exactly_its_routes(tokens: TokensFile, client: 
                 assert repr(route.permission.value) in body["detail"]
 
 
+# A token's scope is the namespaces that it is limited to.
 ROLES_WITH_A_SCOPE = [role for role in Role if role is not Role.METRICS]
 
 

@@ -55,6 +55,7 @@ async def test_invalid_parameters_are_rejected_before_any_lookup(api: ApiClient)
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_every_action_rejects_a_malformed_idempotency_key(api: ApiClient):
+    """An action is a route by which an operator changes something. This key is too long."""
     for route in ROUTES:
         if route.is_action:
             response = await api.request(

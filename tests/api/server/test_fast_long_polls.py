@@ -209,7 +209,7 @@ async def test_pipelining_during_a_poll_keeps_order_and_detects_disconnects(
         assert fast_path_counts == {"accepted": 1}
         writer.write(encode(f"{urls.ns_path}/routing", request_id="b"))
         await writer.drain()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # lets the node read the second request
         await wait_for_polls(api, count=1)  # now on the ordinary path
         await api.post(f"{urls.ns_path}/shards", {"keys": ["a"]})
         assert await read_ids_of_ok_responses(reader, count=2) == ["a", "b"]

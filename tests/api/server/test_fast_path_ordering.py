@@ -133,7 +133,7 @@ async def test_request_behind_a_pending_one_waits_its_turn(
         await confirmations.wait_until_pending()
         writer.write(encode_get(f"{ns_path}/shards/7/owner", request_id="b"))
         await writer.drain()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # time for "b" to overtake "a", which it must not
         await confirmations.deliver_one()
         assert await read_ids_of_ok_responses(reader, count=2) == ["a", "b"]
 
@@ -164,7 +164,7 @@ async def test_disconnect_cancels_the_pending_confirmation(
         writer.write(encode_heartbeat(ns_path, sequence=2, request_id="a"))
         await confirmations.wait_until_pending()
     await until(lambda: confirmations.cancelled_count == 1)
-    await confirmations.deliver_one()  # must be harmless
+    await confirmations.deliver_one()  # a late confirmation must not raise
 
 
 @pytest.mark.parametrize("address", ["e1:1", "e2:1"], ids=["same address", "new address to commit"])
@@ -184,7 +184,7 @@ async def test_a_stopping_listener_waits_for_a_pending_response(
             writer.write(encode_heartbeat(ns_path, sequence=2, request_id="a", address=address))
             await confirmations.wait_until_pending()
             stopping = asyncio.create_task(node._listener.stop())
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)  # time to stop, if the listener did not wait
             assert not stopping.done()
             await confirmations.deliver_one()
             assert await read_ids_of_ok_responses(reader, count=1) == ["a"]
@@ -211,7 +211,7 @@ async def test_pending_heartbeat_gets_503_when_the_node_stops(
             )
             await confirmations.wait_until_pending()
             stopping = asyncio.create_task(node.stop())
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)  # lets the node stop leading
             await confirmations.deliver_one()
             response = await asyncio.wait_for(reader.read(), PATIENCE_S)
             assert response.startswith(b"HTTP/1.1 503 ")

@@ -34,7 +34,7 @@ def test_newest_queued_handshake_starts_next(full_queue: HandshakeQueue[str]):
 
     # A removed handshake never starts. Of two free slots, one therefore remains for a newcomer.
     full_queue.remove("older")
-    full_queue.remove("older")  # removing twice is harmless
+    full_queue.remove("older")  # a second removal must not raise or free a slot
     for number in range(2):
         full_queue.remove(f"running-{number}")
     assert [full_queue.next(now=0.7), full_queue.next(now=0.7)] == ["newer", None]

@@ -40,6 +40,7 @@ async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
             result = await run_cluster_check(url)
             assert result.status == 1, result.out
             assert f"{faulty.settings.node.name} cannot write its journal" in result.out
+    # That warning is only for nodes without a journal.
     assert "state_in_memory" not in caplog.text
 
 

@@ -1,6 +1,7 @@
 """`shardctl cluster raise-epoch-floor N` raises every epoch above N, without stopping shards.
 
-Operators use it when a fenced store has seen higher epochs than the cluster now assigns.
+Operators use it when a store that rejects former owners has seen higher epochs than the cluster now
+assigns, and so rejects the current owners too.
 
 `shardctl` runs a command line against a real node, in the test's own `namespace`, and returns its
 exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err`). `new_executor`

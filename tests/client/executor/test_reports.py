@@ -83,7 +83,7 @@ async def settled_service(**options):
         async with cluster.executor(
             "a", on_start=service.start, on_stop=service.stop, transport=service, **options
         ):
-            await asyncio.sleep(40)
+            await asyncio.sleep(40)  # until the starts no longer cause extra reports
             await service.wait_for_report()
             yield service
 

@@ -7,6 +7,9 @@ stop). A shard handle's `may_act()` says whether the executor may work on it now
 `fake` is a scripted coordinator, and `virtual_time.skip` simulates the stall. While
 `fake.heartbeat_override` is set, every heartbeat gets that response. `executor.running()` maps each
 started shard to its epoch.
+
+`fake.assign` replaces all assignments, so without arguments it takes every shard away. The executor
+begins with the shards a and b.
 """
 
 import asyncio
@@ -197,7 +200,7 @@ async def test_may_act_is_false_inside_on_lease(fake):
     ) as executor:
         await until(lambda: len(executor.running()) == 2)
         fake.lease_ttl_s = 2.0  # the stops begin 0.2 s before its end
-        await fake.wait_for_heartbeats(3)
+        await fake.wait_for_heartbeats(3)  # so that the executor has the longer lease
         fake.heartbeat_override = error_response(503, "no_leader")
         await until(lambda: observed)
         # Neither shard may act, although a little of the lease is left for the stops.

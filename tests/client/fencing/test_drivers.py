@@ -3,6 +3,8 @@
 Its `admit` records a shard's epoch in the table `shard_fence`, and raises `FencedOut` if a higher
 one is there. Every test runs once for each driver and row type in `DRIVERS`. `db` is an empty
 database, and `open_client` connects to it with that driver.
+
+`token(epoch)` names a shard of the namespace "jobs", and the epoch under which a writer owns it.
 """
 
 import pytest
@@ -39,6 +41,7 @@ async def test_only_lower_epochs_are_rejected(db: Database, open_client):
 
 async def test_autocommit_needs_an_explicit_transaction(db: Database, open_client):
     async with open_client(db, autocommit=True) as client:
+        # A first, a repeated and a higher epoch must each notice the missing transaction.
         for epoch in (5, 5, 6):
             with pytest.raises(RuntimeError, match="begin a transaction"):
                 await client.admit(token(epoch))

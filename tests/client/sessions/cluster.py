@@ -1,4 +1,7 @@
-"""The cluster for random operator sessions: three real nodes with TLS, and three executors.
+"""The cluster on which random `shardctl` commands are tested: three TLS nodes, three executors.
+
+An *operator session* is a random sequence of `shardctl` commands, which test_sessions.py runs to
+check the effect of each. The executors all serve `SERVED_NAMESPACE`.
 
 The nodes use the files that the `init` command writes. `read_facts` returns everything that
 operators can set, as a dict from a `Fact` to its value, so that a session can compare the state
@@ -60,6 +63,7 @@ def facts_of(name, namespace):
         facts[Fact(name, "pool", pool.name)] = zone
     if info.pause:
         facts[Fact(name, "pause", "balancer")] = hours_left(info.pause.until_ms)
+    # A restore from a backup has begun but not finished, which keeps the claim window open.
     if info.is_restoring:
         facts[Fact(name, "restore", "unfinished")] = True
     for subject, actions in (("drain", namespace.drains), ("cordon", namespace.cordons)):
@@ -92,6 +96,7 @@ class SessionCluster:
 
     def __init__(self):
         self.callbacks, self.executors, self.nodes = CallbackLog(), {}, []
+        # By file name, what each backup or export that the session has written should contain.
         self.saved_files: dict[str, SavedFile] = {}
         # By namespace, the plan for undoing each operator action so far.
         self.undo_plans: dict[str, list[Plan]] = defaultdict(list)
@@ -100,7 +105,7 @@ class SessionCluster:
         write_node_files(api_ports.values())
         self.endpoints = [f"https://127.0.0.1:{port}" for port in api_ports.values()]
         self.raft_addresses = {name: f"127.0.0.1:{port + 1}" for name, port in api_ports.items()}
-        # Commands may add a member n4, which never starts.
+        # Commands may add a member n4, which never starts, or give a member an unused address.
         self.unused_addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
         self.raft_addresses["n4"] = self.unused_addresses[0]
 
@@ -182,7 +187,7 @@ class SessionCluster:
         return ids
 
     def keys_by_executor(self):
-        return {name: set(member.running()) for name, member in self.executors.items()}
+        return {name: set(executor.running()) for name, executor in self.executors.items()}
 
     def epochs(self):
         """Return the epoch of every running shard."""
@@ -231,6 +236,7 @@ class SessionCluster:
         owned_keys = {name: set(served.owned(name)) for name in ZONE_BY_EXECUTOR}
         leader_loop = self.leader.leader
         controller = leader_loop.current()
+        # `now` matters only if this call has to create the soft state.
         soft_state = controller.soft_state(served, now=0)
         return (
             len(applied_indexes) == 1  # all nodes have applied the same entries

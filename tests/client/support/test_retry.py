@@ -26,6 +26,7 @@ def test_delays_are_jittered_below_a_doubling_capped_bound():
 
 
 def test_retry_after_is_respected_and_jittered():
+    """`spread_s` turns the delay that a node requested into the time to wait."""
     rng = random.Random(1)
     waits = [spread_s(2.0, rng) for _ in range(500)]
     # Jitter adds up to 50 %.

@@ -1,5 +1,7 @@
 """An import of shards is sent in batches, but is checked as a whole and keeps pins and loads.
 
+An import creates a namespace's shards from a list of records, and an export returns such a list.
+
 A `ShardRecord` is one row of an import or export. Its `executor` is the preferred owner, for which
 an unassigned shard waits. `LocalCluster` is an in-process coordinator on virtual time.
 """

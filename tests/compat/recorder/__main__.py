@@ -1,5 +1,8 @@
 """Writes every compatibility fixture into the folder given as the only argument.
 
+The fixtures record a release's interfaces, stored data and Raft messages. The tests in tests/compat
+check that the current code is still compatible with them.
+
 `tests/compat/record.py` runs this package inside an unpacked release, so its imports are that
 release's code.
 """
@@ -17,9 +20,11 @@ from tests.compat.recorder import interfaces, journal, records, replays, transfe
 
 
 def write(name, value):
+    """Write a .json file as text, and any other as gzipped bytes or MessagePack."""
     if name.endswith(".json"):
         data = f"{json.dumps(value, indent=1, sort_keys=True)}\n".encode()
     else:
+        # A fixed `mtime` makes equal contents give equal files.
         data = gzip.compress(
             value if isinstance(value, bytes) else msgspec.msgpack.encode(value), mtime=0
         )

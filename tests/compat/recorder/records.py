@@ -3,10 +3,9 @@
 Every field gets a non-default value and every enum value occurs, so `test_stored_data.py` notices
 any field that the current code would lose. A *variant* is the number of one such sample of a type.
 
-This runs inside an unpacked release. `codec._PARTS` maps the tag of each snapshot part to its type,
-and `image()` is the copy of the state from which a snapshot is written. `pack_chunk` encodes part
-of a checkpoint of shard loads. In a routing table, `owners` maps a key to its executor and epoch,
-and `moving` to the target of its handoff.
+This runs in a copy of an earlier release's source, so the imports are that release's code.
+`codec._PARTS` maps the tag of each snapshot part to its type, and `image()` is the copy of the
+state from which a snapshot is written.
 """
 
 import itertools
@@ -75,6 +74,7 @@ def record_commands():
     for kind in get_args(Command):
         # Booleans come from the four low bits of the variant, so 16 give all their combinations.
         entries = [build_sample(kind, variant) for variant in range(16)]
+        # `Once` wraps a command with an idempotency key.
         entries.append(Once(key="key", digest="digest", command=entries[-1]))
         recorded[codec.COMMAND_TAGS[kind]] = [encode_entry(entry) for entry in entries]
     return recorded
@@ -87,6 +87,7 @@ def record_snapshot():
     what the release itself writes. Shards and tenures (past ownerships) are stored without field
     names, so they are also listed with them.
     """
+    # The header's `format` is the version of the encoding, so it cannot be an arbitrary number.
     parts = [("head", msgspec.structs.replace(build_sample(codec._Header, 0), format=2))]
     for variant in range(VARIANTS):
         for tag, kind in codec._PARTS.items():
@@ -99,6 +100,7 @@ def record_snapshot():
                 parts.append((tag, body))
     parts.append(("end", codec._End(len(parts))))
     image = decode_snapshot(map(msgspec.msgpack.encode, parts)).image()
+    # A checkpoint of loads has (shard key, mean, weight) entries, which `pack_chunk` encodes.
     loads = [("orders", 2.5, 1.0), ("zürich", 0.125, 0.2)]
     return {
         "parts": list(codec.encode_snapshot(image)),
@@ -113,6 +115,7 @@ def record_snapshot():
 
 
 def record_table_file():
+    """Return the bytes of the file in which a router saves its routing table."""
     table = RoutingAnswer(
         kind="snapshot",
         cursor="0123456789abcdef:42",
@@ -120,6 +123,7 @@ def record_table_file():
             "a": RoutedExecutor("a:80", "host-a", "zone-a", "leaving"),
             "b": RoutedExecutor("b:80", "host-b", "zone-b"),
         },
+        # `owners` maps a key to its executor and epoch, and `moving` to its handoff's target.
         owners={"zürich": ("a", 2**53 - 1)},
         moving={"zürich": "b"},
         parked=["parked"],

@@ -130,7 +130,7 @@ def _format_2_history(state):
     yield commands.CloseIncarnation(
         cause=CloseCause.LEFT, placements=(), reserve_s=5.0, is_batched=True, **executor
     )
-    for _ in range(count // 200 + 1):
+    for _ in range(count // 200 + 1):  # a batch has 200 shards
         yield commands.ContinueRemoval(placements=(), **executor)
     # "a" returns, and is granted two of the reserved shards.
     yield commands.JoinExecutor(
@@ -148,6 +148,7 @@ def _record(machine, entries):
     """
     steps, effective, previous_parts = [], set(), None
     for entry in entries:
+        # `readable` is the newest format that all nodes can read.
         payload = compress_entry(encode_entry(entry), readable=2)
         stored_format = machine.state.format
         steps.append({"entry": payload, "outcome": machine.apply(len(steps) + 1, payload)})

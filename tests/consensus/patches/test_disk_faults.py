@@ -34,6 +34,7 @@ def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
     with pytest.raises(NotLeader):
         harness.propose(b"refused")
     confirmed_terms = []
+    # `confirm` calls back with the term once a quorum confirms the leader, or with None.
     harness.raft.confirm(confirmed_terms.append)
     harness.advance(0.7)
     assert harness.take_sent() == []
@@ -82,6 +83,7 @@ def test_a_follower_with_a_full_disk_ignores_messages_until_there_is_room():
 
 @pytest.mark.parametrize("is_stored", [True, False])
 def test_an_io_error_is_fatal_before_anything_is_sent(is_stored):
+    """A write that reports an error may still have reached the disk (`is_stored`)."""
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.step()

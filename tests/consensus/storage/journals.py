@@ -1,4 +1,7 @@
-"""Open SQLite journals (a node's Raft state on disk), fill them and copy them."""
+"""Open SQLite journals (a node's Raft state on disk), fill them and copy them.
+
+The tests of the SQLite storage use these to prepare journals, which they then reopen or damage.
+"""
 
 import contextlib
 import shutil
@@ -28,7 +31,10 @@ def opened_journal(folder, node="n1"):
 
 
 def make_entries(first, count, term=1, size=20):
-    """Build consecutive log entries, whose payload of `size` bytes depends on the index."""
+    """Build consecutive log entries, whose payload of `size` bytes depends on the index.
+
+    An entry is (command, index, term). A command's first byte is its type, 0 for a regular one.
+    """
     return [
         (b"\0" + bytes([index % 251]) * size, index, term) for index in range(first, first + count)
     ]
@@ -42,9 +48,9 @@ def copy_as_if_killed(folder, to):
 
 
 def journal_after_crash(folder):
-    """Return a journal folder as a kill leaves it after six steps.
+    """Return a journal folder as a kill leaves it after six commits.
 
-    Step n stores term n, a vote for "v{n - 1}" and three entries.
+    Commit n stores term n, a vote for "v{n - 1}" and three entries.
     """
     with opened_journal(folder) as (file, _):
         for number in range(6):

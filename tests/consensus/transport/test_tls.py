@@ -204,6 +204,7 @@ async def test_an_unfinished_handshake_is_closed_at_the_handshake_timeout(n1: Lo
 async def test_the_oldest_unfinished_handshake_is_evicted_so_members_can_connect(
     n1: LoneMember, cert_dir
 ):
+    """A node keeps at most `unidentified_max` connections that have not identified themselves."""
     oldest, *_ = [await n1.connect() for _ in range(n1.link_policy.unidentified_max + 1)]
     assert await oldest.read_until_closed() == b""
     await n1.connect_as_member("n2", tls=tls_client_of(cert_dir, "n2"))

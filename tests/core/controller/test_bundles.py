@@ -103,7 +103,7 @@ def test_a_heavy_shard_is_placed_alone():
         state, {key: 500.0 if key == "7" else 1.0 for key in namespace.shards}
     )
     fleet = build_fleet(namespace, soft, now=0.0)
-    assert place_bundles(soft, fleet, [], size=4) == []
+    assert place_bundles(soft, fleet, [], size=4) == []  # an empty backlog places nothing
     assert len(place_bundles(soft, fleet, [*namespace.shards.values()], size=4)) == 41
     # The 40 light shards are split between the other two.
     assert sorted(fleet.loads.values()) == [20.0, 20.0, 500.0]

@@ -158,6 +158,7 @@ def test_a_drain_completes_after_a_leader_change_at_any_moment(
 def test_a_leader_change_during_a_restart_and_a_loss_leaves_nothing_stuck(
     policy: Policy,
 ) -> None:
+    # The election happens at ten moments, from before the old leases expire until after.
     for after_ticks in range(0, 130, 13):
         world = World(executors=3, shards=9, policy=policy).run_until_settled()
         world.apply_command(cmd.drain("e3"))

@@ -3,6 +3,10 @@
 The planner is a pure function from executors and their shards to a `Plan` of moves. *Fine tuning*
 is its routine balancing, as opposed to the urgent plans that relieve an overload. The `options` of
 the functions here are fields of `PlanOptions`.
+
+Among the options, `budget` is the most moves in a plan. Balancing starts if a move would close a
+load gap of `start_gap`, and continues down to `stop_gap`. Both are fractions of the mean executor
+load. The planner works in slices, and `run_to_completion` runs them all.
 """
 
 from collections.abc import Mapping, Sequence

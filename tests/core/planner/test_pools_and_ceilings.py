@@ -78,6 +78,7 @@ REGRESSION_SEED = 1048
 back instead, the passes would never end."""
 
 
+# An urgent pass relieves an overload, and a routine one evens out the remaining differences.
 @pytest.mark.parametrize("is_urgent", [False, True], ids=["routine", "urgent"])
 @pytest.mark.parametrize("seed", [*range(40), REGRESSION_SEED])
 def test_passes_on_a_random_fleet_respect_the_budget_pools_and_ceilings_and_converge(

@@ -8,6 +8,9 @@ the owner once the shard's lease has expired.
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. An outcome's `count`
 is the number of shards that the command affected. A shard's `cause` is the reason for its last
 move, and `next_cause` that of the handoff in progress. `image()` is a comparable copy of the state.
+
+`duties_by_key` says whether an executor is told to "run", "prepare" or "release" each shard. A
+`Claim` here is just the key and epoch by which a command names a shard.
 """
 
 import pytest

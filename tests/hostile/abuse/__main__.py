@@ -2,7 +2,8 @@
 
 `python -m tests.hostile.abuse --seconds 30 [--json]`. The attackers connect to the leader of three
 nodes while legitimate executors send it 160 heartbeats per second. Authentication is off, which
-models a stolen token. Exits with 0 if the targets are met.
+models a stolen token. Exits with 0 if heartbeats stay fast, leases, owners and the leader are kept,
+memory and long polls stay bounded, and the connections are freed afterwards.
 """
 
 import argparse
@@ -29,13 +30,16 @@ from tests.rig.results import Measurement, percentile, print_measurements, print
 QUIET_S: Final = 5.0
 """How long heartbeats are measured before the attack, and again after it."""
 P99_MAX_MS: Final = 250.0
+"""The limit on the 99th percentile of heartbeat latency during the attack."""
 MEMORY_MAX_MB: Final = 400.0
 """Allowed growth during the attack: about 40 KiB for each of 9,000 connections, plus the budget for
 large responses (`[limits]`)."""
 MEMORY_TLS_MAX_MB: Final = 800.0
 """TLS adds 25 KiB per connection, and 130 KiB more for each of the 2,000 that send at full rate."""
 WAITERS_MAX: Final = 3_000
+"""The nodes' limit on open long polls, which the attack exceeds."""
 RECOVERY_S: Final = 30.0
+"""How long the leader may take to free connections and long polls after the attack."""
 LIMITS: Final = f"[limits]\nwatch_waiters = {WAITERS_MAX}\n"
 NAMESPACE: Final = "honest"
 

@@ -67,7 +67,7 @@ PARK_RETRY_S: Final = dict.fromkeys(FIRST_DELAY_S, 2.0)
 """Replaces `FIRST_DELAY_S`, the leader's delays before it retries a poison shard that it parked, so
 that the retry happens within a run."""
 STABLE_LEASES: Final = 1.5
-"""How long the system must stay converged."""
+"""How long the system must stay converged, as a multiple of the lease."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +177,8 @@ class Scenario:
         self.script: list[Event] = [
             event for event in drawn if only is None or event.number in only
         ]
+        # After old journals or clocks set back, epochs keep rising only if an executor survives to
+        # report the highest one. Scripts with such faults therefore skip the epoch checks.
         self.checker.epochs_may_drop = any(
             event.kind in EPOCHS_NEED_SURVIVORS for event in self.script
         )
@@ -244,7 +246,7 @@ class Scenario:
         self.convergence.lookups = lookups
         self._clients.append(lookups)
         for program in self.executors.values():
-            program.work = serve_request
+            program.work = serve_request  # runs as a task once a shard has started
 
     def _on_response(self, description: str, response: Response) -> None:
         self.responses += 1
@@ -289,6 +291,8 @@ class Scenario:
 
     def _run(self) -> None:
         world = self.world
+        # If the entry that lengthened the lease were lost, a recovery would wait only for the
+        # shorter lease. That is a documented limit, so scripts that lose state avoid it.
         self.actions.may_lengthen_lease = not any(
             event.kind in STATE_LOSING_FAULTS for event in self.script
         )
@@ -380,6 +384,6 @@ def _intercept_logged_errors(record: Callable[[str, BaseException | None], None]
 def run_seed(
     seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
 ) -> Outcome:
-    """Run one seed with the named rules disabled."""
+    """Run one seed without the named safety rules. `only` selects lines of its script."""
     with rules.disabled(without):
         return Scenario(seed, only).run()
