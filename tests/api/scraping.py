@@ -1,4 +1,4 @@
-"""Reads a node's Prometheus metrics."""
+"""Reads a node's Prometheus metrics over HTTP, so that tests can assert on their values."""
 
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample

@@ -1,6 +1,7 @@
 """Writes tokens files, which list the credentials that a node's API accepts.
 
-An entry has a label, the hash of a secret token, a role and optional limits.
+Tests use them to run nodes with authentication. An entry has a label, the hash of a secret token, a
+role and optional limits.
 """
 
 from collections.abc import Mapping
@@ -22,6 +23,7 @@ class TokensFile:
         return self.secrets[label]
 
     def add(self, label: str, **fields: Any) -> str:
+        """Add an entry with fields such as `role` and `namespaces`, and return its new secret."""
         secret = generate_token()
         self.secrets[label] = secret
         entry = {"sha256": hash_token(secret).hex(), **fields}
@@ -44,6 +46,7 @@ class TokensFile:
         return f'[security]\ntokens_file = "{self.path}"\n'
 
     def bearer(self, label: str) -> dict[str, str]:
+        """Return the HTTP header that authenticates a request with this token."""
         return {"Authorization": f"Bearer {self[label]}"}
 
 

@@ -1,6 +1,8 @@
 """The FastAPI application of the middleware tests, with one route for each kind of request.
 
-The tests add `ShardMiddleware`, which takes the shard key from paths under `/k/{key}`.
+The tests add `ShardMiddleware`, which makes each web worker an executor. It takes the shard key
+from paths under `/k/{key}`, and forwards the request to the worker that owns that shard. Handlers
+find the shard and the application's state for it in `request.state`.
 """
 
 # ruff: noqa: FAST003 - the middleware reads the key
@@ -40,10 +42,12 @@ def build_app(name, events, slow_requests_may_end):
 
     @app.get("/plain")
     async def plain():
+        """A route without a shard key."""
         return name
 
     @app.get("/k/{key}")
     async def describe(request: Request):
+        """Report what the handler sees, so that tests can check what forwarding preserves."""
         return {
             "worker": name,
             "shard": request.state.shard.key,
@@ -52,7 +56,7 @@ def build_app(name, events, slow_requests_may_end):
             "lifespan_state": getattr(request.state, "opened_by", None),
             "client": request.client.host,
             "url": str(request.url),
-            "x-tag": request.headers.getlist("x-tag"),
+            "x-tag": request.headers.getlist("x-tag"),  # a header that a test sends twice
         }
 
     @app.post("/k/{key}/digest")
@@ -62,11 +66,13 @@ def build_app(name, events, slow_requests_may_end):
 
     @app.get("/k/{key}/bytes")
     async def many_bytes(count: int, status: int = 200):
+        """Respond with `count` blocks of 250 bytes."""
         events.append("bytes called")
         return Response(bytes(range(250)) * count, status)
 
     @app.get("/k/{key}/fail")
     async def fail():
+        """Raise the kit's error for a wrong owner, which must not make the middleware retry."""
         events.append("fail called")
         raise Misdirected("raised by the application")
 
@@ -92,6 +98,8 @@ def build_app(name, events, slow_requests_may_end):
 
     @app.get("/k/{key}/stream")
     async def stream(kind: str = "text/event-stream", size: int = 1, pause_s: float = 600):
+        """Send chunks forever. With the default pause, a test sees only the first one."""
+
         async def chunks():
             while True:
                 events.append("chunk sent")

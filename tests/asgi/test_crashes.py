@@ -7,6 +7,9 @@ lease outlasts the tests, so only the lock can explain a failover.
 `servers` runs web servers as processes in `servers.folder`. Their application, `PID_APP`, responds
 with its process ID, and creates the file `KEY-in-PID` when a shard starts. It always runs the shard
 "job". A request for the key "fork" leaves a child process behind, which must not keep the lock.
+
+`dev_node` is an operator client of a one-node cluster for those servers, and `http` is an HTTP
+client. With `STICKY`, the application routes by the header `x-session` instead of by shard key.
 """
 
 import asyncio

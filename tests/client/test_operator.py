@@ -119,7 +119,8 @@ async def test_the_balancer_is_paused_and_resumed(operator, namespace):
 
 async def test_balancer_previews_and_explanations_work_without_executors(operator, namespace):
     await operator.declare_shards(namespace, ["a"])
-    # A plan's `stopped` is the reason why it has no further move.
+    # The level "tight" plans for an almost perfect balance. A plan's `stopped` is the reason why it
+    # has no further move.
     assert (await operator.balance_plan(namespace, level="tight")).stopped == "no_executors"
     # A what-if plans for another executor count and policy. `stop_gap`, the imbalance at which
     # balancing ends, is an arbitrary field that the plan repeats.

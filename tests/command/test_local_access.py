@@ -60,6 +60,7 @@ def test_machines_that_share_a_home_folder_have_their_own_nodes(tmp_path, monkey
 
 
 def test_a_missing_extra_is_named_with_its_packages(monkeypatch):
+    # Pretend that the packages of the optional extra `server`, which a node needs, are missing.
     monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
     with pytest.raises(errors.ShardCoordinatorError, match=r"\[server\]") as raised:
         Operator()

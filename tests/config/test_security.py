@@ -1,7 +1,8 @@
 """Settings that expose a node beyond loopback need TLS and tokens, or `security.insecure`.
 
-Nothing is bound here. `MINIMAL` is the smallest valid settings file, with the node "n1" on
-loopback, and `parse_errors` returns all errors of a file.
+The TLS settings must also be complete. The `peer_` settings protect Raft traffic between nodes, and
+the `api_` settings the HTTP API. Nothing is bound here. `MINIMAL` is the smallest valid settings
+file, with the node "n1" on loopback, and `parse_errors` returns all errors of a file.
 """
 
 import pytest

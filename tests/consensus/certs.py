@@ -1,4 +1,7 @@
-"""TLS settings from a folder that holds `ca.pem`, and `NAME.pem` and `NAME.key` for each node."""
+"""Builds TLS settings for tests of Raft nodes, and for clients that connect to them.
+
+Each `folder` holds `ca.pem`, and `NAME.pem` and `NAME.key` for each node.
+"""
 
 import shutil
 import ssl
@@ -24,7 +27,10 @@ def copy_certificates(folder, to):
 
 
 def tls_client_of(folder, node=None, version=ssl.TLSVersion.TLSv1_3):
-    """Return a client TLS context, with the certificate of `node` or with none."""
+    """Return a client TLS context, with the certificate of `node` or with none.
+
+    It trusts any server, so that only the server's checks can fail the handshake.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -35,7 +41,7 @@ def tls_client_of(folder, node=None, version=ssl.TLSVersion.TLSv1_3):
 
 
 class TlsCluster(Cluster):
-    """A cluster whose nodes have their certificates from `folder`."""
+    """In-process Raft nodes that connect over TLS, with their certificates from `folder`."""
 
     def __init__(self, folder, size=3, **settings):
         super().__init__(size, **settings)

@@ -1,4 +1,7 @@
-"""Encode and decode Raft snapshots in one call."""
+"""Encodes and decodes Raft snapshots in one call, for tests that send or inspect them.
+
+The product does this in slices, one *part* of the serialized state at a time.
+"""
 
 from coordinator.consensus.storage.snapshot_format import (
     LastEntries,
@@ -18,7 +21,10 @@ def encode_snapshot(entries: LastEntries, *parts: bytes) -> bytes:
 
 
 def encode_snapshot_up_to(index: int, term: int, state: bytes = b"[]") -> bytes:
-    """Encode a snapshot whose last two entries, `index` and the one before, are of `term`."""
+    """Encode a snapshot whose last two entries, `index` and the one before, are of `term`.
+
+    The default `state` is that of the tests' state machine when empty: a JSON list of no values.
+    """
     return encode_snapshot((entry(index - 1, term), entry(index, term)), state)
 
 

@@ -1,5 +1,8 @@
 """Consistency checks that the replicated state must pass after every command.
 
+The test helpers that apply commands, and the property tests, run these checks to catch a rule that
+corrupts the state.
+
 Each function returns a message for each violation, so an empty list means consistent. In the
 `rules` tuples, a condition that must hold is paired with the message for when it does not.
 """
@@ -22,6 +25,7 @@ def invariant_violations(state: ClusterState) -> list[str]:
     errors: list[str] = []
     for name, namespace in state.namespaces.items():
         errors.extend(f"{name}: {message}" for message in namespace_violations(namespace))
+        # Epochs and revisions come from the counters `next_epoch` and `next_revision`.
         newest = max((s.epoch for s in namespace.shards.values()), default=0)
         if newest >= state.next_epoch:
             errors.append(f"{name}: epoch {newest} was never handed out")
@@ -72,6 +76,8 @@ def namespace_violations(namespace: NamespaceState) -> list[str]:
 
 
 def _executor_violations(namespace: NamespaceState, record: Executor) -> list[str]:
+    # `closed` says why an incarnation ended. `predecessor` is the earlier incarnation whose end
+    # this one is waiting for.
     reservation = namespace.reservations.get(record.id)
     close_cause = namespace.closed.get((record.id, record.incarnation))
     rules = (

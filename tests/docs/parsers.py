@@ -1,4 +1,8 @@
-"""The argparse parsers of the `shard-coordinator` program."""
+"""The argparse parsers of the `shard-coordinator` program.
+
+The tests of the documentation use them to generate the command reference, and to check the commands
+that the pages show.
+"""
 
 import argparse
 
@@ -7,6 +11,7 @@ from coordinator.command import cert, dev, init, token
 from coordinator.demo import command as demo
 
 NODE_PARSER = node._parser()
+"""The parser of the program without a subcommand, which runs a node."""
 # Each of these subcommands has a parser of its own, which the node's parser does not include.
 SUBCOMMAND_PARSERS = [module._parser() for module in (cert, dev, demo, init, token)]
 

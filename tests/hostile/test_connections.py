@@ -221,7 +221,7 @@ async def test_closed_connection_leaves_no_cyclic_garbage(
         await until(lambda: listener.count == open_connections)
         clients.close_all()
         await until(lambda: listener.count == 0)
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # let the closed connections' tasks end
         assert not [item for item in collected_garbage() if isinstance(item, HttpConnection)]
 
 

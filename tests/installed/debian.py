@@ -87,7 +87,7 @@ class BootedDebian:
         ).returncode  # fmt: skip
 
     def unit_property(self, name: str) -> str:
-        """Return a property of the systemd unit."""
+        """Return a property of the node's systemd unit, such as `ActiveState`."""
         return self.execute(f"systemctl show --property={name} --value shard-coordinator")
 
     def wait_for_unit_property(
@@ -105,6 +105,8 @@ class BootedDebian:
 @contextmanager
 def booted(system: Path) -> Iterator[BootedDebian]:
     """Boot the system in a container with a private network."""
+    # `--register=no` and `--keep-unit` let this work on a host that does not run systemd itself.
+    # SIGRTMIN+3 asks the container's systemd for an orderly shutdown.
     container = subprocess.Popen(
         [shutil.which("systemd-nspawn") or "", "--quiet", f"--directory={system}",
          "--private-network", "--register=no", "--keep-unit", "--kill-signal=SIGRTMIN+3", "--boot"],

@@ -1,4 +1,4 @@
-"""Builds log records, and formats them as the node does."""
+"""For the tests of the node's logging: builds log records, and formats them as the node does."""
 
 import json
 import logging
@@ -8,12 +8,15 @@ from coordinator.logs.formatters import JsonFormatter, TextFormatter
 
 COORDINATOR_LOGGER = "coordinator.leader"
 LIBRARY_LOGGER = "aiohttp.server"
+"""A logger of a third-party library, whose records the node formats too."""
 
 
 def make_record(
     template: str, *args: Any, name: str = COORDINATOR_LOGGER, level: int = logging.INFO
 ) -> Any:
-    return logging.LogRecord(name, level, "file.py", 1, template, args, None)
+    return logging.LogRecord(
+        name, level, pathname="file.py", lineno=1, msg=template, args=args, exc_info=None
+    )
 
 
 def as_json(record: logging.LogRecord) -> dict[str, Any]:

@@ -36,6 +36,7 @@ def render_tables(title: str, metrics: Definitions, suffix: str = "") -> str:
 
 def render_reference() -> str:
     parts = (
+        # `OTHERS` holds `build_info`, which the page lists with the gauges.
         render_tables("Gauges", {**GAUGES, **OTHERS}),
         render_tables("Counters", COUNTERS, "_total"),
         render_tables("Histograms", HISTOGRAMS),

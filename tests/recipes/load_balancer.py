@@ -1,4 +1,8 @@
-"""A round-robin load balancer without sticky sessions, as a recipe's workers might have."""
+"""A round-robin HTTP load balancer without sticky sessions.
+
+The tests of the example applications in docs/recipes.md put it in front of several web workers, so
+that consecutive requests of one client reach different workers.
+"""
 
 import asyncio
 import contextlib
@@ -30,7 +34,9 @@ class LoadBalancer:
     async def _relay(self, from_client, to_client):
         with contextlib.closing(to_client), contextlib.suppress(OSError, EOFError):
             head = await from_client.readuntil(b"\r\n\r\n")
-            if b"\nupgrade:" not in head.lower():  # allow one request per connection
+            # Except for a WebSocket, make the worker close the connection after one request.
+            # The client's next request then needs a new connection, which goes to the next worker.
+            if b"\nupgrade:" not in head.lower():
                 head = re.sub(rb"(?i)\nconnection:.*", b"", head).removesuffix(b"\r\n")
                 head += b"Connection: close\r\n\r\n"
             ports = list(self._port_by_worker.values())

@@ -1,5 +1,8 @@
 """Executors that send the same requests as the client library (the kit) but run no shards.
 
+The benchmarks use them to put the load of a large fleet on real nodes. A *group* is a number of
+such executors with the same settings.
+
 10,000 executors built on the kit need about ten cores; these share one. They join, renew their
 leases, report constant loads and poll for assignments. Their timeouts, retry delays and load report
 schedule come from the kit's own functions. They never acknowledge a handoff, and never rejoin after
@@ -84,6 +87,7 @@ class SimulatedExecutor:
         self.renewed_at = NEVER
         """When the last successful heartbeat was sent."""
         self.is_refused = False
+        """Whether it was refused because the cluster is full, and has not joined since."""
         self.has_lost_lease = False
         self._group = group
         self._path = f"/v1/namespaces/{group.namespace}/executors/{self.name}"
@@ -115,7 +119,7 @@ class SimulatedExecutor:
         ]
 
     def crash(self) -> None:
-        """Stop at once, without telling the coordinator. Raises if the executor had failed."""
+        """Stop at once, without telling the coordinator. Re-raise any error of its tasks."""
         tasks, self._tasks = self._tasks, []
         self._heartbeat_client.close()
         self._poll_client.close()

@@ -27,17 +27,20 @@ class ConsensusChecker:
         self.ready_s: dict[int, float] = {}
         """By term, when its leader became able to commit."""
         self.entries: dict[int, Any] = {1: None}
-        """The applied entries by log index, as (payload, index, term). Index 1 is a placeholder."""
+        """The applied entries by log index, as (payload, index, term). Every log begins with a
+        placeholder at index 1."""
         self.hashes: dict[int, bytes] = {}
         """The state hash at each applied index."""
         self.acknowledged: dict[int, int] = {}
         """The log index of each acknowledged command."""
         self.refused: set[int] = set()
+        """The commands whose clients were told that they will never be applied."""
         self.highest_acknowledged = 0
+        """The highest log index of an acknowledged command."""
         self.confirmations: int = 0
         """How many leadership confirmations were checked."""
         self.members = Membership(0, {})
-        """The newest applied member list."""
+        """The newest applied member list; at first an empty one of version 0."""
         self.recoveries: set[int] = set()
         """Indexes of the recovery entries, with which a new leader reports a possible loss."""
         self.lost_from: int | None = None

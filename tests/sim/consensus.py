@@ -6,7 +6,7 @@ these phases:
 - Faults. `Injector` carries out the script while two workloads run. One proposes bursts of
   *numbered commands*, which only append their number to a list in the state machine. The other,
   `Clients`, writes and reads the product's real state.
-- Recovery. All faults end, and every node must catch up. One more command must then commit.
+- Catch-up. All faults end, and every node must catch up. One more command must then commit.
 - Final checks. No acknowledged write may be missing, and the clients' history must be linearizable.
 
 Throughout, the nodes report to `cluster.checker`, which raises `Violation` if Raft's invariants
@@ -100,6 +100,7 @@ class Scenario:
             has_disks=self.config.has_disks,
             every_s=self.config.fault_every_s,
             end_s=BOOT_S + FAULT_PHASE_S,
+            # `founders`, the initial number of members, is set only if the members change.
             changes_members=self.config.founders is not None,
         )
 
@@ -108,7 +109,7 @@ class Scenario:
         failure = None
         try:
             self._run_fault_phase()
-            self._run_recovery_phase()
+            self._run_catch_up_phase()
             self._check_final_state()
         except Violation as violation:
             failure = str(violation)
@@ -138,7 +139,7 @@ class Scenario:
         world.call_at(BOOT_S, self.clients.start)
         world.run_until(BOOT_S + FAULT_PHASE_S)
 
-    def _run_recovery_phase(self) -> None:
+    def _run_catch_up_phase(self) -> None:
         self.have_faults_ended = True
         self.injector.end()
         self.world.run_for(STEP_DOWN_S)

@@ -11,7 +11,10 @@ from tests.sim.scopes import SCOPES
 
 
 def outcome_in_another_process(scope: str, seed: int) -> dict:
-    """Another hash seed exposes any dependence on the order of a set."""
+    """Run a seed of the simulation named `scope`, such as "consensus", and return its outcome.
+
+    The process has another hash seed, which exposes any dependence on the order of a set.
+    """
     result = subprocess.run(
         [sys.executable, "-m", __name__, scope, str(seed)],
         env={**os.environ, "PYTHONHASHSEED": "7"},
@@ -26,5 +29,6 @@ def outcome_in_another_process(scope: str, seed: int) -> dict:
 if __name__ == "__main__":
     logging.disable(logging.CRITICAL)
     _, scope_name, seed_text = sys.argv
-    outcome = SCOPES[scope_name].run_seed(int(seed_text), (), None)
+    disabled_rules, selected_faults = (), None  # None selects every fault of the seed
+    outcome = SCOPES[scope_name].run_seed(int(seed_text), disabled_rules, selected_faults)
     json.dump(asdict(outcome), sys.stdout)

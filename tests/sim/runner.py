@@ -1,5 +1,8 @@
 """Runs many seeds of one simulation (a *scope*, see `scopes.py`) and summarizes their outcomes.
 
+This is the body of `python -m tests.sim`. A seed determines a *script*, a numbered list of faults.
+Its outcome has a `violation` if an invariant broke.
+
 Seeds can run in parallel. A *resume file* stores each outcome as a JSON line, so that a later run
 skips those seeds. It is valid for one version of the source, which its first line identifies.
 """
@@ -21,6 +24,7 @@ from tests.sim.scopes import CONSENSUS, SCOPES, Outcome, Scope
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROGRESS_S: Final = 2.0
+"""The time between two progress lines if the output is not a terminal."""
 BAR_WIDTH: Final = 24
 
 
@@ -34,7 +38,7 @@ class RunOptions:
 
     seeds: range
     without: tuple[str, ...] = ()
-    """The Raft patches or safety rules to disable."""
+    """The safety rules, or fixes to the Raft library, to disable in order to show their effect."""
     jobs: int = 1
     resume: Path | None = None
     only: tuple[int, ...] | None = None

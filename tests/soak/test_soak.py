@@ -19,6 +19,7 @@ from tests.waiting import until
 
 
 def test_a_partial_line_is_not_read(tmp_path):
+    """A node appends its samples to a file as JSON lines, so a reader may see half of one."""
     path, sample = tmp_path / "n1.samples", take_sample()
     assert read_samples(path) == []
     line = msgspec.json.encode(sample) + b"\n"

@@ -89,7 +89,7 @@ async def test_a_watch_wakes_only_for_its_topic() -> None:
     state, watches = state_with(executors=3, shards=3), Watches()
     # The handoff below is from e1 to e2, so it does not concern e3.
     executor = begin_watch(watches, (NS, "e3"), state)
-    events = begin_watch(watches, (NS, EVENTS), state)
+    events = begin_watch(watches, (NS, EVENTS), state)  # a poll for the namespace's event log
     start_handoff(state, "0", target="e2")
     watches.wake(state)
     assert not executor.result.done()

@@ -1,5 +1,8 @@
 """An executor process that serves calls for its shards over HTTP.
 
+It stands for a user's service in the tests of rolling restarts. `http_fleet.py` starts these
+processes, and `traffic.py` calls them.
+
 `python -m tests.system.http_executor JSON`, with the fields of `ExecutorSettings`. Each call
 carries a minimum epoch. It is served if the shard runs here under that epoch or a later one. It is
 rejected immediately if the shard was released under that epoch, so that the caller tries the next
@@ -32,7 +35,9 @@ class ExecutorSettings(msgspec.Struct, frozen=True):
     namespace: str
     linger_s: float = 0.0
     version: str = ""
+    """The version of the service, which the executor reports to the coordinator."""
     back_within_s: float | None = None
+    """If set, the executor announces a restart when it leaves, and its shards are reserved."""
 
 
 class Service:
@@ -65,6 +70,7 @@ class Service:
                 async with asyncio.timeout(START_WAIT_S):
                     await self._start_events.setdefault(key, asyncio.Event()).wait()
         shard = self._running.get(key)
+        # `may_act` is false once the lease has run out, even before the shard is stopped.
         if shard is None or shard.epoch < min_epoch or not shard.may_act():
             return web.Response(status=MISDIRECTED)
         return web.Response(text=str(shard.epoch))

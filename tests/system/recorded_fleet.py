@@ -1,4 +1,8 @@
-"""Runs the demo's nodes, executors and routers as real processes, and checks their records.
+"""Runs nodes, executors and routers as real processes, and checks their records.
+
+System tests inject faults into this fleet, and then check that no shard had two owners and that
+lookups were correct. The processes come from the product's demo, `coordinator.demo`. All times are
+from `lease_now_s`, a clock that they share.
 
 The shards are the demo's flight routes. A tenure is one executor's run of one shard, from start to
 stop, as that executor recorded it. Routers record every lookup.
@@ -23,7 +27,7 @@ NAMESPACE = "flights"
 LEASE_S = 2.0
 POLICY = {
     "heartbeat_interval_s": 0.3,
-    "initial_hold_s": 0.2,
+    "initial_hold_s": 0.2,  # the wait for more executors before the first assignment
     "balancer": {"mode": "off"},  # so that only the fault under test moves shards
 }
 
@@ -57,7 +61,10 @@ class RecordedFleet(Fleet):
         return ownership.moves(self.tenures(), since, lease_now_s())
 
     async def serves_lookups(self) -> bool:
-        """Return whether n2 answers a lookup of the first shard, which it does after a recovery."""
+        """Return whether the node n2 answers a lookup of the first shard.
+
+        Tests wait for this to know that the cluster has recovered from a loss of state.
+        """
         path = f"/v1/namespaces/{NAMESPACE}/shards/{self.keys[0]}/owner"
         status, _ = await self.nodes.request_node("n2", "GET", path)
         return status == 200
@@ -98,7 +105,11 @@ async def running_fleet(
     node_settings: str = "",
     lock_dir: Path | None = None,
 ) -> AsyncIterator[RecordedFleet]:
-    """Run three nodes, executors that run every shard, and routers that keep looking them up."""
+    """Run three nodes, executors that run every shard, and routers that keep looking them up.
+
+    With `has_journal`, the nodes keep their state on disk. `node_settings` is extra TOML for them.
+    With `lock_dir`, executors hold lock files there, so a restarted one need not wait for a lease.
+    """
     series = read_series()
     keys = sorted(series)[:shards]
     hosts = {f"executor-{number}": f"host-{number}" for number in range(1, executors + 1)}
@@ -117,7 +128,8 @@ async def running_fleet(
         try:
             await fleet.start_nodes(POLICY | {"lease_ttl_s": lease_s})
             await fleet.start_executors(lock_dir=lock_dir)
-            await fleet.place(PLACE_S + lease_s)  # a new namespace assigns nothing for one lease
+            # Wait until every shard has an owner. A new namespace assigns nothing for one lease.
+            await fleet.place(PLACE_S + lease_s)
             # Assignment precedes the start. An owner killed in between would never have run the
             # shard.
             await until(lambda: fleet.running_shards().keys() == set(keys))

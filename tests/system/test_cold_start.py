@@ -96,7 +96,7 @@ async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(t
         await wait_for_recovery(fleet, old_cluster_id, before, lease_s)
         fleet.processes.send_signal(paused, signal.SIGCONT)
         await until(lambda: len(fleet.router.owners()) == SHARDS, within_s=SLACK_S)
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(1.0)  # let the executors record their last starts and stops
         assert_exclusive_ownership(fleet.tenures())
         tenures_by_key = fleet.tenures_by_key()
         for key, name in unmoved.items():

@@ -17,6 +17,7 @@ from tests.system.recorded_fleet import RecordedFleet, running_fleet
 from tests.waiting import until
 
 WRITES_RESUME_S = 2.0
+"""The longest time from the loss of a leader until a write succeeds again."""
 
 
 async def make_leader(fleet: RecordedFleet, name: str) -> None:

@@ -120,6 +120,7 @@ async def test_one_client_without_a_token_does_not_throttle_the_others(site: Sit
     """Nodes must count rejections against the forwarded client address, not the proxy's."""
     async with site.anonymous_session(source="127.0.0.2") as session:
         # Each of the three nodes throttles an address after `STRIKES_MAX` rejections in a minute.
+        # The ten extra requests per node are a margin.
         for _ in range(3 * (STRIKES_MAX + 10)):
             async with session.get(f"{site.url}/v1/cluster") as response:
                 await response.read()

@@ -1,5 +1,7 @@
 """A client of the executors in http_executor.py: calls a shard's owner, and follows handoffs.
 
+The tests of rolling restarts send this traffic to see whether a service's users would notice.
+
 Each call names the lowest epoch at which it may be served. After a rejection, the caller looks for
 an owner with a higher epoch, or goes to the target of the handoff in progress.
 """
@@ -31,10 +33,12 @@ class Call:
     began_at: float
     ended_at: float
     executor: str
+    """The executor that served the call, or "" if it failed."""
     epoch: int
     attempts: int
     """One, plus one per rejection."""
     error: str = ""
+    """Why the last attempt failed, or empty if the call was served."""
 
 
 class Destination(NamedTuple):

@@ -3,6 +3,8 @@
 A *profile* is a named set of default options in `config.toml`. `run_shardctl` runs `shardctl` in
 this process, and returns its exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and
 stderr (`err`).
+
+`cluster` is a real node that the tests share, and `namespace` is the test's own namespace on it.
 """
 
 import asyncio
@@ -174,6 +176,7 @@ async def test_the_environment_supplies_defaults_for_flags(
 
 
 async def test_the_token_from_the_token_file_is_sent(tmp_path):
+    """The stub server refuses the request with 403, and the error must not reveal the token."""
     token = tmp_path / "token"
     token.write_text("secret\n")
     token.chmod(0o600)

@@ -89,16 +89,17 @@ async def test_cpu_time_is_reported_once_if_two_executors_share_a_recorder(fake)
     ):
         # Both use the same namespace, so one takes all the load and it is counted once.
         await until(lambda: len(executor.running()) == len(second.running()) == 2)
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # both send a few heartbeats before the work
         cpu.work("a", wall_s=1.0, cpu_s=1.0)
         count_before = len(fake.heartbeats)
         await until(lambda: nonzero_loads(fake, "a", since=count_before))
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.1)  # time for a duplicate report to appear
         assert len(nonzero_loads(fake, "a", since=count_before)) == 1
 
 
 async def test_loads_and_recorder_are_mutually_exclusive(fake):
     with pytest.raises(ValueError, match="not both"):
+        # `loads` is the alternative to a recorder: a function that returns each shard's load.
         fake.new_executor(recorder=LoadRecorder(), loads=lambda: {"a": 1.0})
 
 

@@ -1,5 +1,9 @@
 """Opens a test database with each SQL driver that `SqlFence` supports.
 
+`SqlFence` keeps the former owners of a shard from writing: its `admit` checks the owner's epoch
+inside the caller's transaction. `test_drivers.py` uses this module to run the same tests on every
+driver. `db` is a running SQLite, PostgreSQL or MariaDB database, and `db.fence` is a fence for it.
+
 Each `open_*` context manager yields a `Client` for one driver, and `DRIVERS` lists every
 combination of driver and row type that the tests run.
 """
@@ -45,6 +49,7 @@ class Client:
         await await_if_needed(self.target.execute(self.text(sql)))
 
     async def admit(self, token):
+        """Ask the fence to admit the owner whose shard and epoch `token` holds."""
         admit = self.fence.admit_async if self.is_async else self.fence.admit
         await await_if_needed(admit(self.target, token))
 
@@ -58,11 +63,13 @@ async def open_sqlite(db: Database, autocommit, row_type=None):
 
 @contextlib.asynccontextmanager
 async def open_dbapi(db: Database, autocommit, **options):
+    """Use the database's default driver, with a fence that is given only its parameter style."""
     yield Client(SqlFence(db.paramstyle), db.connect(autocommit=autocommit, **options).cursor())
 
 
 @contextlib.asynccontextmanager
 async def open_wrapped(db: Database, autocommit):
+    """Use a cursor that hides its driver from the fence."""
     yield Client(db.fence, WrappedCursor(db.connect(autocommit=autocommit).cursor()))
 
 
@@ -104,6 +111,7 @@ async def open_sqlalchemy(db: Database, autocommit, driver, form):
     if is_async:
         engine = sqlalchemy_async.create_async_engine(db.sqlalchemy_url(driver), **options)
         sessions = sqlalchemy_async.async_sessionmaker(engine)
+        # A constant scope gives every task the same session.
         scoped = sqlalchemy_async.async_scoped_session(sessions, scopefunc=lambda: 0)
     else:
         engine = sqlalchemy.create_engine(db.sqlalchemy_url(driver), **options)
@@ -119,7 +127,9 @@ async def open_sqlalchemy(db: Database, autocommit, driver, form):
 
 
 class Driver(NamedTuple):
-    kind: str  # of database
+    """One way to connect to a `kind` of database. `name` tells the test cases apart."""
+
+    kind: str
     name: str
     open_client: Callable
 

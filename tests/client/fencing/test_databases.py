@@ -3,6 +3,7 @@
 `admit` records a shard's epoch in the table `shard_fence`, inside the caller's transaction, and
 raises `FencedOut` if a higher one is there. `db` is a database with that table and an empty table
 `jobs`. A `token` stands for the owner of a shard, by default "a" in the namespace "jobs".
+`MIGRATION` is the SQL in docs/upgrade.md that upgrades the table of an earlier release.
 """
 
 import threading
@@ -138,6 +139,7 @@ def test_the_table_is_transactional_whatever_the_default_engine(db: Database):
 def test_the_table_of_an_earlier_release_keeps_working(db: Database):
     recreate_fence_table(db, RELEASED_SCHEMA)
     db.execute("INSERT INTO shard_fence VALUES ('jobs', 'é', 7)")
+    # The current CREATE statement leaves the existing table and its row in place.
     db.execute(db.fence.schema)
     with pytest.raises(FencedOut):
         db.admit_and_commit(token(epoch=5, key="é"))

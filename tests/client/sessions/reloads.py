@@ -1,4 +1,9 @@
-"""Reloads the nodes of a session with a broken file, which they must report and ignore."""
+"""Makes running nodes reload a broken file, which they must report and ignore.
+
+This is one kind of step in `session.py`, which tests a real cluster with a random sequence of
+operator commands. Each node's settings, tokens and certificates are in `cluster/NAME` under the
+working directory.
+"""
 
 import contextlib
 import re
@@ -15,6 +20,8 @@ from tests.waiting import until
 
 
 class BadFile(NamedTuple):
+    """One way to break a file. `corrupt` turns its valid text into the broken text."""
+
     description: str
     name: str  # in each node's folder
     corrupt: Callable[[str], str]
@@ -58,6 +65,7 @@ async def write_and_reload(cluster: SessionCluster, text_by_path, *, expects_ref
         load = partial(load_node_settings, node.settings.node.name)
         options = StartOptions(settings=node.settings, load=load)
         with patch("coordinator.process.set_up_logs"):
+            # With an empty environment, the notifier sends nothing to systemd.
             await Reloader(node, options, Notifier({})).reload()
 
     async def is_reported():

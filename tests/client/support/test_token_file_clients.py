@@ -68,6 +68,7 @@ async def test_a_401_reloads_the_token_and_retries(token_path):
 
 
 async def test_reads_leave_a_node_that_does_not_know_the_token_yet(token_path):
+    """`FirstEndpointRng` makes the client begin at `behind`. After the 401 it stays at `node`."""
     async with (
         scripted_server(problem(401, "unauthenticated")) as behind,
         scripted_server(ok(NO_NAMESPACES)) as node,

@@ -1,6 +1,8 @@
 """A backup file of the first version stays readable, and a damaged or unsuitable one is refused.
 
-`LocalCluster` is an in-process coordinator on virtual time.
+A backup holds namespaces with their policies, shards and operator actions, and `restore_backup`
+recreates them in a cluster. `LocalCluster` is an in-process coordinator on virtual time. The
+`backup_file` fixture is a path for a temporary file.
 """
 
 from pathlib import Path
@@ -42,7 +44,9 @@ def damaged_copies(valid: bytes):
     lines = valid.splitlines(keepends=True)
     for missing in range(len(lines)):
         yield b"".join(lines[:missing] + lines[missing + 1 :])
-    for offset in range(0, len(valid), 7):
+    for offset in range(
+        0, len(valid), 7
+    ):  # a sample of offsets that covers all eight bit positions
         yield valid[:offset]
         flipped = bytearray(valid)
         flipped[offset] ^= 1 << (offset % 8)

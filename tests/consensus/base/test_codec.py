@@ -30,7 +30,7 @@ APPEND = {
     "entries": ((b"\0x", 8, 3),),
     "prevLogIdx": 7,
     "prevLogTerm": 2,
-    "stamp": 3,
+    "stamp": 3,  # the sender's term, which every message carries
 }
 
 

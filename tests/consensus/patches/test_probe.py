@@ -3,7 +3,8 @@
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. Callers that ask at about the same time share
 a round. A round with `BUSY_CALLERS` callers is *busy*. A *patient* caller passes `by_s`, the time
-until which it can wait for others to join it; any other caller is *urgent*.
+until which it can wait for others to join it; any other caller is *urgent*. Under load, rounds
+are at least `PACE_S` apart, unless `FULL_ROUND_CALLERS` callers are waiting.
 
 Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
 which follow the placeholder entry at index 1 and are not committed.
@@ -149,6 +150,7 @@ def test_a_single_member_never_delays_a_round():
     harness.become_leader()
     single_member = harness.raft.quorum.latest.without("n2").without("n3")
     harness.raft.set_members(latest=single_member, committed=single_member)
+    # With other members, each of these busy rounds would delay the next.
     for _ in range(3):
         results = [request_confirmation(harness) for _ in range(BUSY_CALLERS)]
         harness.step()

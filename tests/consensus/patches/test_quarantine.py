@@ -118,7 +118,7 @@ def test_a_node_stays_in_quarantine_until_an_entry_of_the_leaders_own_term_is_ap
     assert harness.raft.is_quarantined  # not applied yet
     harness.step()
     assert not harness.raft.is_quarantined
-    assert harness.machine.values == ["x", "x"]
+    assert harness.machine.values == ["x", "x"]  # the payloads of entries 2 and 3
 
 
 def test_a_rejoined_node_does_not_vote_in_the_current_term():

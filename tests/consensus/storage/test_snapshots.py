@@ -43,7 +43,7 @@ class SlicedMachine:
         """Read one part per slice, and return the function that installs the new state."""
         values = []
         for part in parts:
-            if part == b"poison":
+            if part == b"poison":  # lets a test make a snapshot unreadable
                 raise ValueError(part)
             values.append(part.decode())
             self.parts_read += 1

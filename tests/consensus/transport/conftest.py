@@ -1,4 +1,7 @@
-"""Folders of certificates, with `ca.pem`, and `NAME.pem` and `NAME.key` for each node."""
+"""Certificates for the tests of TLS between Raft nodes.
+
+Each fixture is a folder with `ca.pem`, and `NAME.pem` and `NAME.key` for each node.
+"""
 
 import shutil
 from pathlib import Path

@@ -10,6 +10,8 @@ leaves out. An outcome's `count` is the number of claims that were adopted.
 
 Heartbeats are by default from e1-1, the first incarnation of e1. They are not from a new process
 (`joining`), and are received at `NOW`, when the leader's term begins.
+
+`CLAIM_WINDOW_S` is the default length of a window: one lease, plus 1 % for clock drift.
 """
 
 from dataclasses import replace
@@ -308,7 +310,7 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     assert owners_by_key(state)["0"] == "e1"
     assert window_ends_at(namespace, soft, end) is None
     assert soft.claims.last_held == {}
-    # Routine balancing starts only at `tuning_from`, once fresh loads have been reported.
+    # Balancing that is not urgent starts only at `tuning_from`, once fresh loads have arrived.
     assert soft.balancer.tuning_from > end + LEASE_S
 
 

@@ -7,7 +7,7 @@ namespace was restored from a backup, or if a *survivor* arrives: an executor wi
 wall clock that the other cluster has not reached.
 
 `World` runs the real controller against simulated executors in virtual time. Its `run_until`
-returns the elapsed seconds.
+returns the elapsed seconds. `CLAIM_WINDOW_S` is one lease plus 1 % for clock drift.
 """
 
 import pytest
@@ -25,6 +25,7 @@ from tests.core.controller_world import LEASE_S, NO_BALANCING, WALL_MS, World
 from tests.core.heartbeats import NOW, new_soft_state
 
 MARK_AS_RESTORED = commands.EndRestore(namespace=NS, by="ops", at_ms=0)
+"""The command that ends a restore from a backup."""
 
 
 def test_a_restored_namespace_waits_for_an_executor_and_then_for_one_lease():

@@ -221,6 +221,7 @@ def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
     # The leader remembers the newest strike of each shard, to know when its strikes expire.
     tracker = world.soft_state.crashes
     assert len(tracker.newest_strikes) == 3
+    # This is the command that clears strikes. Its reason does not matter here.
     forget = commands.ForgetStrikes(
         namespace=NS, keys=tuple(keys_with_strikes(world)), reason="undrained", at_ms=0
     )

@@ -7,7 +7,7 @@ owner's order. `plan_deadlines` returns the commands that are due at a given tim
 
 `state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
 of e1 are e1-1, e1-2 and so on. A heartbeat is by default from e1-1, and is received at `NOW`, when
-the leader's term begins.
+the leader's term begins. `AT_MS` is the wall-clock time that commands record.
 """
 
 import json
@@ -132,6 +132,7 @@ def test_an_overdue_stop_that_never_ends_is_counted_and_emits_an_event_if_reques
         (event.shard, event.epoch, event.executor, event.cause)
         for event in failed_stop_events(state)
     ]
+    # The cause "late" means that the stop did not end in time.
     assert events == ([("0", claim.epoch, "e1", "late")] if records_failures else [])
     assert controller.soft_state(namespace_of(state), NOW).stats.failed_stops_total["late"] == 1
 

@@ -38,7 +38,7 @@ from tests.core.planner.fleets import (
 )
 from tests.core.planner.strategies import arbitrary_fleets
 
-# The default thresholds for starting and stopping, and up to 100 moves per plan.
+# The default imbalances at which balancing starts and stops, and up to 100 moves per plan.
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=100)
 
 
@@ -123,8 +123,10 @@ def test_each_simulated_size_is_balanced_between_the_best_possible_and_hashing(
     results = list(simulate_sizes(tenants_on_12, range(8, 13), OPTIONS))
     assert [result.executors for result in results] == [8, 9, 10, 11, 12]
     for result in results:
+        # The baseline places each shard by its hash, modulo the number of executors.
         balanced, hashed = result.plan.after, result.hash_baseline.modulo
         assert balanced.mean == pytest.approx(tenants_on_12.load / result.executors)
+        # `bound.max` is the best possible.
         assert result.plan.bound.max <= balanced.hottest_utilisation + 1e-9
         assert balanced.hottest_utilisation < hashed.hottest_utilisation
     # `displaced` counts the shards of removed executors.

@@ -2,6 +2,9 @@
 
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn; none of them is in
 zone "eu". An outcome's `count` is the number of shards that the command affected.
+
+*Memory* is a size that each shard reports, and that a ceiling can limit per executor. An *import*
+is an operator's command that creates or updates shards from a list, which may include pins.
 """
 
 from dataclasses import replace
@@ -136,6 +139,7 @@ def test_a_restart_with_a_lower_ceiling_returns_only_what_fits(is_announced):
     state = state_with(executors=1, shards=5)
     if is_announced:
         leave_for_restart(state, "e1")
+    # The new incarnation has proof that the old one has exited, so it need not wait for a lease.
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1", max_shards=2))
     assert len(namespace_of(state).owned("e1")) == 2
     assert len(unassigned_keys(state)) == 3

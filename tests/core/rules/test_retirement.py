@@ -3,6 +3,9 @@
 The owner's report is `EndShards`. Only a temporary shard, which a lookup created, can end for being
 idle, and only if the policy has an `idle_shard_ttl_s`. A shard that an operator declared can still
 be reported as finished. An outcome's `count` is the number of shards that the command affected.
+
+An *import* is an operator's command that creates or updates shards from a list. `duties_by_key`
+says whether an executor's assignments tell it to "run" or "release" (stop) each shard.
 """
 
 from dataclasses import replace

@@ -9,6 +9,8 @@ restored checkpoint lets a new leader begin it sooner.
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
 no handoff is open. `run_until` returns the elapsed seconds. Like `run_until_settled`, it fails the
 test at its time limit.
+
+The `at_ms` of a checkpoint is a wall-clock timestamp, whose value does not matter here.
 """
 
 from itertools import pairwise
@@ -31,6 +33,7 @@ from tests.core.builders import apply_ok, balancer_policy, namespace_of, state_w
 from tests.core.controller_world import LEASE_S, World
 
 HORIZON_S = 240.0
+"""The period over which loads are smoothed."""
 MEASURING_S = HORIZON_S / 2
 """How long loads are measured before fine tuning begins."""
 

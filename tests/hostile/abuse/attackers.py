@@ -1,5 +1,8 @@
 """Runs all hostile clients concurrently in one process.
 
+The abuse benchmark, `__main__.py`, runs this against its own local cluster, and measures how well
+legitimate executors are served meanwhile.
+
 Run it as `python -m tests.hostile.abuse.attackers FILE`, where FILE holds an `AttackConfig`. Prints
 the outcomes as one JSON line. Each kind uses its own loopback address, as it would on a network.
 """
@@ -25,9 +28,11 @@ NICENESS: Final = 10
 """Remote attackers would not take CPU from the node or the executors, so these run at low priority.
 The counted outcomes show that they still get enough CPU."""
 CHUNK: Final = b"10000\r\n" + b"a" * 65_536 + b"\r\n"
+"""64 KiB of a request body in HTTP's chunked encoding, which begins with the size in hex."""
 CHUNKS: Final = 32
-"""2 MiB, against a limit of 64 KiB."""
+"""An oversized body has 2 MiB, against the node's limit of 64 KiB for that request."""
 PAUSE_S: Final = 1.0
+"""The time between two connections of one attacker."""
 RAMP_S: Final = 2.0
 """Each kind connects over this period, to avoid overflowing the kernel's SYN queue."""
 
@@ -42,8 +47,11 @@ class AttackConfig(msgspec.Struct, frozen=True):
     namespace: str
     seconds: float
     slow_headers: int
+    """Clients that send a header one byte at a time."""
     slow_bodies: int
+    """Clients that send a body one byte at a time."""
     oversized: int
+    """Clients that send too large a body."""
     waiters: int
     """Clients that hold long polls."""
     unread: int
@@ -58,6 +66,8 @@ class Attackers:
     def __init__(self, config: AttackConfig) -> None:
         self.config = config
         self.outcomes: Counter[str] = Counter()
+        """Counts by kind and outcome, such as `waiter_cut_off`. The outcome `until_the_end` means
+        that the connection was still open at the deadline."""
         self._ends_at = time.monotonic() + config.seconds
         self._path = f"/v1/namespaces/{config.namespace}"
         self._host = f"{'localhost' if config.ca else '127.0.0.1'}:{config.port}"
@@ -169,7 +179,7 @@ class Attackers:
         return _status(await reader.readline())
 
     async def _unread(self, _: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
-        """Request the full routing table and never read it."""
+        """Request the full routing table 20 times, and never read the responses."""
         writer.transport.pause_reading()  # type: ignore[attr-defined]  # it is a read transport, too
         writer.write(
             f"GET {self._path}/routing HTTP/1.1\r\nHost: {self._host}\r\n\r\n".encode() * 20

@@ -31,7 +31,7 @@ class SimConfig:
     compaction_entries: int
     """How many log entries cause a snapshot."""
     fault_every_s: tuple[float, float]
-    """The time between two lines of the script."""
+    """The time between two lines of the *script*, the list of faults and operator actions."""
     has_disks: bool
     """Without disks, a node loses its state whenever it restarts."""
     skew: float
@@ -59,6 +59,7 @@ class SimConfig:
     save_leases: float
     """The longest time that a stop needs to save its shard's state (see `counters.py`)."""
     concurrent_callbacks: int
+    """How many starts and stops of shards an executor runs at once."""
     interrupted_operation: str | None
     """If set, node faults wait until this operation is in progress, so that they interrupt it: an
     executor's "restart", a "handoff" or a "reservation"."""
@@ -84,9 +85,9 @@ class SimConfig:
         return idle | {
             "lease_ttl_s": self.lease_s,
             "heartbeat_interval_s": self.lease_s / 5,
-            "initial_hold_s": 0.5,
-            "return_window_s": 2 * self.lease_s,
-            "mixed_version_hold_s": 3.0,
+            "initial_hold_s": 0.5,  # the wait for more executors before the first assignment
+            "return_window_s": 2 * self.lease_s,  # the longest reservation
+            "mixed_version_hold_s": 3.0,  # how long a rollout may hold back balancing
             "poison_threshold": self.poison_threshold,
             "mass_failure_ratio": self.mass_failure_ratio,
             "handoff": {
@@ -119,7 +120,8 @@ class SimConfig:
         waiting_leases = (3.0 + self.release_timeout_leases) * longest_lease_factor + margin_leases
         # Every shard is saved once.
         saving_leases = self.save_leases * ceil(self.shards / self.concurrent_callbacks)
-        # In an open namespace, the last lookups, a request, the idle timeout and a stop follow.
+        # In an open namespace, the last lookups, a request (`USE_S`), the idle timeout and a stop
+        # follow.
         lookups_and_stop_s = 4.0
         ending_s = 0.0 if self.idle_ttl_s is None else USE_S + self.idle_ttl_s + lookups_and_stop_s
         return election_and_startup_s + (waiting_leases + saving_leases) * self.lease_s + ending_s
@@ -133,7 +135,8 @@ def draw_config(seed: int) -> SimConfig:
     rng = random.Random(f"system mix {seed}")
     lease_s = rng.choice([1.0, 2.0, 3.0])
     return SimConfig(
-        # A heartbeat and its probe take up to six hops, which must fit in a quarter of the lease.
+        # A heartbeat, including the leader's check that it still leads, takes up to six hops.
+        # They must fit in a quarter of the lease.
         delay_s=rng.choice(
             [(0.0002, 0.002), (0.0002, 0.002), (0.001, 0.02), (0.001, lease_s / 40)]
         ),

@@ -1,4 +1,4 @@
-"""The `limits` scope: the system simulation with pools and ceilings that change during faults.
+"""The system simulation with pools and ceilings that change during faults (`--scope limits`).
 
 No assignment may break a limit. After the faults, a shard may lack an owner or stay in the wrong
 place only if no eligible executor has room for it.
@@ -83,6 +83,7 @@ class LimitedScenario(Scenario):
         self.convergence = LimitedConvergenceChecker(
             self.nodes, self.executors, self.routers, self.operator, self.checker
         )
+        # Each shard reports a memory size, and some executors set ceilings of their own.
         memory = {key: rng.choice([5, 10, 20, 50]) for key in self.keys}
         for program in self.executors.values():
             program.memory = memory
@@ -103,7 +104,10 @@ class LimitedScenario(Scenario):
 def run_seed(
     seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
 ) -> Outcome:
-    """Run one seed with the named rules disabled."""
+    """Run one seed without the named safety rules, and with the faults numbered in `only`.
+
+    If `only` is None, all the faults that the seed draws are injected.
+    """
     with rules.disabled(without):
         scenario = LimitedScenario(seed, only)
         with check_limits_on_commit(scenario.checker.fail):

@@ -1,7 +1,12 @@
 """In-memory TCP between machines: bytes stay in order and are lost only on disconnect.
 
-Simulates delays and disconnect detection for opaque data. Like a kernel, it accepts connections and
-data for a paused process.
+The nodes, executors and routers of the system simulation use this in place of sockets, so that it
+can inject network faults. `World` is the queue of events in virtual time. A `Process` is one run of
+a program on a `Machine`. `process.receive(call, ...)` runs the call in that process, or defers it
+while the process is paused; `is_io` marks a socket event.
+
+The network simulates delays and the detection of disconnects. Like a kernel, it accepts connections
+and data for a paused process.
 """
 
 import asyncio
@@ -60,6 +65,7 @@ class ConnectionEnd(asyncio.Transport):
         self.address: tuple[str, int] | None = None
         """The listening address, on the accepting side."""
         self.other: ConnectionEnd
+        """The opposite endpoint, which the network sets when it connects the two."""
         self.protocol: asyncio.Protocol | None = None
         self.is_closed = False
         """Whether this side closed the connection or saw it close."""
@@ -142,6 +148,7 @@ class ConnectionEnd(asyncio.Transport):
         return self.is_closed
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        # Clients have no ports here, so the 1 is a dummy.
         return (self.peer_machine.name, 1) if name == "peername" else default
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
@@ -244,12 +251,13 @@ class SimNetwork:
                 self._ends[end.process] = {}
                 end.process.on_exit.append(lambda gone=end.process: self._process_gone(gone))
             self._ends[end.process][end] = None
+        # Nothing that the server sends may arrive before the client knows that it is connected.
         remote.last_arrival_s = self.world.now + back_s
         listener.process.receive(listener.on_connection, remote, is_io=True)
         self.world.call_at(remote.last_arrival_s, self._connected, local, future)
 
     def _connected(self, end: ConnectionEnd, future: "asyncio.Future[Any]") -> None:
-        if future.done():
+        if future.done():  # the caller has given up
             end.is_closed = True
             self.send_item(end, RESET)
         else:

@@ -1,6 +1,7 @@
 """Unsafe replacements for functions of the product, with which `rules.py` disables safety rules.
 
-Each function here takes the original, and returns a replacement with the same signature.
+The system simulation must then find a violation, which shows that the rule is needed. Each function
+here takes the original, and returns a replacement with the same signature.
 """
 
 from dataclasses import replace
@@ -39,7 +40,7 @@ def lease_end_without_drift_margin(_original: Any) -> Any:
 def third_of_a_lease_after_election(original: Any) -> Any:
     """Let a new leader wait only a third of a lease for each executor."""
     # Allow time for a heartbeat. Otherwise all executors would count as unresponsive, and the
-    # mass-failure guard would mask the missing rule.
+    # resulting pause of failover would mask the missing rule.
     return lambda self, known, ttl_s, now: original(self, known, ttl_s / 3, now)
 
 
@@ -62,7 +63,7 @@ def confirm_without_quorum(_original: Any) -> Any:
 
 
 def treat_overdue_stops_as_finished(original: Any) -> Any:
-    """Backdate each stop that has exceeded the release timeout."""
+    """Reassign a shard as soon as its stop exceeds the release timeout, without a lease's wait."""
 
     def track(self: SoftState, namespace: Any, now: float) -> None:
         original(self, namespace, now)
@@ -78,7 +79,7 @@ def renew_every_shard(original: Any) -> Any:
 
 
 def keep_renewing_while_closing(_original: Any) -> Any:
-    """Do not mark an incarnation as closing, which would stop its renewals."""
+    """Keep renewing an incarnation's lease while the entry that ends it is being committed."""
     return lambda *_arguments: None
 
 
@@ -128,7 +129,7 @@ def close_claim_window_at_once(original: Any) -> Any:
 
 
 def read_without_lock(_original: Any) -> Any:
-    """Read another executor's lock file as if its lock were free."""
+    """Read another executor's lock file as if its lock were free, which would prove its exit."""
 
     def probe(self: MachineLock, path: Path) -> str:
         with path.open("rb") as file:
