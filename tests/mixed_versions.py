@@ -2,6 +2,8 @@
 
 Each log entry has a format number. A node's `Formats` says which formats and commands it can read,
 and so stands for its version. The leader uses a new format only once every node can read it.
+
+The tests of rolling upgrades and of diverging replicas build on this cluster.
 """
 
 import asyncio
@@ -29,6 +31,7 @@ class MixedVersionCluster:
         self.nodes = {}
 
     async def start_node(self, name, formats):
+        # This clock leaves out the test process's stalls, which stop all nodes at once.
         self.nodes[name] = Node(self.settings[name], formats=formats, clock=StallFreeClock())
         await self.nodes[name].start()
 
@@ -66,6 +69,7 @@ class MixedVersionCluster:
         async def try_transfer():
             leader = self.leader()
             if leader is not None and leader not in names:
+                # A transfer that fails is tried again by `until`.
                 with contextlib.suppress(Exception):
                     await self.nodes[leader].consensus.transfer_leadership(names[0])
                 return None

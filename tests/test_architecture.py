@@ -67,6 +67,7 @@ def test_there_is_no_import_cycle(package: str) -> None:
 
 
 def test_import_contracts_hold() -> None:
+    """The contracts in pyproject.toml say which layer may import which."""
     command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
     assert result.returncode == 0, result.stdout
@@ -120,6 +121,7 @@ def test_every_module_can_be_imported_and_is_documented() -> None:
 
 
 def test_every_module_has_a_docstring_and_no_assert_statement() -> None:
+    """`python -O` removes assert statements, so the product must not rely on them."""
     for path in MODULES:
         tree = parse(path)
         assert ast.get_docstring(tree), location(path)

@@ -1,5 +1,8 @@
 """`SAMPLES` has example requests for every function of the kit's `calls` module, by its name.
 
+The kit and the node define the API separately. `test_client_agreement.py` uses these requests to
+check that the two definitions match.
+
 The values are arbitrary: only their types and formats matter. "e" is an executor, "i" an
 incarnation, "h" a host, "z" a zone, "a" a shard key, "c:1" a cursor and "why" an operator's reason.
 A `*_verb` function sends the action that its argument names, such as cordon or pin.
@@ -13,6 +16,7 @@ from shard_coordinator.calls import Call
 SHARD_EPOCH = protocol.EpochRef(key="a", epoch=1)
 NS = "ns"
 PAGE_TOKEN = "Mg"
+"""An opaque position in a list of shards, as a node returns it in `next_page`."""
 POOL = views.Pool("europe", prefixes=("eu/",), zones=("eu-west",))
 NAMESPACE_WITH_POOL = views.NamespaceView(
     namespace=NS, kind="open", policy=views.Policy(pools=(POOL,))
@@ -32,7 +36,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
                 status="leaving",
                 joining=True,
                 host="h",
-                address="a:1",
+                address="host:1",
                 zone="z",
                 capacity=2.0,
                 version="v",
@@ -115,6 +119,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         calls.balance_verb(NS, "pause", reason="why", expires_in_s=5.0),
         calls.balance_verb(NS, "resume", reason="why", expires_in_s=None),
     ],
+    # The level "tight" previews the moves that would correct even a tiny imbalance.
     "balance_plan": [calls.balance_plan(NS, level="tight")],
     "what_if": [
         calls.what_if(NS),
@@ -141,7 +146,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
             host="h",
             since="2026-11-30T03:10:00Z",
             until="2026-11-30T04:10:00.5Z",
-            orders=True,
+            orders=True,  # only the events of operator actions
             limit=5,
         ),
     ],

@@ -2,6 +2,8 @@
 
 `workers` runs web workers and a coordinator node in the test's process. `servers` runs web servers
 as separate processes.
+
+A *web worker* is one instance of an application behind the middleware, and is an executor.
 """
 
 import tempfile
@@ -34,9 +36,11 @@ async def workers(monkeypatch):
     cluster = InProcessCluster(node_count=1)
     await cluster.start()
     async with Operator(cluster.endpoints) as operator, aiohttp.ClientSession() as http:
+        # `release_timeout_s` is how long a worker may take to stop a shard.
         policy = {"lease_ttl_s": 10.0, "handoff": {"release_timeout_s": 30.0}}
         await operator.change_policy(NAMESPACE, policy)
         workers = WebWorkers(cluster, operator, http)
+        # This lets tests reach the internal `Worker` object of each middleware.
         monkeypatch.setattr(middleware, "Worker", workers.create_worker)
         yield workers
     await workers.stop_all()
@@ -45,6 +49,7 @@ async def workers(monkeypatch):
 
 @pytest.fixture
 async def servers(tmp_path):
+    """Starts web servers as processes, and prints their logs after the test."""
     async with run_servers(tmp_path) as servers:
         yield servers
         for name in servers.urls:
@@ -53,7 +58,7 @@ async def servers(tmp_path):
 
 @pytest.fixture
 async def dev_node(servers: Servers):
-    """Start a development node, which `servers` then use, and yield an operator client for it."""
+    """Start a single node, which `servers` then use, and yield an operator client for it."""
     await servers.start_dev_node(free_port_pair())
     async with Operator(servers.endpoints, timeout_s=60) as operator:
         yield operator

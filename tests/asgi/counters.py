@@ -38,7 +38,10 @@ def record(action, key, count):
 
 
 def counting(shard):
-    """Load the shard's counter from the journal, and save it when the shard stops."""
+    """Load the shard's counter from the journal, and save it when the shard stops.
+
+    The middleware gives the yielded value to each request as `request.state.shard_state`.
+    """
     saved = {row.key: row.count for row in read_journal(Path()) if row.action == "save"}
     counter = {"count": saved.get(shard.key, 0)}
     record("load", shard.key, counter["count"])
@@ -79,6 +82,7 @@ async def background(request):
     async def increment_during_the_stop():
         while request.state.shard.may_act():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
+        # This outlasts the delay before a save, so a stop that did not wait would lose it.
         await asyncio.sleep(0.3)
         increment(request)
 

@@ -7,6 +7,9 @@ the *tag* of 16 hexadecimal digits names the worker.
 request, and `workers[NAME]` is the middleware's internal `Worker`. `/session` begins a session
 unless the request has an id, and returns the serving "worker", the "id" that it saw and whether
 that "is_known" there. The other routes respond with the serving worker's name.
+
+`BY_HEADER` and `BY_COOKIE` are `Sticky` keys that find the id in the header `x-session` or in a
+cookie. `begin_session_on` begins a session on the given worker.
 """
 
 import asyncio
@@ -143,7 +146,8 @@ async def test_the_listening_socket_is_found_even_if_the_first_request_came_with
 async def test_a_browser_follows_a_rotated_cookie(workers: WebWorkers):
     for name in "ab":
         await start_sticky_worker(workers, name, BY_COOKIE)
-    # From here on, `workers` sends its requests with a client that keeps cookies.
+    # From here on, `workers` sends its requests with a client that keeps cookies. `unsafe` makes
+    # it accept them from an IP address.
     async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as workers.http:
         # Even before a session exists, the middleware's own cookie keeps the browser on one worker.
         (worker,) = {await workers.get_json("/plain", via=via) for via in "abab"}
@@ -216,7 +220,7 @@ async def test_an_exit_finishes_requests_and_ends_streams(workers: WebWorkers, v
         assert await stream.content.readline() == b"data: b\n"
         stopping = asyncio.create_task(workers.stop("b"))
         assert (await socket.receive()).data == aiohttp.WSCloseCode.SERVICE_RESTART
-        assert await stream.read() == b"\n"
+        assert await stream.read() == b"\n"  # the rest of the first event, and then the end
     # The exiting worker gets no new session, but still finishes the slow request.
     assert (await begin_session(workers, via="a")).worker == "a"
     workers.slow_requests_may_end.set()

@@ -18,10 +18,13 @@ from tests.waiting import until
 
 NAMESPACE = "flights"
 POLICY: dict[str, Any] = {
+    # Leases outlast a busy machine, but loads are reported often.
     "lease_ttl_s": 30.0,
     "heartbeat_interval_s": 0.5,
-    "initial_hold_s": 0.2,
-    "join_ramp_ratio": 1.0,
+    "initial_hold_s": 0.2,  # how long the first placement waits for more executors
+    "join_ramp_ratio": 1.0,  # no ramp-up
+    # Nothing moves for balance. Loads are averaged over 20 s, and the highest acceptable
+    # utilisation is 75 %.
     "balancer": {"mode": "off", "interval_s": 1.0, "smoothing_horizon_s": 20.0, "high_mark": 0.75},
 }
 

@@ -69,6 +69,7 @@ async def test_every_request_stays_below_the_prefix(open_tab: OpenTab, tmp_path:
                 assert await read_text(tab, "#detail-title") == "Shard a/b c"
                 assert await tab.page.is_hidden("#banner")
                 assert [request for request in requested if not request.startswith(url)] == []
+                # Requests get 401 until the token is entered.
                 assert tab.errors_except("401") == []
                 await tab.page.close()
             finally:

@@ -1,4 +1,8 @@
-"""HTTP servers with scripted responses, for errors that a healthy node does not produce."""
+"""HTTP servers with scripted responses, for errors that a healthy node does not produce.
+
+Tests of the kit and of `shardctl` point a client at such a server in place of a node, and then
+check how the client reacts and what it sent.
+"""
 
 import asyncio
 import inspect

@@ -3,7 +3,8 @@
 Every response lists the cluster's nodes in `X-Members`. Before a client sends its token to such an
 address, it probes `/livez` to check that the same cluster responds there. The tests simulate the
 hosts in front of one `LocalCluster` (an in-process coordinator on virtual time). The host "service"
-is a load balancer.
+is a load balancer. A probe recognizes its cluster by `X-Cluster-Hash`, and `seed` varies the
+clients' random choices.
 """
 
 import asyncio

@@ -184,7 +184,7 @@ def test_owners_can_be_listed_while_another_thread_updates_them():
 
     writer = threading.Thread(target=apply_deltas)
     switch_interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)
+    sys.setswitchinterval(1e-5)  # switch threads often, so that a read meets a write
     try:
         writer.start()
         while writer.is_alive():

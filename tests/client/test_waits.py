@@ -4,7 +4,8 @@ The tests run three processes on a `LocalCluster`, where virtual time passes onl
 waits for a timer. Any backoff or polling delay in the kit would therefore add to the measured wait.
 
 A `Switchboard` handles a request locally or forwards it to the shard's owner, where `serving`
-admits it. `cluster.place({key: executor})` creates a shard on that executor.
+admits it. `cluster.place({key: executor})` creates a shard on that executor. One test checks the
+converse: the kit does limit the polls that no request waits for.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Reads the fixtures in `fixtures/VERSION/`, which were recorded by running each release."""
+"""Reads the fixtures in `fixtures/VERSION/`, which were recorded by running each release.
+
+The compatibility tests check against them that the present code still works with the stored data
+and the interfaces of earlier releases.
+"""
 
 import gzip
 import json

@@ -104,7 +104,7 @@ async def test_stopping_fails_pending_callers_as_unknown():
         await cluster.stop_followers()
         waiting = asyncio.create_task(leader.propose(b"x"))
         probing = asyncio.create_task(leader.confirm_leadership())
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # lets both calls begin to wait
         await cluster.stop_node(leader.config.name)
         with pytest.raises(OutcomeUnknown):
             await waiting
@@ -120,7 +120,7 @@ async def test_two_thousand_proposals_at_once_are_applied_and_too_many_are_refus
         await asyncio.gather(*[leader.propose(b"x") for _ in range(2000)])
         leader._raft.in_flight_max = 1
         pending = asyncio.create_task(leader.propose(b"x"))
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # `pending` now takes the only slot
         with pytest.raises(Overloaded):
             await leader.propose(b"x")
         await pending
@@ -203,7 +203,7 @@ async def test_a_fatal_error_is_reported_once():
 async def test_a_member_waiting_for_peers_reports_quarantine():
     async with Cluster(size=3) as cluster:
         await cluster.start_node("n1")
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(0.3)  # time in which n1 must not begin to vote alone
         status = cluster.nodes["n1"].status()
         assert status.role == "quarantined"
         assert status.leader is None
@@ -212,6 +212,7 @@ async def test_a_member_waiting_for_peers_reports_quarantine():
 
 
 async def test_the_bootstrap_setting_starts_a_cluster_without_the_third_member(monkeypatch):
+    """Without `bootstrap`, a new cluster waits until all of its members are present."""
     monkeypatch.setattr(quarantine, "UNREACHABLE_AFTER_S", 0.2)  # how long n1 waits for n3
     async with Cluster(size=3) as cluster:
         await cluster.start_node("n1", bootstrap=True)

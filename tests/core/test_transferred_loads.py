@@ -1,6 +1,8 @@
 """An import or a restore can seed the leader's smoothed loads, which reports then correct.
 
-A seeded load has a weight, which says how much evidence it rests on.
+An *import* adds shards from a file with estimated loads, and a *restore* brings back the loads
+saved in a backup. `seed_loads` takes (key, load, weight) rows, where the weight says how much
+evidence the load rests on. The tracker averages the executors' reports over `horizon_s`.
 """
 
 import pytest

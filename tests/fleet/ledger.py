@@ -2,6 +2,8 @@
 
 Nothing here comes from the coordinator, so the figures do not depend on what it believes. A shard
 is *down* while no executor does its work.
+
+The fleet scenarios judge the balancer and failover by these figures.
 """
 
 from collections import Counter, defaultdict
@@ -19,13 +21,17 @@ class FailedStart(NamedTuple):
 
 
 class Ledger:
-    """A `process` is any object that identifies one run of an executor."""
+    """The moves, failures and downtime of one fleet.
+
+    A `process` is any object that identifies one run of an executor.
+    """
 
     def __init__(self) -> None:
         self.moves_by_shard: Counter[str] = Counter()
         """A move is a completed start in another process than the shard's previous one."""
         self.failed_starts: set[FailedStart] = set()
         self.stop_count = 0
+        """The executors themselves update `failed_starts` and `stop_count`."""
         self.double_owner_count = 0
         self.down_since_by_shard: dict[str, float] = {}
         self.most_shards_down = 0

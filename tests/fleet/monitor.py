@@ -4,6 +4,9 @@ A fleet is *balanced* if every shard runs, and its hottest executor has at most 
 times the load that it would have in the best possible placement. Loads are fractions of one
 executor's capacity. *Live* executors are neither paused nor dead, and *serving* ones should also
 carry load.
+
+The fleet scenarios state their requirements in these terms. The `Workload` has each shard's load,
+and the `Ledger` records which shards are down.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,6 +31,7 @@ class BalanceMonitor:
         self.imbalance = 0.0
         """The hottest executor's load divided by the best possible."""
         self.peak_load = 0.0
+        """The highest load of any live executor, on which a scenario can set a limit."""
         self.peak_imbalance_by_executor: Final[dict[str, float]] = {}
         """The highest load that each reached by receiving shards, divided by the best possible."""
         self._workload: Final = workload

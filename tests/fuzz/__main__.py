@@ -3,6 +3,8 @@
 `python -m tests.fuzz --seconds 60 [--json]`. Coverage-guided with atheris (`pip install
 'shard-coordinator[fuzz]'`). Targets run in turn, each in its own process. Exit status: 0 if
 nothing is found, 1 if an input fails (it is saved and printed), 2 if atheris is missing.
+
+A *target* is one decoder, and `edges` counts the branches of the code that its inputs reached.
 """
 
 import argparse

@@ -23,8 +23,8 @@ ENTRY: Final = (b"\0command", 8, 3)
 # Values for the message fields whose structure `VALUE_BY_TYPE` cannot supply.
 FIELD_VALUES: Final[dict[str, Any]] = {
     "entries": (ENTRY, ENTRY),
-    "serialized": (b"chunk", True, False),
-    "moved": {"n3": (7, "h:1")},
+    "serialized": (b"chunk", True, False),  # a snapshot chunk: data, is_first and is_last
+    "moved": {"n3": (7, "h:1")},  # n3 got the address h:1 at revision 7
 }
 # Fragments of msgpack that a decoder is likely to mishandle.
 HOSTILE_FRAGMENTS: Final = (
@@ -87,7 +87,10 @@ def encoded_entries() -> list[bytes]:
 
 
 def read_size(size: int) -> bytes:
-    """Return the first byte for a target that splits the rest of its input into reads."""
+    """Return the byte that makes a target split the rest of its input into reads of this size.
+
+    A *target* is a function in targets.py that passes an input to one decoder.
+    """
     return bytes([size - 1])
 
 

@@ -5,6 +5,9 @@ its own seed, until `--cases` requests are sent: valid ones, invalid ones and se
 OpenAPI links. Exits with 0 if all responses match the document, none is an undocumented server
 error, no node logs a failure and all nodes end in the same state. Exits with 1 otherwise, or 2 if
 schemathesis is missing.
+
+A *case* is one generated request, and a *round* is one run of schemathesis against every node. A
+*finding* is a response that disagrees with the document, or a request that failed in the network.
 """
 
 import argparse
@@ -35,6 +38,7 @@ ERROR_LINE: Final = re.compile(r"Traceback|request_failed|CRITICAL|node_failed")
 SERVER_ERROR_CODE: Final = "ST101"
 """The failure code of schemathesis for a 5xx response."""
 SHOWN_MAX: Final = 40
+"""The summary lists at most this many findings, and as many log lines."""
 
 
 async def run_schemathesis(
@@ -120,6 +124,8 @@ async def fuzz(arguments: argparse.Namespace, folder: Path) -> dict[str, Any]:
             1 for failure in findings if failure["code"] in {SERVER_ERROR_CODE, "network"}
         ),
         "disagreements": len(findings),
+        # These requests fit the schema, but break a rule that it cannot express. They are no
+        # findings.
         "rejected_by_rules_outside_the_schema": counts["rejected_by_rules_outside_the_schema"],
         "statuses": {
             key.removeprefix("status_"): number

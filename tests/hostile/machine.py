@@ -7,6 +7,9 @@ returns without a request.
 
 The model has the running executors in `alive`, the cause of each closed incarnation in `closed`,
 and the shards that exist in `keys`. A shard stays in `retired` until its owner has stopped it.
+
+Executors that are alive and neither drained nor cordoned are in the model's `open_executors`. A
+*forged* request is one that no correct client would send.
 """
 
 import time
@@ -114,6 +117,7 @@ class RequestMachine(RuleBasedStateMachine):
         before = self.model.alive.get(name)
         self.incarnations_started += 1
         process = ExecutorProcess(f"i-{self.incarnations_started}")
+        # With `predecessor_dead`, the new process need not wait for the old one's lease.
         predecessor = {} if before is None else {"predecessor_dead": before.incarnation}
         response = self.send_heartbeat(node, name, process, joining=True, **predecessor)
         assert response.status == 200, response.raw
@@ -141,7 +145,7 @@ class RequestMachine(RuleBasedStateMachine):
             assert status in {"draining", "drained"}
         else:
             assert status == ("cordoned" if name in self.model.cordoned else "active")
-        assert response.body["not_renewed"] == []
+        assert response.body["not_renewed"] == []  # no shard is left out of the lease renewal
 
     @rule(node=node_indexes, name=executor_names)
     def follow_assignments(self, node: int, name: str) -> None:
@@ -181,11 +185,11 @@ class RequestMachine(RuleBasedStateMachine):
         self, node: int, name: str, process: ExecutorProcess, **entries_by_kind: Any
     ) -> ApiResponse:
         """Acknowledge assignments. Each keyword, such as `released`, takes a list of them."""
-        claims = {
+        acks = {
             kind: [{"key": entry["key"], "epoch": entry["epoch"]} for entry in entries]
             for kind, entries in entries_by_kind.items()
         }
-        body = {"incarnation": process.incarnation, **claims}
+        body = {"incarnation": process.incarnation, **acks}
         return self.request(node, "POST", f"/executors/{name}/acks", body)
 
     @rule(node=node_indexes, name=executor_names)
@@ -254,6 +258,7 @@ class RequestMachine(RuleBasedStateMachine):
             return
         before = self.read_table()
         process.sequence += 1
+        # `last_held` reports the shards that an executor stopped when its lease expired.
         false_report = {"shards": {key: {"epoch": epoch, "load": 1e12}}, "last_held": {key: epoch}}
         response = self.send_heartbeat(node, name, process, **false_report)
         assert response.status in {200, 422}, response.raw
@@ -458,6 +463,7 @@ class RequestMachine(RuleBasedStateMachine):
 
     @rule(node=node_indexes, key=shard_keys)
     def look_up(self, node: int, key: str) -> None:
+        # `create=false` keeps the lookup from creating a missing shard.
         subpath = f"{self.shard_path(key)}/owner?create=false&consistency=linearizable"
         is_runnable = key in self.model.keys - self.model.parked - self.model.retired
         if is_runnable and not self.model.open_executors:

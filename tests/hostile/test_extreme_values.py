@@ -1,4 +1,4 @@
-"""Queries still succeed with extreme loads, capacities and policy values.
+"""Queries succeed with extreme loads, capacities and policy values, unless those are rejected.
 
 Overflow or division by almost zero must cause neither a server error nor a NaN or Infinity in a
 response. The `api` fixture is a client of one real node. The meanings of the balancer's settings do
@@ -22,7 +22,7 @@ QUERIES = (
     "/shards/a",
     "/balance",
     "/balance/plan",
-    "/balance/plan?level=tight",
+    "/balance/plan?level=tight",  # corrects even a tiny imbalance
     "/balance/capacity",
     "/balance/history",
 )
@@ -44,6 +44,7 @@ async def report_load_on_every_shard(
     for key in keys:
         owner = await api.look_up_owner(ns_path, key)
         reports[owner["executor"]][key] = {"epoch": owner["epoch"], "load": load}
+    # The second report is averaged with the first, so smoothing meets the values too.
     for sequence in (2, 3):
         for name, fields in executors.items():
             response = await api.heartbeat(ns_path, name, sequence, shards=reports[name], **fields)

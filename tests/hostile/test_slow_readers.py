@@ -68,10 +68,9 @@ async def test_stalled_readers_share_one_copy_of_the_body():
         # Wait until the server is sending to every reader.
         await until(lambda: sum(budget._readers.values()) == readers)
         assert budget.bytes == BODY_BYTES
-        await asyncio.sleep(0.2)
-        assert (
-            resident_memory_bytes() - before < readers * BODY_BYTES / 4
-        )  # far below one copy per reader
+        await asyncio.sleep(0.2)  # time for the server to make any copies
+        growth = resident_memory_bytes() - before
+        assert growth < readers * BODY_BYTES / 4  # far below one copy per reader
 
 
 async def test_stalled_reader_is_disconnected_and_its_memory_freed():

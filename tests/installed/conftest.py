@@ -1,4 +1,8 @@
-"""One Debian installation shared by these tests, because building it takes a minute or two."""
+"""One Debian installation shared by these tests, because building it takes a minute or two.
+
+The tests follow the deployment guide on a minimal Debian, whose root folder is `debian`. They build
+the container image, and run the node as a systemd service.
+"""
 
 from pathlib import Path
 

@@ -18,6 +18,7 @@ from coordinator.leader.loop import (
     pause_s,
 )
 
+# Only the types of these two commands matter. Their fields are arbitrary.
 CHECKPOINT: Command = RecordLoads(namespace="jobs", sweep_ms=0, number=0, chunk=b"", is_last=False)
 OTHER_COMMAND: Command = SettleLease(namespace="jobs", policy_version=1)
 

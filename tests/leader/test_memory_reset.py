@@ -28,7 +28,7 @@ async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
     async with LocalCluster(shard_count=1) as cluster:
         # The only shard, "0", reports 150 against a ceiling of 100. Then its executor leaves.
         async with executor_reporting("old", memory=150):
-            await cluster.advance(20)
+            await cluster.advance(20)  # time to start the shard and report its memory
         if has_election:
             await cluster.elect()
         async with executor_reporting("new", memory=5) as new:

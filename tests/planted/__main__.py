@@ -1,4 +1,9 @@
-"""Plant each safety bug of bugs.toml in a copy of the tree, and show which test catches it."""
+"""Plant each safety bug of bugs.toml in a copy of the tree, and show which test catches it.
+
+This measures whether the tests notice real bugs. To *plant* a bug is to replace one piece of the
+product's source. A bug's *check* is the test that must then fail; otherwise the bug has *survived*.
+The exit status is 0 only if every bug is caught.
+"""
 
 # ruff: noqa: T201 - this command prints its results
 

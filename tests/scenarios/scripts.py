@@ -6,7 +6,8 @@ commands are:
 
 - `fleet executors=N shards=N` starts with only the state machine. `world ...` adds a leader and
   simulated executors on a virtual clock. Both accept `lease=SECONDS`, `timeout=SECONDS` (for a
-  release), `warmup`, `balance` and `open` (the kind of namespace). `world` accepts `version=NAME`.
+  release), `warmup` (a handoff's target prepares the shard first), `balance` (the balancer is on)
+  and `open` (the kind of namespace). `world` accepts `version=NAME` for its executors.
 - The verbs in `state_commands.py` apply one command to the state machine.
 - The verbs in `world_actions.py` act on the leader or the simulated executors.
 - `run SECONDS` advances the clock, and shows the leader's commands and the changes of owner.

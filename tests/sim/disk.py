@@ -1,7 +1,9 @@
 """A simulated disk with fault injection and, like SQLite, atomic commits.
 
-There is one `SimDisk` per node, which survives its restarts. `fail_next_commit` injects one fault,
-and while `is_full` is set, every commit raises `DiskUnwritable`.
+The simulations use it in place of a node's SQLite file. There is one `SimDisk` per node, which
+survives its restarts. The node's `RaftMember` runs Raft in steps, and commits its changes as a
+`Batch`. `fail_next_commit` injects one fault, and while `is_full` is set, every commit raises
+`DiskUnwritable`.
 
 `PowerCut` propagates out of `RaftMember.step`. The caller catches it and kills the node without
 sending messages or responses. A crash between steps needs no disk fault, because a step's changes
@@ -51,6 +53,7 @@ class SimDisk:
         self.path = f"sim:{name}"
         self.is_full = False
         self.commits = 0
+        """The number of batches stored so far."""
         self.fault: Fault | None = None
         self._stores_failed_batch = False
         self.wipe()
@@ -87,6 +90,7 @@ class SimDisk:
             entries=tuple(self.entries[index] for index in indexes),
             snapshot=self._snapshot_bytes(),
             snapshot_id=self.snapshot,
+            # These chunks belong to obsolete or incomplete snapshots.
             stale=tuple(sorted(c for c in self.chunks if not self._is_current(c))),
         )
 
@@ -137,7 +141,7 @@ class SimDisk:
         self.chunks.update(batch.chunks)
         if batch.snapshot is not None:
             self.snapshot = batch.snapshot
-        for chunk in batch.drops:
+        for chunk in batch.drops:  # obsolete snapshot chunks
             self.chunks.pop(chunk, None)
 
     def close(self) -> None:

@@ -81,7 +81,9 @@ class Network:
         self.losses: dict[tuple[str, str], float] = {}
         """The packet loss ratio by (sender, receiver)."""
         self.endpoints: dict[str, NetworkNode] = {}
+        """The current process of each node, by name. The simulation fills this in."""
         self.blocked: set[tuple[str, str]] = set()
+        """The (sender, receiver) pairs whose messages a partition holds back."""
         self.connections: dict[frozenset[str], Connection] = {}
         """The newest connection of each pair."""
         self._links: dict[tuple[str, str], Connection] = {}
@@ -91,6 +93,7 @@ class Network:
         """Start connecting and monitoring the named nodes."""
         for name in names:
             for other in names:
+                # Only one node of each pair dials.
                 if name > other:
                     self.world.call_after(self._draw_redial_delay(), self._dial, name, other)
             self.world.call_after(IDLE_CHECK_S, self._close_idle_connections, name)

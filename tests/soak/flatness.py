@@ -1,9 +1,11 @@
-"""Tests whether a metric is flat over time, using linear regression.
+"""Decides whether a metric is flat over time, using linear regression.
 
 Nearby samples are strongly correlated, so each minute counts as one point. Adjacent minutes are
 correlated too, so the slope's error is widened by the autocorrelation of the residuals. A metric is
 flat if the slope's 95 % confidence interval reaches down to negligible growth and stays below the
 leak threshold. The second condition stops a noisy metric from passing.
+
+The soak test, which runs real nodes for a long time, uses this to detect leaks.
 """
 
 from collections import defaultdict

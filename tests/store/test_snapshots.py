@@ -188,6 +188,7 @@ INVALID_SNAPSHOTS = {
     "newer format": snapshot_with("head", {"format": FORMATS.newest + 1}),
     "namespace without settings": snapshot_with("namespace", {"info": {}}),
     "string for a number": snapshot_with("head", {"next_epoch": "many"}),
+    # A "once" part holds idempotency keys, each with the outcome of its command.
     "idempotency key without an outcome": snapshot_with(
         "once", [{"key": "k", "digest": "d", "applied": None, "refused": None}]
     ),

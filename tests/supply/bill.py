@@ -1,6 +1,10 @@
 """Generates a CycloneDX 1.6 JSON bill of materials from the lock file.
 
 The output is reproducible: it contains no timestamps or random values.
+
+`python -m tests.supply` runs this, to list the packages that a node installs. A `Pin` here is one
+package of configs/requirements.lock. Its `via` names the packages that require it, and its `marker`
+is the condition, if any, under which it is installed.
 """
 
 import json

@@ -2,10 +2,10 @@
 
 `python -m tests.system.rounds --mode journal|memory [--rounds N] [--seed S] [--json]`
 
-Each round declares shards in a new namespace through every node, kills at a random moment and
-restarts the killed nodes. It checks that no acknowledged write is lost, replicas are
-byte-identical, the cluster ID is unchanged, and the logs show one leader per term. Exits with 0
-only if all checks pass.
+A *journal* is a node's Raft state on disk. Each round declares shards in a new namespace through
+every node, kills nodes at a random moment and restarts them. It checks that no acknowledged write
+is lost, replicas are byte-identical, the cluster ID is unchanged, and the logs show one leader per
+term. Exits with 0 only if all checks pass.
 """
 
 import argparse
@@ -37,6 +37,7 @@ READY_TIMEOUT_S = 30.0
 AGREEMENT_TIMEOUT_S = 15.0
 PORT_IN_USE = "address already in use"
 CHECK_KEYS_MAX = 500
+"""The most keys that one request checks for existence."""
 ROUNDS_KEPT = 15
 """Older rounds' data is rechecked and deleted, so that the state does not keep growing."""
 REQUEST_TIMEOUT_S = 2.0
@@ -79,6 +80,7 @@ class KillRounds:
             folder,
             processes,
             has_journal=mode == "journal",
+            # This server compacts its log often, so that a short round includes snapshots.
             program=("-m", "tests.system.compacting"),
         )
         self.acknowledged_keys: dict[str, list[str]] = defaultdict(list)

@@ -1,4 +1,8 @@
-"""Real nodes with production security: TLS on both ports and tokens from `token new`."""
+"""Real nodes with production security: TLS on the Raft and API ports, and bearer tokens.
+
+The tests that secrets stay out of the output, and those of a node's files, run these nodes.
+`NodeProcesses` starts each node as a process, and sends its requests with `tls` and `headers`.
+"""
 
 import ssl
 import subprocess
@@ -10,6 +14,7 @@ from tests.rig.nodes import make_certificates
 from tests.system.cluster import NodeProcesses
 
 API_NAME = "localhost"
+"""The host name in the API certificate, which all nodes share."""
 PROGRAM_TIMEOUT_S = 50
 
 
@@ -42,7 +47,7 @@ class SecuredNodes(NodeProcesses):
         self.add_token("admin", "--role", "operator")
 
     def add_token(self, label, *args):
-        """Create a token with `token new` and add it to the nodes' tokens file."""
+        """Create a token with `shard-coordinator token new`, and add it to the tokens file."""
         path = self.folder / f"{label}.token"
         result = run_coordinator_command(
             "token", "new", "--label", label, "--out", str(path), *args

@@ -1,4 +1,9 @@
-"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md on real nodes."""
+"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md on real nodes.
+
+`documented_script` returns the first bash block of a page's section that contains a given text. A
+*backup* is a file with the state of all namespaces. `shard-coordinator init` writes a cluster's
+settings, certificates and tokens.
+"""
 
 import grp
 import os

@@ -39,7 +39,7 @@ RECOVERY_S = 30.0
 async def partitionable_cluster(
     folder, *, can_delay=False
 ) -> AsyncIterator[tuple[NodesInNetwork, Network, Registers]]:
-    """Run three nodes in network namespaces, with clients writing through each.
+    """Run three nodes in Linux network namespaces, with clients writing through each.
 
     On exit, check the logs for a term with two leaders.
     """

@@ -48,9 +48,9 @@ async def test_tls_cluster_serves_ignores_plaintext_peers_and_renews_certificate
     async with NodesWithRaftTls(tmp_path, processes) as nodes:
         await nodes.create_namespace_with_retries("before-renewal")
         # A peer without TLS is disconnected without a response.
-        start_of_a_pickle = b"\x80\x04\x95" + b"x" * 200
+        plaintext = b"\x80\x04\x95" + b"x" * 200  # the start of a Python pickle
         for address in nodes.raft_addresses.values():
-            assert await response_to(address, start_of_a_pickle) == b""
+            assert await response_to(address, plaintext) == b""
 
         make_certificates(tmp_path / "certs", "n1", "n2", "n3")  # renews them
         for name in nodes.names:

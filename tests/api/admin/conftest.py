@@ -9,7 +9,7 @@ from tests.api.admin.upgrading_cluster import UpgradingCluster
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[UpgradingCluster]:
-    """A cluster whose nodes the test starts, and this fixture stops."""
+    """Three nodes, of which the third is upgraded late. The test starts them; this stops them."""
     cluster = UpgradingCluster()
     yield cluster
     await cluster.stop_all()

@@ -59,7 +59,7 @@ async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(
     await api.join(ns_path, "e2")
     await api.heartbeat(ns_path, "e1", sequence=2, shards=report)
     await api.heartbeat(ns_path, "e2", sequence=2, shards={})
-    skip_balancer_warm_up(node, ns_path)
+    skip_balancer_warm_up(node, ns_path)  # the leader would first collect loads for a lease
 
     balance = await api.get_until(f"{ns_path}/balance", lambda body: body["last_pass"])
     last_pass = balance["last_pass"]
@@ -74,6 +74,7 @@ async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(
     key = last_pass["moved"][0]["key"]
     shard = await api.get_until(f"{ns_path}/shards/{key}", lambda body: body["next"])
     assert (shard["next"], shard["next_why"]) == ("e2", "balance")
+    # After a move, the balancer leaves a shard alone for `cooldown_s`.
     assert 0 < shard["cooldown_left_s"] <= 60
     metrics = await scrape_metrics(api)
     assert metrics.value("moves_total", namespace=namespace_name(ns_path), reason="balance") == 2

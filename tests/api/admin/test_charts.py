@@ -2,7 +2,7 @@
 
 `balance/placement` has one column per executor. A column lists its heaviest shards as *cells*, and
 gives the number and the load of the others in `rest` and `rest_load`. `balance/series` has the
-utilisation over time.
+utilisation over time. `hottest` and `coldest` are the highest and the lowest utilisation.
 
 `api` is a client of a real node that the tests share, and `ns_path` is the URL path of a new
 namespace. In an *uneven* namespace, e1 owns the shards k0 to k5, and e2 and e3 own one each. Every
@@ -43,7 +43,7 @@ FIELDS_ALSO_IN_BALANCE_STATUS = (
     "in_flight",
     "unmeasured",
     "moves",
-    "static_hash_hottest",
+    "static_hash_hottest",  # what `hottest` would be if shards were placed by hash
 )
 
 
@@ -96,8 +96,10 @@ async def test_placement_describes_the_shards_and_executors(api: ApiClient):
 
 async def test_placement_repeats_the_thresholds_of_the_balancers_policy(api: ApiClient):
     placement = await get_placement(api, await create_uneven_namespace(api, high_mark=5.0))
+    # `high_mark` is the highest acceptable utilisation.
     assert placement["high_mark"] == 5.0
-    # The other two thresholds have their default values.
+    # The imbalance that starts a pass, and the utilisation below which an executor keeps its
+    # shards, have their default values.
     assert (placement["start_gap"], placement["quiet_mark"]) == (0.2, None)
 
 

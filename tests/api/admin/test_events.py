@@ -140,7 +140,7 @@ async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
     poll = asyncio.ensure_future(api.get(f"{ns_path}/events{query}"))
     await wait_for_polls(api, count=1)
     await api.post(f"{ns_path}/executors/e2/cordon")
-    await asyncio.sleep(0.1)
+    await asyncio.sleep(0.1)  # time for a poll that was wrongly woken to return
     assert not poll.done()
     await api.post(f"{ns_path}/executors/e2/drain", {"reason": "kernel"})
     response = await poll
@@ -190,7 +190,7 @@ async def test_a_cursor_before_a_dropped_event_reports_missed_events(api: ApiCli
 
     # Pretend that the event log has overflowed and dropped its first event.
     event_log = node.store.state.namespaces[namespace_name(ns_path)].events
-    event_log.forgotten = first_id
+    event_log.forgotten = first_id  # the id of the newest dropped event
     assert (await get_events(api, ns_path, f"?after={cluster_id}:0"))["missed"]
     assert not (await get_events(api, ns_path, f"?after={cluster_id}:{first_id}"))["missed"]
     event_log.forgotten = 0
@@ -198,6 +198,7 @@ async def test_a_cursor_before_a_dropped_event_reports_missed_events(api: ApiCli
 
 @pytest.mark.usefixtures("short_catch_up_wait")
 async def test_cursor_ahead_of_the_node_never_gets_older_events(api: ApiClient):
+    """The node waits briefly to reach the cursor, and then reports that it is behind."""
     ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cluster_id = (await get_events(api, ns_path))["cursor"].partition(":")[0]
     response = await api.get(f"{ns_path}/events?after={cluster_id}:{2**52}")

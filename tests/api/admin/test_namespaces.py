@@ -91,7 +91,7 @@ async def test_patch_is_validated_against_unchanged_fields(api: ApiClient):
 async def test_if_match_guards_a_patch(api: ApiClient):
     ns_path = await api.create_namespace()
     tag = (await api.get(ns_path)).headers["ETag"]
-    change = {"policy": {"drain_in_flight": 8}}
+    change = {"policy": {"drain_in_flight": 8}}  # any valid change would do
     first = await api.request("PATCH", ns_path, change, headers={"If-Match": tag})
     assert (first.status, first.headers["ETag"]) == (200, '"2"')
     late = await api.request("PATCH", ns_path, change, headers={"If-Match": tag})

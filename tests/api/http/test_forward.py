@@ -81,6 +81,7 @@ async def test_followers_accept_the_requests_that_only_the_leader_can_serve(clus
     assert executor["heartbeat_age_s"] is not None
     drain = await follower.post(f"{ns_path}/executors/e1/drain", {"reason": "x"})
     assert (drain.status, drain.body["by"]) == (200, "127.0.0.1")
+    # The leader's errors are relayed too. An unknown incarnation counts as expired.
     closed = await follower.heartbeat(ns_path, "e1", sequence=3, incarnation="other", joining=False)
     assert (closed.reason, closed.body["cause"]) == ("incarnation_closed", "expired")
 
@@ -93,7 +94,8 @@ async def test_a_forwarded_request_keeps_its_request_id_idempotency_key_and_if_m
     response = await follower.post(f"{ns_path}/hosts/h/drain", **{"X-Request-Id": "kept-1"})
     assert response.headers["X-Request-Id"] == "kept-1"
 
-    # Only the key can make a retry refer to the first drain even after that drain has ended.
+    # A retry with the key refers to the first drain, even after that has ended. Had the key been
+    # lost, the last request would start a new drain.
     key = {"Idempotency-Key": f"forwarded {ns_path}"}
     first = await follower.post(f"{ns_path}/hosts/h2/drain", **key)
     repeated = await cluster.leader.post(f"{ns_path}/hosts/h2/drain", **key)
@@ -149,6 +151,7 @@ async def test_follower_never_serves_state_older_than_the_cursor(cluster: Cluste
     follower = cluster.followers[0]
     ns_path = await cluster.leader.create_namespace()
     await cluster.leader.join(ns_path, "e1")
+    # Each repetition is a chance to reach the follower before it has applied the new shard.
     for number in range(20):
         key = f"k{number}"
         cursor = (await cluster.leader.look_up_owner(ns_path, key))["cursor"]
@@ -231,6 +234,7 @@ async def test_a_large_response_is_forwarded_intact(cluster: Cluster):
 async def test_a_large_request_body_is_forwarded_intact(cluster: Cluster):
     follower = cluster.followers[0]
     ns_path = await cluster.leader.create_namespace()
+    # A heartbeat that is padded with 4 MiB of spaces.
     body = b'{"incarnation":"a","sequence":1,"joining":true,"zone":"z"' + b" " * (4 << 20) + b"}"
     async with follower.session.post(
         f"{follower.base_url}{ns_path}/executors/e1/heartbeat",

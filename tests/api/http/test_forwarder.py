@@ -31,6 +31,7 @@ async def send_through_follower(method: str, leader_url: str) -> str:
 
     async def forward(request: web.Request) -> web.StreamResponse:
         try:
+            # The request is no long poll (`wait_s`), and the follower adds no headers (`prepare`).
             return await forwarder.forward(
                 request, leader_url, b"{}", request_id="r", wait_s=0.0, prepare=lambda _: None
             )

@@ -55,7 +55,7 @@ async def test_an_unfinished_second_header_closes_the_connection(first_request, 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_large_bodies_are_not_counted_as_headers(run):
     async def scenario():
-        sequences = itertools.count(2)
+        sequences = itertools.count(2)  # e1 joined with heartbeat 1
         async with connect_to_new_node(header_timeout_s=30.0) as (ns_path, reader, writer):
 
             def heartbeat(request_id: str, body_bytes: int) -> bytes:

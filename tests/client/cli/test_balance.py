@@ -33,7 +33,7 @@ async def test_plan_what_if_and_capacity_print_their_simulations(
     await operator.declare_shards(namespace, ["a", "b"])
     async with new_executor("e1") as executor:
         await until(executor.running)
-        # `plan` previews the moves of the balancer.
+        # `plan` previews the balancer's moves. `tight` makes it correct even a tiny imbalance.
         plan = await shardctl("balance plan --level tight")
         assert {"stopped_why", "best_possible", "before.hottest"} <= first_column(plan)
 
@@ -43,7 +43,8 @@ async def test_plan_what_if_and_capacity_print_their_simulations(
         other_policy = await shardctl("balance what-if --set balancer.stop_gap=0.05")
         assert ["plan.stop_gap", "0.05"] in other_policy.rows
 
-        # `capacity` has one row for each number of executors.
+        # `capacity` has one row for each number of executors. BEST, PLANNED and HASH are the
+        # highest utilisation at best, after balancing and with placement by hash.
         table = await shardctl("balance capacity --executors 1-3")
         assert [
             "EXECUTORS",
@@ -59,6 +60,7 @@ async def test_plan_what_if_and_capacity_print_their_simulations(
 
 
 async def test_a_balancer_that_is_off_has_no_decisions_to_show(shardctl):
+    """`balance history` lists the balancer's past decisions, and `balance decision` shows one."""
     assert (await shardctl("balance history -o json")).json["decisions"] == []
     missing = await shardctl("balance decision 7")
     assert missing.status == cli_errors.NOT_FOUND

@@ -110,11 +110,11 @@ async def test_cancelling_a_start_cancels_the_generator():
             calls.append("cleaned up")
 
     start = asyncio.create_task(callbacks_for(run).start(LoneShard("orders")))
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(0.01)  # lets the generator begin to wait
     start.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await start
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(0.01)  # lets its `finally` block run
     assert calls == ["cleaned up"]
 
 

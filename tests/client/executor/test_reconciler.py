@@ -281,7 +281,7 @@ def test_a_failed_start_that_is_released_is_acknowledged_as_released():
 def test_no_failed_start_is_tried_again_without_a_lease():
     driver = driver_with_lease()
     driver.feed(assigned(revision=2, a=to_run(epoch=5)), CallbackEnded("a", error="boom"), Lost())
-    driver.now = 100.0
+    driver.now = 100.0  # long after the retry would have been due
     assert driver.reconciler.wake_at() is None
     assert driver.feed(TimePassed()) == []
 
@@ -291,7 +291,7 @@ def test_a_long_error_is_truncated():
     driver.feed(assigned(revision=2, a=to_run(epoch=5)))
     for _ in range(START_TRIES_MAX - 1):
         driver.feed(CallbackEnded("a", error="x" * 10_000))
-        driver.now += 10.0
+        driver.now += 10.0  # past the delay before the next attempt
         driver.feed(TimePassed())
     assert driver.feed(CallbackEnded("a", error="x" * 10_000)) == [
         ack_failed("a", epoch=5, error="x" * ERROR_TEXT_MAX)
@@ -357,7 +357,7 @@ def test_running_can_be_read_while_another_thread_starts_shards():
 
     writer = threading.Thread(target=start_more_shards)
     switch_interval_s = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)
+    sys.setswitchinterval(1e-5)  # switch threads often, so that a read meets a write
     try:
         writer.start()
         while writer.is_alive():

@@ -1,6 +1,8 @@
 """Makes the random choices for the arguments of one `shardctl` command, with occasional mistakes.
 
-A *fact* is one thing that an operator has set, such as a pin; `model.py` lists their subjects.
+`test_sessions.py` runs random sequences of commands against a real cluster, and `commands.py`
+builds each command from a `Draw`. A *fact* is one thing that an operator has set. It has a
+namespace, a *subject* such as "pin" or "drain", and the name of what it applies to.
 """
 
 import random
@@ -34,8 +36,11 @@ class Draw:
         self.rng = random.Random(seed)
         self.cluster = cluster
         self.current_facts = cluster.read_facts()
+        """The facts now, from which a command's expected effect is computed."""
         self._initial_facts = initial_facts
         self.has_typo = False
+        """Whether any name that was picked is misspelt."""
+        # Most commands go to the served namespace, which is the only one with executors.
         self.namespace = self.pick_name([SERVED_NAMESPACE] * 5 + [SPARE_NAMESPACE])
 
     def chance(self, probability):
@@ -64,9 +69,11 @@ class Draw:
         return Choice(target, f"--{kind} {name}")
 
     def pick_file(self, *, right_kind, wrong_kind):
+        """Pick a file name, sometimes of the wrong kind, such as a shard export for a backup."""
         return self.rng.choice(wrong_kind if self.chance(WRONG_FILE_PROBABILITY) else right_kind)
 
     def pick_expiry(self, flag="--expires-in") -> Choice:
+        """Pick the hours until an action expires. Without the option, it never does."""
         hours = self.rng.choice(("never", 1, 2))
         return Choice(hours, "" if hours == "never" else f"{flag} {hours}h")
 

@@ -1,9 +1,10 @@
 """Runs random sequences of `shardctl` commands against three real nodes and three executors.
 
-The sessions include typos, stale files, and repeated and interrupted commands. `Session` checks
-after each command that no shard stopped unless a command required that, that the dry run predicted
-the real run, that exit status 0 means the whole effect happened, and that a refused command changed
-nothing.
+A *session* is one such sequence, which uses every command that changes something at least `rounds`
+times. It includes typos, outdated backup files, and repeated and interrupted commands. `Session`
+checks after each command that no shard stopped unless a command required that, that the dry run
+predicted the real run, that exit status 0 means the whole effect happened, and that a refused
+command changed nothing.
 """
 
 import pytest
@@ -37,7 +38,8 @@ async def test_every_command_of_a_random_session_has_its_expected_effect(
     seed, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(operations, "BATCH_RECORDS", 2)  # so that a small import can end halfway
+    # `shard import` loads shards from a file in batches. Small ones let it be interrupted halfway.
+    monkeypatch.setattr(operations, "BATCH_RECORDS", 2)
     monkeypatch.setattr(required_moves, "SEARCH_INTERVAL_S", 0.0)  # so that no move starts late
     async with SessionCluster().running() as cluster:
         await Session(cluster, seed).run(rounds=2)

@@ -71,6 +71,8 @@ def test_asyncio_timeout_uses_virtual_time():
     "in_thread", [asyncio.to_thread, run_callback], ids=["to_thread", "run_callback"]
 )
 def test_brief_work_in_threads_is_waited_for_and_takes_no_virtual_time(in_thread):
+    """`run_callback` is how the kit runs a user's synchronous callback in a thread."""
+
     async def main(clock):
         began_at = clock.now()
         timer = asyncio.create_task(asyncio.sleep(0.01))

@@ -38,6 +38,7 @@ class MachineThatReadsNoSnapshot:
         raise AssertionError("the test sends no entry")
 
     def parts(self):
+        """Serialize the state, which is empty."""
         return iter(())
 
     def prepare(self, _parts):
@@ -58,7 +59,7 @@ def test_a_node_exits_at_an_unreadable_entry():
     )
     harness.step()
     assert harness.raft.fatal == "entry 3 cannot be read: format 2"
-    harness.step()
+    harness.step()  # even a further step applies nothing after the unreadable entry
     assert harness.machine.values == [b"a"]
     assert harness.engine.applied_index == 2
 

@@ -1,4 +1,8 @@
-"""The snapshot format: length-prefixed, compressed parts, with the last two log entries covered."""
+"""The snapshot format: a header, and then length-prefixed, compressed parts.
+
+A snapshot replaces the Raft log up to some entry. It stores the last two entries that it replaces,
+which `reader.covered()` returns, and the state as opaque parts.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A node picks up renewed certificates while it runs, and does not start with unusable ones.
+"""A node's Raft certificates: renewal while it runs, checks at startup, and expiry warnings.
 
 `cert_dir` is a folder with the cluster's CA and certificates for the members n1 to n3 and the
 non-member n9. `other_ca_cert_dir` has those of a CA that the cluster does not trust.

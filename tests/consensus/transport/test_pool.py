@@ -54,11 +54,12 @@ class Pools:
                 connect_s=self.connect_timeout_s,
                 redial_min_s=0.01,
                 redial_max_s=0.05,
+                # A peer must come from this cluster, and state its current address.
                 checks_cluster=True,
                 checks_addresses=True,
             ),
             rng=random.Random(name),
-            stored_moves=None,
+            stored_moves=None,  # no member has changed its address
             on_opened=ignore,
             on_closed=ignore,
             on_message=ignore,
@@ -172,6 +173,7 @@ async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_messag
     link.transport.pause_reading()
     a.send({"b": [pack({"type": "members", "members": "last"})]})
     a.set_members(pools.peer_table("a"), revision=2)
+    # b keeps writing after its removal, and only then reads what a sent last.
     for _ in range(3):
         await asyncio.sleep(0.01)
         link.write([pack({"type": "ping"})])

@@ -1,4 +1,8 @@
-"""Setup and queries that the tests of deploys, reservations and ramp-up share."""
+"""Setup and queries that the tests of deploys, reservations and ramp-up share.
+
+A *deploy* restarts executors with a new version. A `World` runs the real controller against
+simulated executors in virtual time. It is *settled* when every shard runs and no handoff is open.
+"""
 
 from typing import NamedTuple
 

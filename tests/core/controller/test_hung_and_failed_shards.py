@@ -51,7 +51,7 @@ def test_a_hung_stop_ends_one_lease_after_a_leader_change() -> None:
     key = world.keys_owned_by("e1")[0]
     world.executors["e1"].hangs_stopping = {key}
     world.apply_command(cmd.drain("e1"))
-    world.run_for(seconds=8)
+    world.run_for(seconds=8)  # past the release timeout, but within the lease that follows
     assert world.namespace.shards[key].overdue
     world.elect_leader()
     took_s = world.run_until(lambda w: w.owners[key] == "e2", within_s=30)
@@ -64,7 +64,7 @@ def test_a_hung_warm_up_is_aborted_and_the_owner_keeps_serving() -> None:
     epoch = world.namespace.shards[key].epoch
     world.executors["e2"].hangs_preparing = {key}
     world.apply_command(cmd.move_shard(key, target="e2"))
-    world.run_for(seconds=6)
+    world.run_for(seconds=6)  # past the timeout, which also limits a warm-up
     assert world.executors_running(key) == ["e1"]
     assert world.namespace.shards[key].epoch == epoch
     assert not world.namespace.in_flight
@@ -146,7 +146,7 @@ def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
     assert other_owners == {key: owner for key, owner in world.owners.items() if key != "0"}
     for executor in world.executors.values():
         executor.fails_to_start = set()
-    world.run_until_settled(within_s=31)
+    world.run_until_settled(within_s=31)  # the next attempt comes within the longest delay
 
 
 def test_a_pinned_shard_that_cannot_be_started_backs_off_too() -> None:

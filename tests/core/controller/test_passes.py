@@ -1,4 +1,4 @@
-"""Incremental balancing passes: slice sizes, and state changes between slices.
+"""Incremental balancing passes: their input, their slices, and state changes between slices.
 
 A pass first collects the planner's input, then plans, one slice per controller step. While slices
 remain, a step returns no commands and asks to be woken at once.

@@ -4,6 +4,8 @@
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
 no handoff is open. `run_until` returns the elapsed seconds. Like `run_until_settled`, it fails the
 test at its time limit. Shards have a load of 1 unless a test says otherwise.
+
+`shard_count_gap` is how many more shards the fullest executor owns than the emptiest.
 """
 
 import pytest
@@ -57,7 +59,7 @@ def test_a_restart_loop_cannot_prolong_the_initial_hold(leaves_gracefully):
             world.stop_and_leave("e4")
             crashing.start_again()
         else:
-            crashing.restart(is_proven_dead=True)
+            crashing.restart(is_proven_dead=True)  # so it need not wait for the old lease
     assert world.now - started_at > (HOLDS_MAX - 1) * hold_s
 
 
@@ -149,7 +151,7 @@ def test_moves_for_balance_stay_within_the_budget() -> None:
     since = world.now
     world.run_for(seconds=30)
     moves = world.started_handoffs(since)
-    # A budget of 2 moves per 10 s: the first window and three more.
+    # 5 % of 40 shards is a budget of 2 moves per 10 s: the first window and three more.
     assert 2 <= len(moves) <= 2 + 2 * 3
     assert {move.cause for move in moves} == {Cause.BALANCE}
 

@@ -72,6 +72,7 @@ def test_a_pinned_shard_of_a_drained_executor_is_handed_over_once_and_to_its_pin
 
 
 def test_a_limit_lowered_below_what_is_in_flight_opens_no_further_handoffs() -> None:
+    """`drain_in_flight` limits how many handoffs a drain may have open at once."""
     state = state_with(executors=2, shards=24, policy=Policy(drain_in_flight=4))
     apply_ok(state, cmd.drain("e1"))
     controller = Controller(state, NOW)

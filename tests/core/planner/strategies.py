@@ -1,5 +1,6 @@
 """A Hypothesis strategy for arbitrary inputs of the planner.
 
+The planner's property tests draw from it. A `Fleet` is a set of executors with the shards of each.
 In the lists of choices below, a value is repeated to make it likelier.
 """
 
@@ -25,6 +26,7 @@ _UNNAMED_SHARDS = st.builds(
     # Small whole numbers give many ties.
     load=st.one_of(st.just(0.0), st.integers(1, 9).map(float), st.floats(1e-3, 1e3)),
     hold=st.sampled_from([None] * 6 + list(ShardHold)),  # why it may not move
+    # The executors on which it failed to start, and to which it may not move.
     banned=st.sampled_from([frozenset(), frozenset(), frozenset({"a"}), frozenset({"b", "c"})]),
 )
 _SHARD_LISTS = st.lists(_UNNAMED_SHARDS, max_size=9)

@@ -1,4 +1,4 @@
-"""Which moves fine tuning, the planner's routine balancing, chooses on small examples.
+"""Which moves the planner chooses to even out load, called *tuning*, on small examples.
 
 `fleet_with_loads(a=[4, 3], b=[])` gives executor a the shards a0 and a1 with these loads, and b
 none. A *gap* is the difference between two executors' loads, as a fraction of the mean load.
@@ -7,6 +7,8 @@ unless a test sets them.
 
 A move's *gain* is how much it lowers the sum of the executors' squared distances from the mean
 load. The planner weighs that against a cost, which grows with the load moved.
+
+A fleet is *level* if its loads are close enough. `budget` limits a plan's moves, to 100 by default.
 """
 
 import pytest
@@ -33,7 +35,7 @@ def test_the_shard_that_balances_two_executors_is_moved() -> None:
     assert keys_sources_and_targets(plan) == [("a1", "a", "b")]
     assert plan.stop is StopReason.LEVEL  # the plan ends because the loads are close enough
     (move,) = plan.moves
-    assert move.reason is MoveReason.RELIEVE
+    assert move.reason is MoveReason.RELIEVE  # a single move, and not half of a swap
     assert move.swap_with is None
     assert (move.source_before, move.source_after) == (10.0, 7.0)
     assert (move.target_before, move.target_after) == (4.0, 7.0)

@@ -1,4 +1,4 @@
-"""Routine balancing comes close to the best possible balance on the shard loads in bench/data.
+"""The planner comes close to the best possible balance on the shard loads in bench/data.
 
 Every test starts from a placement by hash. A *gap* is the difference between two executors' loads,
 as a fraction of the mean load. Balancing starts if it can close a gap of `start_gap`, and continues
@@ -22,7 +22,9 @@ from tests.core.planner.fleets import (
 )
 
 FLIGHTS = "flights_routes_week.csv.gz"
+"""The flights of one week on each of 195 routes."""
 NPM = "npm_packages_2000.csv.gz"
+"""The downloads of 2,000 packages in one month. A few packages are very heavy."""
 TENANTS = "mergify_like.csv"
 """Synthetic loads in percent of a core, modelled on figures that Mergify published."""
 
@@ -89,7 +91,7 @@ def test_the_tenants_are_balanced_to_the_best_possible_or_to_the_quiet_mark(
     near_the_best = 1.03 * outcome.best_possible.max
     assert outcome.reached.hottest_utilisation <= near_the_best
 
-    # An executor at or below the quiet mark keeps its shards, which saves moves.
+    # An executor whose utilisation is at most `quiet_mark` keeps its shards, which saves moves.
     outcome = balance_until_stable(fleet, **gaps, quiet_mark=65.0)
     assert outcome.reached.hottest_utilisation <= max(65.0, near_the_best)
     assert outcome.move_count <= 15

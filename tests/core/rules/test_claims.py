@@ -8,6 +8,9 @@ outcome's `count` is the number of shards adopted.
 A survivor is a process that outlived the previous cluster. A successor is a restarted executor's
 new incarnation, which waits for its predecessor's lease to expire and then inherits its shards. An
 incarnation is superseded when another one takes its name. The first incarnation of e1 is "e1-1".
+
+`AT_MS` is the time of every command. `apply_ok` returns a command's outcome, and a join's outcome
+is `created` unless it repeats an earlier join.
 """
 
 from dataclasses import replace

@@ -8,6 +8,10 @@ to restart it without its state.
 A `NodeHost` is a node's machine, whose `node` is None while it is down. A node that starts empty is
 *admitted* once it has caught up and may vote, and it `has_state` once it also knows of an election.
 The `ReplicaChecker` is notified when a fault may have lost committed entries.
+
+Each line is an `Event`. Its `target` is the first of its `names`, and `number` identifies it in the
+script. Executors, routers and the operator are *programs*, and an executor's `alive` lists its
+processes.
 """
 
 from collections.abc import Callable
@@ -79,6 +83,7 @@ class Injector:
         self.member_changes = MemberChanges(targets.nodes, targets.operator)
         self.crashes = 0
         self.partitions = 0
+        """These two count the injected faults, for the outcome of the run."""
         self.is_over = False
         self._pending_wipe: Callable[[], None] | None = None
         """The second step of a `wipe_all_but_stale_node` fault, while its follower falls behind."""
@@ -335,6 +340,7 @@ class Injector:
             self._call_later(event.span_s * self.targets.lease_s, restore)
 
     def _toggle_membership(self, event: Event) -> None:
+        """Add the node to the cluster, or remove it if it is a member."""
         self.member_changes.toggle(event.target)
 
     def _followers(self) -> list[str]:
@@ -384,6 +390,7 @@ class Injector:
         )
 
     def _power_cut(self, event: Event) -> None:
+        """Cut the power in the next commit: before its write, or with a high `fraction` after."""
         disk = self.targets.nodes[event.target].disk
         if disk is not None and self.targets.nodes[event.target].is_up:
             self.crashes += 1
@@ -394,6 +401,7 @@ class Injector:
             )
 
     def _disk_breaks(self, event: Event) -> None:
+        """Fail the next commit with an I/O error. A low `fraction` stores its data anyway."""
         host = self.targets.nodes[event.target]
         if host.disk is not None and host.is_up:
             self.crashes += 1
@@ -450,7 +458,10 @@ class Injector:
             program.boot()
 
     def _replace_lock(self, event: Event) -> None:
-        """Move an executor's lock file away, and mostly leave an unlocked copy in its place."""
+        """Move an executor's lock file away, and usually leave an unlocked copy in its place.
+
+        An executor locks that file to reserve its name on its machine.
+        """
         folder = self._executor_of(event).context.lock_dir
         assert folder is not None
         for path in [*folder.glob(f"*+{event.target}.lock")]:  # NAMESPACE+EXECUTOR.lock

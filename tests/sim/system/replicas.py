@@ -4,6 +4,9 @@ The log orders all writes, so a read is linearizable if it shows a committed sta
 than the newest one that any node had applied when the read began. That needs no search.
 
 A *recovery* gives the cluster a new id after a loss of state. It must not happen without one.
+
+The system simulation has one `ReplicaChecker` per run, and reports to it every applied state,
+injected loss of state and linearizable lookup.
 """
 
 from collections.abc import Callable, Sequence
@@ -41,8 +44,10 @@ class ReplicaChecker:
     """Observes every node after each batch of entries."""
 
     def __init__(self, keys: Sequence[str], fail: Callable[[str], None]) -> None:
+        """`keys` are the shards that may be looked up, and `fail` reports a violation."""
         self.reads = 0
         self.comparisons = 0
+        """These two count the checks that were made, for the outcome of the run."""
         self._keys = keys
         self._fail = fail
         self.has_lost_state = False

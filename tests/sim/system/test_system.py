@@ -2,6 +2,7 @@
 
 It has nodes n1 to n3 without disks, executors e1 to e3, eight shards, and clocks that drift by up
 to 1 %. A shard that stopped would have to start again, so no starts also means no stops.
+Every process has started by `BOOT_S`, and `lines` builds the lines of a script of faults.
 """
 
 from typing import NamedTuple
