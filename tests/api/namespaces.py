@@ -1,6 +1,8 @@
-"""Creates namespaces with executors and shards. Each `create_` function returns the URL path.
+"""Sets up namespaces with executors and shards on a real node, for the tests of the HTTP API.
 
-The executors are simulated by the requests that they would send.
+Each `create_` function returns the namespace's URL path. The executors are simulated by the
+requests that they would send. Their heartbeats have rising `sequence` numbers, of which the join
+takes the first. Looking up a new key creates its shard and assigns it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -43,7 +45,8 @@ async def create_uneven_namespace(api: ApiClient, **balancer_policy: Any) -> str
 async def report_lasting_event_loop_lag(api: ApiClient, ns_path: str, executor: str) -> None:
     """Make an executor of `create_uneven_namespace` report a lag of 0.5 s in three heartbeats.
 
-    After three such reports in a row, the leader counts the executor as saturated.
+    After three such reports in a row, the leader counts the executor as saturated: its process is
+    overloaded, whatever load it reports.
     """
     lag = {"event_loop_lag_s": 0.5}
     for sequence in (3, 4, 5):
@@ -53,7 +56,7 @@ async def report_lasting_event_loop_lag(api: ApiClient, ns_path: str, executor: 
 async def _report_unit_loads(
     api: ApiClient, ns_path: str, executor: str, sequence: int, process: Any = None
 ) -> None:
-    """Send a heartbeat with a load of 1 for each shard, and `process` as its process signals."""
+    """Send a heartbeat with a load of 1 for each shard, and the signs of overload in `process`."""
     owned = (await api.get(f"{ns_path}/shards?executor={executor}")).body["shards"]
     shards = {shard["key"]: {"epoch": shard["epoch"], "load": 1.0} for shard in owned}
     response = await api.heartbeat(
@@ -79,6 +82,7 @@ async def create_namespace_with_pinned_loads(
     fields = {} if capacity is None else {"capacity": capacity}
     await api.join(ns_path, *loads, **fields)
     pins = [{"key": key, "pin": executor} for executor, keys in loads.items() for key in keys]
+    # An import creates the shards together with their pins.
     assert (await api.post(f"{ns_path}/import", {"shards": pins})).status == 200
     for executor, load_by_key in loads.items():
         shards = await build_shard_report(api, ns_path, load_by_key)
@@ -104,6 +108,7 @@ async def build_shard_report(
 def skip_balancer_warm_up(leader: Node, ns_path: str) -> None:
     """Make a pass due now. A leader would first collect loads for at least one lease."""
     namespace = leader.store.state.namespaces[namespace_name(ns_path)]
+    # `current()` is the node's controller. It uses `now` only if it must create the soft state.
     balancer = leader.leader.current().soft_state(namespace, now=0.0).balancer
     # `tuning_from` is the time from which the leader trusts its loads enough for small corrections.
     balancer.next_pass_at = balancer.tuning_from = 0.0

@@ -1,4 +1,9 @@
-"""Starts web workers that use `key=Sticky(...)`, and begins sessions on them."""
+"""Starts web workers with sticky sessions, and begins sessions on them, for middleware tests.
+
+With `key=Sticky(...)`, `ShardMiddleware` sends each request to the worker process in which its
+session began. The session's id is in a cookie or a header. `WebWorkers` runs the workers in the
+test's process, and `via` names the one that receives a request.
+"""
 
 import itertools
 from typing import NamedTuple
@@ -13,12 +18,18 @@ BY_COOKIE, BY_HEADER = Sticky(cookie="sid"), Sticky(header="X-Session")
 
 
 class Session(NamedTuple):
+    """The worker on which a session began, and the request headers that continue it."""
+
     worker: str
-    headers: dict[str, str]  # continue the session
+    headers: dict[str, str]
 
 
 async def start_sticky_worker(workers: WebWorkers, name, key=BY_HEADER, **options):
-    """Start the standard application with a `/session` route that keeps sessions in memory."""
+    """Start a worker with the tests' usual application, and a `/session` route in addition.
+
+    That route keeps sessions in memory. It issues a new id if the request has none, or has
+    `?rotate=true`. `options` go to the middleware.
+    """
     app = workers.build_app(name)
     known_ids, numbers = set(), itertools.count()
 

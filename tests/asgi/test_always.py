@@ -31,7 +31,7 @@ async def test_an_always_key_is_never_idle_and_moves_when_its_worker_stops(worke
     workers.events.clear()
     await workers.stop("a")
     await until(lambda: workers["b"].executor.owned("cron"))
-    workers.events.remove("app shut down")
+    workers.events.remove("app shut down")  # the end of the lifespan of worker a
     assert workers.events == ["shard stopped", "shard started"]
 
 
@@ -45,7 +45,7 @@ async def test_an_always_key_is_recreated_after_a_deletion_but_stays_parked(work
     workers.events.clear()
     await workers.operator.drain_shard(NAMESPACE, "cron", reason="test")  # parks it
     await workers.wait_for_event("shard stopped")
-    await asyncio.sleep(1)
+    await asyncio.sleep(1)  # the worker checks for missing `always` shards every 0.25 s
     assert workers.events == ["shard stopped"]
 
 

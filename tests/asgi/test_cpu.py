@@ -2,6 +2,9 @@
 
 `workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
 receives a request, and `workers.events` lists what the shards and handlers of all workers did.
+
+`workers.start(NAME, owning_key=KEY)` also requests that key, so that the first worker owns it. The
+`burn-cpu-` routes compute for `cpu_s` seconds.
 """
 
 import asyncio

@@ -52,6 +52,7 @@ async def test_a_fixed_namespace_hashes_the_key_to_one_of_its_shards(workers: We
 
     policy = SHORT_LEASE_POLICY | {"lease_ttl_s": 10.0}
     await workers.operator.create_namespace("few", kind="fixed", shard_count=3, policy=policy)
+    # A new namespace would otherwise place no shards until its claim window ends.
     await workers.cluster.close_claim_window("few")
     await workers.start("a", namespace="few", shard_count=3, key=read_user, state=state)
 

@@ -10,6 +10,9 @@ Their application has these routes:
 - `/k/KEY/stream` endlessly sends chunks of `size` bytes.
 - `/k/KEY/fail` raises `Misdirected`.
 - `/k/KEY/ws` is a WebSocket that records its close code.
+
+`workers.start(NAME, owning_key=KEY)` also requests that key, so that the first worker owns it. The
+middleware's `state` option is a generator that yields a shard's state when it starts.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Browser fixtures. Tests are skipped without Chromium or Playwright (the `browser` extra)."""
+"""Fixtures for the tests that open the dashboard in a real browser.
+
+The tests are skipped without Chromium or Playwright (the `browser` extra). A `Tab` wraps a
+Playwright page and collects its console errors.
+"""
 
 import shutil
 from collections.abc import AsyncIterator
@@ -67,7 +71,7 @@ async def open_tab(browser: Any) -> AsyncIterator[OpenTab]:
 
 @pytest.fixture
 def save_screenshot(request: pytest.FixtureRequest) -> SaveScreenshot:
-    """Save a screenshot if `--screenshots` names a folder."""
+    """Return a function that saves a screenshot, if pytest's `--screenshots` names a folder."""
     folder = request.config.getoption("--screenshots")
     if folder:
         Path(folder).mkdir(parents=True, exist_ok=True)

@@ -26,6 +26,7 @@ def working_directory(tmp_path, monkeypatch):
 @pytest.mark.long
 async def test_the_cluster_starts_with_tls_tokens_and_journals(tmp_path):
     hosts = [f"{name}:{free_port_pair()}" for name in ("localhost", "127.0.0.1", "127.0.0.1")]
+    # Both folders are relative to the one in which each node is started below.
     assert main([*hosts, "--config-dir", ".", "--data-dir", "journal"]) == 0
     tls = ssl.create_default_context(cafile="cluster/clients/api-ca.pem")
     tls.verify_flags |= ssl.VERIFY_X509_STRICT

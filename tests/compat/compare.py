@@ -1,11 +1,13 @@
 """Compares data and interfaces recorded from a release with the current ones.
 
-The functions list the incompatible differences as text. Additions are compatible, so they are not
+The compatibility tests use this to show that an upgrade breaks no stored data and no caller. The
+functions list the incompatible differences as text. Additions are compatible, so they are not
 listed.
 """
 
 import msgspec
 
+# The JSON Schema keywords that limit a value.
 LOWER_BOUNDS = {"minimum", "exclusiveMinimum", "minLength", "minItems"}
 UPPER_BOUNDS = {"maximum", "exclusiveMaximum", "maxLength", "maxItems", "maxProperties"}
 
@@ -30,7 +32,8 @@ def lost_or_changed_values(old, new, path=""):
 def snapshot_tables(parts):
     """Group snapshot rows as "namespace:tag", regardless of how they are split into parts.
 
-    A part is an encoded `(tag, body)` pair. It belongs to the latest part tagged "namespace".
+    A snapshot of a node's state is a sequence of parts, each an encoded `(tag, body)` pair. A part
+    belongs to the latest one tagged "namespace". The last, "end", only counts the parts.
     """
     tables, namespace = {}, ""
     for tag, body in map(msgspec.msgpack.decode, parts):
@@ -48,6 +51,7 @@ def snapshot_tables(parts):
 def breaking_changes(old, new, path=""):
     """List the changes that break a caller, given descriptions from `describe.py` or OpenAPI.
 
+    `describe.py` turns Python signatures, CLI options, settings and logs into plain data.
     Lists are compared as sets, and a new parameter must be optional.
     """
     if isinstance(old, list) and isinstance(new, list):

@@ -10,6 +10,7 @@ from coordinator.config.settings import (
 )
 
 CONFIGS = Path(__file__).parents[2] / "configs"
+"""The folder of the example settings files."""
 
 
 # The smallest valid settings file.

@@ -1,4 +1,7 @@
-"""A simple state machine and an in-process cluster on loopback."""
+"""An in-process Raft cluster on loopback, for tests of the consensus layer alone.
+
+Its nodes replicate a list of strings (`ListMachine`) in place of the coordinator's state.
+"""
 
 import asyncio
 import contextlib
@@ -47,10 +50,12 @@ class Cluster:
         self.nodes: dict[str, ConsensusNode] = {}
         self.machines: dict[str, ListMachine] = {}
         self.start_count = 0
+        """Gives each start of a node a different random seed."""
         self.clock = StallFreeClock()
         """Skips the stalls of the shared event loop, in which a leader would step down."""
 
     def config(self, name, **changes):
+        """Return a node's settings, with `changes` overriding those of the cluster."""
         return ConsensusConfig(
             name=name,
             api_url=f"http://{name}.example",
@@ -98,6 +103,7 @@ class Cluster:
         return await until(self.leader, timeout_s)
 
     async def wait_until_all_have_applied(self, value_count):
+        """Wait until every state machine, even that of a stopped node, has this many values."""
         machines = self.machines.values()
         await until(lambda: all(len(machine.values) == value_count for machine in machines))
 

@@ -85,6 +85,7 @@ async def wait_for_role(member, role):
 async def test_writes_resume_soon_after_the_leader_is_killed_and_none_is_lost():
     async with three_processes() as (members, peers):
         leader = await wait_for_commit(members.values())
+        # In later rounds, the majority includes a member that was killed and restarted.
         for _ in range(3):
             await wait_for_role(leader, "leader")
             await leader.kill()
@@ -110,5 +111,6 @@ async def test_a_leader_that_stalled_is_replaced_and_follows_when_it_wakes():
         leader.process.send_signal(signal.SIGCONT)
         await wait_for_role(leader, "follower")
         count = leader.last_count
+        # Fifty further commits give the old leader time to report one, if it wrongly could.
         await until(lambda: successor.last_count > count + 50)
         assert leader.last_count == count  # the old leader commits nothing more

@@ -3,7 +3,7 @@
 Each field is drawn from `_VALUES_BY_FIELD` by its name, and a value that is repeated there is more
 likely. A random epoch or incarnation would almost never be current, so commands contain
 placeholders such as `CURRENT_EPOCH`. A test calls `resolve_placeholders` just before it applies a
-command.
+command, which replaces them with the values in the state at that moment.
 """
 
 from collections.abc import Callable, Sequence
@@ -69,7 +69,9 @@ _STRAYS = tuple(
 )
 _BALANCE_POINT = BalancePoint(at_ms=1, hottest=2.0, mean=1.0, coldest=0.5, spread=0.3, executors=4)
 
-# The values are arbitrary. Some are invalid on purpose, such as empty names and negative numbers.
+# The command classes document these fields.
+# The values are arbitrary. Some are invalid on purpose, such as empty names, negative numbers
+# and epochs too large to be exact in JSON (from 2**53).
 _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "namespace": (NS,) * 30 + ("other",),
     "executor": EXECUTORS,

@@ -1,5 +1,8 @@
 """Runs a real controller and state machine against simulated executors, in virtual time.
 
+The controller's tests and the scenario scripts use a `World` to inject faults and watch the
+leader's decisions, without nodes or a network.
+
 Time advances in ticks of 0.1 s. In each tick the executors send the heartbeats that are due and
 follow their assignments, the leader steps its controller, and the world asserts that no two
 executors may run the same shard.
@@ -97,6 +100,7 @@ class World:
         if kind is NamespaceKind.OPEN:
             self.state.apply(cmd.declare_shards(*map(str, range(shards))))
         self.now = 100.0
+        """The monotonic time in seconds, from an arbitrary start."""
         self.load_of = load_of
         self.shard_memory: dict[str, int] = {}
         """The memory that shards report, by key."""
@@ -111,7 +115,7 @@ class World:
         self.steps = 0
         """How often the controller has been stepped."""
         self.max_steps_per_tick = 0
-        """Most steps within one tick."""
+        """The most controller steps that one tick has needed."""
         self.command_log: list[LoggedCommand] = []
         self.owner_changes: list[OwnerChange] = []
         self.state_losses = 0
@@ -357,8 +361,9 @@ class World:
     def _send_heartbeat(self, controller: Controller, executor: SimExecutor) -> None:
         """Handle the executor's next heartbeat as the leader does.
 
-        The leader may first have to commit a join, a profile, claims, or the transfer of a previous
-        incarnation's shards (INHERIT). After each of these, it validates the heartbeat again.
+        The leader may first have to commit a join, claims, a change of the executor's description
+        of itself (its *profile*), or the transfer of a previous incarnation's shards (INHERIT).
+        After each of these, it validates the heartbeat again.
         """
         heartbeat = self._next_heartbeat(executor)
         soft = controller.soft_state(self.namespace, self.now)
@@ -403,10 +408,12 @@ class World:
             profile=executor.profile,
             shards={key: ReportedShard(epoch, self.load_of(key)) for key, epoch in running.items()},
             starting=executor.starts_slowly & running.keys(),
+            # The shards that have open client connections.
             connected=executor.connected & running.keys(),
             memory=self.shard_memory,
             declares_capacity=executor.capacity != UNDECLARED_CAPACITY,
             predecessor_dead=executor.predecessor_dead,
+            # The shards that it stopped after a lost lease, which it may still claim.
             last_held={
                 key: epoch for key, epoch in executor.last_held.items() if key not in running
             },
@@ -522,5 +529,5 @@ def world_with_overloaded_e1(mode: BalancerMode = BalancerMode.ON) -> World:
 
 
 def balance_status(namespace, soft, now, at_ms):
-    """Run the incremental status query to completion."""
+    """Return the figures that `shardctl balance status` shows, running all slices of the query."""
     return run_to_completion(gather_balance_status(namespace, soft, now, at_ms))

@@ -1,9 +1,13 @@
 """Runs a scenario on a `LocalCluster` in virtual time, with the default policy.
 
+The tests in this folder and `bench/fleet.py` use it to measure how well that policy copes with
+deploys, failures and changes of load. `LocalCluster` is the kit's in-process coordinator.
+
 A scenario is a coroutine that disturbs a `SimulatedFleet` of executor processes, marks those
 events, and states requirements with deadlines. A requirement that fails does not raise; it is
 listed in the result.
 
+The `workload` holds each shard's load and the start failures to inject.
 The `ledger` counts the starts, stops and moves that the executors see. The `monitor` samples their
 loads every second, and considers the fleet *balanced* if every shard runs and the hottest executor
 is close to the best possible. Loads are fractions of one executor's capacity.
@@ -61,6 +65,7 @@ class ScenarioResult:
     """The highest load that an executor reached by receiving shards, divided by the best possible
     load of the hottest executor."""
     peak_load: float
+    """The highest load of any executor, whatever its cause."""
     failed_start_count: int
     park_count: int
     double_owner_count: int
@@ -104,7 +109,8 @@ class SimulatedFleet:
         return [
             process
             for process in self.live_executors
-            if not process.is_retiring and process.name not in self.workload.failing_executors
+            if not process.is_retiring  # leaving or drained
+            and process.name not in self.workload.failing_executors
         ]
 
     # Actions
@@ -197,7 +203,7 @@ class SimulatedFleet:
         except errors.Conflict as error:
             self._unmet_requirements.append(f"the drain was refused: {error}")
         else:
-            process.is_retiring = True
+            process.is_retiring = True  # no longer expected to carry load
 
     def mark_event(self, description: str) -> None:
         """Mark an event of the scenario. Deadlines count from the last, figures from the first."""

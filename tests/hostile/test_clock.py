@@ -40,6 +40,7 @@ async def test_backwards_wall_clock_does_not_affect_ownership_actions_or_queries
         for verb in ("drain", "undrain", "cordon", "uncordon"):
             response = await api.post(f"{ns_path}/executors/e1/{verb}", {"reason": "odd"})
             assert response.status in {200, 202}, response.raw
+        # Complete any handoffs that the drain started.
         await api.acknowledge_releases(ns_path, "e1")
 
         for path in ("/events", "/balance", "/balance/history", "/executors", "/shards/a"):

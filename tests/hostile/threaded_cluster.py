@@ -1,7 +1,8 @@
 """Three real nodes on a separate event loop, for synchronous callers.
 
-The nodes keep running between requests. Otherwise a second spent generating the next step would
-stall the cluster.
+The Hypothesis state machine in `machine.py` sends its random requests through this. The nodes run
+in a thread, so they keep running between requests. Otherwise a second that Hypothesis spends
+generating the next request would stall the cluster.
 """
 
 import asyncio
@@ -64,6 +65,7 @@ class ThreadedCluster:
             await wait_until_ready(client)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the nodes' event loop, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(REQUEST_TIMEOUT_S)
 
     def request(
@@ -77,6 +79,8 @@ class ThreadedCluster:
         headers: Mapping[str, str] | None = None,
     ) -> ApiResponse:
         """Send a request, retrying until a leader responds.
+
+        `node` is an index from 0. `body` is encoded as JSON, while `data` is sent as it is.
 
         On a busy machine, three nodes in one process occasionally lose their leader. Requests
         rejected for that reason, or with an unknown outcome, are retried with the same idempotency

@@ -83,7 +83,7 @@ def test_the_query_gives_the_expected_result_in_every_case(
     tmp_path: Path, query: str, metric: str, labels: str, other_labels: str
 ) -> None:
     name = f"shard_coordinator_{metric}"
-    assert name in served_names()
+    assert name in served_names()  # nodes really export this metric
     tests = [
         {
             "name": title,

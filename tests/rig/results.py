@@ -18,7 +18,7 @@ class Measurement:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Column titles, and the cells of each line."""
+    """A benchmark's results as a table: the column titles, and the cells of each line."""
 
     head: list[str]
     lines: list[list[str]]

@@ -1,6 +1,8 @@
 """The verbs of scenario scripts that act on the leader or on the simulated executors of a `World`.
 
-Each function gets the words that follow its verb in the script.
+A scenario script is a `*.txt` file in this folder, which `scripts.py` runs line by line. A `World`
+runs the real controller against simulated executors in virtual time. `WORLD_ACTIONS` maps each verb
+to a function, which gets the world and the words that follow the verb.
 """
 
 from collections.abc import Callable
@@ -21,6 +23,7 @@ def begin_shutdown(world: World, name: str, back_within_s: str | None = None) ->
 
 
 def start_again(world: World, name: str, version: str = "") -> None:
+    """Start a new process for an executor that has shut down cleanly."""
     world.executors[name].start_again(version)
 
 

@@ -1,5 +1,8 @@
 """The cluster of the consensus simulation: nodes, clocks, disks, network and checker.
 
+That simulation runs the Raft layer alone, in virtual time and under random faults. The checker
+raises `Violation` when one of Raft's invariants is broken.
+
 Starts, kills and pauses nodes, and defines which state survives a restart. `faults.py` decides
 when. A *patch* is one of the fixes that this project applies to its Raft library, and a *journal*
 is a node's log on disk. A node that starts empty is *quarantined*: it may have voted before, so it
@@ -42,6 +45,9 @@ class SimCluster:
 
     The first `founders` of the `size` machines form the cluster; by default, all do. `skew` is the
     maximum error of a clock's rate, and `stray_ratio` the fraction of duplicated messages.
+    `delay_s` has the least and greatest network delay. `batch_bytes` limits a message of log
+    entries, and `chunk_bytes` a piece of a snapshot. A node compacts its log once it has
+    `compaction_entries` entries.
     """
 
     def __init__(
@@ -69,10 +75,11 @@ class SimCluster:
         """The members in each node's settings. A machine without settings does not start."""
         self.checker.members = Membership(0, {name: f"{name}:1" for name in self.peers})
         self.bootstrap = False
-        """Whether nodes start with `--bootstrap`."""
+        """Whether nodes start with `--bootstrap`, which lets an empty majority form a cluster."""
         self.nodes: dict[str, SimNode] = {}
         self.disks = {name: SimDisk(name) for name in self.names} if has_disks else {}
         rng = self.world.rng
+        # Each machine's clock has its own speed and its own starting value.
         self.rates: Mapping[str, float] = {
             name: 1.0 + rng.uniform(-skew, skew) for name in self.names
         }
@@ -183,7 +190,7 @@ class SimCluster:
         for node in nodes:
             member_list = node.raft.quorum.latest
             if member_list.learner or member_list.version != self.checker.members.version:
-                return False  # a membership change is in progress
+                return False  # a change is in progress; a learner is a member without a vote yet
         if len(nodes) < len(self.members) or not all(node.is_admitted for node in nodes):
             return False
         engines = [node.raft.engine for node in nodes]

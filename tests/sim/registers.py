@@ -1,11 +1,14 @@
 """Sequential models of pins, drains and moves, for the linearizability checker.
 
+The checker (`linearizable.py`) searches for an order of concurrent client operations that explains
+all their results. A model tells it which results are possible when operations run one at a time.
+
 Each model takes a state and an operation with its observed result. It returns the next state, or
 None if that result is impossible in that state. An `UNKNOWN` result, which the client never
 learned, is always possible. The models follow the documented API, not its implementation.
 
 The result of a write is `Applied` or `Refused`. In `Applied`, `resource` names what was acted on,
-and `count` is how many records changed.
+`created` says whether it is new, and `count` is how many records changed.
 """
 
 from typing import Any, Final, NamedTuple
@@ -74,8 +77,8 @@ def drain_model(state: str, operation: Operation) -> str | None:
 def owner_model(state: Owned, operation: Operation) -> Owned | None:
     """Model a shard's owner, with the operations move(target), release(executor, epoch) and read().
 
-    A move starts a handoff, and the owner's release completes it. A read returns the owner, the
-    target and the epoch.
+    A move starts a handoff. The owner's release, its acknowledgement that it has stopped the shard,
+    completes it. A read returns the owner, the target and the epoch.
     """
     match operation.name:
         case "move":

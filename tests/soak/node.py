@@ -1,5 +1,8 @@
 """A node for the soak test, with small buffers, that records its resource use.
 
+The soak test looks for leaks in a cluster that runs for a long time under continuous changes. This
+node appends its use of memory and file descriptors to SAMPLES_FILE.
+
 Run it as `python -m tests.soak.node SAMPLES_FILE NODE_OPTIONS...`. Normally a node keeps tens of
 thousands each of events, owner changes and idempotency keys, about 15 MB in total. Under the soak
 test's churn they take hours to fill, adding an expected 3 to 8 MB per hour. Here they hold a few
@@ -30,6 +33,8 @@ until compaction, which would otherwise look like a leak of 8 MB per hour."""
 
 
 class CompactingConsensus(ConsensusNode):
+    """Compacts its log after `LOG_ENTRIES` entries."""
+
     def __init__(self, config, *args, **kwargs):
         super().__init__(replace(config, compaction_min_entries=LOG_ENTRIES), *args, **kwargs)
 
@@ -50,11 +55,13 @@ def shrink_buffers():
     namespace.CLOSED_MAX = BUFFER_ENTRIES  # ended incarnations
     state_machine.ONCE_MAX = BUFFER_ENTRIES  # idempotency keys
     balance_series.PAST_MAX = 4  # points of the balance history
+    # The recent changes from which routers get deltas.
     namespace.ChangeRing = partial(namespace.ChangeRing, names_max=BUFFER_ENTRIES)
 
 
 if __name__ == "__main__":
     shrink_buffers()
     SampledNode.samples_path = Path(sys.argv.pop(1))
+    # Make the ordinary entry point build a `SampledNode`.
     product.StartOptions = partial(StartOptions, node_type=SampledNode)
     product.main()

@@ -1,4 +1,8 @@
-"""A cluster of node processes, with the faults and observations that the system tests share."""
+"""A cluster of real node processes, for tests that kill, restart and inspect them.
+
+The base class `Nodes` writes the nodes' settings and starts them. `Processes` owns the child
+processes, and writes the output of each to NAME.log in the test's folder.
+"""
 
 import asyncio
 import contextlib
@@ -101,6 +105,7 @@ class NodeProcesses(Nodes):
 async def three_running_nodes(
     folder: Path, *, has_journal: bool = False
 ) -> AsyncIterator[NodeProcesses]:
+    """Run three nodes. With `has_journal`, they keep their Raft logs on disk across restarts."""
     async with (
         Processes(folder) as processes,
         NodeProcesses(folder, processes, has_journal=has_journal) as nodes,

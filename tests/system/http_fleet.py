@@ -1,4 +1,9 @@
-"""Manages nodes and HTTP-serving executor processes for the tests of rolling restarts."""
+"""Manages nodes and HTTP-serving executor processes for the tests of rolling restarts.
+
+Each executor runs `http_executor.py`, which serves a test's requests for its shards as a user's
+service would. The router records every change of owner, so that a test can count the moves that a
+restart caused.
+"""
 
 import asyncio
 import contextlib
@@ -20,7 +25,7 @@ STARTUP_TIMEOUT_S: Final = 20.0
 
 
 class HttpFleet:
-    """Executors that serve calls, with their coordinator nodes and a router."""
+    """Executors that serve HTTP requests, with their coordinator nodes and a router."""
 
     def __init__(
         self,

@@ -1,5 +1,9 @@
 """Runs nodes in separate Linux network namespaces and injects partitions, delay and loss.
 
+The system tests use this to put real processes under real network faults. Here, *namespace* always
+means a Linux network namespace, and *root* is that of the test process. netem is the kernel's
+facility for delaying and dropping packets.
+
 ```
    root ── sc<pid> ──┐ hub: a Linux bridge, or delaying_switch.py for delays without netem
                      ├── eth0 of n1    10.213.x.1
@@ -41,6 +45,7 @@ def unavailable_reason() -> str | None:
     for tool, package in TOOLS.items():
         if _find_tool(tool) is None:
             return f"{tool} is not installed (Debian: {package})"
+    # In a temporary namespace, create a pair of interfaces and a firewall rule.
     attempt = (
         f"{_find_tool('ip')} link add name sca type veth peer name scb"
         f" && {_find_tool('iptables')} -I INPUT -s 10.213.0.1 -j DROP"

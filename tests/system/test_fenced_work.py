@@ -119,7 +119,7 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(tm
         # On resuming, the worker learns that its lease is gone before any shard callback runs.
         # It may first report the lease as suspended, which means that renewals are late.
         assert callbacks[0] == "lease lost" or callbacks[:2] == ["lease suspended", "lease lost"]
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(0.5)  # time for any further write to reach the store
         # Writes in progress at the pause arrive late and are rejected.
         late = [write for write in workers.store.writes()[writes_before:] if write.writer == "one"]
         assert sorted(write.shard for write in late) == lost_keys
@@ -152,7 +152,7 @@ async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
                 # The worker could still write, so no rejections means that it stopped itself.
                 assert workers.store.refused_writes() == []
                 network.heal()
-                await asyncio.sleep(2.0)
+                await asyncio.sleep(2.0)  # the reconnected worker must not resume its old writes
                 assert workers.store.refused_writes() == []
                 assert workers.store.violations() == []
         finally:

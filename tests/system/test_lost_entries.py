@@ -7,6 +7,9 @@ ID.
 
 A tenure is one executor's run of one shard, from start to stop, as that executor recorded it. Its
 `valid_until` is the executor's latest lease deadline.
+
+`fleet.serves_lookups` becomes true once the cluster has recovered and answers a lookup of the first
+key.
 """
 
 import shutil

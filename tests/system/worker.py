@@ -1,4 +1,7 @@
-"""An executor whose shards write continuously to a fencing store.
+"""An executor process for system tests, which check that a former owner can no longer write.
+
+Its shards write continuously to a *fencing store*: a database that the workers share, and that
+refuses a write with an outdated epoch.
 
 Run `python -m tests.system.worker JSON` with the fields of `WorkerSettings`. As in real work, time
 (`pause_s`) passes between the `may_act` check and the write, so a process paused there resumes with
@@ -29,6 +32,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     events_file: str
     pause_s: float = 0.02
     lock_dir: str | None = None
+    """The folder for the lock file with which a restarted worker proves its predecessor dead."""
     poison_file: str = ""
     """A file listing the shards whose start crashes this process."""
 

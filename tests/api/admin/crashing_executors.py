@@ -1,4 +1,7 @@
-"""Simulated executors that one shard crashes."""
+"""Simulated executors that one shard crashes, for the API tests of poison shards.
+
+They exist only as the requests that real executors would send to the namespace at `ns_path`.
+"""
 
 import asyncio
 import itertools
@@ -13,6 +16,7 @@ class CrashingExecutors:
     """Three simulated executors. One that is assigned the shard `poison_key` crashes and restarts.
 
     The new incarnation names the crashed one in `predecessor_dead`, so no lease has to expire.
+    While `poison_key` is None, nothing crashes.
     """
 
     def __init__(self, api: ApiClient, ns_path: str, poison_key: str | None) -> None:

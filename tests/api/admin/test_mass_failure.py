@@ -36,6 +36,7 @@ async def ns_path(api: ApiClient) -> AsyncIterator[str]:
 
     async def keep_e4_alive() -> None:
         while True:
+            # A heartbeat renews the lease even if it repeats the last sequence number.
             await api.heartbeat(ns_path, "e4", sequence=2)
             await asyncio.sleep(0.15)
 

@@ -4,6 +4,9 @@ The nodes take their certificate and tokens file from `folder`, and declare the 
 `write_tokens_file(folder, boss=...)` replaces that file by one with a token labelled `boss`. A
 node's `_listener.count` is its number of open connections. Tests that take `run` use both event
 loops, because each has its own TLS code.
+
+`tls_session` is an HTTP client that trusts the folder's CA, and can present one of its
+certificates. `node.reload()` reads the certificate and the tokens again.
 """
 
 import asyncio

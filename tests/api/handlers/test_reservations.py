@@ -20,7 +20,7 @@ BACK_WITHIN_S = 20.0
 async def leave_for_restart(api: ApiClient, ns_path: str) -> None:
     """Let e1, which owns shard a, leave for a restart while e2 stays."""
     await api.join(ns_path, "e1", version="v1")
-    await api.post(f"{ns_path}/shards", {"keys": ["a"]})
+    await api.post(f"{ns_path}/shards", {"keys": ["a"]})  # creates the shard
     assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e1"
     await api.join(ns_path, "e2")
     leaving = await api.heartbeat(

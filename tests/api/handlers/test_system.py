@@ -2,6 +2,9 @@
 
 `api` is a client of a real single-node cluster, n1, that keeps its state in memory. `ROUTES` is the
 route table, and `PROBLEMS` the table of error reasons.
+
+`refusing_address` is a loopback `host:port` on which nothing listens. A POST to
+`/v1/cluster/members` adds a node, or *moves* an existing one to new addresses.
 """
 
 import pytest

@@ -3,6 +3,8 @@
 `shardctl` runs a command line against a real node, in the test's own `namespace`, and returns its
 exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err`). `new_executor`
 creates a real executor there.
+
+`scripted_server` stands in for a node, and returns the given responses in order.
 """
 
 import asyncio

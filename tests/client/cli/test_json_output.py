@@ -81,9 +81,11 @@ def test_the_list_of_read_commands_is_complete():
         for path, command in commands_by_name().items()
         if any(option.name == "dry_run" for option in command.params)
     }
+    # These manage the client's saved connection settings and its shell completion.
     local_commands = {
         path for path in commands_by_name() if path.split()[0] in {"profile", "completion"}
     }
+    # This module does not check the JSON output of these.
     exempt = {
         "backup save",
         "backup verify",

@@ -1,4 +1,9 @@
-"""Drives a `Reconciler`, the executor's pure state machine, and builds its events and actions."""
+"""Drives a `Reconciler`, the executor's pure state machine, and builds its events and actions.
+
+The reconciler's tests use this. A reconciler takes events, such as a lease renewal or the end of a
+callback, and returns actions, such as starting a shard or sending an acknowledgement. A `revision`
+is the position in the namespace's history that a response reflects.
+"""
 
 from collections.abc import Iterable
 from typing import Any
@@ -21,7 +26,10 @@ from tests.client.assignments import Assignment, to_run
 def renewed(
     revision: int, *, cluster_id: str = "c1", overdue: Iterable[str] = (), **fields: Any
 ) -> Renewed:
-    """The event for a heartbeat response. The renewal excludes the `overdue` keys."""
+    """The event for a heartbeat response. It does not renew the `overdue` keys.
+
+    Those are the shards whose stop has missed the deadline of their handoff.
+    """
     return Renewed(Cursor(cluster_id, revision), frozenset(overdue), **fields)
 
 
@@ -43,7 +51,10 @@ def ack_failed(key: str, epoch: int, error: str) -> Acknowledge:
 
 
 class Driver:
-    """Feeds a reconciler events at the time `now`, which the test sets."""
+    """Feeds a reconciler events at the time `now`, which the test sets.
+
+    With `has_prepare`, the executor has a callback that warms a shard up before it is handed over.
+    """
 
     def __init__(self, *, has_prepare: bool = False) -> None:
         self.reconciler = Reconciler(has_prepare=has_prepare)

@@ -1,4 +1,4 @@
-"""`NameLock` reports a predecessor as dead only if it is.
+"""`NameLock` reports a predecessor as dead only if it is, and uses its lock file safely.
 
 An executor with `lock_dir` holds a file lock for its name, and writes its incarnation into the
 file. The next process that gets the lock reads it as `predecessor`, which is "" if nothing is
@@ -255,7 +255,7 @@ async def test_the_proof_of_death_is_sent_until_the_executor_has_joined(fake, tm
     await until(lambda: len(fake.heartbeats) >= 2)
     fake.heartbeat_override = None
     await entering
-    await fake.wait_for_heartbeats(2)
+    await fake.wait_for_heartbeats(2)  # further ones, sent after the join
     await executor.__aexit__(None, None, None)
     proofs = [heartbeat.get("predecessor_dead") for heartbeat in fake.heartbeats]
     joining_count = proofs.index(None)  # heartbeats up to and including the first success
@@ -296,7 +296,7 @@ async def test_the_lock_records_the_rejoined_incarnation(fake, tmp_path):
         fake.heartbeat_override = error_response(409, "incarnation_closed", cause="expired")
         await until(lambda: executor.incarnation != first)
         fake.heartbeat_override = None
-        await fake.wait_for_heartbeats(3)
+        await fake.wait_for_heartbeats(3)  # by then, the new incarnation has joined
         current = executor.incarnation
     assert read_predecessor(tmp_path) == current
 
@@ -310,7 +310,7 @@ async def test_an_unusable_folder_raises_immediately(fake, tmp_path):
 
 
 async def test_the_lock_is_kept_while_shards_still_run(fake, tmp_path):
-    fake.assign(a=to_run(epoch=5))
+    fake.assign(a=to_run(epoch=5))  # gives the executor the shard "a"
     # The stop takes 1 s, so the executor exits after its timeout of 0.2 s with the stop running.
     executor = fake.new_executor(
         lock_dir=tmp_path, on_stop=lambda _: time.sleep(1.0), leave_timeout_s=0.2

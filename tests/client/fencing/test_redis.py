@@ -3,6 +3,9 @@
 The script replies 0 if it wrote, and otherwise the higher epoch that it found; `keyvalue.check`
 turns that into `FencedOut`. Tests with `store` run the "redis" example of docs/fencing.md on a real
 server. `token(epoch=5)` stands for the owner of shard "a" in namespace "jobs" under epoch 5.
+
+`run_example` returns the functions that the example defines, by name. `keyvalue.setting` builds the
+script's keys and arguments for a write. The first key stores the highest epoch so far.
 """
 
 import pytest

@@ -1,4 +1,8 @@
-"""Interrupts a `shardctl` command at one of its write requests, or loses its response."""
+"""Interrupts a `shardctl` command at one of its write requests, or loses its response.
+
+The tests in this folder run random sequences of commands, and use this to check that an interrupted
+command leaves the cluster consistent. `shardctl` runs in a thread of the test's process.
+"""
 
 import asyncio
 import contextlib

@@ -3,6 +3,9 @@
 A child inherits shard handles and locks, but not the tasks and threads that update or release them.
 The hooks of `register_after_fork` must therefore revoke the handles and replace the locks. The two
 scripts run in a new interpreter, and exit with the status of their child.
+
+`FakeCoordinator` stands in for the nodes, and `assign` gives its executor a shard.
+`recorder.busy(key)` is a context manager that measures a shard's load.
 """
 
 import os

@@ -93,6 +93,7 @@ async def test_an_executor_whose_heartbeats_are_lost_loses_its_shard_to_another(
         Counters(shard_cluster.endpoints, "b") as b,
     ):
         await shard_cluster.place({"clicks": "a"})
+        # This drops the heartbeats of a until its lease has expired.
         await shard_cluster.expire("a")
         assert "clicks" not in a.shards
         assert "clicks" in b.shards
@@ -100,12 +101,14 @@ async def test_an_executor_whose_heartbeats_are_lost_loses_its_shard_to_another(
 
 def test_a_service_can_be_given_a_shard_without_a_cluster() -> None:
     service = Counters(["http://nobody.test"], "a")
+    # A `LoneShard` is a shard handle that counts as owned without any coordinator.
     shard = LoneShard("clicks")
     service.shards["clicks"], service.counts["clicks"] = shard, 0
     assert service.count("clicks") == 1
 
 
 def test_callers_need_no_cluster() -> None:
+    # `freeze` builds a router with a fixed table, from executors by shard key.
     router = freeze({"clicks": "a"}, addresses={"a": "10.0.0.1:80"})
     assert address_of(router, "clicks") == "10.0.0.1:80"
     assert address_of(router, "views") == "nowhere"

@@ -1,11 +1,15 @@
 """A restore lists the *differences* that it applied, or with `dry_run` would apply.
 
 A restore adds a backup's policy, shards and operator actions to the cluster. With `replace=True`,
-it also removes actions that the backup lacks.
+it also removes actions that the backup lacks. A difference is *destructive* if it overwrites or
+removes something, or stops or moves shards.
 
 `LocalCluster` is an in-process coordinator on virtual time. `cluster.place({key: executor})`
 creates shards and moves them there, and `cluster.elect()` replaces the leader. `drain_shard` parks
 a shard. `restore_with_hook` awaits `before_request(call)` before each HTTP request of a restore.
+
+`backup_file` is a temporary path. A `CallbackLog` creates real executors, and records their starts
+and stops in `calls`.
 """
 
 import asyncio
@@ -186,7 +190,7 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
             await operator.pause_balance(NAMESPACE, reason="test", expires_in_s=3600)
             await operator.save_backup(newer)
             expected = await fetch_backup_contents(operator)
-        # The emptied cluster plays the standby.
+        # The emptied cluster plays the standby: a spare cluster that is kept current by restores.
         await replace_with_empty_cluster(cluster)
         await operator.restore_backup(older)
         writes = []

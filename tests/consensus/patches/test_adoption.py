@@ -1,5 +1,8 @@
 """After a forced recovery, the only surviving member adopts the empty ones.
 
+In a forced recovery, an operator makes one node continue from its own log after the others have
+lost theirs.
+
 A node that starts empty is quarantined: it may not vote, and sends `rejoin` with a nonce that
 identifies its new state. If the reply *adopts* it, it may vote for that survivor alone. The
 survivor adopts only the first nonce of each member, because that process may already have voted. It
@@ -51,6 +54,7 @@ def sole_survivor():
 def is_rejoin_adopted(harness, peer, nonce):
     """Deliver a `rejoin` from `peer`, and return whether the reply adopts it."""
     harness.discard_sent()
+    # `views` has the nonces that the sender knows, by member. Adoption does not depend on it.
     harness.receive(peer, "rejoin", nonce=nonce, views={})
     (reply,) = harness.take_sent(peer, "rejoin_ack")
     return reply.get("adopts", False)

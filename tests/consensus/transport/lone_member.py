@@ -1,5 +1,8 @@
 """One real node, n1 of three, to whose Raft port a test connects as a peer or as an outsider.
 
+The tests of the transport between nodes use it to send exactly the bytes that they choose. n2 and
+n3 never run.
+
 A connection carries frames with a length prefix. The first frame in each direction is a *hello*,
 which names the sender, the recipient and the cluster.
 """
@@ -18,9 +21,11 @@ from tests.fuzz.corpus import length_prefixed
 from tests.waiting import PATIENCE_S
 
 NEVER_S = 3600.0
+"""A timeout that no test reaches."""
 
 
 def hello_from(name, *, to="n1", cluster_id=None, api_url="", **fields) -> Hello:
+    """Build a hello. By default, its sender knows no cluster ID yet and advertises no API URL."""
     return Hello(name=name, to=to, cluster_id=cluster_id, api_url=api_url, **fields)
 
 

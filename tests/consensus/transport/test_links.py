@@ -1,4 +1,4 @@
-"""Links between real nodes: admission, unidentified clients, timeouts and limits.
+"""Links between real nodes: who may connect, unidentified clients, timeouts and limits.
 
 A link is the TCP connection between two Raft members. It carries frames with a length prefix, and
 the first frame is a hello that names the sender, the recipient and the cluster. In most tests, only
@@ -6,6 +6,9 @@ n1 runs and the test connects to it; `connect_as_member` also checks that n1 acc
 "Stock" means the unmodified PySyncObj library, and a patch is one of our corrections to it.
 
 `n1.link_policy` holds the node's timeouts and limits. Its timeouts are off without `has_timeouts`.
+
+`read_until_closed` fails the test unless n1 closes the connection. A hello without a cluster ID
+comes from a node that does not know one yet.
 """
 
 import asyncio

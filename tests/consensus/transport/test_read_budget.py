@@ -39,13 +39,14 @@ def open_link():
     pool = Mock(loop=asyncio.get_running_loop(), policy=LinkPolicy())
     pool.deliver = lambda _link, message: delivered.append(message)
     pool.create_session.return_value = None  # no TLS
-    link = Link(pool, dialled=None)
+    link = Link(pool, dialled=None)  # an incoming connection
     link.transport, link.is_up = FakeTransport(), True
     return link, link.transport, delivered
 
 
 PING = length_prefixed(pack({"type": "ping"}))
-# A frame costs a fixed amount plus its size without the prefix.
+# A frame costs a fixed amount plus its size without the prefix. The frame that exceeds the
+# budget is still delivered, hence the + 1.
 PINGS_PER_TURN = READ_BUDGET_BYTES // (FRAME_COST_BYTES + len(PING) - FRAME_HEADER_BYTES) + 1
 
 
@@ -67,6 +68,7 @@ async def test_a_busy_link_yields_to_others_and_loses_no_messages():
 async def test_a_large_message_ends_the_turn_of_its_link():
     link, socket, delivered = open_link()
     append = {"type": "append_entries", "term": 1, "commit_index": 1}
+    # An entry is (command, log index, term).
     large = length_prefixed(pack({**append, "entries": [(b"x" * READ_BUDGET_BYTES, 1, 1)]}))
     link.data_received(large + PING)
     assert len(delivered) == 1

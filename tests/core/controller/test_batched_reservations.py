@@ -6,6 +6,8 @@ batches of `BATCH_SHARDS`. `SettleReserved` is the command for one such batch, a
 
 `state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
 of e1 are e1-1, e1-2 and so on. `placeable` holds the unassigned shards.
+
+The keys of `duties_by_key` are the shards that are assigned to an incarnation.
 """
 
 import pytest
@@ -38,8 +40,8 @@ E1_KEYS = {str(number) for number in range(0, 24, 2)}
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     monkeypatch.setattr(removal, "BATCH_SHARDS", BATCH_SHARDS)
-    monkeypatch.setattr(membership, "PLANNED_MAX", 4)
-    monkeypatch.setattr(membership, "UNBATCHED_MAX", 4)
+    monkeypatch.setattr(membership, "PLANNED_MAX", 4)  # shards per controller step
+    monkeypatch.setattr(membership, "UNBATCHED_MAX", 4)  # the largest unbatched reservation
 
 
 def state_after_e1_left(*, shards=24, pins=None):

@@ -72,7 +72,7 @@ def test_one_more_executor_is_needed_only_if_it_would_end_a_memory_excess(sizes,
     world = world_with_executors(["e1", "e2"], shards=3, max_memory_per_executor=100)
     world.shard_memory = dict(zip(world.owners, sizes, strict=True))
     world.run_for(seconds=10)
-    status = status_by_pool(world)["default"]
+    status = status_by_pool(world)["default"]  # the pool of all shards that no other pool matches
     assert status.over_ceiling == 1  # executors
     assert status.needed == executors_needed
     assert hold_messages(world)["misplaced"] == "1 executor(s) exceed a ceiling."
@@ -103,7 +103,7 @@ def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interva
     world.crash("large")
     change_policy(world, max_memory_per_executor=100)
     world.add_executor("small")
-    world.run_for(RESET_INTERVAL_S - 10)
+    world.run_for(RESET_INTERVAL_S - 10)  # until just before the first reset
     assert world.shard_counts == {"small": 0}
     # The shards have shrunk, which the leader learns only by starting them.
     world.shard_memory = {"0": 5, "1": 5}
@@ -124,7 +124,7 @@ def world_waiting_for_free_memory():
     world.apply_command(cmd.unpin("1"))
     world.apply_command(cmd.unpin("2"))
     world.crash("e2")
-    world.run_for(RESET_INTERVAL_S - 10)
+    world.run_for(RESET_INTERVAL_S - 10)  # until just before the first reset
     assert world.shard_counts == {"e1": 1}
     return world
 
@@ -138,7 +138,7 @@ def test_shards_whose_last_report_exceeds_the_free_memory_are_tried_slowly():
     assert world.shard_counts == {"e1": 3}
 
 
-def test_no_further_shard_is_tried_once_a_trial_exceeded_the_ceiling():
+def test_no_further_shard_is_tried_once_a_retried_one_exceeded_the_ceiling():
     # The first shard that is tried still needs 40, so the second keeps waiting.
     world = world_waiting_for_free_memory()
     world.run_for(3 * RESET_INTERVAL_S)

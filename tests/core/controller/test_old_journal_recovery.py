@@ -31,6 +31,7 @@ from tests.core.controller_world import WALL_MS, World
 from tests.core.heartbeats import build_heartbeat, new_soft_state, reported_epochs
 
 RECOVER = commands.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
+"""Starts a recovery, because the cluster with the ID "cluster" has been serving from old logs."""
 LOST_EPOCH = 9_999
 """An epoch above any in the stored state."""
 
@@ -38,6 +39,7 @@ LOST_EPOCH = 9_999
 def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     state = state_with(executors=2, shards=2)
     namespace = namespace_of(state)
+    # `created_revision` identifies the namespace, which the first revision created.
     close = commands.CloseWindow(namespace=NS, created_revision=1, at_ms=1)
     seal = replace(close, only_seals=True)
     apply_ok(state, RECOVER)
@@ -79,7 +81,8 @@ def test_ever_higher_claims_neither_prolong_the_window_nor_exhaust_epochs():
         world.executors["e2"].last_held |= {"0": ceiling, "1": 2**53 - 1}
         world.run_for(seconds=1.0)
     # The window has closed, and the leader raised the epoch counter only once. It did so for a
-    # plausible claim: the counter is nowhere near 2**53.
+    # plausible claim: the counter is nowhere near 2**53. `EPOCH_MARGIN` is the number of epochs
+    # that a recovery skips, in case lost entries issued them.
     assert world.namespace.info.window is None
     assert len(world.leader_commands(commands.RaiseEpochFloor)) == 1
     assert world.state.next_epoch < ceiling + EPOCH_MARGIN

@@ -55,6 +55,7 @@ def repacked_keys(world: World):
 
 @pytest.mark.parametrize("drain_in_flight", [1, 64])
 def test_only_as_many_shards_move_as_the_large_one_needs(drain_in_flight):
+    """`drain_in_flight` limits concurrent required moves, which include those of repacking."""
     world = fragmented_world(large=80, small=[10] * 8, drain_in_flight=drain_in_flight)
     world.run_for(seconds=30)
     assert None not in world.owners.values()

@@ -6,6 +6,8 @@ point per minute (`PERIOD_S`) is replicated with the load checkpoint, as the *pa
 utilisation of the hottest executor.
 
 `World` runs the real controller against simulated executors in virtual time.
+
+The load checkpoint is the leader's periodic copy of its shard loads in the replicated state.
 """
 
 import pytest

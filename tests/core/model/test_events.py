@@ -6,6 +6,9 @@ executors e1, e2, … in turn. e1 runs on host h1, and its incarnations are e1-1
 With `WARMUP_POLICY`, a handoff's target first warms the shard up. A release is overdue if the owner
 did not stop the shard in time, and the handoff can then be finished without it. `start_handoff`
 gives the cause "balance" by default, and `state.check` is a dry run of a command.
+
+A restarted executor *inherits* its previous incarnation's shards once that one can no longer run
+them. An event's `by` is the operator who acted.
 """
 
 from dataclasses import replace

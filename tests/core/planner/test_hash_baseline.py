@@ -44,6 +44,7 @@ def test_hashing_ignores_the_order_of_keys_and_executors() -> None:
 
 
 def test_the_modulo_baseline_matches_the_placement_by_hash() -> None:
+    # Uneven loads by shard key, from a data file of the benchmarks.
     loads = read_loads("mergify_like.csv")
     capacities = equal_capacities(executor_count=10)
     load_by_executor = dict.fromkeys(capacities, 0.0)

@@ -1,4 +1,6 @@
-"""Routine balancing obeys the restrictions on shards and executors, and reports what blocks it.
+"""The balancer obeys the restrictions on shards and executors, and reports what blocks it.
+
+`plan_tuning` plans one ordinary pass of the balancer, which evens out the executors' loads.
 
 `fleet_with_loads(a=[4, 3], b=[])` gives executor a the shards a0 and a1 with these loads, and b
 none. A shard with a `hold` may not move, and `banned` names executors that it may not move to.

@@ -1,9 +1,13 @@
-"""Routine balancing swaps two shards between executors where no single move helps.
+"""The balancer swaps two shards between executors where no single move helps.
 
 A swap is two moves: the heavier shard goes to the colder executor, and the lighter one comes back.
 `fleet_with_loads(a=[4, 3], b=[])` gives executor a the shards a0 and a1 with these loads, and b
 none. `budget` is the most moves in a plan, and `per_executor` the most concurrent handoffs of one
 executor. `plan.blocked` says why the hottest executor is not relieved.
+
+`plan_tuning` plans one ordinary pass of the balancer, which evens out the executors' loads. An
+executor may receive shards if it `is_open`, and give them up if it `is_source`. A shard with a
+`hold` may not move, for example in the cooldown after its last move.
 """
 
 from coordinator.core.planner import (

@@ -3,6 +3,9 @@
 The leader plans both with `plan_action_expiry`. The actions are drains, cordons, pins and balancer
 pauses. `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on
 host h1.
+
+An outcome's `count` is the number of drains or actions that the command changed. The `count` of a
+DRAIN_FINISHED event is the number of shards moved.
 """
 
 from dataclasses import replace

@@ -49,6 +49,7 @@ def poison_park_command(key: str, *, strikes: int = 1) -> commands.ParkPoison:
 
 
 def forget_strikes_command(*keys: str) -> commands.ForgetStrikes:
+    """The leader's command that clears these shards' strikes. Its reason is free text."""
     return commands.ForgetStrikes(namespace=NS, keys=keys, reason="storm", at_ms=AT_MS)
 
 
@@ -91,7 +92,7 @@ def test_suspects_are_left_unassigned_instead_of_inherited() -> None:
     apply_ok(state, replace(restart, is_crash=True, withhold_at=2))
     # Shard 1 was in both crashes. Shards 0 and 2 were in one, and are inherited.
     assert shard_record(state, "1").state is ShardState.VACANT
-    assert shard_record(state, "1").previous == "e1"
+    assert shard_record(state, "1").previous == "e1"  # its former owner
     assert sorted(namespace_of(state).owned("e1")) == ["0", "2"]
 
 

@@ -8,6 +8,10 @@ shards. `leave_for_restart` does both, with 30 s.
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn, and e1 runs on host
 h1. Its incarnations are named e1-1, e1-2 and so on. An outcome's `count` is the number of shards
 that the command affected. `namespace.accepts` says whether an executor can receive shards.
+
+`duties_by_key` says whether an incarnation must "run", "prepare" or "release" each of its shards. A
+shard record's `previous` is its former owner, and its `cause` the reason for its last change of
+owner.
 """
 
 import pytest

@@ -31,6 +31,7 @@ def test_key_order_matches_sorting_under_changes(seed: int, sorted_max, monkeypa
         assert keys == remaining[:count]
         assert are_last == (len(remaining) <= count)
         # Give up to two shards a random owner before the next query.
+        # The epochs, cause and time of these changes do not matter to the order.
         txn = Transaction(namespace, next_epoch=1)
         for key in rng.sample(all_keys, rng.randint(0, 2)):
             txn.grant(namespace.shards[key], rng.choice(["e1", "e2"]), Cause.LOST, at_ms=0)

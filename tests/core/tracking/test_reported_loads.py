@@ -1,8 +1,12 @@
 """How the loads and saturation signals in heartbeats reach the leader's soft state.
 
+Saturation signals (`ProcessSignals`) are signs that an executor's process is overloaded, such as
+its backlog of work.
+
 `soft.loads.smoothed(key)` is a shard's mean load, or None if it is unmeasured. `soft.reports.keys`
 has the keys that each executor last listed. An executor in `soft.reports.steady` owned every shard
-that it last reported, so its next report may take a fast path.
+that it last reported, so its next report may skip the checks of ownership. That is the *fast path*
+in this module; it is unrelated to that of the HTTP server.
 
 `state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
 of e1 are e1-1, e1-2 and so on. `World` runs the real controller against simulated executors in
@@ -136,6 +140,7 @@ def test_resetting_an_executor_forgets_its_reported_keys() -> None:
 
 
 def test_the_garbage_collector_does_not_track_reported_keys() -> None:
+    """Every tracked container of keys would lengthen the leader's garbage collection pauses."""
     state = state_with(executors=1, shards=3)
     soft = new_soft_state(state)
     for sequence in (1, 2):

@@ -41,6 +41,7 @@ from tests.core.controller_world import LEASE_EXPIRY_S, WALL_MS
 from tests.core.heartbeats import reported_epochs
 
 RECOVER = commands.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
+"""Starts a recovery, because the cluster with the ID "cluster" has been serving from old logs."""
 
 
 AFTER_HOLD = 11.0

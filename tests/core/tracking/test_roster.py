@@ -47,6 +47,7 @@ def checked_executors(
     namespace = namespace_of(state)
     executors = build_fleet(namespace, soft, now).executors
     assert vars(soft.roster) == vars(Roster().refreshed(namespace))
+    # A balancing pass builds its own list of executors, which must be the same.
     assert executors == run_to_completion(build_planner_input(namespace, soft, now)).executors
     return {executor.name: executor for executor in executors}
 

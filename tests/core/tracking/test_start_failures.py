@@ -4,6 +4,9 @@
 fault* if it failed both before and after another shard started; epochs give the order. `bans`
 returns the executors that a shard must avoid, `ready` the shards that may be retried now, and
 `open_names` lists the executors that may be given shards.
+
+The tracker reports to an `ExecutorBackoff`, which decides when an executor is backed off. That is
+not tested here.
 """
 
 from coordinator.core.model.shard import Cause, Shard

@@ -108,7 +108,8 @@ def test_unowned_seconds_are_summed_over_shards() -> None:
     assert stats.vacant_since == 100.0
 
 
-# `plan_fine_tuning` plans one balancing pass. Here, neither executor has a shard.
+# `plan_fine_tuning` plans one balancing pass, of at most `budget` moves. The gaps are the load
+# differences at which it starts and stops. Here, neither executor has a shard.
 BALANCED_PLAN = plan_fine_tuning(
     (PlanExecutor("a"), PlanExecutor("b")), {}, start_gap=0.1, stop_gap=0.1, budget=9
 )

@@ -1,7 +1,8 @@
-"""The `ending` scope: the system simulation with an open namespace in every seed.
+"""The simulation that `python -m tests.sim --scope ending` runs, in which shards end.
 
-Lookups create its shards, which end by themselves when they are idle or finished. Setting
-`idle_ttl_s` selects that workload (`lookups.py`).
+It is the system simulation with an open namespace in every seed. Lookups create the shards, which
+end when they are idle or finished. Setting `idle_ttl_s` selects that workload (`lookups.py`). A
+seed determines the settings and the *script*, a numbered list of faults.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,4 +1,4 @@
-"""Runs the real `Node` on simulated machines, networks and disks.
+"""Runs the real `Node` on the machines, networks and disks of the system simulation.
 
 A `NodeHost` starts, stops and kills the processes of one node, and defines which state survives a
 restart. A node that starts empty does not vote until it has caught up and is *admitted*. A *patch*
@@ -30,7 +30,8 @@ API_PORT = 7070
 RAFT_PORT = 7071
 TICK_S = 0.05
 PING_S = 0.12
-"""Ticks and pings are as rare as the timeouts allow, because they are a third of a run's work."""
+"""The intervals of Raft's timer and of the pings between nodes. Both are as long as the timeouts
+allow, because they are a third of a run's work."""
 RESTART_DELAY_S = 0.3
 """Restart delay after a power cut."""
 
@@ -106,7 +107,7 @@ def build_consensus_class(
 class NodeHost:
     """A cluster member: its machine, its disk and its current process.
 
-    `build_node_class` takes the node's disk. `fail` reports a violation.
+    `build_node_class` takes the node's disk. `fail` reports a broken invariant, a *violation*.
     """
 
     def __init__(
@@ -128,11 +129,14 @@ class NodeHost:
         self.node: Node | None = None
         self.process: Process | None = None
         self.has_broken_disk = False
+        """Whether a disk fault was injected, which excuses an exit of the process."""
         self.boot_count = 0
         self.is_member = True
+        """False for a spare machine or a removed node, on which no process starts."""
         self.is_being_removed = False
+        """Whether its removal from the cluster was requested, which also excuses an exit."""
         self.bootstrap = False
-        """Whether the next process starts with `--bootstrap`."""
+        """Whether the next process has `--bootstrap`, which lets an empty majority start."""
         self.started_processes: list[tuple[Process, Node]] = []
         """Every process started so far, with its node."""
         self.on_applied: Callable[[Node], None] = lambda _node: None
@@ -254,7 +258,7 @@ class NodeHost:
 def build_node_settings(
     names: Sequence[str], addresses: Sequence[str], namespaces: str
 ) -> list[Settings]:
-    """The settings of each member."""
+    """The settings of each member. `namespaces` is the TOML text that declares the namespaces."""
     peers = ", ".join(
         f'{name} = "{address}:{RAFT_PORT}"' for name, address in zip(names, addresses, strict=True)
     )

@@ -4,6 +4,10 @@
 without its rule, and with no other faults. The system has nodes n1 to n3, executors e1 to e3,
 routers r1 and r2, and a lease of 2 s. A case's `config` overrides the simulation's settings, in
 which `faults_s` is the length of the phase with faults. A seed determines the timing of a run.
+
+Each function of `lines` builds one line of a script: a fault or an operator action at the time
+`at_s`. Arguments that end in `_leases` are durations in multiples of the lease. A *violation* is a
+broken invariant. The last test checks, with all rules on, that a stop which never ends is survived.
 """
 
 import ast

@@ -1,7 +1,7 @@
-"""A client transport that sends real HTTP/1.1 over the simulated network.
+"""The transport of the kit's clients in the system simulation: real HTTP/1.1 on simulated TCP.
 
-Requests are opaque. Some are sent again later, as by a retrying proxy, and the duplicate's response
-is discarded.
+It injects two faults. Some requests are sent again later, as by a retrying proxy, and the
+duplicate's response is discarded. Requests to chosen routes can also be made to hang.
 """
 
 import asyncio
@@ -17,15 +17,16 @@ from tests.sim.system.loop import Process
 DUPLICATE_DELAY_MAX_S: Final = 4.0
 """The maximum delay of a duplicate request. Exceeds the longest lease."""
 HUNG_CHECK_S: Final = 0.1
+"""How often a hung request checks whether it may continue."""
 STATUSES_WITHOUT_BODY: Final = (204, 304)
 
 
 @dataclass(slots=True)
 class RequestFaults:
-    """The faults of one program's requests."""
+    """The faults of one simulated process's requests, which the simulation changes over time."""
 
     stray_ratio: float
-    """The fraction of POST requests that are sent again later."""
+    """The fraction of POST requests that are sent again later. Unrelated to stray shards."""
     hung: list[str] = field(default_factory=list)
     """Path suffixes, such as "/acks", whose requests and responses are held back."""
 
@@ -71,7 +72,10 @@ class ClientConnection(asyncio.Protocol):
 
 
 class SimTransport:
-    """A kit `Transport` that keeps one idle connection to each node."""
+    """A kit `Transport` that keeps one idle connection to each node.
+
+    `on_response` gets "METHOD route" and each response, so that the simulation can fail on a 500.
+    """
 
     def __init__(
         self,
