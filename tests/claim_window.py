@@ -27,6 +27,8 @@ async def _try_to_close(nodes: Iterable[Node], name: str) -> bool:
     for node in nodes:
         namespace = node.store.state.namespaces.get(name)
         if namespace is not None and node.leader.is_leading:
+            # The revision tells this namespace from an earlier one of the same name. `at_ms` is
+            # only a timestamp, so any value will do.
             revision = namespace.info.created_revision
             command = CloseWindow(namespace=name, created_revision=revision, at_ms=0)
             return isinstance(await node.store.execute(command), Applied)

@@ -1,4 +1,4 @@
-"""An in-process cluster whose replicas a test can cause to differ.
+"""An in-process cluster whose replicas can be made to differ, to test how that is detected.
 
 It uses a bug of earlier releases, whose `ExpireActions` log entry does not name the pins that
 expire. A node then expires them in the order of an index, and that order changes when the node
@@ -48,6 +48,7 @@ class DivergingCluster(MixedVersionCluster):
         await close_claim_window(self.nodes.values(), "jobs")
         async with api_client(self.nodes["n1"]) as caller:
             await caller.join(JOBS, "e1", "e2")
+        # Pause the balancer, so that it moves no shards during the test.
         await self.request("n1", "POST", f"{JOBS}/balance/pause", {})
 
     def jobs_replica(self, name):
@@ -68,6 +69,7 @@ class DivergingCluster(MixedVersionCluster):
         # The index of expiring pins gets this reversed order, which a snapshot does not preserve.
         keys = [f"k{number}" for number in reversed(range(count))]
         # Add the expiry only after the shards are assigned, because assigning reorders that index.
+        # The route /import creates or updates many shards at once.
         for fields in ({"pin": "e1"}, {"pin": "e1", "pin_until_ms": until_ms}):
             for start in range(0, count, 500):
                 body = {"shards": [{"key": key, **fields} for key in keys[start : start + 500]]}
@@ -117,7 +119,7 @@ class DivergingCluster(MixedVersionCluster):
         await until(lambda: all(is_equal(self.comparison(name)) for name in self.nodes))
 
     async def run_cluster_check(self):
-        """Run `shardctl cluster check`."""
+        """Run `shardctl cluster check`, which reports the problems of a cluster."""
         url = self.settings["n1"].api_url
         return await asyncio.to_thread(run_shardctl, "--endpoints", url, "cluster", "check")
 

@@ -3,6 +3,8 @@
 The code is extracted from the pages, by heading or by an HTML comment such as `<!-- tour:`. The
 tour is the quickstart's walk through the HTTP API with curl: two executors join, a shard moves from
 e1 to e2, and the host of e2 is drained.
+
+The last two tests check the make targets and the Python version that the README names.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""An HTTP client of a node in the test's event loop. It can act as an executor or an operator.
+"""The HTTP client with which API tests act as an executor or an operator.
 
-It checks every response against the OpenAPI document. `ns_path` is the URL path of a namespace,
-`/v1/namespaces/<name>`.
+Its node is a real one that runs in the test's event loop. The client checks every response against
+the OpenAPI document. `ns_path` is the URL path of a namespace, `/v1/namespaces/<name>`.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from tests.waiting import until
 TEST_POLICY = {"initial_hold_s": 0, "lease_ttl_s": 20}
 """Assigns shards without waiting for more executors to join, with a lease that outlasts a test."""
 NAMESPACES_KEPT = 10
-"""A client deletes its oldest namespace beyond this, because a scrape lists only 100 namespaces."""
+"""A client deletes its oldest namespace beyond this, because /metrics lists only 100 namespaces."""
 _NAMESPACE_NUMBERS = itertools.count()
 
 
@@ -160,6 +160,7 @@ class ApiClient:
 
 @contextlib.asynccontextmanager
 async def api_client(node: Node) -> AsyncIterator[ApiClient]:
+    """Yield a client that leaves compression to the test: it neither requests nor decodes it."""
     async with aiohttp.ClientSession(
         auto_decompress=False, skip_auto_headers=("Accept-Encoding",)
     ) as session:

@@ -1,4 +1,8 @@
-"""Helpers to send raw requests and to compare the fast path with the ordinary path."""
+"""Helpers to send raw requests and to compare the fast path with the ordinary path.
+
+The tests of the HTTP server use raw requests where they need control over the bytes on a
+connection.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +26,7 @@ def count_fast_path_requests(node: Node, monkeypatch: pytest.MonkeyPatch) -> Cou
     """Return live counts of the requests that the fast path "accepted" and "declined"."""
     counts: Counter[str] = Counter()
     fast_path = node.app[FAST_PATH]
-    take = fast_path.take
+    take = fast_path.take  # is offered a request, and returns None to decline it
 
     def take_and_count(*args: Any) -> Any:
         result = take(*args)
@@ -36,8 +40,8 @@ def count_fast_path_requests(node: Node, monkeypatch: pytest.MonkeyPatch) -> Cou
 def via_ordinary_path(url: str) -> str:
     """Return an equivalent URL with one percent-encoded letter, which the fast path declines."""
     path, separator, query = url.partition("?")
-    *start, segment, last = path.split("/")
-    encoded = f"%{ord(segment[0]):02X}{segment[1:]}"
+    *start, next_to_last, last = path.split("/")
+    encoded = f"%{ord(next_to_last[0]):02X}{next_to_last[1:]}"
     return "/".join([*start, encoded, last]) + separator + query
 
 

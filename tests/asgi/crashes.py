@@ -1,4 +1,9 @@
-"""Sets up and sends requests to the application in `pid_app.py`, whose workers tests kill."""
+"""Sets up and sends requests to the application in `pid_app.py`, whose workers tests kill.
+
+The application responds with its process ID, which tells a test whom to kill and who took over.
+With sticky routing, which keeps a client's *session* on one worker, the header `x-session` names
+it.
+"""
 
 import sys
 
@@ -8,6 +13,7 @@ from tests.waiting import until
 
 PID_APP = "tests.asgi.pid_app:app"
 NAMESPACE = "crashes"
+# A dead worker's lock file counts as proof of its exit only if it has this boot's ID.
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
 
 
@@ -19,7 +25,7 @@ async def create_namespace_with_long_lease(operator):
     policy = {"lease_ttl_s": 2, "heartbeat_interval_s": 0.5, "initial_hold_s": 0}
     await operator.create_namespace(NAMESPACE, kind="open", policy=policy)
 
-    async def assigns_shards():
+    async def assigns_shards():  # `recovering` is true during the claim window
         return not (await operator.namespace(NAMESPACE)).recovering
 
     await until(assigns_shards, within_s=60)

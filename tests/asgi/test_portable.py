@@ -26,4 +26,5 @@ def test_an_exception_is_rebuilt_as_its_nearest_importable_class():
     ("module", "name"), [("os", "system"), ("builtins", "SystemExit"), ("not_imported", "Error")]
 )
 def test_only_exception_subclasses_from_imported_modules_are_rebuilt(module, name):
+    """The data comes from another process, so it must not be able to call arbitrary functions."""
     assert rebuild_error({"classes": [(module, name)], "args": [], "attributes": {}}) is None

@@ -179,7 +179,7 @@ async def test_workers_read_tokens_and_the_ca_from_the_environment(servers: Serv
         extra_settings=extra,
     )
     await nodes.start_all()
-    await nodes.close_connections()
+    await nodes.close_connections()  # closes only the test's connections; the node keeps running
     servers.endpoints = nodes.urls[0]
     # A worker also looks up owners. With only the executor's token it fails, and names the remedy.
     variables = {"SHARDCTL_TOKEN_FILE": "executor", "SHARDCTL_CA_FILE": nodes.ca_file}

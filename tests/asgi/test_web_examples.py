@@ -102,8 +102,8 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
 def write_app_with_periodic_saves(folder):
     """Edit the README's `app.py` as a reader would, to use the `counting.py` of docs/web.md.
 
-    Both files define the `state` generator `counting`, which saves counts to `counts.db`. The
-    README's saves only when a shard stops.
+    Both files define `counting`, the generator that loads a shard's count at its start and saves it
+    to `counts.db`. The README's saves only when a shard stops.
     """
     write_examples("README.md", folder)
     write_examples("docs/web.md", folder)

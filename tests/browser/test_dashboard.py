@@ -11,6 +11,9 @@ Security Policy.
 
 A *tile* is a summary at the top of the page. `#tile-NAME` is its main value, and `#tile-NAME-more`
 is the line of detail below it.
+
+The *capacity table* shows estimates that the page requests separately, so tests wait for it.
+`save_screenshot` checks nothing, and saves a picture only if pytest is given `--screenshots`.
 """
 
 import asyncio

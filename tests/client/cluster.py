@@ -1,4 +1,7 @@
-"""Real coordinator nodes that run in the test's process and listen on loopback."""
+"""Real coordinator nodes that run in the test's process and listen on loopback.
+
+Tests of the kit and of the ASGI middleware use them when they need a coordinator with real HTTP.
+"""
 
 import asyncio
 import contextlib
@@ -15,7 +18,8 @@ from tests.clock import StallFreeClock
 from tests.ports import free_port
 
 NAMESPACE = "jobs"
-# Short enough to expire within a test, and long enough for a busy machine.
+# The lease is short enough to expire within a test, and long enough for a busy machine. Shards are
+# assigned without waiting for more executors, never move for balance, and have 1 s to stop.
 SHORT_LEASE_POLICY = {
     "lease_ttl_s": 1.5,
     "heartbeat_interval_s": 0.2,

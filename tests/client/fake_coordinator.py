@@ -1,7 +1,8 @@
-"""A fake coordinator `Transport`, for responses and timing that real nodes rarely produce.
+"""A fake coordinator for tests of the kit's `Executor`, with responses that real nodes rarely give.
 
-It serves the executor protocol from fields that a test sets, and records the requests. It decides
-nothing: assignments change only when the test calls `assign`.
+It takes the place of the executor's `Transport`, the object that sends its HTTP requests. It serves
+the executor protocol from fields that a test sets, and records the requests. It decides nothing:
+assignments change only when the test calls `assign`.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ class FakeCoordinator:
         self.assignments: dict[str, Assignment] = {}
         self.lease_ttl_s = LEASE_TTL_S
         self.heartbeat_interval_s = HEARTBEAT_INTERVAL_S
-        self.on_lease_loss = "stop"
+        self.on_lease_loss = "stop"  # or "continue": shards keep running without a lease
         self.not_renewed: list[str] = []  # keys that renewals exclude from the lease
 
         # Faults. While an override is set, every such request gets that response.
@@ -68,7 +69,7 @@ class FakeCoordinator:
         self.acks_to_drop = 0  # this many acknowledgements arrive, but get no response
         self.stale_poll_count = 0  # this many first polls get an empty set at revision 0
         self.heartbeat_delay_s = 0.0
-        self.on_heartbeat: Callable[[], object] = lambda: None
+        self.on_heartbeat: Callable[[], object] = lambda: None  # called as each one arrives
 
         # The requests so far: bodies of heartbeats and acks, and URLs of the others.
         self.heartbeats: list[dict[str, Any]] = []

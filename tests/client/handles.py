@@ -1,4 +1,4 @@
-"""Builds the `Shard` handle that callbacks receive, without an executor."""
+"""Builds the `Shard` handle that callbacks receive, for tests that need one but no executor."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -28,5 +28,5 @@ def running_shard(*, epoch: int = 5, lease_ttl_s: float = 10.0) -> RunningShard:
     clock, lease = ManualClock(), Lease()
     lease.renew(sent_at=0.0, ttl_s=lease_ttl_s, interval_s=2.0)
     state = HandleState(key="a", epoch=epoch, lease=lease, now=0.0)
-    state.is_granted = True
+    state.is_granted = True  # as from the beginning of its start until its stop begins
     return RunningShard(Shard("jobs", state, clock), state, clock)

@@ -149,7 +149,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
         await restarted.ready(timeout_s=5)
         assert restarted.is_stale
         assert restarted.owners() == expected
-        assert restarted.owner("a").address == "e1:80"
+        assert restarted.owner("a").address == "e1:80"  # the address that `new_executor` gave e1
     # When the nodes return, the table continues from its cursor and is confirmed.
     async with Router(cluster.endpoints, namespace=namespace, table_file=path) as reconnected:
         await until(lambda: not reconnected.is_stale)
@@ -159,7 +159,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
 async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_path, caplog):
     path = tmp_path / "routes"
 
-    def is_saved():
+    def is_saved():  # "test" is the default namespace of `LocalCluster`, an in-process coordinator
         return path.exists() and "a" in read_table(path, "test").owners
 
     async with (

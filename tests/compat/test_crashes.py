@@ -39,6 +39,7 @@ http = asgi.http
 
 @pytest.fixture(scope="module")
 def release_version():
+    """Selects the release whose source the fixture `release_dir` unpacks."""
     return "0.2.0"
 
 

@@ -85,4 +85,5 @@ def test_responses_keep_their_required_fields(recorded, current):
 
 
 def test_operation_ids_are_unique():
+    """A generated client names its methods after these IDs."""
     assert len({route.operation_id for route in ROUTES}) == len(ROUTES)

@@ -25,6 +25,7 @@ workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 
 @pytest.fixture(scope="module")
 def release_version():
+    """Selects the release whose source the fixture `release_dir` unpacks."""
     return "0.2.0"
 
 

@@ -4,6 +4,8 @@ The member is built on PySyncObj, a Raft library, and on our corrections to it, 
 A new log holds one placeholder entry (index 1, term 0), and a new leader appends a no-op. After
 `become_leader()`, the first proposal therefore has index 3. Messages are dictionaries, in which
 `stamp` is the sender's term.
+
+Tests of the patches use it to deliver messages in an exact order, without a network.
 """
 
 import random
@@ -50,6 +52,8 @@ class Harness:
 
     `without` names the patches to omit. In production, a node that starts empty is quarantined and
     may not vote. Here that applies only `with_quarantine`. `settings` go to `ConsensusConfig`.
+    `machine` is the state machine, by default a list of the applied payloads. `disk` is a `SimDisk`
+    that stores the log, so a second harness on the same disk is a restart.
     """
 
     def __init__(
@@ -164,7 +168,7 @@ class Harness:
         )
 
     def receive_vote_request(self, peer, *, term):
-        """Deliver the request of a candidate whose log is ahead of n1's."""
+        """Deliver the request of a candidate whose log is ahead of n1's: it ends at index 9."""
         self.receive(
             peer, "request_vote", term=term, last_log_index=9, last_log_term=term, stamp=term
         )

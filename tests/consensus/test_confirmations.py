@@ -18,6 +18,7 @@ from tests.waiting import until
 
 
 def probe_round_count(node):
+    """Rounds are numbered consecutively, so the latest ID is their count."""
     return node._raft.probe._id
 
 

@@ -145,6 +145,7 @@ def test_an_invalid_frame_after_a_valid_hello_is_reported():
 
 
 def test_the_link_targets_accept_empty_input():
+    """These two targets feed their bytes to a link. Neither may raise."""
     TARGETS["unidentified_peer"](b"")
     TARGETS["frames"](b"")
 

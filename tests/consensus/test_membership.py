@@ -32,6 +32,7 @@ class GrowingCluster(Cluster):
         self.peers_settings = {}
         """By node, its `peers` where they differ from `addresses`."""
         self.fatal_errors = {}
+        """By node, the error for which a real process would exit."""
 
     def config(self, name):
         return replace(
@@ -42,6 +43,7 @@ class GrowingCluster(Cluster):
         )
 
     async def start_node(self, name, cluster_id="first"):
+        """Start a node. Another `cluster_id` stands for a node that founded its own cluster."""
         node = await super().start_node(name)
         node.set_cluster_id(cluster_id)
         node.on_fatal = lambda reason: self.fatal_errors.update({name: reason})

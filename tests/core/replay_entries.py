@@ -1,4 +1,8 @@
-"""Replays log entries on an empty state. As a program, it reads and prints JSON."""
+"""Replays log entries on an empty state, to compare the results of different processes.
+
+`test_properties.py` runs it as a program under different values of PYTHONHASHSEED. It then reads a
+JSON list of hex-encoded entries, and prints the final snapshot and each entry's outcome as JSON.
+"""
 
 import json
 import sys

@@ -1,4 +1,8 @@
-"""A simulated executor process for `controller_world.World`, with the faults that tests inject."""
+"""A simulated executor process for `controller_world.World`, with the faults that tests inject.
+
+`World` tests the real controller in virtual time. It sends the heartbeats of these executors from
+their fields, and passes them their assignments. Times are in seconds on the world's clock.
+"""
 
 from dataclasses import dataclass, field, replace
 
@@ -20,6 +24,7 @@ class SimExecutor:
     name: str
     host: str = ""
     clock_rate: float = 1.0
+    """The speed of its clock relative to the world's."""
     incarnation_number: int = 1
     is_alive: bool = True
     is_partitioned: bool = False
@@ -44,6 +49,8 @@ class SimExecutor:
     """After a restart, it proves with a lock file that its predecessor is dead."""
     crashed_at: float = 0.0
     crash_count: int = 0
+    """How often it has crashed, for tests to assert on."""
+    # The next six fields are what it declares about itself in its `profile`.
     status: ExecutorStatus = ExecutorStatus.ACTIVE
     back_within_s: float = 0.0
     version: str = ""
@@ -55,10 +62,11 @@ class SimExecutor:
     joining: bool = True
     """True until the first heartbeat of this incarnation is acknowledged."""
     sequence: int = 0
+    """Numbers the heartbeats of this incarnation."""
     running: dict[str, int] = field(default_factory=dict)
     """The epoch of each shard that it runs, by key."""
     last_held: dict[str, int] = field(default_factory=dict)
-    """Shards stopped after a lost lease, kept until the next assignments arrive."""
+    """The epochs of shards stopped after a lost lease, reported until new assignments arrive."""
     stopped: set[tuple[str, int]] = field(default_factory=set)
     """The keys and epochs that it released or failed to start. It never starts these again."""
     lease_renewed_at: float = float("-inf")

@@ -4,6 +4,9 @@ Each seed applies one random history to both replicas. Only the replaying one al
 read-only work, so a rule that depends on a cache or on the order of an index makes them differ.
 `CURRENT_EPOCH` and `CURRENT_INCARNATION` are placeholders, which `resolve_placeholders` replaces
 from the state.
+
+`any_command` generates one random command of the given types. `ImportShards` and `RestoreRecords`
+load shards from an operator's file, and `EndRestore` ends the restore of a backup.
 """
 
 import random
@@ -110,6 +113,7 @@ def announced_restart_commands(rng):
     return (
         cmd.assign_shards(*((key, executor) for key in KEYS), at_ms=0),
         replace(cmd.announce_leaving(executor, back_within_s=9.0), incarnation=CURRENT_INCARNATION),
+        # With `is_batched`, the shards are reserved by several commands instead of one.
         replace(leave, is_batched=rng.random() < 0.7),
     )
 

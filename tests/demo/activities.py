@@ -1,7 +1,8 @@
-"""Builds the records that the demo's executors write, from which the demo checks ownership.
+"""Builds executor records for the tests of the demo's ownership and lookup checks.
 
-An `Activity` is a shard's start, stop or new epoch, or a lease renewal. Each notes the end of the
-executor's lease as it knew it then.
+The demo runs a cluster, and afterwards checks what its executors recorded. An `Activity` is one
+such record. Its `kind` is a shard's "start", "stop" or new "epoch", or "lease" for a renewal. Its
+`until` is the end of the executor's lease as the executor knew it then.
 """
 
 from coordinator.demo.ownership import Activity

@@ -6,6 +6,9 @@ not run the shard then. Either is *excused* while a crashed owner's lease runs o
 An `Activity` is a start, stop or lease renewal that an executor recorded. A *tenure* is one
 executor running one shard, from start to stop. After a handoff, a lookup may still name the
 previous owner for `HANDOFF_S`: the *handoff window*.
+
+An `Outage` is a period without a leader. A lookup's `way` says whether it asked a node ("http") or
+a router's local table ("table").
 """
 
 from coordinator.demo.lookups import HANDOFF_S, LEASE_SLACK_S, Crash, Lookup, Outage, classify

@@ -2,6 +2,8 @@
 
 Exits with 0 if every sequence matches the model. Otherwise prints the failing steps and exits with
 1. The same seed generates the same steps.
+
+Hypothesis generates the steps. Each sends requests to a real cluster that runs in this process.
 """
 
 import argparse
@@ -19,7 +21,10 @@ STEPS = 30
 
 
 def run_sequences(sequences: int, first_seed: int, *, steps: int = STEPS) -> None:
-    """Run the sequences. A failing step raises, and Hypothesis prints the steps before it."""
+    """Run the sequences, all of which derive from `first_seed`.
+
+    A failing step raises, and Hypothesis prints the steps before it.
+    """
     run_state_machine_as_test(
         seed(first_seed)(RequestMachine),
         settings=settings(
@@ -55,6 +60,7 @@ def main() -> int:
             run_sequences(arguments.sequences, arguments.seed)
         except AssertionError as error:
             failed = "\n".join([str(error), *getattr(error, "__notes__", ())])
+    # Apart from these two totals, `counts` has the number of responses of each kind.
     summary = {
         "sequences": RequestMachine.counts.pop("sequences", 0),
         "requests": RequestMachine.counts.pop("requests", 0),

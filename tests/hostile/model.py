@@ -1,4 +1,4 @@
-"""A model of a namespace, built from requests and responses.
+"""A model of a namespace, against which `machine.py` checks the responses to random requests.
 
 It encodes the guarantees, not the implementation: eligible owners, expected responses and
 increasing epochs. Where the coordinator is free to choose, as in placement, it records the choice.
@@ -14,6 +14,7 @@ class ExecutorProcess:
 
     incarnation: str
     sequence: int = 1
+    """Numbers its heartbeats."""
     held: dict[str, int] = field(default_factory=dict)
     """The epoch of each shard that it runs."""
     term: int = 0
@@ -32,10 +33,12 @@ class RoutingTable:
     cursor: str = ""
     owners: dict[str, Ownership] = field(default_factory=dict)
     moving: dict[str, str] = field(default_factory=dict)
+    """The target of each shard that is in a handoff."""
     parked: frozenset[str] = frozenset()
 
     @property
     def revision(self) -> int:
+        """A cursor is `CLUSTER_ID:REVISION`. Before the first response, the revision is 0."""
         return int(self.cursor.rpartition(":")[2] or 0)
 
     def updated_by(self, body: dict[str, Any]) -> "RoutingTable":
@@ -60,10 +63,11 @@ class Model:
 
     alive: dict[str, ExecutorProcess] = field(default_factory=dict)
     closed: dict[tuple[str, str], str] = field(default_factory=dict)
-    """The cause that closed each incarnation, by executor name and incarnation."""
+    """Why each past incarnation ended, by executor name and incarnation."""
     cordoned: set[str] = field(default_factory=set)
     drained: set[str] = field(default_factory=set)
     keys: set[str] = field(default_factory=set)
+    """The shards that exist."""
     retired: set[str] = field(default_factory=set)
     """Retired shards, which disappear once their owners have stopped them."""
     parked: set[str] = field(default_factory=set)
@@ -79,10 +83,11 @@ class Model:
 
     @property
     def keys_pinned_to_closed_executors(self) -> set[str]:
+        """Shards whose pin names an executor that is gone, cordoned or drained."""
         return {key for key, name in self.pins.items() if name not in self.open_executors}
 
     def close_incarnation(self, name: str, cause: str) -> None:
-        """Close the incarnation of a running executor."""
+        """Record that the incarnation of a running executor has ended."""
         self.closed[name, self.alive.pop(name).incarnation] = cause
 
     def check_and_record(self, table: RoutingTable) -> None:

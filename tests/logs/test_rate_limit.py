@@ -2,6 +2,9 @@
 
 The next line that passes reports the number dropped as `left_out`. `limiter.lines` counts the lines
 that passed by level, and those that were dropped.
+
+`make_record` builds a record of the product's own logger, unless it is given `LIBRARY_LOGGER`,
+which is aiohttp's. `limiter.filter` returns whether a record passes.
 """
 
 import logging
@@ -87,6 +90,7 @@ def test_a_limited_logger_builds_no_record_over_the_limit_and_counts_it(
 
 
 def test_a_message_with_named_arguments_gets_no_left_out_count() -> None:
+    """The count is a positional argument, which cannot be added to a mapping of arguments."""
     clock = FakeClock()
     limiter = LogRateLimiter(clock)
     for _ in range(LINES_MAX + 1):

@@ -2,6 +2,9 @@
 
 runner.py reads the report to tell a failed assertion, which catches a planted bug, from any other
 error.
+
+A *planted bug* is a deliberate fault that runner.py writes into a copy of the source, to check that
+a test notices it. The list of imported files shows whether the tests really ran that copy.
 """
 
 import json

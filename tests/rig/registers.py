@@ -4,6 +4,10 @@ A *register* is one replicated number. It is stored as the reason for pausing th
 namespace, because that is the cheapest write and the last one wins. Each register has one writer,
 which writes 1, 2, 3 and so on. Reading it back shows whether an acknowledged write was lost, or a
 refused one applied.
+
+The system tests of partitions and pauses use it, and so does the failover benchmark. An outage ends
+with the write that `wait_for_write_begun_after` returns for the time of the fault. A *frozen* node
+is one whose process is paused.
 """
 
 import asyncio

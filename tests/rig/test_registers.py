@@ -1,4 +1,4 @@
-"""The rig's registers detect lost writes in a cluster.
+"""Tests `Registers`, with which system tests and benchmarks detect lost writes in a cluster.
 
 A register is one number in the cluster. It is 0 at first, and a writer sets it to 1, 2, 3 and so
 on. A write is acknowledged, definitely refused, or has an unknown outcome.

@@ -17,9 +17,9 @@ IS_REWRITE = bool(os.environ.get("REWRITE"))
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script_produces_its_recorded_trace(path: Path) -> None:
-    script = Script()
+    script = Script()  # keeps the state from one command to the next
     blocks = parse_script(path.read_text())
-    text = render_script([(command, script.trace(command)) for command, _ in blocks])
+    text = render_script([(command, script.trace(command)) for command, _recorded in blocks])
     if IS_REWRITE:
         path.write_text(text)
     assert text == path.read_text()

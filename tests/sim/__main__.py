@@ -1,8 +1,12 @@
 """Run seeded fault scripts against a simulated cluster on a virtual clock.
 
 A seed determines a script: a numbered list of faults. The scope selects what is simulated: Raft
-alone (consensus), or nodes with their clients (system, limits and ending). The first failing script
-is shrunk to the lines that it needs to fail.
+alone (consensus), nodes with their clients (system), those with pools and ceilings (limits), or
+with shards that end by themselves (ending). The first failing script is shrunk to the lines that it
+needs to fail.
+
+To show that a safety measure is needed, --without disables it. The measures are our patches to the
+Raft library in the consensus scope, and ownership rules in the others.
 """
 
 import argparse
@@ -97,7 +101,7 @@ def main(arguments: list[str] | None = None) -> int:
     )
     try:
         summary = run(options, sys.stderr)
-    except SourceMismatch as error:
+    except SourceMismatch as error:  # another version of the source wrote the --resume file
         print(error, file=sys.stderr)
         return 2
     if args.shrink and summary["first_failure"] is not None:

@@ -4,6 +4,9 @@ Each test runs three nodes, the executors "executor-1" to "executor-4" with 60 s
 that keep looking up every shard. A tenure is one executor's run of one shard, from start to stop,
 as that executor recorded it. A `Crash` excuses lookups that name the dead executor until its shards
 have failed over.
+
+`lease_now_s` reads the clock with which all these processes record their times. The short sleeps
+before a check let the new owners record their starts, and the routers look them up.
 """
 
 import asyncio

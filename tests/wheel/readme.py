@@ -2,6 +2,9 @@
 
 The example is a counter behind the ASGI middleware. Its four code blocks install the package,
 define the application, run the server and try it with two requests.
+
+The entry point is `check_example`. `tests/test_readme.py` passes it the `bin` folder of the
+development environment, and `python -m tests.wheel` that of a fresh install.
 """
 
 import contextlib
@@ -41,6 +44,7 @@ class Terminal:
     def __init__(self, folder: str, bin_dir: Path) -> None:
         self.folder = Path(folder)
         self._port = free_port()
+        # The caller's own settings of the product, such as SHARDCTL_ENDPOINTS, must not apply.
         inherited = {
             name: text for name, text in os.environ.items() if not name.startswith("SHARD")
         }

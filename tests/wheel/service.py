@@ -1,6 +1,7 @@
-"""A user's program, run by the installed interpreter: `service.py [ENDPOINT]`.
+"""A small user's program that shows that the built wheel works: `service.py [ENDPOINT]`.
 
-Runs an executor and a router against the endpoint, or against a `LocalCluster` without one.
+`python -m tests.wheel` runs it in environments where the wheel is installed. It runs an executor
+and a router against the endpoint, or else against `LocalCluster`, the kit's in-process coordinator.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ async def own_and_route(endpoints: list[str], namespace: str) -> None:
     started, stopped = asyncio.Queue(), []
     executor = Executor(endpoints, namespace=namespace, name="worker", address="127.0.0.1:9")
 
+    # The code before `yield` is the shard's start, and the code after it is its stop.
     @executor.shard
     async def run(shard):
         started.put_nowait(shard)
@@ -34,7 +36,7 @@ async def own_and_route(endpoints: list[str], namespace: str) -> None:
 
 
 def check_invalid_utf8_is_a_decode_error() -> None:
-    """The kit and the log codec catch only msgspec's own errors."""
+    """The installed msgspec must raise its own error, as the kit and log codec catch no other."""
     for codec, data in ((msgspec.json, b'"\xff"'), (msgspec.msgpack, b"\xa1\xff")):
         try:
             codec.decode(data)

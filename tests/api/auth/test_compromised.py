@@ -256,7 +256,7 @@ async def test_stolen_token_cannot_hide_load(cluster: CompromisedCluster):
     for capacity in (0, -1):
         assert (await cluster.heartbeat("bad", capacity=capacity)).reason == "invalid"
     key, epoch = next(iter(owned.items()))
-    for load in (-1.0, 1e13):
+    for load in (-1.0, 1e13):  # negative, and absurdly large
         invalid_report = {key: {"epoch": epoch, "load": load}}
         assert (await cluster.heartbeat("bad", shards=invalid_report)).reason == "invalid"
     # Shards omitted from a report are still assigned to it.

@@ -7,6 +7,8 @@ commit a change.
 `api` is a client of the real `node` that the tests share. `create_namespace_with_owned_shard`
 returns the URL path of a new namespace in which the simulated executor e1 (incarnation `e1-a`, host
 h1, address `e1:1`) owns the shard "7".
+
+One test covers how long the fast path delays heartbeats in order to batch them.
 """
 
 from collections import Counter
@@ -104,6 +106,7 @@ async def test_commits_and_errors_fall_back_with_their_body(
     response = await api.heartbeat(ns_path, "e1", sequence=3, incarnation="other", joining=False)
     assert response.status == 409
     assert (await api.get(f"{ns_path}/shards/%00/owner")).reason == "invalid"
+    # A misspelt query parameter, and then an unknown namespace.
     assert (await api.get(f"{ns_path}/shards/7/owner?creat=true")).reason == "invalid"
     assert (await api.get("/v1/namespaces/nowhere/shards/7/owner")).status == 404
 

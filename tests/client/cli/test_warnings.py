@@ -63,6 +63,7 @@ CASES = [
     Case(
         "balance resume", "while balancer.mode is off", earlier_command="balance pause --reason r"
     ),
+    # This command gives up an interrupted restore of a backup, which holds back the shards.
     Case("backup abandon --yes", "no restore was holding"),
 ]
 

@@ -3,6 +3,11 @@
 The hooks are the `Executor` options `backlog`, `on_lease` and `loads`. `fake` is a scripted
 coordinator on virtual time, which assigns the shard "a" and records the `heartbeats` it receives.
 `callback_log` records the executor's start and stop callbacks.
+
+`backlog` reports the length of the user's queue, `on_lease` is told of changes to the lease, and
+`loads` reports shard loads. Internal errors are injected into the executor's `runner`, whose `feed`
+takes an event and whose `_perform` carries out a resulting action. The long sleeps only keep the
+executor's block open until the error ends it.
 """
 
 import asyncio

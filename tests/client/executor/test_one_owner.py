@@ -54,7 +54,7 @@ async def inject_faults(rng, cluster):
         match rng.choice(["partition", "move", "move", "drain"]):
             case "partition":
                 name, duration_s = rng.choice(NAMES), rng.choice([0.3, 1.0, 2.5])
-                cluster.cut(name)
+                cluster.cut(name)  # from the coordinator, until `heal`
                 asyncio.get_running_loop().call_later(duration_s, cluster.heal, name)
             case "move":
                 key, name = rng.choice(KEYS), rng.choice(NAMES)

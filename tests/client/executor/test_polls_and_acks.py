@@ -1,9 +1,11 @@
-"""How an executor polls for its assignments and acknowledges releases, when those requests fail.
+"""How an executor handles failed or invalid responses to its polls, acks and heartbeats.
 
 `fake` is a scripted coordinator on virtual time, with a lease of 10 s and a heartbeat every 10 ms.
 It records the URLs of `polls` and the bodies of `acks`. While `fake.poll_override`, `ack_override`
 or `heartbeat_override` is set, it is the response to every such request. `fake.clock.skip` advances
 the lease's clock without running timers. `executor.running()` maps each started shard to its epoch.
+
+`callback_log` records the start and stop callbacks, and the shard handles that they received.
 """
 
 import asyncio
@@ -104,7 +106,7 @@ async def test_a_rejected_acknowledgement_is_not_retried(fake, status, reason):
         fake.ack_override = error_response(status, reason)
         fake.assign()  # no assignments, so the executor stops "a" and acknowledges its release
         await until(lambda: fake.acks)
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(0.2)  # time in which a retry could arrive
         assert len(fake.acks) == 1
 
 

@@ -79,6 +79,7 @@ async def wait_until_placed(operator, namespace):
 
 @pytest.fixture
 def new_executor(cluster, namespace, callback_log):
+    """A function that creates an executor in this process. Its `running()` maps keys to epochs."""
     return functools.partial(callback_log.new_executor, cluster.endpoints, namespace)
 
 
@@ -108,7 +109,7 @@ async def test_after_a_crash_a_proof_of_death_brings_the_shards_back_before_the_
                     assert all(epoch > e1_epochs[key] for key, epoch in e1.running().items())
                     assert e2.running() == e2_epochs
                 else:
-                    await asyncio.sleep(0.8)
+                    await asyncio.sleep(0.8)  # time in which it could wrongly get shards
                     assert e1.running() == {}  # it has to wait for the old lease
 
 
@@ -134,7 +135,7 @@ async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespac
                 await operator.move_shard(namespace, key, "e1", reason="test")
             await until(lambda: len(leaving.running()) == 4)
             before = leaving.running()
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(0.5)  # time in which e2 could wrongly get the reserved shards
         assert set(other.running()) == set(KEYS[4:])
         async with new_executor("e1") as restarted:
             await until(lambda: set(restarted.running()) == set(KEYS[:4]))

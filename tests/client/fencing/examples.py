@@ -1,7 +1,8 @@
 """Lets the fencing tests run the manual's own code.
 
 `BLOCKS` has the code blocks of docs/fencing.md, by the name that follows the language in their
-opening line. `MIGRATION` is the SQL in docs/upgrade.md that upgrades the fence's table.
+opening line. `MIGRATION` is the SQL in docs/upgrade.md that upgrades the fence's table, in
+which a store keeps the highest epoch that it has seen for each shard.
 """
 
 import re

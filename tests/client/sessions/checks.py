@@ -1,8 +1,12 @@
-"""Checks one `shardctl` command of a random session against its plan and against its dry run.
+"""Checks that a `shardctl` command did what was planned, and what its dry run predicted.
 
-The cluster is modelled as a dict of *facts*, such as `Fact("jobs", "park", "a"): True`. A plan's
-*effect* is the facts that the command must change. A command's result has its exit `status` and its
-stderr, `err`.
+`session.py` runs random commands against a real cluster, and builds a `Step` for each. The cluster
+is modelled as a dict of *facts*, such as `Fact("jobs", "park", "a"): True`. A plan's *effect* is
+the facts that the command must change. A command's result has its exit `status` and its stderr,
+`err`.
+
+Two commands are *batched*: they load a file in several requests, and so can end halfway. They are
+`shard import` and `backup restore`. An interrupted restore leaves a mark, the fact "restore".
 """
 
 import re
@@ -34,7 +38,7 @@ class Step:
     plan: Plan
     dry_run: cli_run.CommandResult | None  # None if the command has no such option
     result: cli_run.CommandResult
-    had_fault: bool
+    had_fault: bool  # the test interrupted the command, or dropped a response
     facts_before: dict
     facts_after: dict
     keys_by_executor: dict  # before the command

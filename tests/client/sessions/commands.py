@@ -1,11 +1,23 @@
 """Generates random arguments for each `shardctl` command that changes something.
 
+`session.py` runs these commands against a real cluster, and checks that each did what was planned.
 Each function in `COMMANDS` takes a `Draw`, the source of random choices, and returns a `Plan`: the
 arguments, and the command's *effect*. The cluster is modelled as a dict of *facts*, such as
 `Fact("jobs", "park", "a"): True`. An effect is the facts that a command sets, with None for those
 that it removes.
 
 A plan describes success only. The cluster may refuse the command, and must then change nothing.
+
+A plan's `may_stop` allows shard stops that no fact explains, and its `is_done` checks a result that
+is not a fact. `draw.pick_*` sometimes makes a mistake on purpose: a misspelt name, which sets
+`has_typo`, or a file of the wrong kind. It prefers the `likely` names, or those that have a fact of
+the `likely_subject`. A picked target or expiry has a `value` for facts and an `option` for the
+command line.
+
+A *backup* is a file with the facts of all namespaces, and a *restore* applies it. An interrupted
+restore leaves a mark, which holds back the namespace's shards until it is repeated or abandoned. An
+*export* is a file with one namespace's shards, and an *import* applies it. `cluster.saved_files`
+has the facts from when each file was written.
 """
 
 from functools import partial
@@ -76,6 +88,7 @@ def unpark_or_unpin(draw: Draw, subject):
 
 
 def declare(draw: Draw):
+    """Declaring a shard creates it without a lookup."""
     keys = draw.rng.sample(KEYS, 4)
     return Plan(" ".join(keys), {draw.fact("shard", key): True for key in keys})
 
@@ -210,6 +223,7 @@ def undo(draw: Draw):
 
 
 def raise_epoch_floor(draw: Draw):
+    """The command makes all epochs higher than the given number, the floor."""
     # A floor that is already exceeded, a higher one, or an absurdly high one.
     floor = draw.cluster.state.next_epoch + draw.rng.choice((-1, 1000, 2**62))
     return Plan(str(floor), is_done=lambda: all(epoch > floor for epoch in draw.cluster.epochs()))

@@ -1,7 +1,8 @@
-"""The model against which random operator sessions check each `shardctl` command.
+"""The model of a cluster with which `session.py` checks what each `shardctl` command did.
 
-The cluster's state is a dict of *facts*: everything that an operator can set. An *effect* is the
-facts that a command sets, with None for those that it removes.
+A *session* is a test that runs a random sequence of commands against a real cluster. The cluster's
+state is a dict of *facts*: everything that an operator can set. An *effect* is the facts that a
+command sets, with None for those that it removes.
 
 | Subject | Name | Value |
 |---|---|---|
@@ -13,6 +14,9 @@ facts that a command sets, with None for those that it removes.
 | pool | The pool's name | Its zone |
 | restore | "unfinished" | True |
 | member | The node's name | Its Raft address |
+
+A *backup* is a file with all namespaces, and an *export* a file with the shards of one. A restore
+loads the former and an import the latter. An interrupted restore is *unfinished*.
 """
 
 from collections.abc import Callable

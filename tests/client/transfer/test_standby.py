@@ -8,6 +8,9 @@ Each `LocalCluster` is an in-process coordinator with 10 s leases; `down()` stop
 maps each key to its executor. `log.new_executor(...)` creates an executor. The log's `calls` list
 the callbacks as `(executor, "start" or "stop", key)`, and `log.handles[executor, key]` is the
 latest shard handle, with its epoch.
+
+A *standby* is a second, independent cluster that replaces a lost primary. A *backup* is a file with
+a cluster's namespaces and shards, and a *restore* loads it into a cluster.
 """
 
 import contextlib

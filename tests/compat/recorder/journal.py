@@ -6,6 +6,10 @@ which is a named value such as the cluster ID. `record_journal` is the entry poi
 This runs inside an unpacked release, and uses its names: `store.execute` commits a command,
 `machine.parts()` is a snapshot of the state and `digest()` its hash, `recover_from_journal` is what
 `--force-new-cluster` runs, and `Once` wraps a command with an idempotency key.
+
+`--force-new-cluster` lets one node continue alone, as a new cluster, after the others are lost. To
+*move* a member is to register its address anew. `FORMATS` is the range of log formats that the
+release reads.
 """
 
 import contextlib

@@ -47,9 +47,9 @@ def test_a_new_journal_is_empty_and_then_returns_its_commits(tmp_path):
         )
         file.commit(
             Batch(
-                delete_from=4,
+                delete_from=4,  # deletes the entries from index 4 on, before the new one is added
                 entries=make_entries(first=4, count=1, term=3),
-                delete_before=2,
+                delete_before=2,  # compacts entry 1 away
                 term_and_vote=(4, None),
             )
         )
@@ -102,7 +102,7 @@ LOG_CHANGES = st.lists(
 
 
 def apply_script(log, script):
-    """Apply changes as PySyncObj would, then sync."""
+    """Apply changes as PySyncObj, the Raft library, would. Then sync until all is stored."""
     term = 0
     # The fewest entries that a cut at the end, or at the front, may leave.
     log.keep_head, log.keep_tail = 1, 2

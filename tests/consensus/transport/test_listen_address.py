@@ -1,4 +1,7 @@
-"""A Raft port off loopback needs TLS or the setting `insecure`."""
+"""The address of a node's Raft port: its syntax, and that off loopback it needs TLS or `insecure`.
+
+A node listens on its advertised address, the one in `peers`, unless `raft_bind` sets another.
+"""
 
 import asyncio
 import shutil
@@ -57,7 +60,7 @@ async def test_the_listen_address_may_differ_from_the_advertised_one():
         cluster.addresses["n1"] = f"localhost:{port}"
         await cluster.start_node("n1", raft_bind=f"127.0.0.1:{port}")
         await cluster.start_node("n2")
-        await cluster.wait_for_leader()
+        await cluster.wait_for_leader()  # an election needs both nodes, so they are connected
 
 
 async def test_the_loopback_rule_applies_to_the_listen_address(requested_hosts):

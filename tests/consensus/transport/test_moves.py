@@ -4,6 +4,9 @@ A move gives a Raft member a new address, as {name: (revision, address)}. It ove
 table in the settings. `set_address` tells one node of a move, and nodes pass moves on in their
 pings and in the hello, the first message on a connection. `running_lone_member` runs only n1, and
 the test connects to it as n2.
+
+A *journal* is a node's Raft state on disk, and its `notes` are named values beside the log. A
+*link* is the connection between two nodes.
 """
 
 import asyncio
@@ -130,7 +133,7 @@ async def test_a_member_with_a_journal_is_replaced_by_an_empty_one_at_a_new_addr
             await cluster.start_node(name, storage_dir=str(tmp_path / name))
             await until(lambda name=name: "n1" in connected_peers(cluster.nodes[name]))
         leader = await cluster.wait_for_leader()
-        await leader.propose(b"at last")
+        await leader.propose(b"at last")  # raises unless the cluster can commit
 
 
 async def test_a_node_with_an_old_table_learns_from_a_peer_where_a_member_is():
@@ -168,7 +171,7 @@ async def test_the_old_process_of_a_moved_member_is_no_longer_a_peer(caplog):
         await until(lambda: not old_node.status().has_quorum)
         await until(lambda: "is obsolete; stop it" in caplog.text)  # it dialled and was refused
         assert not old_node.status().has_quorum
-        await cluster.nodes["n2"].propose(b"x")
+        await cluster.nodes["n2"].propose(b"x")  # n1 and n2 can still commit
         del cluster.nodes["n3"]  # the cluster forgets the old process, but does not stop it
         try:
             await cluster.start_node("n3")  # while the old process still runs

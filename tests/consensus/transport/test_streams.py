@@ -3,6 +3,9 @@
 A `Multiplexer` carries many byte streams over the one connection (link) between two nodes, next to
 the Raft messages. Each stream, and the link as a whole, has a window: a limit on unacknowledged
 bytes. A frame is (stream number, kind, value).
+
+A stream is opened to a *service*, a named handler on the other node. An *urgent* stream sends
+before all others.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Setup and queries that the tests of pools and ceilings share."""
+"""Setup and queries that the tests of pools and ceilings share.
+
+A `World` runs the real controller against simulated executors in virtual time. `WALL_MS` is the
+wall-clock time that the queries are given.
+"""
 
 from dataclasses import replace
 

@@ -7,7 +7,7 @@ counts the moves charged to the balancer's budget.
 
 `state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
 of e1 are e1-1, e1-2 and so on. The leader's term begins at `NOW`, and with it a lease of 10 s for
-every executor.
+every executor. `AT_MS` is an arbitrary wall-clock time, with which a step stamps its commands.
 """
 
 from coordinator.core import commands
@@ -112,7 +112,7 @@ def test_moves_are_counted_by_cause_and_only_balance_moves_cool_down() -> None:
     assert soft.stats.moves_total == {Cause.BALANCE: 1, Cause.DRAIN: 1}
     assert list(soft.balancer.cooldown_until) == ["0"]
     assert soft.balancer.budget.spent == 1
-    soft.balancer.expire_cooldowns(NOW + 10_000)
+    soft.balancer.expire_cooldowns(NOW + 10_000)  # long after the cooldown has ended
     assert soft.balancer.cooldown_until == {}
 
 
@@ -132,6 +132,7 @@ def test_a_manual_move_starts_a_cooldown() -> None:
 
 
 def test_outcomes_of_unrelated_commands_are_ignored() -> None:
+    """They concern nothing that the controller tracks. They must not raise or count as moves."""
     state = state_with(executors=1, shards=0)
     controller = Controller(state, NOW)
     for command in (

@@ -1,4 +1,10 @@
-"""Checks the rules that every balancing plan must obey, whether routine or urgent."""
+"""Checks the rules that every balancing plan must obey, whether routine or urgent.
+
+The planner's tests call it on the plans that they get. A *routine* plan makes only moves that are
+each worth their cost. An *urgent* one quickly fills an empty executor or relieves an overload. A
+`Fleet` is the planner's input: the executors, and the shards of each. An executor's `in_flight`
+counts the handoffs that it is already part of.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

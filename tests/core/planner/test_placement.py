@@ -2,7 +2,7 @@
 
 `place` takes the shards, the executors, and each executor's present `loads` and shard `counts`. An
 executor that is missing from those is empty. `ramps` limit what executors in their ramp-up may
-still receive.
+still receive: a `count` of shards or a `load`, but `at_least` some shards whatever their load.
 """
 
 from collections import Counter

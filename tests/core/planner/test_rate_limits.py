@@ -8,6 +8,9 @@ A move that exceeds one of the last two is deferred: it is listed in `plan.held_
 replaced by a worse one. `plan.blocked` says why the hottest executor is not relieved.
 `fleet_with_loads(a=[4, 3], b=[])` gives executor a the shards a0 and a1 with these loads, and b
 none.
+
+*Routine* balancing, which `plan_tuning` plans, makes only moves that are each worth their cost.
+`plan.stop` says why the search for moves ended.
 """
 
 from collections import Counter

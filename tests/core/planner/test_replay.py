@@ -57,6 +57,7 @@ class Balancer:
             elif move_steps and step - move_steps[-1] < self.cooldown:
                 hold = ShardHold.COOLDOWN
             shards[self.owner_by_key[key]].append(PlanShard(key, mean_load, hold))
+        # Start if a move closes a load gap of 20 % of the mean, and go on down to gaps of 10 %.
         plan = plan_tuning(fleet_with_shards(**shards), start_gap=0.2, stop_gap=0.1, budget=budget)
         for move in plan.moves:
             self.owner_by_key[move.key] = move.target

@@ -70,7 +70,7 @@ def actions_that_an_undo_restores(namespace: NamespaceState, command: commands.C
     """
     actions = active_actions(namespace)
     shard = namespace.shards.get(getattr(command, "key", ""))
-    if shard is not None and shard.is_ending:
+    if shard is not None and shard.is_ending:  # its owner requested the retirement
         actions["shard", shard.key] = actions["shard", shard.key]._replace(fate=None)
     return actions
 
@@ -98,7 +98,8 @@ def try_undo(state: ClusterState, event: Event) -> Event | None:
 def random_commands_except_undos_and_imports(
     seed: int, state: ClusterState
 ) -> Iterator[commands.Command]:
-    # An import holds several actions, and an undo reverts only one of them.
+    # Importing shards from a file, or restoring them from a backup, can pin and park many at once,
+    # and an undo reverts only one of those actions.
     skipped = (commands.UndoAction, commands.ImportShards, commands.RestoreRecords)
     for command in random_commands(seed, state, STEPS):
         if not isinstance(command, skipped):

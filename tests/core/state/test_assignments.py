@@ -2,8 +2,9 @@
 
 `assignment_log.since(executor, revision)` returns the keys of each later change, newest first, or
 None if the executor needs its whole set. The log is limited to `LOGGED_KEYS_MAX` keys, and each
-entry counts as 20 keys more than it has. An assignment is a shard's key, its epoch and what the
-executor must do with it.
+entry, the changes of one revision, counts as 20 keys more than it has.
+
+An assignment is a shard's key, its epoch and what the executor must do with it.
 """
 
 from collections import defaultdict

@@ -147,6 +147,7 @@ def test_a_restore_rebuilds_indexes_and_starts_change_tracking_at_its_revision()
 
 
 def test_tables_returns_the_shard_table_and_every_index_of_keys() -> None:
+    """`tables()` lists what may be large, so that it can be freed in slices."""
     state = state_with(executors=2, shards=4)
     start_handoff(state, "0", target="e2")
     keys = [key for table in namespace_of(state).tables() for key in table]

@@ -30,7 +30,8 @@ OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=9)
 def build_decision(number: int, *, input_shards: int = 0, is_dry: bool = False) -> Decision:
     """A decision with the ID `number`, to move shards from executor "a" to the empty "b".
 
-    Its stored inputs have `input_shards` shards. With 0, it stores none.
+    Its stored inputs have `input_shards` shards. With 0, it stores none. `is_dry` marks a plan
+    that was only recorded, in the balancer's mode `dry_run`. Its times are arbitrary.
     """
     layout = fleet_with_loads(a=[3, 2, 2], b=[])  # the loads of each executor's shards
     holdings = Holdings.of(layout.shards)
@@ -81,6 +82,7 @@ def test_inputs_of_dropped_decisions_do_not_count_toward_the_input_limit() -> No
 
 
 def test_simulating_a_plan_skips_moves_to_a_removed_executor() -> None:
+    """`simulate_plan` gives the balance after a plan, from executor `loads` and shard `weights`."""
     plan = build_decision(1).plan
     shard_loads = {move.key: 1.0 for move in plan.moves}
     with_target = simulate_plan(

@@ -1,7 +1,12 @@
-"""Operator actions sent through the client library during faults, and their reversal.
+"""The operator actions that the system simulation mixes with its faults, and later reverts.
 
 An *action* is an async function of an `Operator`, the client. It need not be valid in the current
 state: a rejection is an acceptable result.
+
+A seed's *script* lists its faults and actions, one `Event` per line. Among the actions, the "brief"
+ones expire after the line's `span_s`, "proceed" ends the failover hold of a mass failure, and
+"import" creates shards with preferred owners and pins. "backup" saves the namespaces to a file, and
+"restore" loads that file into the running cluster.
 """
 
 import contextlib
@@ -108,6 +113,7 @@ class OperatorActions:
         return actions[event.kind]
 
     async def _change_lease(self, operator: Operator, event: Event) -> None:
+        """Set the lease to half of the initial one or sometimes, if allowed, to 1.5 times it."""
         is_longer = self.may_lengthen_lease and event.fraction > 0.6
         lease_s = self._config.lease_s * (1.5 if is_longer else 0.5)
         fields = {"lease_ttl_s": lease_s, "heartbeat_interval_s": lease_s / 5}
@@ -127,7 +133,8 @@ class OperatorActions:
         keys = rng.sample(self._keys, rng.randint(1, len(self._keys)))
         self._pinned_or_parked |= dict.fromkeys(keys)
         until_ms = self._machine.wall_ms() + int(1000 * (1.0 + event.span_s))
-        # In an open namespace, imported shards must be able to time out. None changes nothing.
+        # In an open namespace, imported shards must be `temporary`, so that they can end when idle.
+        # None leaves that flag as it is.
         temporary = True if self._config.is_open else None
         records = []
         for key in keys:

@@ -7,6 +7,9 @@ before its stop has saved them. Such a loss is:
 - acceptable only if it is reported to the operator, when the stop raised, exceeded the release
   timeout or waited behind one that did, or when the process ran out of time to exit;
 - otherwise a violation.
+
+The system simulation runs this check in every seed. The *release timeout* is the time that the
+policy allows an owner for stopping a shard.
 """
 
 import asyncio
@@ -29,7 +32,7 @@ from tests.sim.world import World
 REPORT_EVENT_KINDS: Final = ("stop_failed", "handoff_overdue")
 """The events in the namespace's log that tell the operator of a failed stop."""
 EXITED: Final = "its process exited"
-"""One of the causes of a loss."""
+"""The cause of a loss when the process exited before its stop had saved the counter."""
 WALL_ERROR_S: Final = 0.5
 """How far a node's wall clock may be behind."""
 CLOCK_MARGIN: Final = 0.98
@@ -66,6 +69,7 @@ class CounterChecker:
 
     def __init__(self, world: World, release_timeout_s: float) -> None:
         self.saves = 0
+        """The number of accepted saves, for the simulation's summary."""
         self.executors: dict[Process, Executor] = {}
         """The kit's executor in each process. The processes add themselves."""
         self._world = world
@@ -180,6 +184,7 @@ class CounterChecker:
             pattern = re.compile(rf"""(shard=|['"]){re.escape(key)}\b""")
             if any(map(pattern.search, self._errors[process.loop])):
                 return True
+        # Events have wall-clock times, and `WALL_MS` is that time at the start of the simulation.
         since_ms = WALL_MS + 1000 * (run.loaded_s - WALL_ERROR_S)
         return any(
             key in _shards_named_in(event)

@@ -2,6 +2,9 @@
 
 Every loop iteration and timer is an event in the shared `World` queue, so a run is deterministic.
 As with SIGSTOP, a paused process runs nothing, and its timers and input wait until it resumes.
+
+The system simulation runs its nodes and clients on these loops. *Simulation time* is `world.now`,
+the true time, from which each machine's clocks deviate.
 """
 
 import asyncio
@@ -37,7 +40,9 @@ class Machine:
         """The error of this machine's wall clock."""
         self.name = name
         self.rate = rate
+        """The seconds that its monotonic clock advances per second of simulation time."""
         self.offset_s = offset_s
+        """What its monotonic clock shows at simulation time 0."""
 
     def monotonic(self) -> float:
         """Read this machine's clock without advancing time."""
@@ -343,7 +348,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return transport, protocol
 
     def close_all(self, cleanups: Sequence[Coroutine[Any, Any, Any]] = ()) -> None:
-        """End all tasks after a run, so that none triggers a pending-task warning."""
+        """Run `cleanups` and end all tasks after a run, to avoid warnings about pending tasks."""
         self._process.is_alive = False
         self._process.after_iteration = lambda: None
         asyncio._set_running_loop(self)

@@ -1,7 +1,12 @@
 """The ownership safety rules that a simulation can disable by name, to show that each is needed.
 
 Disabling a rule temporarily replaces one attribute of the product, so production code needs no
-switch. A stop is *overdue* once it has exceeded the release timeout.
+switch. A stop is *overdue* once it has exceeded the release timeout, the time that the policy
+allows for it.
+
+An executor process holds a *lock file* for its name, so a free lock proves that it has exited.
+`python -m tests.sim --without NAME` and `test_rules.py` disable these rules, with the replacements
+in `unsafe.py`.
 """
 
 import contextlib

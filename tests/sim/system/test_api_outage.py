@@ -15,7 +15,8 @@ pytestmark = pytest.mark.long
 
 def test_closing_the_leaders_api_port_stops_no_shard():
     lease_s, healthy_s = 3.0, 8.0
-    # `faults_s` counts from `BOOT_S`, by which all processes have started.
+    # The script of faults is empty, so `faults_s` only sets how long the run lasts after `BOOT_S`,
+    # by which all processes have started. Clock rates are off by up to `skew`.
     scenario = scripted_scenario([], lease_s=lease_s, skew=0.01, faults_s=healthy_s + 4 * lease_s)
     starts_at_closing = []
 
@@ -26,6 +27,7 @@ def test_closing_the_leaders_api_port_stops_no_shard():
             for slot in list(node._listener._slots):  # the open connections
                 slot.abort()
 
+    # `host.submit` runs the function inside the process of the host's node.
     for host in scenario.nodes.values():
         scenario.world.call_at(BOOT_S + healthy_s, host.submit, close_if_leading)
     outcome = scenario.run()

@@ -7,6 +7,9 @@ executor restarts by itself within 1.5 s.
 In a *recovery*, the cluster has lost log entries and rebuilds ownership from the executors' claims.
 Without `has_disks`, a node that restarts is empty. `faults_s` is the length of the phase with
 faults.
+
+`lines` builds the lines of a script. `run_without_violation` runs it, and asserts the simulation's
+invariants, such as one owner per shard.
 """
 
 import pytest
@@ -58,6 +61,7 @@ def test_a_restarted_executor_keeps_the_shards_assigned_to_it_in_lost_entries():
 )
 def test_a_hung_stop_starts_no_recovery_after_a_restart_of_all_nodes(actions):
     # The stops that the actions cause are still running when all nodes crash.
+    # Most callbacks that begin within `for_s` hang for 6.5 leases.
     hangs = [
         lines.hang_callbacks(executor, at_s=7.0, for_s=2.0, hang_leases=6.5)
         for executor in ("e1", "e2", "e3")
