@@ -1,4 +1,8 @@
-"""A stub resolver for the running event loop."""
+"""A stub resolver for the running event loop.
+
+Tests of nodes that are addressed by name use it to make a name change its address, resolve slowly
+or disappear.
+"""
 
 import asyncio
 import socket
@@ -8,13 +12,13 @@ class StubDns:
     """Resolves the names in `records` after `delay_s`. All other names do not exist."""
 
     def __init__(self, monkeypatch):
-        self.records = {}
+        self.records = {}  # the IPv4 address of each host name
         self.delay_s = 0.0
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._getaddrinfo)
 
     async def _getaddrinfo(self, host, port, **_options):
         address = host
-        if not host.startswith("127."):
+        if not host.startswith("127."):  # a loopback address needs no lookup
             await asyncio.sleep(self.delay_s)
             address = self.records.get(host)
         if address is None:

@@ -1,4 +1,9 @@
-"""HTTP responses of a node, and the check that the OpenAPI document describes them."""
+"""HTTP responses of a node, and the check that the OpenAPI document describes them.
+
+The API tests' `ApiClient` returns an `ApiResponse` for each request and passes it to
+`check_response`, so those tests also verify the document. A *problem document* is the JSON body of
+an error.
+"""
 
 import functools
 import gzip
@@ -81,7 +86,7 @@ def check_response(method: str, path: str, response: ApiResponse) -> None:
         assert response.raw == b""
         return
     media = response.headers["Content-Type"].partition(";")[0]
-    if route.response is not None:
+    if route.response is not None:  # the route declares the type of its body
         assert media in content, (method, path, media)
         validator = _response_validator(route.path, route.method, response.status, media)
         _assert_matches_schema(response, validator)

@@ -4,7 +4,8 @@ The middleware's `state` generator loads a shard before its `yield` and saves it
 rejects a key by raising `Reject` or its framework's HTTP error.
 
 `workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
-receives a request. `/k/KEY` responds with the "state" that the generator yielded.
+receives a request. `/k/KEY` responds with the "state" that the generator yielded. `workers.events`
+is a list to which the test's generator and the application's shutdown append.
 """
 
 import asyncio
@@ -62,6 +63,7 @@ async def test_a_rejected_key_leaves_no_shard_and_is_served_once_its_tenant_exis
     tenants.add("x")
     bodies = await asyncio.gather(*(workers.get_json("/k/x", via=via) for _ in range(5)))
     assert {body["state"] for body in bodies} == {"X"}
+    # Give the shard time to end, as the rejected one did.
     await asyncio.sleep(1.5)
     assert saved == []  # unlike a rejected shard, it did not end when its requests stopped
     await workers.stop("a")
@@ -105,5 +107,6 @@ def test_only_the_http_errors_of_frameworks_are_rejections():
     assert as_rejection(litestar.exceptions.NotFoundException("gone")).status == 404
     rejection = as_rejection(django.http.Http404("internal detail"))
     assert (rejection.status, rejection.detail) == (404, None)
+    # A success status cannot be a rejection either.
     with pytest.raises(ValueError, match="300 to 599"):
         Reject(200)

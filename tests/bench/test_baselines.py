@@ -19,6 +19,7 @@ def test_a_redis_command_is_an_array_of_strings():
 
 def test_a_missing_server_is_reported_with_the_package_to_install(capsys):
     program = Program(name="no-such-server", debian_package="a-package")
+    # `caption_note` is the sentence about the server in the caption of a table of results.
     assert "(Debian: a-package)" in program.caption_note()
     assert "no-such-server is skipped" in capsys.readouterr().err
 
@@ -31,4 +32,4 @@ async def test_executors_on_etcd_hand_a_shard_over(tmp_path):
         # All shards start on the executor "first". The first move takes shard "0" to "second".
         await handoff.time_moves(ownership, request_move, move_count=1)
     assert ownership.owners["0"] == "second"
-    assert ownership.overlaps == []
+    assert ownership.overlaps == []  # no shard ever ran on both executors

@@ -1,6 +1,7 @@
 """Fixtures for the kit's tests: real nodes on loopback, in the test's own process.
 
-Most tests share one node (`cluster`), and each gets a `namespace` of its own on it.
+Most tests share one node (`cluster`), and each gets a `namespace` of its own on it. A
+`session_loop_fixture` is an async fixture that runs on the same event loop as that node.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ _NAMESPACE_NUMBERS = itertools.count(1)
 
 @pytest.fixture(autouse=True)
 def clean_environment(monkeypatch, tmp_path_factory):
+    """Keep the developer's `shardctl` settings from affecting a test."""
     for name in ("ENDPOINTS", "NAMESPACE", "TOKEN_FILE", "TOKEN", "PROFILE"):
         monkeypatch.delenv(f"SHARDCTL_{name}", raising=False)
     # Ignore the developer's own shardctl profiles.
@@ -27,7 +29,7 @@ def clean_environment(monkeypatch, tmp_path_factory):
 
 @pytest.fixture
 async def virtual_time() -> AsyncIterator[VirtualTime]:
-    """Run the test's event loop on virtual time."""
+    """Run the test's event loop on virtual time. A stuck test fails after 600 virtual seconds."""
     clock = VirtualTime.shared(asyncio.get_running_loop(), limit_s=600.0)
     yield clock
     clock.give_back()  # returns the loop to real time
@@ -69,4 +71,5 @@ async def namespace(cluster: InProcessCluster, operator: Operator) -> AsyncItera
 
 @pytest.fixture
 def callback_log() -> CallbackLog:
+    """An empty record of the start and stop callbacks of the executors that the test creates."""
     return CallbackLog()

@@ -1,7 +1,9 @@
 """A sample service on a `LocalCluster`, built as a user of the kit would build it.
 
 Each process has an executor, a router and a `Switchboard`. The switchboard handles a request
-locally if the process owns the shard, and otherwise forwards it to the owner.
+locally if the process owns the shard, and otherwise forwards it to the owner. Tests use it to send
+requests while shards move and end. A `LocalCluster` is the kit's in-process coordinator, and the
+processes are only objects on the test's event loop.
 """
 
 import asyncio
@@ -20,13 +22,14 @@ class SampleService:
         self.processes: dict[str, Process] = {}  # by name, which is also the address
         self.running_shards: dict[str, Shard] = {}
         self.latest_epochs: dict[str, int] = {}  # of every key that has ever run
-        self.restart_count = 0  # starts of keys that had run before
+        self.restart_count = 0  # for tests to read: the starts of keys that had run before
         self._cluster = cluster
         self._stop_duration_s = stop_duration_s
         self._errors: list[str] = []
 
     @contextlib.asynccontextmanager
     async def run_process(self, name: str) -> AsyncIterator["Process"]:
+        """Run one process for the length of the block. On exit, assert that no check has failed."""
         recorder = LoadRecorder()
         executor = self._cluster.executor(
             name,
@@ -75,6 +78,7 @@ class Process:
         """Send a request that takes `work_s`, and return the epoch under which it ran.
 
         With `finish`, the request retires its shard. Fails if the shard stops during the request.
+        `options` go to `Switchboard.call`.
         """
 
         async def handle(shard: Shard) -> int:

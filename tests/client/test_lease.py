@@ -3,7 +3,9 @@
 A lease is CONNECTED after a renewal, SUSPENDED once the next is late, and LOST when shards must
 stop. `may_act` holds a little longer, until the expiry. `go_on` allows acting past the expiry
 (CONTINUED) until `end` undoes it, and `close` ends the lease for good. `changes_at` returns when
-the state will next change without a renewal.
+the state will next change without a renewal. `renew` takes the time at which the heartbeat was
+sent, and `act_until` is the expiry. That is early by the fraction `CLOCK_ERROR`, in case the
+leader's clock runs faster.
 """
 
 import pytest

@@ -221,8 +221,8 @@ async def test_a_timeout_says_whether_the_owner_or_the_coordinator_failed(cluste
     await cluster.place({"local": "a", "remote": "b"})
     with pytest.raises(TimedOut, match=r"1 s: its owner 'b' at 'b:80' .*connection refused"):
         await a.switchboard.call("remote", a.handle, unreachable, timeout_s=1)
-    cluster.down()
-    await cluster.advance(20)
+    cluster.down()  # stops the coordinator
+    await cluster.advance(20)  # until the 10 s leases have expired
     for key in ("local", "remote"):
         with pytest.raises(TimedOut, match="1 s: the coordinator is unreachable"):
             await a.call(key, timeout_s=1)

@@ -97,6 +97,7 @@ class Server:
     def _set_state(self, state: ClusterState, seed: int) -> None:
         self._state = state
         self._commands = random_commands(seed, state, STEPS)
+        # The `ring` is the change history.
         namespace_of(state).ring._names_max = CHANGE_HISTORY_MAX
 
 
@@ -119,7 +120,7 @@ async def test_the_routers_table_converges_to_the_servers() -> None:
                 case "read":
                     response = await server.respond(table.cursor)
                     responses_by_kind[response.kind] += 1
-                    assert table.apply(response)
+                    assert table.apply(response)  # False if it is outdated or does not fit
                     server.assert_equals(table)
                     # Forgetting executors that own nothing must not change any owner.
                     table.prune()

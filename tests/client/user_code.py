@@ -1,4 +1,8 @@
-"""Sample user code that `test_typing.py` checks with strict mypy. It is never run."""
+"""Sample user code that `test_typing.py` checks with strict mypy. It is never run.
+
+It uses the kit's public API as a user would. mypy fails if a call is not accepted, or if an
+`assert_type` names another type than the kit's annotations give. The values mean nothing.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Generator

@@ -1,10 +1,16 @@
-"""Inspects the node that the endpoint `local://` starts."""
+"""Inspects the node that the endpoint `local://` starts.
+
+With that endpoint, the first client starts a one-node coordinator as a background process, whose
+`folder` holds its process ID. The tests of that feature use these functions to find the process and
+see what it does. They read Linux's `/proc`.
+"""
 
 from pathlib import Path
 
 from shard_coordinator import Operator
 
 WAIT_S = 90
+"""How long a test waits for the node, which may have to start on a busy machine."""
 
 
 def read_node_pid(folder):
@@ -28,5 +34,6 @@ def has_tcp_socket(pid):
 
 async def fetch_cluster_id():
     """Return the cluster's ID. The request starts the node if none is running."""
+    # The fixture `shard_node` has made `local://` the default endpoint.
     async with Operator(timeout_s=WAIT_S) as operator:
         return (await operator.cluster()).cluster_id

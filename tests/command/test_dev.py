@@ -21,6 +21,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def settings(tmp_path, monkeypatch):
+    # The node keeps its journal, its Raft state on disk, below this folder.
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     return dev.dev_settings(free_port_pair())
 
@@ -30,7 +31,7 @@ async def running_dev_node(settings):
     """Run a development node, and yield an operator."""
     node = Node(settings)
     await node.start()
-    dev.enable(node)
+    dev.enable(node)  # makes the ordinary node create namespaces on first use
     try:
         async with Operator([settings.api_url], timeout_s=30) as operator:
             await operator.create_namespace("other", kind="open")  # waits for the election
@@ -133,6 +134,7 @@ def test_settings_in_the_environment_are_reported_as_ignored(monkeypatch, capsys
     async def run(_options):
         return 0
 
+    # Start no node. The development node reads no settings, so the command warns about these.
     monkeypatch.setattr(dev, "run", run)
     monkeypatch.setenv("SHARD_COORDINATOR_LOG_LEVEL", "debug")
     monkeypatch.setenv("SHARD_COORDINATOR__STORAGE__DIR", "state")

@@ -42,7 +42,8 @@ def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
 def test_the_optional_modules_match_the_extra() -> None:
     extra = PROJECT["optional-dependencies"]["server"]
     names = {re.split("[<>=]", requirement)[0].replace("-", "_") for requirement in extra}
-    assert names - {"aiohttp"} == command._NEEDED  # the extra only narrows its version range
+    # aiohttp is installed without the extra too, which only narrows its version range.
+    assert names - {"aiohttp"} == command._NEEDED
     assert PROJECT["scripts"]["shard-coordinator"] == "coordinator.command:main"
 
 

@@ -1,7 +1,8 @@
 """Describes public interfaces as plain data: Python signatures, CLI options, settings and logs.
 
-The recorder stores these descriptions for a release, and the tests compare them with those of the
-current code. The module runs under both versions, so it imports nothing from the product.
+They serve to detect changes that would break users of an earlier release. The package `recorder`
+runs under that release and stores its descriptions, and the tests compare them with those of the
+current code. This module runs under both versions, so it imports nothing from the product.
 """
 
 import ast
@@ -40,6 +41,7 @@ def logger_names(modules):
 
 
 def syntax_nodes(modules):
+    """Yield every node of the modules' syntax trees, in which callers look for log messages."""
     for module in modules:
         yield from ast.walk(ast.parse(inspect.getsource(module)))
 
@@ -80,7 +82,7 @@ def python_interface(value):
     if inspect.isfunction(value) or inspect.ismethod(value):
         return {"async": inspect.iscoroutinefunction(value), "parameters": parameters(value)}
     if not inspect.isclass(value):
-        return {}
+        return {}  # of any other value, only its existence is recorded
     if issubclass(value, enum.Enum):
         return {"values": {member.name: member.value for member in value}}
     if typing.is_typeddict(value):
@@ -149,6 +151,7 @@ def _click_parameter(param):
 
 
 def help_from_subprocess(arguments):
+    """Return what the server's command prints for these arguments, which include `--help`."""
     command = [sys.executable, "-m", "coordinator", *arguments]
     return subprocess.check_output(command, text=True, timeout=30)
 
@@ -186,7 +189,10 @@ def settings_keys(cls):
 
 
 def metric_labels(prefix, **tables):
-    """Map each metric type to its metrics' full names and their label names."""
+    """Map each metric type to its metrics' full names and their label names.
+
+    Each keyword is a type, such as `counter`. Its table maps a name to (help text, label names).
+    """
     return {
         kind: {prefix + name: list(labels) for name, (_, labels) in table.items()}
         for kind, table in tables.items()

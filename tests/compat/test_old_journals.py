@@ -5,7 +5,8 @@ name the wrong owners. The cluster must notice that it has lost state, take a ne
 routers reload, and leave the shards running on "b".
 
 The nodes run the current code. `ReleasedClients` runs the executors "a" and "b" of each earlier
-release in the namespace "jobs", and declares shards until it is stopped.
+release in the namespace "jobs", and declares shards until it is stopped. `release_dir` holds that
+release's source.
 """
 
 import shutil

@@ -6,7 +6,8 @@ while an old node remains.
 
 `ReleasedClients` keeps declaring shards in the namespace "jobs", and runs two executors. Their
 shards keep writing to a `FencingStore`, a SQLite file that logs each write as accepted or, if its
-epoch is outdated, as refused.
+epoch is outdated, as refused. `release_dir` holds the source of the release under test, whose
+version is `release_version`.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ CURRENT_SERVER = ("-m", "tests.system.compacting")
 
 @pytest.fixture(params=["journal", "memory"])
 async def nodes(request, tmp_path, processes, release_dir):
-    """Three running nodes of the release."""
+    """Three running nodes of the release, with their Raft state on disk or only in memory."""
     async with NodeProcesses(
         tmp_path,
         processes,

@@ -52,6 +52,7 @@ def as_plain_data(value):
 
 
 def digest_of(state):
+    """The hash by which nodes check that their replicas are equal."""
     return run_to_completion(compute_digest(state.image()))
 
 
@@ -178,10 +179,12 @@ async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version
 
 @each_release
 async def test_router_serves_the_table_file_during_an_outage(tmp_path, version):
+    """A router can save its routing table in a file, to use it when it starts without a node."""
     path = tmp_path / "table.json"
     path.write_bytes(read_fixture("table_file.json.gz", version))
     recorded = msgspec.json.decode(path.read_bytes())["table"]
     assert lost_or_changed_values(recorded, as_plain_data(read_table(path, "jobs"))) == []
+    # A port that is bound but not listening refuses every connection.
     with socket.socket() as unreachable:
         unreachable.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unreachable.getsockname()[1]}"

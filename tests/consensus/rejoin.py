@@ -1,6 +1,8 @@
-"""The messages by which a node that starts empty, and is therefore quarantined, rejoins.
+"""Lets consensus tests play the peers of a node that has lost its Raft state and rejoins.
 
-It sends `rejoin` with a nonce that identifies its new state, and each peer replies `rejoin_ack`.
+A node that starts empty is *quarantined*: it may have forgotten a vote, so it must not vote yet. It
+sends `rejoin` with a nonce that identifies its new state, and each peer replies `rejoin_ack`. A
+`Harness` runs that node, n1, on a manual clock, and queues the messages that it sends.
 """
 
 from tests.consensus.harness import Harness

@@ -94,12 +94,13 @@ def test_a_journal_in_use_is_left_alone(tmp_path):
 
 
 async def test_an_old_majority_does_not_stop_a_sole_survivor(tmp_path):
+    """A node normally stops if most members are in another cluster, but not while it is `sole`."""
     async with Cluster(size=3, storage_dir=str(tmp_path / "n1")) as cluster:
         node = await cluster.start_node("n1")
         node.set_cluster_id("new")
         node._raft.engine.log.note("sole", "1")
         node._on_foreign_majority()  # a majority reports another cluster id
         assert node._raft.fatal is None
-        node._raft.engine.log.note("sole", "")
+        node._raft.engine.log.note("sole", "")  # clears the note
         node._on_foreign_majority()
         assert "belongs to cluster new" in node._raft.fatal

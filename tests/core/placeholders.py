@@ -1,4 +1,9 @@
-"""Placeholders that let a random command refer to the state in which it will be applied."""
+"""Placeholders that let a random command refer to the state in which it will be applied.
+
+The property tests of the state machine generate commands without knowing that state. Commands with
+arbitrary epochs and incarnations would nearly all be refused. The generators therefore write the
+constants below, and `resolve_placeholders` replaces them just before a command is applied.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,12 +18,12 @@ CURRENT_INCARNATION, PREVIOUS_INCARNATION = "now", "old"
 CURRENT_EPOCH, PREVIOUS_EPOCH = 0, 1
 """Placeholders for a shard's current and previous epoch."""
 NEWEST_ACTION = 0
-"""A placeholder for the latest operator action."""
+"""A placeholder for the event id of the latest operator action, which `UndoAction` reverses."""
 
 
 def resolve_placeholders(entry: commands.Entry, state: ClusterState) -> commands.Entry:
     """Replace the entry's placeholders with the state's epochs, incarnations and action ids."""
-    if isinstance(entry, commands.Once):
+    if isinstance(entry, commands.Once):  # wraps a command that has an idempotency key
         command = resolve_placeholders(entry.command, state)
         assert not isinstance(command, commands.Once)
         return replace(entry, command=command)
@@ -89,6 +94,7 @@ def _newest_action(state: ClusterState) -> int:
 
 
 def _resolve_claims(state: ClusterState, claims: Sequence[Claim]) -> tuple[Claim, ...]:
+    """Resolve the epochs. Here a `Claim` is any pair of a shard's key and an epoch."""
     return tuple(
         Claim(claim.key, _resolve_epoch(state, claim.key, claim.epoch)) for claim in claims
     )

@@ -31,6 +31,7 @@ def test_latest_member_move_wins() -> None:
     assert apply_ok(state, move_member_command(raft="10.0.0.2:1")).created
     assert state.moved["n1"].raft == "10.0.0.2:1"
     assert state.moved["n1"].revision > first
+    # The move also survives a snapshot.
     assert ClusterState.from_image(state.image()).image() == state.image()
 
 
@@ -85,6 +86,7 @@ def test_member_limit_allows_moving_known_members() -> None:
 def test_adding_or_removing_a_member_forgets_its_move() -> None:
     state = ClusterState()
     state.apply(move_member_command(node="n1", raft="10.0.0.1:1"))
+    # `ChangeMembers` is the command that accompanies both the addition and the removal of a node.
     assert state.apply(commands.ChangeMembers(node="n1")) == commands.Applied(resource="n1")
     # n1's address is free again.
     outcome = state.apply(move_member_command(node="n2", raft="10.0.0.1:1"))

@@ -1,4 +1,8 @@
-"""The demo's live display, and its command line."""
+"""The demo's live display, and its command line.
+
+The demo runs a small fleet on one machine, through balancing, a drain and crashes. `frame` draws a
+`DisplayState` for the terminal. A `Share` is one executor's part of the load.
+"""
 
 import io
 
@@ -26,6 +30,7 @@ def test_the_display_shows_executors_figures_and_events():
     stream = io.StringIO()
     Console(file=stream, width=100).print(frame(display))
     output = stream.getvalue()
+    # "50%" is the utilisation of executor-1, and "0.200" the current spread.
     for text in ("executor-1", "50%", "30 shards", "killed", "n1 leader", "balancer on", "0.200"):
         assert text in output
 

@@ -1,7 +1,8 @@
 """Generates docs/configuration.md and checks that it is current. `make rewrite` updates it.
 
 Keys, types, ranges, defaults and policy descriptions come from the code. Every other key must be
-explained in configs/node-1.toml.
+explained in configs/node-1.toml. The last test checks the settings of the deployment example,
+configs/production.toml.
 """
 
 import json

@@ -1,8 +1,9 @@
 """A simulated executor process, built on the public kit, and the workload that it serves.
 
-It runs in virtual time against a `LocalCluster`. Its shards do no real work: they take time to
-start and stop, and report the loads that the `Workload` gives them. The process records their
-starts and stops in the `Ledger`, which all processes of a run share.
+The fleet scenarios run many of these through deploys and failures, to measure balance and downtime.
+Each runs in virtual time against a `LocalCluster`, the kit's in-process coordinator. Its shards do
+no real work: they take time to start and stop, and report the loads that the `Workload` gives them.
+The process records their starts and stops in the `Ledger`, which all processes of a run share.
 """
 
 import asyncio
@@ -38,6 +39,7 @@ class Workload:
     reported_full_load: float = 1.0
     """The load that a fully used executor reports, which sets the unit of all reported loads."""
     declares_capacity: bool = True
+    """Whether executors tell the coordinator that `reported_full_load` is their capacity."""
     shard_start_s: float = 0.2
     is_database_down: bool = False
     """While this is true, every start fails."""
@@ -98,7 +100,8 @@ class ExecutorProcess:
         """How many shard starts it has completed."""
         self.joined_at = math.inf  # until it has joined
         self.is_retiring = False
-        """Whether it is leaving or drained, and so not expected to carry load."""
+        """Whether it is leaving or drained, and so not expected to carry load. The harness sets it
+        for a drain. This is unrelated to retiring a shard."""
         self.is_killed = False
         self._now: Final = cluster.now
         self._workload: Final = workload
@@ -139,7 +142,10 @@ class ExecutorProcess:
         return sum(self._workload.demand_by_shard[key] for key in self.running_shards)
 
     def report_work(self, period_s: float) -> None:
-        """Report the shards' loads. Above capacity, they are scaled down and a backlog grows."""
+        """Report the shards' loads for the last `period_s` seconds.
+
+        Above capacity, they are scaled down and a backlog of unserved requests grows.
+        """
         workload, load = self._workload, self.load
         overload_s = (load - 1.0) * period_s  # negative if there is capacity to spare
         self._backlog_s = min(max(0.0, self._backlog_s + overload_s), BACKLOG_MAX_S)
@@ -171,6 +177,7 @@ class ExecutorProcess:
                 self._ledger.record_down(key, self._now())
 
     def resume(self) -> None:
+        """End a pause, unless the process was killed."""
         if not self.is_killed:
             self._transport.is_up = True
             for key in self.running_shards:

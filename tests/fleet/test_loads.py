@@ -1,4 +1,10 @@
-"""The shard loads that the fleet scenarios use, and the bound by which their balance is judged."""
+"""The shard loads that the fleet scenarios use, and the bound by which their balance is judged.
+
+The fleet scenarios simulate many executors through deploys and failures. `draw_loads` gives their
+shards loads that are distributed like those in one of the data files `LOAD_FILES`, up to
+`SHARD_LOAD_MAX`. `hottest_load_bound` is a load that the hottest executor has at least, in any
+placement.
+"""
 
 import itertools
 import random

@@ -2,7 +2,8 @@
 
 They decode what a node reads from its peers and its disk. A `Link` is one connection between nodes,
 and a *hello* is its first message, which identifies the peer. For targets that read a stream, the
-first input byte sets how the rest is split into reads.
+first input byte sets how the rest is split into reads. `python -m tests.fuzz` feeds them generated
+inputs, and `tests/consensus/test_fuzz.py` uses them in the test suite.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,9 +23,10 @@ HELLO: Final = Hello(
     cluster_id="c",
     api_url="http://n2",
     address="h:2",
-    moved={"n3": (7, "h:3")},
-    formats=(1, 2),
+    moved={"n3": (7, "h:3")},  # n3 got this address at revision 7
+    formats=(1, 2),  # the oldest and newest log format that n2 reads
 )
+"""A valid hello."""
 
 
 class FakeLoop:
@@ -73,7 +75,8 @@ class FakeTransport:
 class RecordingOwner:
     """Stands in for the pool that owns a link. It accepts any well-formed hello.
 
-    It records the messages that the link delivers, and the errors that it reports.
+    It records the messages that the link delivers, and the errors that it reports. The link calls
+    all of these methods, and the empty ones are notifications that the targets do not need.
     """
 
     def __init__(self) -> None:
@@ -87,9 +90,11 @@ class RecordingOwner:
         del is_server
 
     def check_names(self, _names: frozenset[str], _dialled: str | None) -> Rejection | None:
+        """Accept a certificate with any DNS names."""
         return None
 
     def check(self, _hello: Hello, _dialled: Any, _names: Any) -> Rejection | None:
+        """Accept any hello."""
         return None
 
     def is_redundant(self, link: Link, peer: str) -> bool:
@@ -141,7 +146,7 @@ def fuzz_unidentified_peer(data: bytes) -> None:
     link, transport = accept_link(owner)
     for read in split_into_reads(data):
         link.data_received(read)
-        if link.transport is None:
+        if link.transport is None:  # the link has closed
             break
     if link.hello is None:  # the peer has not identified itself
         assert owner.errors or not transport.written  # only a reported rejection may be written

@@ -1,4 +1,9 @@
-"""Hypothesis strategies for the executor names, shard keys and invalid bodies of machine.py."""
+"""Hypothesis strategies for the executor names, shard keys and invalid bodies of machine.py.
+
+That module sends random sequences of valid and forged requests to real nodes, and compares the
+responses with a model. The few names and keys here make its requests meet on the same executors and
+shards.
+"""
 
 from hypothesis import strategies as st
 
@@ -23,6 +28,7 @@ executor_names = st.sampled_from(NAMES)
 shard_keys = st.sampled_from(KEYS)
 node_indexes = st.integers(0, NODES - 1)
 epochs = st.integers(0, EPOCH_MAX)
+# Bodies that every route in `ROUTES_WITH_A_BODY` must reject with a 4xx status.
 invalid_bodies = st.one_of(
     st.binary(min_size=1, max_size=40).filter(lambda data: b"{" not in data),  # {} is valid
     st.sampled_from(
@@ -61,3 +67,4 @@ ROUTES_WITH_A_BODY = (
     ("POST", "/hosts/h/cordon"),
     ("POST", "/balance/what-if"),
 )
+"""Each is a method and a path below that of the namespace."""

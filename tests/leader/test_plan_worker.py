@@ -1,8 +1,8 @@
 """`PlanWorker` serves expensive balance queries without blocking the event loop.
 
 For a large namespace, callers share one computation of the balance status, which is then cached.
-Each computation creates a new `status.bound` object, so its identity shows whether a result was
-reused.
+`status.bound` is the lowest imbalance that any placement could have. Each computation creates a new
+such object, so its identity shows whether a result was reused.
 
 `LargeNamespace` has the replicated `state` of three executors with many shards, its `namespace`,
 and the leader's `soft` state, in which their loads are reported. `balance_status` computes the same

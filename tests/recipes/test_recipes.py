@@ -1,4 +1,4 @@
-"""Each recipe of docs/recipes.md works through a scale-out, and fails without its added lines.
+"""The recipes of docs/recipes.md work through a scale-out, and fail without the middleware.
 
 A recipe adds the sharding middleware to an application built on a third-party library.
 `service.run_recipe(title)` runs it in the uvicorn workers "w0" to "w2", behind a round-robin load
@@ -27,13 +27,14 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(300),
     pytest.mark.skipif(bool(MISSING), reason=f"needs {MISSING}: run `make test-recipes`"),
-    pytest.mark.filterwarnings("default"),  # the libraries' own
+    pytest.mark.filterwarnings("default"),  # the libraries' own warnings must not fail a test
 ]
 
 # JavaScript for a NiceGUI page: "reloaded" after a reload, or else true once its socket is
 # connected.
 RELOADED_OR_CONNECTED = """performance.getEntriesByType("navigation")[0].type === "reload"
     ? "reloaded" : window.did_handshake"""
+# The titles of two recipes.
 JOB, YJS = "A job that is polled by id", "Yjs with pycrdt-websocket"
 
 
@@ -50,6 +51,7 @@ async def assert_counts_to_6_through_a_scale_out(service, counters):
 async def mcp_counter(service):
     from mcp import Client
 
+    # The "legacy" mode of the protocol is the one that has sessions.
     async with Client(f"{service.url}/mcp", mode="legacy") as client:
 
         async def count():

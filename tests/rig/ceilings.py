@@ -1,5 +1,8 @@
 """Runs the planner under a memory ceiling until no shard moves.
 
+Tests use it to measure how evenly the planner spreads load when each executor may be given only a
+limited amount of memory.
+
 The shards are first placed within the ceiling as if their loads were unknown. Balancing passes then
 move them, with each plan applied at once. The planner learns of the ceiling through `Limits`, which
 has each shard's memory and each executor's `Usage`: its ceiling, shard count and memory.
@@ -25,11 +28,12 @@ CEILING_RATIO: Final = 1.25
 """Each executor's memory ceiling, as a multiple of the mean memory per executor."""
 PASSES_MAX: Final = 500
 
-# A level gives the load differences at which balancing starts and stops. "tight" balances as evenly
-# as it can, however many moves that takes.
+# `LEVELS` holds named presets of the load differences (gaps) at which balancing starts and stops.
+# The preset "tight" balances as evenly as it can, however many moves that takes.
 _TIGHT_GAPS: Final = LEVELS["tight"]
-assert _TIGHT_GAPS is not None  # only the level "default" has no gaps of its own
+assert _TIGHT_GAPS is not None  # only the preset "default" has no gaps of its own
 _START_GAP, _STOP_GAP = _TIGHT_GAPS
+# A pass makes at most 32 moves, and at most 4 for each executor.
 _OPTIONS: Final = PlanOptions(start_gap=_START_GAP, stop_gap=_STOP_GAP, budget=32, per_executor=4)
 
 

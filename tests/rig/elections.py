@@ -1,4 +1,8 @@
-"""Checks the node logs for terms with more than one leader."""
+"""Checks the node logs for terms with more than one leader.
+
+Raft must never elect two leaders in one term. The system tests, the soak test and the benchmarks
+run nodes as subprocesses with one log file each, and make this check on those files.
+"""
 
 import re
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""A fixture for tests that run whole seeds."""
+"""A fixture for tests that run a whole simulation, with the random faults of one seed."""
 
 import logging
 
@@ -7,7 +7,7 @@ import pytest
 
 @pytest.fixture
 def no_logging():
-    """Nodes log every injected fault, and the outcome of a run already reports its failure."""
+    """Turn logging off. Nodes would log every injected fault, and a run reports its own failure."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)

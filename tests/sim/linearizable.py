@@ -1,5 +1,9 @@
 """A linearizability checker: Wing and Gong's search with Lowe's memoization.
 
+The Raft simulation uses it on the reads and writes of its clients. Their *history* is linearizable
+if some order of the operations explains every result, with each taking effect between its call and
+its return.
+
 The caller supplies a model of the operations. An operation with an unknown outcome may take effect
 at any time after its call, or never.
 """

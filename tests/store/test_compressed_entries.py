@@ -1,7 +1,7 @@
 """Log entries of 8 to 128 KiB are compressed, once all nodes can read storage format 2.
 
-`readable` is the newest format that all nodes can read.
-`decode` returns the entry's format and its command.
+A *format* is a version of the encoding of entries, and format 2 added compression. `readable` is
+the newest one that all nodes can read. `decode` returns the entry's format and its command.
 """
 
 import zlib
@@ -41,4 +41,5 @@ def test_corrupt_and_oversized_entries_are_malformed():
         zlib.compress(FORMATS.encode(declare_command(key_count=20_000), readable=2)),
     ):
         with pytest.raises(MalformedError):
+            # An entry is encoded as its format, its type and its body.
             FORMATS.decode(msgspec.msgpack.encode((2, "Compressed", body)))

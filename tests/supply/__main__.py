@@ -1,5 +1,8 @@
 """Check the lock file or generate a bill of materials.
 
+The lock file pins the version of each dependency. The bill of materials lists those packages in a
+machine-readable form.
+
 `python -m tests.supply check` compares configs/requirements.lock with pyproject.toml, and lists any
 problems and exits with 1. `python -m tests.supply bill` writes the bill of materials to stdout.
 Both work offline. `make audit` also queries a package index for known vulnerabilities.

@@ -135,6 +135,7 @@ async def test_draining_the_last_executor_requires_force(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, {"e1": {"a": 0.1}})
     response = await api.post(f"{ns_path}/executors/e1/drain")
     assert response.body["detail"] == "no other executor can take its 1 shards"
+    # `unplaced` counts the shards that would have nowhere to go.
     preview = await api.post(f"{ns_path}/executors/e1/drain?dry_run=true", {"force": True})
     assert (preview.body["room"]["executors"], preview.body["room"]["unplaced"]) == (0, 1)
     assert preview.body["room"]["hottest_executor"] is None
@@ -184,6 +185,7 @@ async def test_a_move_or_pin_previews_the_load_and_the_targets_utilisation(api: 
 
 async def test_a_park_or_eviction_previews_the_affected_load(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, LOADS)
+    # A shard's `drain` route parks it. Its load goes to no executor, so there is no `room`.
     parked = (await api.post(f"{ns_path}/shards/a/drain?dry_run=true")).body
     assert (parked["moved_load"], parked["room"]) == (pytest.approx(0.3), None)
     evicted = (await api.post(f"{ns_path}/executors/e1/evict?dry_run=true")).body

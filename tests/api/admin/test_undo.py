@@ -1,4 +1,4 @@
-"""The history of operator actions: undo, expiry, and a shard's owner at a past time.
+"""The history of operator actions: its events and filters, undo, expiry, and past owners.
 
 Every action records an event, and an undo names the ID of that event.
 

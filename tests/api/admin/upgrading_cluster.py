@@ -1,4 +1,10 @@
-"""A cluster of three real nodes whose third node is upgraded late."""
+"""A cluster of three real nodes whose third node is upgraded late.
+
+A *log format* is a version of the encoding of Raft entries. The leader may write a newer one only
+once every member can read it. Tests use this cluster to try a feature that needs a newer format
+before and after the last node's upgrade. `FORMATS` stands for the current version of a node, and
+`OLD_VERSION` for one that reads only format 1.
+"""
 
 from coordinator.store.codec import FORMATS
 from tests.api.nodes import cluster_settings
@@ -6,6 +12,7 @@ from tests.mixed_versions import OLD_VERSION, MixedVersionCluster
 from tests.waiting import until
 
 JOBS = "/v1/namespaces/jobs"
+"""The URL path of the cluster's namespace."""
 
 
 class UpgradingCluster(MixedVersionCluster):
@@ -31,6 +38,7 @@ class UpgradingCluster(MixedVersionCluster):
         await until(lambda: self.nodes["n1"].consensus.format_for_all == FORMATS.newest)
 
     async def patch_jobs_policy(self, **policy):
+        """Ask the leader to change these fields of the policy, and return its response."""
         return await self.request("n1", "PATCH", JOBS, {"policy": policy})
 
     @property

@@ -14,14 +14,17 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 async def test_cross_site_actions_are_forbidden(api: ApiClient):
     path = f"{await api.create_namespace()}/balance/pause"
+    # A browser names the requesting page's site in `Origin`, or sends "null" for a sandboxed page.
     for origin in ("http://evil.example", "null", f"http://evil.example/{api.base_url}"):
         response = await api.post(path, Origin=origin)
         assert (response.status, response.reason) == (403, "forbidden")
+    # The node's own pages are accepted, and so are clients that are not browsers.
     assert (await api.post(path, Origin=api.base_url)).status == 200
     assert (await api.post(path)).status == 200
 
 
 async def test_loopback_node_checks_the_host_header(api: ApiClient, node: Node):
+    """A foreign site can point its own name at 127.0.0.1, but `Host` then still has that name."""
     _, port = node.settings.api_address
     for host in ("evil.example", f"evil.example:{port}", "[::1", "127.0.0.1.evil.example"):
         response = await api.get("/v1/namespaces", Host=host)

@@ -1,7 +1,8 @@
 """Finding a client's address from `X-Forwarded-For`, which only trusted proxies may set.
 
 `peer` is the address of the TCP connection. The header is read from right to left, up to the first
-address that is not a trusted proxy.
+address that is not a trusted proxy. The `extra_toml` of a node's settings continues their section
+`[api]`.
 """
 
 import pytest

@@ -340,7 +340,7 @@ async def test_long_poll_limit_is_enforced_and_slots_are_freed(limited_api: ApiC
     third = asyncio.ensure_future(limited_api.get(path))
     await wait_for_polls(limited_api, count=2)
     assert not third.done()
-    await limited_api.join(ns_path, "e1")
+    await limited_api.join(ns_path, "e1")  # changes the table, which ends both polls
     assert {response.status for response in await asyncio.gather(polls[1], third)} == {200}
 
 
@@ -357,7 +357,7 @@ async def test_waiting_lookups_use_long_poll_slots(limited_api: ApiClient):
 
 
 LONG_TIMEOUTS = "[limits]\nshutdown_timeout_s = 60\nheader_timeout_s = 60"
-"""Longer than `PATIENCE_S`, so that a shutdown that waits for either fails its test."""
+"""Longer than `PATIENCE_S`, the 20 s that a test allows, so a shutdown must wait for neither."""
 
 
 async def test_a_stopping_node_ends_its_long_polls_without_waiting_for_them():

@@ -94,6 +94,7 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
 
 async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
+    # `last_held` maps each key to its epoch.
     response = await survivor_heartbeat(api, ns_path, "e1", shards={}, last_held={"a": 7})
     assert response.status == 200
     await lengthen_lease_of_e1(api, ns_path)

@@ -223,6 +223,7 @@ async def test_a_cursor_from_before_the_namespace_gets_a_snapshot(api: ApiClient
 @pytest.mark.usefixtures("short_catch_up_wait")
 @pytest.mark.parametrize("path", ["routing?", "executors/e1/assignments?incarnation=e1-a&"])
 async def test_cursor_ahead_of_the_leader_never_gets_older_state(api: ApiClient, path: str):
+    """A node waits to reach such a cursor, and then refuses. The fixture shortens that wait."""
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     cluster = (await api.get(ns_path)).headers["X-Cluster-Id"]
@@ -237,9 +238,9 @@ async def test_a_cursor_slightly_ahead_waits_for_this_node_to_catch_up(
     ns_path = await api.create_namespace()
     cluster, _, revision = (await api.get(ns_path)).body["cursor"].partition(":")
     ahead = asyncio.ensure_future(api.get(f"{ns_path}/routing?after={cluster}:{int(revision) + 1}"))
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)  # time for a premature response to arrive
     assert not ahead.done()
-    await api.join(ns_path, "e1")
+    await api.join(ns_path, "e1")  # raises the revision
     assert (await ahead).status in {200, 304}
 
 
@@ -316,6 +317,7 @@ async def test_deleting_a_namespace_ends_its_polls(api: ApiClient):
     ids=str,
 )
 async def test_cross_site_lookup_cannot_create_a_shard(api: ApiClient, header: dict[str, str]):
+    """A browser sends these headers when a page of another origin makes the request."""
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     lookup_path = f"{ns_path}/shards/new/owner"

@@ -1,4 +1,4 @@
-"""The jitter of long-poll timeouts: a wait may end up to `JITTER` early, but never late.
+"""The jitter of long-poll timeouts: a wait may end early by the fraction `JITTER`, never late.
 
 To save wake-ups, waits also end together at multiples of `ALIGN_S` (0.1 s), while few polls are
 open. A wait is aligned only if it may be shortened by that much. A wait of 5 s may end up to 0.31 s

@@ -43,7 +43,7 @@ async def cluster(tmp_path):
     tokens = write_tokens_file(tmp_path, boss={"role": "operator"}, executor={"role": "executor"})
     async with running_nodes(*cluster_settings(count=3, extra_toml=tokens.settings_toml)) as nodes:
         (leader,) = await until(lambda: [node for node in nodes if node.leader.is_leading])
-        leader._listener._acceptor.close()
+        leader._listener._acceptor.close()  # closes the leader's API port
         follower = next(node for node in nodes if node is not leader)
         async with api_client(follower) as operator, api_client(follower) as executor:
             operator.session.headers.update(tokens.bearer("boss"))
@@ -178,6 +178,7 @@ async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(cluster: 
 
 
 async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(cluster: Cluster):
+    # These long keys make a routing table of over 600 kB.
     keys = [f"{number:0200d}" for number in range(3000)]
     response = await cluster.operator.post(f"{cluster.ns_path}/shards", {"keys": keys})
     assert response.status == 201

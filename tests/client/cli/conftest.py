@@ -1,4 +1,7 @@
-"""Fixtures that run `shardctl` and executors in the test's own namespace, on the shared node."""
+"""Fixtures that run `shardctl` and executors in the test's own namespace, on the shared node.
+
+The parent folder's conftest.py provides that node (`cluster`) and the `namespace`.
+"""
 
 import pytest
 
@@ -20,7 +23,7 @@ def short_poll_intervals(monkeypatch):
 
 @pytest.fixture
 def shardctl(cluster: InProcessCluster, namespace: str):
-    """A function that runs a `shardctl` command line."""
+    """A function that runs a `shardctl` command line, and returns its exit status and output."""
 
     async def run(line: str) -> CommandResult:
         return await shardctl_at(cluster.endpoints[0], f"-n {namespace} {line}")

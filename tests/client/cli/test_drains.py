@@ -2,7 +2,8 @@
 
 `shardctl` runs a command line against a real node, in the test's own `namespace`, and returns its
 exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err`). `new_executor`
-creates a real executor there.
+creates a real executor there. A drain has no *headroom* if the remaining executors could not take
+its shards.
 """
 
 import re

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 async def test_events_are_listed_and_filtered(shardctl, operator, namespace):
     await operator.declare_shards(namespace, ["bad"])
-    await shardctl("shard drain bad --reason poison")
+    await shardctl("shard drain bad --reason poison")  # parks the shard
     await shardctl("balance pause --reason exam")
     listed = await shardctl("events list")
     assert listed.rows[0][:3] == ["AT", "KIND", "SHARD"]
@@ -45,6 +45,7 @@ async def test_the_row_of_a_host_drain_names_the_host(shardctl):
 async def test_events_are_filtered_by_host_and_time(shardctl, new_executor):
     async with new_executor("e1", host="h1"):
         await shardctl("executor cordon e1 --reason sick")
+        # A duration means that long ago, so the cordon is after `1h`.
         for option in ("--host h1", "--hostname h1", "--since 1h"):
             listed = await shardctl(f"events list --orders {option} --no-header")
             assert [kind for _time, kind, *_ in listed.rows] == ["cordon_started"], option

@@ -12,5 +12,6 @@ def test_invalid_cursors_are_rejected(text):
 
 
 def test_a_cursor_round_trips_through_text():
+    # Only the last colon separates the two parts.
     assert Cursor.parse("a:b:17") == Cursor("a:b", 17)
     assert str(Cursor("a:b", 17)) == "a:b:17"

@@ -87,12 +87,13 @@ def test_a_start_that_failed_after_a_lease_loss_is_retried_with_permission():
         assigned(revision=7, a=to_run(epoch=5)),
     )
     driver.feed(CallbackEnded("a", error="boom"))
-    driver.now += 60.0
+    driver.now += 60.0  # past the delay before a retry
     assert driver.feed(TimePassed()) == [Start("a", epoch=5)]
     assert driver.reconciler.held() == {"a": 5}
 
 
 def test_a_prepared_shard_whose_queued_start_was_skipped_after_a_loss_starts_again():
+    """A handoff's target *prepares* a shard, that is, warms it up, before it may start it."""
     driver = driver_with_lease(has_prepare=True)
     driver.feed(
         assigned(revision=2, a=to_prepare(epoch=5)),
@@ -101,6 +102,7 @@ def test_a_prepared_shard_whose_queued_start_was_skipped_after_a_loss_starts_aga
     )
     driver.feed(Lost(), renewed(revision=4))
     driver.feed(assigned(revision=4, a=to_run(epoch=6)))
+    # The first start was still queued at the loss, so its callback never ran.
     assert driver.feed(CallbackEnded("a", was_begun=False)) == [Start("a", epoch=6)]
     assert driver.reconciler.held() == {"a": 6}
 
@@ -159,6 +161,7 @@ def test_a_new_cluster_changes_nothing_until_its_assignments_arrive():
     assert driver.feed(renewed(revision=1, cluster_id="c2")) == []
     assert driver.reconciler.held() == {"a": 5}
     assert driver.feed(assigned(revision=2, cluster_id="c1", a=to_release(epoch=5))) == []
+    # `Adopt` raises the epoch of the running shard without restarting it.
     assert driver.feed(assigned(revision=1, cluster_id="c2", a=to_run(epoch=40))) == [
         Adopt("a", epoch=40)
     ]
@@ -190,7 +193,7 @@ def test_a_formerly_overdue_shard_is_not_restarted_by_old_assignments():
     driver.feed(renewed(revision=3, overdue={"a"}), renewed(revision=9))
     assert driver.feed(CallbackEnded("a")) == [ack_released("a", epoch=5)]
     assert driver.feed(assigned(revision=2, a=to_run(epoch=5)), renewed(revision=10)) == []
-    assert driver.reconciler.live_count == 0
+    assert driver.reconciler.live_count == 0  # no shard is running or in a callback
 
 
 def test_a_start_under_way_loses_its_permission_when_its_release_is_overdue():

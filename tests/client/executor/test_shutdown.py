@@ -65,11 +65,11 @@ async def test_an_executor_can_leave_before_its_body_ends(fake, callback_log):
         assert not callback_log.latest_handle("a").may_act()
         await executor.leave()  # a repeated call does nothing
         heartbeat_count = len(fake.heartbeats)
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.1)  # ten heartbeat intervals
         assert len(fake.heartbeats) == heartbeat_count
     assert fake.heartbeats[-1]["back_within_s"] == 7.0
     assert len(fake.deregistrations) == 1
-    await executor.leave()  # also harmless after the block
+    await executor.leave()  # must not raise after the block either
 
 
 @pytest.mark.parametrize("back_within_s", [-1.0, 86_401.0, float("nan"), float("inf")])
@@ -107,6 +107,7 @@ async def test_exit_waits_for_a_concurrent_leave(fake, callback_log):
 async def test_uncancellable_user_code_does_not_block_leaving(fake, callback_log, caplog):
     stop_may_end = asyncio.Event()
 
+    # End the stop eventually, so that an executor that waits for it fails the test without hanging.
     asyncio.get_running_loop().call_later(10.0, stop_may_end.set)
 
     async def ignore_cancellation(_):
@@ -158,7 +159,7 @@ async def test_leaving_is_announced_waits_for_releases_and_deregisters(fake):
     await until(executor.running)
     leaving = asyncio.create_task(executor.__aexit__(None, None, None))
     await until(lambda: fake.heartbeats[-1].get("status") == "leaving")
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)  # time for a premature stop to show
     # The executor keeps serving until the coordinator asks it to release the shard.
     assert executor.running() == {"a": 5}
     fake.assign(a=to_release(epoch=5))
@@ -215,6 +216,7 @@ async def test_cancelling_the_with_block_leaves_gracefully_and_raises_cancelled_
 async def test_a_block_that_ignores_cancellation_gets_the_error_on_exit(fake):
     async def run_executor():
         async with fake.new_executor():
+            # Another process has taken the executor's name, so the executor cancels the body.
             fake.heartbeat_override = error_response(409, "incarnation_closed", cause="superseded")
             try:
                 await asyncio.sleep(10)

@@ -223,7 +223,7 @@ async def test_a_siblings_exit_is_reported_until_the_leader_completes_or_refuses
         assert fake.reports == []
         sibling.close()
         await until(lambda: len(fake.reports) >= report_count)
-        await fake.wait_for_heartbeats(20)
+        await fake.wait_for_heartbeats(20)  # time for a surplus report to show
     assert fake.reports == ["e2?incarnation=i2"] * report_count
 
 

@@ -1,4 +1,10 @@
-"""Fixtures for the fencing tests: one server of each kind, and empty tables for each test."""
+"""Fixtures for the fencing tests: one server of each kind, and empty tables for each test.
+
+*Fencing* makes a database reject the writes of a shard's former owner. `SqlFence` does so by
+keeping each shard's highest epoch in the table `shard_fence`, and `jobs` stands for the
+application's own data. Each server fixture starts a real server, and yields its port or the
+arguments for connecting to it (`login`).
+"""
 
 import pytest
 

@@ -291,6 +291,7 @@ async def test_after_a_stall_past_the_lease_the_loss_is_reported_before_anything
         await cluster.settle()
         assert lease_states[0] is LeaseState.LOST
         assert callback_log.calls_for("orders")[0] == ("e1", "stop")
+        # The executor then recovers, and runs the shard again.
         await cluster.until(lambda: executor.owned("orders"))
 
 

@@ -1,4 +1,10 @@
-"""Empties a `LocalCluster`, and intercepts the requests of a backup, restore or import."""
+"""Empties a `LocalCluster`, and intercepts the requests of a backup, restore or import.
+
+A *backup* saves namespaces to a file, a *restore* loads that file into a cluster, and an *import*
+creates shards from a list. Each takes several requests, and the tests use a hook to interfere
+between two of them. A `LocalCluster` is the kit's in-process coordinator, and its `forget` loses
+all data.
+"""
 
 from shard_coordinator.transfer import operations
 from shard_coordinator.transfer.backup_file import read_backup
@@ -13,7 +19,7 @@ async def replace_with_empty_cluster(cluster):
 
 
 def sender_with_hook(operator, before_request):
-    """Return a `send` for the functions in `operations`, which first awaits the hook."""
+    """Return the function by which `operations` sends a request. It first awaits the hook."""
 
     async def send(call, timeout_s=None):
         await before_request(call)
@@ -23,12 +29,15 @@ def sender_with_hook(operator, before_request):
 
 
 async def restore_with_hook(operator, path, *, before_request, replace=False):
-    """Like `operator.restore_backup`, but await `before_request(call)` before each request."""
+    """Like `operator.restore_backup`, but await `before_request(call)` before each request.
+
+    With `replace`, the restore also removes the pins, drains and the like that the backup lacks.
+    """
     backup, _ = read_backup(path)
     send = sender_with_hook(operator, before_request)
     return await operations.restore(send, backup, dry_run=False, replace=replace)
 
 
 def is_write(call):
-    """Whether a request changes the cluster. Dry runs are marked by a query."""
+    """Whether a request changes the cluster. Here only dry runs have a query string."""
     return call.method != "GET" and not call.query

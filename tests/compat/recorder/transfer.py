@@ -1,6 +1,8 @@
 """Records a backup and the export files of a namespace that uses every kind of record.
 
-Runs inside an unpacked release. `test_files_and_link.py` reads the files with the current code.
+A *backup* is a file with all namespaces of a cluster, and an *export* lists one namespace's shards
+as CSV or JSON lines. This module runs inside an unpacked earlier release, so its imports are that
+release's code. `test_files_and_link.py` checks that the current code still reads the files.
 """
 
 from pathlib import Path
@@ -11,6 +13,8 @@ from shard_coordinator.transfer.shard_file import parse_shards, to_csv, to_json_
 from tests.client.conftest import NAMESPACE, Cluster
 
 YEAR_2100_MS = 4_102_444_800_000
+# The keys and reasons are awkward for CSV: non-ASCII text, a formula, leading zeros, quotes and a
+# tab.
 SHARDS = (
     ShardRecord("zürich", executor="a", load=2.5),
     ShardRecord("=1+1", pin="a", pin_reason='a "cache", warm', pin_until_ms=YEAR_2100_MS),
@@ -25,6 +29,7 @@ async def _nothing(_):
 
 
 async def record_transfer():
+    """Return the backup's bytes, and each export's bytes with the shards that the release reads."""
     cluster = Cluster(1)
     await cluster.start()
     options = {"namespace": NAMESPACE, "on_start": _nothing, "on_stop": _nothing}
@@ -36,6 +41,7 @@ async def record_transfer():
     ):
         await operator.change_policy(NAMESPACE, POLICY)
         await operator.import_shards(NAMESPACE, SHARDS)
+        # Wait until the unparked shards have owners. The lookup of "temporary" also creates it.
         for key in ("zürich", "=1+1", "pinned elsewhere", "temporary"):
             await router.lookup(key, timeout_s=30)
         await operator.set_pool(

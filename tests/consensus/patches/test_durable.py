@@ -197,7 +197,7 @@ def test_a_sole_voter_syncs_its_new_term_before_it_sends_entries_to_a_learner():
             stored_terms_at_send.add(stored_term)
 
     harness.raft.send_early = record_stored_term
-    harness.advance(1.5)
+    harness.advance(1.5)  # n1 times out and elects itself, which begins a new term
     harness.propose()
     harness.step()
     assert stored_terms_at_send == {harness.engine.term}

@@ -3,7 +3,8 @@
 `Harness` runs member n1 on a manual clock, and the test plays its peers. Without the pre-vote, n1
 starts an election as soon as its timer expires, and votes for itself. A learner is a new member
 that receives entries but does not count toward a majority. `changes.plan_remove` returns the new
-member list if the change is allowed now, and `changes.append` puts that list in the log.
+member list if the change is allowed now, and `changes.append` puts that list in the log. Only a
+node with a disk may change the members, so those tests give n1 a `SimDisk`.
 """
 
 import pytest

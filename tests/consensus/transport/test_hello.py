@@ -21,6 +21,7 @@ from tests.consensus.transport.lone_member import hello_from
 
 MEMBERS = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
 VALID_FIELDS = unpack(encode_hello(hello_from("n2")))
+"""The fields of a valid hello from n2, as a dict."""
 
 
 @pytest.mark.parametrize(
@@ -80,7 +81,8 @@ def test_a_hello_of_an_older_version_without_the_newer_fields_implies_message_se
 
 
 def test_the_largest_hello_fits_the_handshake():
-    """A move is a member's new address, as (revision, address). Names have up to 63 letters."""
+    """`moved` maps each member with a new address to (revision, address)."""
+    # A node's name has at most 63 characters.
     moved = {f"{number:063}": (1 << 61, "h" * ADDRESS_CHARS_MAX) for number in range(MOVED_MAX)}
     hello = Hello(
         name="n" * 63,
@@ -97,6 +99,7 @@ def test_the_largest_hello_fits_the_handshake():
 
 
 NO_FORMAT_YET = 0
+"""Stands for the log format of a cluster that does not have one yet."""
 
 
 @pytest.mark.parametrize(

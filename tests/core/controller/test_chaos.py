@@ -43,6 +43,7 @@ def toggle_partition(_world: World, executor: SimExecutor, _rng: random.Random) 
 
 
 def toggle_hanging_shard(_world: World, executor: SimExecutor, rng: random.Random) -> None:
+    """Make one shard's stop and warm-up hang on this executor, or end that."""
     key = rng.choice(KEYS)
     executor.hangs_stopping ^= {key}
     executor.hangs_preparing ^= {key}
@@ -97,6 +98,7 @@ def pin_or_move(world: World, executor: SimExecutor, rng: random.Random) -> None
 
 
 def replay_acknowledgement(world: World, _executor: SimExecutor, rng: random.Random) -> None:
+    """Deliver again an acknowledgement that an executor sent earlier, as a late retry would."""
     if world.acks:
         world.apply_command(rng.choice(world.acks))
 
@@ -219,6 +221,7 @@ def test_the_fleet_converges_after_any_faults_and_then_stays_idle(seed: int) -> 
     world = world_after_faults(seed)
     # Two leases, plus 15 s for handoff timeouts, retry delays and a heartbeat.
     world.run_until_settled(within_s=2 * LEASE_EXPIRY_S + 15)
+    # Let the balancer finish its moves.
     world.run_for(seconds=60)
     assert world.is_settled()
 

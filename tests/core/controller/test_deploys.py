@@ -1,4 +1,4 @@
-"""Rolling deploys move as few shards as possible.
+"""Rolling deploys move as few shards as possible, and the fleet is balanced after them.
 
 An executor that leaves with `back_within_s` gets its shards back; with 0, they are handed off.
 While versions are mixed, balancing pauses for at most `mixed_version_hold_s`, and shards that must
@@ -9,7 +9,8 @@ of executors.
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
 no handoff is open. Its `run_until` methods fail the test at their time limit. `world_at_v1` is a
 settled world whose executors run version v1, and whose shards have a load of 1. `moves_since` omits
-shards that returned to their previous owner.
+shards that returned to their previous owner. `shard_count_gap` is how many more shards the fullest
+executor owns than the emptiest.
 """
 
 import random
@@ -283,6 +284,7 @@ def test_a_returning_executor_is_not_treated_as_empty() -> None:
 
 
 def test_large_shards_that_move_in_do_not_move_straight_out_again() -> None:
+    # Without a cooldown or a tight budget, only the planner's judgement prevents a second move.
     policy = fast_balancing_policy(cooldown_s=0.0, move_budget_ratio=1.0)
     heavy_loads = {"0": 6.0, "1": 6.0, "2": 5.0}
     world = world_at_v1(executors=3, shards=24, policy=policy, heavy_loads=heavy_loads)

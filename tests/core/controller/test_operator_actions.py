@@ -1,9 +1,10 @@
-"""Drains, cordons, parks and pins, carried out by simulated executors.
+"""Drains, cordons, parks, pins and an executor's own leaving, carried out by simulated executors.
 
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
 no handoff is open. `run_until` returns the elapsed seconds. Like `run_until_settled`, it fails the
 test at its time limit. `namespace.in_flight` holds the shards with an open handoff.
+`shard_count_gap` is how many more shards the fullest executor owns than the emptiest.
 """
 
 import pytest
@@ -53,7 +54,7 @@ def test_a_drain_respects_its_handoff_limit() -> None:
     )
     world.run_until_settled()
     world.apply_command(cmd.drain("e1"))
-    for _ in range(150):
+    for _ in range(150):  # check every tick for 15 s, in which the drain must finish
         world.tick()
         # A handoff counts until its shard has started on the target.
         assert len(world.namespace.in_flight) + len(world.soft_state.starts.keys()) <= 3
@@ -102,6 +103,7 @@ def test_a_cordoned_executor_keeps_its_shards_and_gets_no_new_ones() -> None:
     world.crash("e2")
     world.run_for(seconds=20)
     assert world.shard_counts == {"e1": 4}
+    # The shards of the crashed e2 stay unassigned.
     assert None in world.owners.values()
 
 
@@ -137,6 +139,7 @@ def test_a_shard_pinned_to_a_silent_executor_stays_in_place() -> None:
         world.apply_command(cmd.move_shard(key_of_e2, target="e1"))
     world.run_for(seconds=1)
     world.partition("e3")
+    # e3 is silent after half of its 10 s lease, and is not lost before the test ends.
     world.run_for(seconds=6)
     world.apply_command(cmd.pin(key, "e3"))
     world.run_for(seconds=3)

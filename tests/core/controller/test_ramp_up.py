@@ -7,7 +7,8 @@ an entry for each incarnation, which is None if it has no ramp-up.
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
 no handoff is open. Its `run_until` methods fail the test at their time limit. `world_at_v1` is a
-settled world whose executors run version v1, and whose shards have a load of 1.
+settled world whose executors run version v1, and whose shards have a load of 1. `shard_count_gap`
+is how many more shards the fullest executor owns than the emptiest.
 """
 
 import pytest

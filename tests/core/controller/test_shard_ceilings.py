@@ -65,6 +65,7 @@ def test_shards_of_lost_executors_wait_until_an_executor_with_room_joins(placeme
 
 
 def test_a_lowered_ceiling_moves_only_the_excess_and_spares_pins():
+    # At most two of the three required moves may be in progress at once.
     world = world_with_executors(["e1", "e2"], drain_in_flight=2)
     pinned, slow, *_ = world.keys_owned_by("e1")
     apply_ok(world.state, cmd.pin(pinned, "e1"))

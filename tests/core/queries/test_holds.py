@@ -172,7 +172,10 @@ def test_failover_without_room_announces_no_time(crashed_count):
     ("setting", "value"), [("mass_failure_hold_s", None), ("on_lease_loss", LeaseLoss.CONTINUE)]
 )
 def test_an_indefinite_hold_names_its_setting(setting, value):
-    """With either setting, only an operator can end the pause of a failover."""
+    """With either setting, only an operator can end the pause of a failover.
+
+    The first removes its time limit. With the second, executors keep running without a lease.
+    """
     world = running_world(executors=6, policy=Policy(**{setting: value}))
     crash_executors(world, count=3)
     assert setting in run_until_hold(world, "failover/indefinite").message
@@ -195,6 +198,7 @@ def test_an_automatic_park_announces_its_retry():
     world.run_for(seconds=2)
     hold = holds_by_name(world)["parked/poison"]
     assert ": 7. Next retry in" in hold.message
+    # An explanation's `stays` says why the shard is not moving.
     assert "retried automatically" in explain_shard(world, "7").stays
     # Once the shard can start, the announced retry ends the hold.
     fail_starts_everywhere(world, keys=[])

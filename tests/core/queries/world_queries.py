@@ -1,4 +1,8 @@
-"""Runs the queries behind the operator's views on the leader of a simulated `World`."""
+"""Runs the queries behind the operator's views on the leader of a simulated `World`.
+
+A `World` is a real controller with simulated executors. These functions pass its state and clocks
+to each query, so that the tests of explanations and holds need not.
+"""
 
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.queries.explain import Explanation, explain
@@ -7,6 +11,7 @@ from tests.core.controller_world import World
 
 
 def explain_shard(world: World, key: str) -> Explanation:
+    """Why the shard is where it is, and why it is or is not moving."""
     shard = world.namespace.shards[key]
     return explain(world.namespace, world.soft_state, shard, world.now, world.wall_ms)
 

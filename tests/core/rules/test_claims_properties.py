@@ -140,7 +140,7 @@ class RecoveryModel:
                 executor=executor,
                 incarnation=incarnation,
                 profile=ExecutorProfile(host="h1", status=status),
-                at_ms=0,
+                at_ms=0,  # the time does not matter here
                 claimed=max(claims.values(), default=0),
             )
         )
@@ -150,7 +150,7 @@ class RecoveryModel:
             )
         if isinstance(outcome, commands.Applied):
             self.reported[holder] = None
-            self.ownership.holders[holder] = None
+            self.ownership.holders[holder] = None  # adds it to the model's known incarnations
             # An accepted holder must own all that it runs.
             owned = set(namespace_of(self.state).owned(executor))
             assert set(self.running_shards(holder)) <= owned, f"ownership error: {holder}"

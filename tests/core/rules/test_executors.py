@@ -8,6 +8,10 @@ remembers why each of the last `CLOSED_MAX` incarnations ended.
 `state_with` gives the shards "0", "1", … to the executors e1, e2, … in turn. An outcome's `count`
 is the number of shards that the command affected. With `WARMUP_POLICY`, a handoff's target warms
 the shard up before the owner stops it.
+
+`duties_by_key` says whether an incarnation is told to "run", "prepare" or "release" each shard. An
+executor's *profile* is what it reports about itself, such as its zone and capacity. A *close
+record* is an entry of `namespace.closed`.
 """
 
 import pytest
@@ -143,7 +147,7 @@ def test_predecessor_cannot_rejoin_after_close_record_is_dropped(
 ) -> None:
     monkeypatch.setattr(namespace_module, "CLOSED_MAX", 1)
     state = state_with_waiting_successor()
-    apply_ok(state, cmd.close_incarnation("e2"))
+    apply_ok(state, cmd.close_incarnation("e2"))  # its close record displaces that of e1-1
     assert ("e1", "e1-1") not in namespace_of(state).closed
     assert expect_refusal(state, cmd.join("e1", incarnation="e1-1")).cause == "superseded"
 

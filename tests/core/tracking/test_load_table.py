@@ -4,6 +4,7 @@ A shard's mean load is its weighted sum divided by its weight. `put_block` store
 shards together: `totals` are their weighted sums, and `ended` is the time of the report. `put` adds
 a single shard to a shared block. A removed shard leaves an unused slot until its block is
 compacted. Sealing a block turns its keys into a tuple, which the garbage collector does not track.
+`has_keys` says whether a block holds exactly the given keys, in that order.
 """
 
 import gc

@@ -1,7 +1,8 @@
-"""The workload of an open namespace, whose shards time out, finish and are looked up again.
+"""The system simulation's workload for an open namespace, whose shards end and are recreated.
 
-After the faults, every key must be served once more. Then all shards must end, except a declared
-one.
+A shard ends when it has been idle for too long, or when its own code calls `finish`. The next
+lookup creates it again. After the faults, every key must be served once more. Then all shards must
+end, except one that the operator has *declared*, that is, created explicitly.
 """
 
 import asyncio
@@ -34,6 +35,8 @@ class LookupWorkload(Program):
         self.keys = keys
         self.have_faults_ended = have_faults_ended
         self.is_done = False
+        """Whether the last lookups and the declaration succeeded. `convergence.py` waits for
+        this."""
 
     async def main(self, process: Process, rng: random.Random) -> None:
         common = {"rng": rng, "transport": self.transport(process)}
@@ -63,9 +66,9 @@ async def _retry_until_success(request) -> None:
 
 
 async def serve_request(shard: Shard, rng: random.Random) -> None:
-    """Serve a request, and sometimes finish the shard during it."""
+    """Simulate the request that each started shard serves, which sometimes finishes the shard."""
     with contextlib.suppress(Misdirected), shard.in_use():
         await asyncio.sleep(rng.uniform(0.0, USE_S))
         if shard.key != DECLARED_KEY and rng.random() < 0.3:
             shard.finish()
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)  # the request goes on after `finish`

@@ -1,7 +1,9 @@
 """Simulated user programs on the real client library: executors, routers and an operator.
 
 Each program runs on its own simulated machine and is restarted when it exits, as by a supervisor.
-The executors' callbacks report to the checkers, and can be made to fail, hang or block.
+The executors' callbacks can be made to fail, hang or block. They report to the *checkers*, which
+fail the run if an invariant breaks. `process.receive(function)` makes a simulated process call the
+function, unless it is dead; a paused one does so when it resumes.
 """
 
 import asyncio
@@ -41,15 +43,20 @@ class SharedContext:
     stray_ratio: float
     """The fraction of POST requests that are sent a second time, later."""
     on_response: Callable[[str, Response], None]
+    """Is called for the responses that the programs receive from the nodes."""
     has_warmup: bool
+    """Whether the target of a handoff prepares the shard before its owner stops it."""
     leave_timeout_s: float
     counters: CounterChecker
+    """Checks that no state is lost. Each shard has a counter that a start loads and a stop
+    saves."""
     save_s: float
     """The longest time that a stop needs to save its shard's counter."""
     concurrent_callbacks: int
     lock_dir: Path | None
     """The directory for executor name locks, or None to disable them."""
     watches_siblings: bool
+    """Whether an executor reports the exit of another whose lock it finds released."""
     processes: list[Process] = field(default_factory=list)
     """Every process started so far."""
 
@@ -137,14 +144,14 @@ class ExecutorProgram(Program):
         super().__init__(context, machine, name)
         self.callback_faults = CallbackFaults()
         self.hangs_until_s = 0.0
-        """When the last hanging callback will return."""
+        """When the last hanging callback will return. Faults may count as lasting until then."""
         self.version = "1"
         self.options: dict[str, Any] = {}
         """Further arguments of `Executor`."""
         self.memory: dict[str, int] = {}
         """The memory use that each shard reports, by key."""
         self.work: Callable[[Shard, random.Random], Coroutine[Any, Any, None]] | None = None
-        """Runs as a task of its own once a shard has started."""
+        """Simulates the use of a shard. It runs as a task once the shard has started."""
         self._shard_loads = loads
         self._leaving: dict[Process, asyncio.Future[float | None]] = {}
         """By process, the future that asks it to leave. Its result is `back_within_s`."""
@@ -271,6 +278,7 @@ class RouterProgram(Program):
             rng=rng,
             clock=self.machine.monotonic,
         )
+        # The checker had to exist before the router, so it gets the router only now.
         table_checker.router = lambda: router
         async with router:
             await asyncio.get_running_loop().create_future()  # stay alive until the run ends
@@ -283,6 +291,7 @@ class OperatorProgram(Program):
         super().__init__(context, machine, name)
         self.action_count = 0
         self.has_reverted_actions = False
+        """Whether `revert_actions` has finished."""
         self._pending = 0
         self._operator: Operator | None = None
 

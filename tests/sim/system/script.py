@@ -1,5 +1,8 @@
 """Generates the system simulation's scripts of faults and operator actions.
 
+A *script* is the schedule of one run. Each of its *lines* is an `Event`: a kind of fault or action,
+its time, its duration and the machines that it affects.
+
 Each seed uses only a few kinds of faults, and so each of them often. A failure that needs three
 kinds within one lease would hardly ever occur if every seed used all kinds.
 
@@ -18,8 +21,9 @@ from tests.sim.system.actions import ACTIONS
 from tests.sim.system.config import BOOT_S, SimConfig
 
 SPANS_S: Final = (0.2, 0.6, 1.5, 3.0)
+"""Durations of the faults of nodes and links."""
 SPANS_IN_LEASES: Final = (0.3, 0.8, 1.5, 3.0)
-"""Durations of executor pauses and partitions, in lease periods."""
+"""Durations of the other lines, such as executor pauses and partitions, in lease periods."""
 
 BURST_RATIO: Final = 0.25
 """The fraction of lines that follow at once, while the previous one is taking effect."""
@@ -89,7 +93,7 @@ PROGRAM_FAULTS: Final = {
     "crash_router": 1,
 }
 LOCK_FAULTS: Final = {"crash_executor": 4, "pause_executor": 2, "replace_lock": 2}
-"""Every seed in which executors watch each other's locks has these."""
+"""These are in every seed whose executors detect each other's exits through lock files."""
 KINDS_THAT_NAME_EXECUTORS: Final = frozenset(
     PROGRAM_FAULTS | LOCK_FAULTS | ACTIONS | EXECUTOR_NETWORK_FAULTS
 )
@@ -122,9 +126,12 @@ INTERRUPTIBLE_OPERATIONS: Final = {
 MOVES: Final = ("move", "move_many", "brief_drain")
 """Every seed has one of these, because a shard that never moves cannot get two owners."""
 REQUIRED_KIND_WEIGHT: Final = 6
+"""The weight of a kind that a seed must have, such as the one drawn from `MOVES`."""
 STOPS_ALL_SHARDS: Final = ("drain", "leave_executor", "deploy_executor")
+"""The kinds that make one executor stop all its shards at once."""
 SLOW_SAVE_LEASES: Final = 0.2
-"""Seeds whose stops take longer than this also get one line from `STOPS_ALL_SHARDS`."""
+"""Seeds whose stops take more than this fraction of a lease to save a shard's state also get one
+line from `STOPS_ALL_SHARDS`."""
 
 
 def _choose(rng: random.Random, weights: Mapping[str, float], count: int) -> dict[str, float]:
@@ -152,11 +159,13 @@ def choose_kinds(rng: random.Random, config: SimConfig) -> dict[str, float]:
         kinds[cause] = REQUIRED_KIND_WEIGHT
     if config.has_locks and config.watches_siblings:
         kinds |= LOCK_FAULTS
+    # "restore" loads the namespace from a backup, which the action "backup" must have saved.
     if "restore" in kinds:
         kinds["backup"] = kinds["restore"]
         if not kinds.keys().isdisjoint(STATE_LOSING_FAULTS):
-            # Restoring a backup would lengthen a shortened lease again. A script that loses state
-            # must not do that; see `OperatorActions.may_lengthen_lease`.
+            # The action "lease" changes the lease, and restoring a backup would lengthen a
+            # shortened one again. A script that loses state must not do that; see
+            # `OperatorActions.may_lengthen_lease`.
             kinds.pop("lease", None)
     return kinds
 
@@ -201,6 +210,7 @@ def draw_script(
         kind = rng.choices([*weights], [*weights.values()])[0]
         names = _draw_machines(rng, kind, nodes, executors)
         span_s = _draw_span_s(rng, kind, config.lease_s)
+        # Each kind uses `fraction` in its own way, for example as the rate of packet loss.
         events.append(Event(len(events), at_s, kind, names, span_s, fraction=rng.random()))
         at_s += rng.uniform(*(BURST_GAP_S if rng.random() < BURST_RATIO else config.fault_every_s))
     if config.save_leases > SLOW_SAVE_LEASES:  # make all shards of one executor stop at once

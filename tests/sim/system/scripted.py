@@ -1,4 +1,9 @@
-"""Runs the system simulation with a script that a test wrote, and inspects the result."""
+"""Runs the system simulation with a script that a test wrote, and inspects the result.
+
+A *script* is a list of `Event`s, each a fault or operator action at a given time. The simulation
+normally draws one from its seed, but tests of one particular failure supply their own. A `Scenario`
+is one run, and its `faults_s` is the length of the period in which faults occur.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -40,6 +45,7 @@ BASE_CONFIG = replace(
 
 def scripted_scenario(script: Sequence[Event], *, seed=1, **config) -> Scenario:
     """Build a simulation whose only faults are `script`. `config` overrides `BASE_CONFIG`."""
+    # `only=()` selects none of the seed's own faults.
     scenario = Scenario(seed, only=(), config=replace(BASE_CONFIG, **config))
     scenario.script = [replace(event, number=number) for number, event in enumerate(script)]
     return scenario
@@ -53,6 +59,7 @@ def run_without_violation(script: Sequence[Event], *, faults_s=16.0, **config) -
 
 
 def shard_start_times(scenario: Scenario, *, since_s, until_s) -> list[float]:
+    """The times between these two at which any executor started a shard."""
     return _times_in_history(scenario, "starts", since_s, until_s)
 
 
@@ -70,6 +77,7 @@ def _times_in_history(scenario: Scenario, verb, since_s, until_s) -> list[float]
 
 
 def last_run_of_node(scenario: Scenario, name: str) -> Node:
+    """The `Node` object of the latest process with this name. Each restart creates a new one."""
     _process, node = scenario.nodes[name].started_processes[-1]
     return node
 

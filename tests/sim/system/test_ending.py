@@ -1,8 +1,8 @@
 """In an open namespace, shards end by themselves and are recreated safely under faults.
 
-The simulation's `ending` scope looks up keys whose shards time out or finish. After the faults,
-every shard except a declared one must end. The last two tests plant bugs to show that the checks
-can fail.
+This variant of the system simulation looks up keys whose shards time out or finish. After the
+faults, every shard except a declared one must end. The last two tests plant bugs to show that the
+checks can fail.
 
 `run_seed` runs one simulation, with random faults that the seed determines. Its `violation`
 describes the first broken invariant, or is None. A *declared* shard is one that an operator
@@ -18,7 +18,7 @@ from tests.sim.system.ending import run_seed
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 NO_FAULTS = ()
-"""Selects none of the lines in a seed's script of faults."""
+"""As the argument `only`, selects none of the faults that a seed would inject."""
 
 
 @pytest.mark.parametrize("seed", range(2))

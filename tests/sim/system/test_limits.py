@@ -15,7 +15,7 @@ from tests.sim.system.limits import run_seed
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 NO_FAULTS = ()
-"""Selects none of the lines in a seed's script of faults."""
+"""As the argument `only`, selects none of the faults that a seed would inject."""
 
 
 @pytest.mark.parametrize("seed", range(3))
