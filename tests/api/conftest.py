@@ -14,7 +14,7 @@ from tests.api.raw_http import count_fast_path_requests
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the tests that need the fast path, which `--public-aiohttp` turns off."""
+    """Mark the tests that need the fast path. A run without it (`--public-aiohttp`) skips them."""
     if item.path.match("api/server/test_fast_*.py"):
         item.add_marker("fast_path")
 

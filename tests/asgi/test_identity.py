@@ -5,6 +5,9 @@ folder, of which each test has its own. With its key pair (`Credentials`), a wor
 when it opens a *link* to forward requests to another worker.
 
 `workers` runs web workers in this process, and `workers[NAME]` is the middleware's `Worker`.
+
+A *web worker* is an instance of an ASGI application whose `ShardMiddleware` joins as an executor.
+`start(NAME, owning_key=KEY)` also makes that worker the owner of the shard KEY.
 """
 
 import tempfile

@@ -4,6 +4,11 @@
 receives a request, and `workers.events` lists what the shards and handlers of all workers did.
 `workers[NAME]` is the middleware's internal `Worker`. Its executor name is NAME plus a number,
 which is the lowest that is free.
+
+A *web worker* is an instance of an ASGI application whose `ShardMiddleware` joins as an executor. A
+request for `/k/KEY` goes to the owner of the shard KEY. `start(NAME, owning_key=KEY)` also makes
+that worker the owner of the shard KEY. The middleware's `state` option is a generator that sets up
+and saves each shard's state, and the *lifespan* is ASGI's protocol for startup and shutdown.
 """
 
 import asyncio

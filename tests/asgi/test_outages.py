@@ -5,6 +5,8 @@ shard keys (`/k/KEY`) instead of holding them, and fails its readiness probe (`/
 
 `workers` runs web workers under uvicorn in this process, with a real node. `via` is the worker that
 receives a request, and `workers[NAME]` is the middleware's internal `Worker`.
+
+A *web worker* is an instance of an ASGI application whose `ShardMiddleware` joins as an executor.
 """
 
 import asyncio
@@ -32,6 +34,7 @@ async def test_an_outage_cancels_requests_and_then_gives_503_without_waiting(
     await workers.wait_for_event("slow request began")
     monkeypatch.setattr(worker, "OUTAGE_S", 0.2)
     await workers.cluster.stop()
+    # The request that was running is cancelled with a 504. New ones are refused with a 503.
     assert (await slow).status == 504
     for path in ("/k/x", "/k/new", "/readyz"):
         response = await workers.get(path, via="a")

@@ -1,6 +1,9 @@
 """Runs web workers under real uvicorn servers in the test's process.
 
-A *worker* is one instance of an application with `ShardMiddleware`, and joins as one executor.
+A *worker* is one instance of an application with `ShardMiddleware`, and joins as one executor. The
+middleware takes a shard key from each request, here from the path `/k/KEY`, and serves the request
+or forwards it to that shard's owner. Tests get a `WebWorkers` from the `workers` fixture, with a
+real node (`cluster`), an `operator` of it and an aiohttp session (`http`).
 """
 
 import asyncio
@@ -45,6 +48,7 @@ class WebWorkers:
         self.endpoints = cluster.endpoints
         self.events = []
         self.slow_requests_may_end = asyncio.Event()
+        """The test application's slow route responds only once this is set."""
         self._servers: dict[str, RunningServer] = {}
         self._workers: dict[str, Worker] = {}
 
@@ -79,7 +83,7 @@ class WebWorkers:
             "key": "/k/{key}",
             "state": self.record_start_and_stop,
             "ready_path": "/readyz",
-            "finish_timeout_s": 20,
+            "finish_timeout_s": 20,  # how long a stopping shard waits for its open requests
         }
         app = self.build_app(worker)
         app.add_middleware(ShardMiddleware, **defaults | options)
@@ -142,4 +146,5 @@ class WebWorkers:
         await until(lambda: self.events.count(event) >= count)
 
     async def begin_handoff(self, key, *, to):
+        """Request a move to the worker `to`, without waiting for the shard to arrive."""
         await self.operator.move_shard(NAMESPACE, key, to=executor_name(to), reason="test")

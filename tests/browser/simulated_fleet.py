@@ -1,4 +1,9 @@
-"""Simulates many executors by sending their heartbeats directly, which costs less than the kit."""
+"""Simulates many executors by sending their heartbeats directly, which costs less than the kit.
+
+The dashboard's browser tests use it to show a namespace with 1,000 executors. `cluster` holds the
+real nodes, and `POLICY` is the policy of those tests. The executors run nothing: they only join,
+renew their leases and report made-up loads once.
+"""
 
 import asyncio
 import contextlib
@@ -59,6 +64,7 @@ class SimulatedExecutors:
 
     def __init__(self, session: aiohttp.ClientSession, executors_url: str) -> None:
         self._session, self._executors_url = session, executors_url
+        # One counter numbers the heartbeats of all executors. Each one's numbers need only grow.
         self._sequence = 0
         self._rng = random.Random(11)
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
@@ -87,6 +93,7 @@ class SimulatedExecutors:
         shards = {
             assignment["key"]: {
                 "epoch": assignment["epoch"],
+                # Most shards are light and a few are heavy.
                 "load": self._rng.lognormvariate(0, 1) * 0.005,
             }
             for assignment in body["assignments"]

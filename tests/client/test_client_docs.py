@@ -6,6 +6,9 @@ virtual time). Only the test of the shell blocks uses the `cluster` fixture, whi
 
 `cluster.place({key: executor})` creates shards and moves them to those executors.
 `executor.owned(key)` returns the shard's handle, or None if it does not run there.
+
+`cluster.settle()` runs all work that waits for no timer. A *switchboard* is the kit's helper that
+serves a request locally or forwards it to the owner.
 """
 
 import asyncio
@@ -192,6 +195,7 @@ async def test_the_example_test_passes():
 
 
 async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
+    """Until it reaches the coordinator, this router hashes keys over a fixed list of executors."""
     addresses = {name: f"{name}:80" for name in ("a", "b", "c")}
     # Replace the page's folder with a temporary one.
     source = PYTHON_BLOCKS["fallback"].replace("/var/lib/tenants", str(tmp_path))

@@ -2,6 +2,11 @@
 
 `calls` builds the kit's requests. `freeze` and `LoneShard` are the kit's test doubles for a router
 and a shard.
+
+A `LocalCluster` is an in-process coordinator on virtual time, whose `place` creates shards on the
+given executors. A `Switchboard` decides whether a request is served locally or forwarded. The last
+two tests cover invalid arguments: a single string where a list of names is expected, and an empty
+key.
 """
 
 from uuid import UUID

@@ -8,6 +8,9 @@ The tests run a sample service with the processes "a" and "b" on a `LocalCluster
 coordinator on virtual time with the namespace "test". `a.send_request(key)` enters through process
 "a" and returns the epoch that served it. The request stays open for `work_s`, and with
 `finish=True` it calls `shard.finish()`. `cluster.declare` creates shards as an operator does.
+
+A process's `switchboard` finds the local shard for a key, or the owner to forward to.
+`cluster.down()` makes the coordinator unreachable until `cluster.up()`.
 """
 
 import asyncio

@@ -6,6 +6,9 @@ keeps a long poll open. A cursor is "CLUSTER_ID:REVISION".
 `router.misdirected(key, epoch)` returns the owner to try after an executor rejected a request that
 was routed with that epoch. For that it may *refresh* the table with an extra read, at most once per
 `REFRESH_EVERY_S`.
+
+A keyword such as `X_Leader` sets the response header `X-Leader`. `until` and `wait_for_epoch` fail
+the test if their condition does not come true.
 """
 
 import asyncio

@@ -1,4 +1,9 @@
-"""Test doubles for the way in which the kit's clients reach a node."""
+"""Test doubles for the way in which the kit's clients reach a node.
+
+The kit's tests use them to choose the node that a client contacts, and to count its requests. A
+*transport* is the object that sends a client's HTTP requests, and a `LocalCluster` is an in-process
+coordinator on virtual time.
+"""
 
 import random
 from collections import Counter

@@ -1,7 +1,9 @@
 """Backups, export files and the link between web workers stay compatible with release 0.2.0.
 
-The fixtures were recorded by running that release. The *link* is the connection over which one web
-worker forwards requests to another. New fields are allowed.
+The fixtures were recorded by running that release. New fields are allowed. A *backup* holds the
+namespaces of a cluster, and an *export file* lists the shards of one. A *web worker* is an instance
+of an ASGI application whose `ShardMiddleware` joins as an executor. The *link* is the connection
+over which one worker forwards requests to another.
 """
 
 import json

@@ -28,7 +28,7 @@ async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():
     async with running_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         transfer = asyncio.create_task(leader.transfer_leadership())
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # the transfer starts
         late = [asyncio.create_task(leader.propose(b"x")) for _ in range(20)]
         target = await transfer
         for error in await asyncio.gather(*late, return_exceptions=True):
@@ -53,11 +53,11 @@ async def test_a_second_transfer_fails_and_stopping_aborts_the_first():
         leader = await cluster.wait_for_leader()
         leader._raft.offer_leadership = lambda _peer: False  # as if no follower ever caught up
         first = asyncio.create_task(leader.transfer_leadership())
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.02)  # the transfer starts
         with pytest.raises(TransferFailed, match="in progress"):
             await leader.transfer_leadership()
         waiting = asyncio.create_task(leader.propose(b"x"))
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.02)  # the proposal is now held back
         await cluster.stop_node(leader.config.name)
         with pytest.raises(NotLeader):
             await waiting

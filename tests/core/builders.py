@@ -1,7 +1,8 @@
 """Builds, reads and changes a `ClusterState` that has one namespace, `NS`.
 
-The functions that change a state apply real commands and check the invariants after each.
-`command_builders` has the functions that only build a command.
+Tests use it to set up a replicated state without a node. The functions that change a state apply
+real commands and check the invariants after each. `command_builders` has the functions that only
+build a command. A `Claim` in a command is just a shard's key and epoch, which name one assignment.
 """
 
 from dataclasses import replace
@@ -19,6 +20,7 @@ from tests.core.command_builders import AT_MS, DEFAULT_POLICY, NS
 from tests.core.invariants import invariant_violations
 
 EPOCH_BASE = 1_000
+"""The first epoch that these states assign."""
 
 WARMUP_POLICY = Policy(handoff=HandoffPolicy(warmup=True))
 """With this policy, the target of a handoff prepares the shard before its owner stops it."""
@@ -107,11 +109,13 @@ def unassigned_keys(state: ClusterState) -> list[str]:
 
 
 def executor_status(state: ClusterState, executor: str) -> str:
+    """The status that operators see, such as "active", "cordoned" or "draining"."""
     namespace = namespace_of(state)
     return namespace.status_of(namespace.executors[executor])
 
 
 def all_events(state: ClusterState) -> list[Event]:
+    """The history that the namespace keeps for operators, oldest first."""
     return list(namespace_of(state).events)
 
 
@@ -156,6 +160,7 @@ def expect_refusal(state: ClusterState, entry: commands.Entry) -> commands.Refus
 
 
 def close_claim_window(state: ClusterState, name: str = NS) -> commands.Applied:
+    # The revision tells this namespace from an earlier one of the same name.
     revision = namespace_of(state, name).info.created_revision
     command = commands.CloseWindow(namespace=name, created_revision=revision, at_ms=AT_MS)
     return apply_ok(state, command)

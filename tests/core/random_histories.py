@@ -1,4 +1,10 @@
-"""Seeded random histories of commands for one namespace, for the property tests."""
+"""Seeded random histories of commands for one namespace, for the property tests.
+
+A *history* is a sequence of random commands, which the state machine may apply or refuse. The tests
+check a property after each. `any_command` builds a command with placeholders such as "the current
+epoch", and `resolve_placeholders` fills them in from the state. An `OwnershipModel` tracks which
+incarnations (`Holder`s) may be running each shard.
+"""
 
 import random
 from collections.abc import Iterator
@@ -14,6 +20,7 @@ from tests.core.ownership_model import Holder, OwnershipModel
 from tests.core.placeholders import resolve_placeholders
 
 HISTORY_COUNT = 40
+"""How many seeds a property test runs."""
 HISTORY_STEPS = 200
 
 
@@ -47,6 +54,7 @@ def random_commands(
 
 def new_ownership_model() -> OwnershipModel:
     """A model of the executors in `history_start_state`."""
+    # `holders` is a dict that serves as an ordered set.
     return OwnershipModel(holders={Holder(executor, "1"): None for executor in EXECUTORS})
 
 

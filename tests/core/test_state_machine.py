@@ -3,6 +3,9 @@
 `state.check` is a dry run of `state.apply`, and `image()` is a comparable copy of the state. An
 outcome's `created` is false if the command was a repeat, and its `count` is the number of shards
 affected. A namespace here is fixed if it is built with shards, and otherwise open.
+
+A command with an *idempotency key* is applied only once: a repeat gets the stored outcome. The
+state keeps the last `ONCE_MAX` of those outcomes.
 """
 
 import pytest

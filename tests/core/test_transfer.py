@@ -164,7 +164,7 @@ def test_the_claim_window_lasts_for_the_lease_of_the_restored_policy():
 def test_a_backup_with_another_shard_count_is_refused_in_a_dry_run_too():
     state = state_with(executors=1, shards=3)
     other = replace(BEGIN_RESTORE, shard_count=4)
-    assert state.check(other) == expect_refusal(state, other)
+    assert state.check(other) == expect_refusal(state, other)  # `check` is the dry run
 
 
 def test_restoring_into_a_running_namespace_opens_no_claim_window_and_applies_at_once():

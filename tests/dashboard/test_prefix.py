@@ -17,6 +17,7 @@ NODE = shutil.which("node") or ""
 @pytest.mark.skipif(not NODE, reason="node is not installed (Debian: nodejs)")
 @pytest.mark.parametrize("base", ["https://example.test", "https://example.test/a/shards"])
 def test_requests_keep_the_path_prefix(base):
+    # The slash in the page's fragment must not be taken for part of the path.
     script = f"""
         const location = new URL("{base}/#ns=a/b");
         const fetch = async (url) => (console.log(url), {{ status: 304 }});

@@ -1,5 +1,9 @@
 """A scenario with a seeded mix of scale-outs, losses, deploys, database outages and load shifts.
 
+A *scenario* is a function that drives a `SimulatedFleet` and states what must hold.
+`test_defaults.py` and `python -m bench fleet` run this one. `mark_event` logs an event, and
+deadlines count from the last such call.
+
 It runs in virtual time on simulated executors. Five minutes after the last event, the fleet must be
 balanced: every shard runs, and the highest load is close to the best possible.
 
@@ -23,6 +27,7 @@ _LOAD_REPORTING_CHOICES: Final[tuple[LoadReporting, ...]] = ("set_load", "add_lo
 async def mixed(fleet: SimulatedFleet) -> None:
     """Two to four random events on 3 or 4 executors; balanced 5 min after the last."""
     rng, workload = fleet.rng, fleet.workload
+    # A run may choose the number of executors.
     size = fleet.parameters.size or rng.randint(3, 4)
     (workload.load_reporting,) = rng.choices(_LOAD_REPORTING_CHOICES, weights=(2, 2, 1))
     await fleet.start_and_warm_up(
@@ -73,6 +78,7 @@ async def _kill_executors(fleet: SimulatedFleet) -> None:
 async def _deploy(fleet: SimulatedFleet) -> None:
     old_version = fleet.serving_executors[0].version
     version = str(int(old_version) + 1) if old_version else ""
+    # `restart` reuses the name of an executor. `replace` first starts one under a new name.
     deploy_step = fleet.rng.choice((fleet.restart, fleet.replace))
     fleet.mark_event(f"deploy by {deploy_step.__name__}, version {version or 'not given'}")
     for process in fleet.serving_executors:

@@ -1,4 +1,8 @@
-"""Reuses the shared node of the API tests."""
+"""Fixtures for the tests in this folder, which send hostile input to a node.
+
+`node` is one real node in this process, which the tests share, and `api` is an HTTP client of it.
+Importing the fixtures here makes pytest offer them to this folder.
+"""
 
 from tests.api.conftest import api, node
 

@@ -1,7 +1,7 @@
 """How a node fits its connection limit to the file descriptor limit.
 
-`RESERVED` descriptors are kept for Raft, the journal and forwarded requests, or half of them if the
-limit is low.
+`RESERVED` descriptors are kept for Raft, its files on disk and forwarded requests. If the limit is
+low, half of the limit is kept instead. `RawClients` opens plain TCP connections to a node.
 """
 
 import resource

@@ -47,11 +47,13 @@ class Buildah:
 def buildah(debian: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Buildah]:
     """An image store in which the local Debian has the name of the base image."""
     folder = tmp_path_factory.mktemp("image")
+    # The real base image has its Python at this path.
     (debian / "usr/local/bin/python").symlink_to("/usr/bin/python3")
     buildah = Buildah(folder)
     # Copy the Debian folder into an empty container, and save that as an image.
     base = buildah.execute("from", "scratch")
     buildah.execute("add", "--quiet", base, debian, "/")
+    # Let pip trust the system's certificate authorities.
     buildah.execute("config", "--env=PIP_CERT=/etc/ssl/certs/ca-certificates.crt", base)
     buildah.execute("commit", "--quiet", "--rm", base, BASE_IMAGE)
     yield buildah

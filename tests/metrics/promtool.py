@@ -1,4 +1,8 @@
-"""Runs promtool, the command-line tool with which Prometheus checks and unit-tests rules."""
+"""Runs promtool, the command-line tool with which Prometheus checks and unit-tests rules.
+
+The tests of the metrics, alerts and Grafana queries use it, so that Prometheus itself judges them.
+`needs_promtool` skips a test where the tool is missing.
+"""
 
 import json
 import shutil

@@ -2,7 +2,8 @@
 
 A *recipe* is the Python block under one heading of that page: an application plus the lines that
 add the sharding middleware. The `servers` fixture, from tests/asgi, starts a development node and
-uvicorn processes, and keeps their files and logs in a temporary folder.
+uvicorn processes, and keeps their files and logs in a temporary folder. Each uvicorn process is a
+*worker*, and joins as one executor.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from tests.docs.pages import ROOT
 from tests.ports import free_port
 from tests.recipes.load_balancer import LoadBalancer
 
+# Binding these fixtures here makes them available to the tests in this folder.
 servers, chromium_path = asgi.servers, browsers.chromium_path
 
 ADDED = "  # added"
@@ -27,6 +29,7 @@ NO_TELEMETRY = {
     "HF_HUB_OFFLINE": "1",
     "OTEL_SDK_DISABLED": "true",
 }
+"""Environment variables that keep the recipes' frameworks from contacting the internet."""
 
 
 def read_recipe(title):
@@ -41,6 +44,7 @@ class RecipeService:
         self.servers, self.operator = servers, operator
         self.url = self.namespace = ""
         self.ports: dict[str, int] = {}
+        """The port of each worker. The load balancer follows changes to this dict."""
 
     async def run_recipe(self, title, *, has_middleware=True, extra_source=""):
         """Run a recipe in three workers, with or without its added lines, plus `extra_source`."""
@@ -80,6 +84,7 @@ def no_telemetry(monkeypatch, tmp_path):
 
 @pytest.fixture
 async def service(servers):
+    """A node and a load balancer, with no workers until the test calls `run_recipe`."""
     await servers.start_dev_node()
     async with Operator(servers.endpoints) as operator:
         service = RecipeService(servers, operator)

@@ -1,6 +1,8 @@
 """Reads load snapshots, and chooses how many executors to balance each of them on.
 
 A *load snapshot* is a CSV file that gives each shard one load. It is unrelated to Raft's snapshots.
+The balance benchmark and the tests of the planner and of simulated fleets take their loads from
+such files. A `Sheet` is the kit's parsed form of a CSV file.
 """
 
 from collections.abc import Iterator, Mapping

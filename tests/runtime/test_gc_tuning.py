@@ -59,6 +59,7 @@ def test_startup_objects_are_frozen_and_later_cycles_are_collected():
 
 @in_new_process
 def test_shards_and_placements_add_nothing_for_the_collector_to_scan():
+    """These records exist once per shard, so their classes opt out of garbage collection."""
     gc.disable()
     tracked_before = len(gc.get_objects())
     shards = [Shard(str(number)).replace(epoch=1) for number in range(10_000)]

@@ -73,6 +73,7 @@ def test_a_status_is_one_line_of_bounded_length(systemd: FakeSystemd) -> None:
 def test_the_notifier_is_disabled_without_a_unix_socket_address(environ: dict[str, str]) -> None:
     notifier = Notifier(environ)
     assert not notifier.is_enabled
+    # These calls must not raise.
     notifier.ready()
     notifier.status("n1")
     assert notifier.watchdog_s is None
@@ -82,6 +83,7 @@ def test_a_missing_socket_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptu
     notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "nobody")})
     for _ in range(3):
         notifier.alive()
+    # `manager_unheard` is the log event for a message that could not be sent to systemd.
     assert [record.getMessage().split()[0] for record in caplog.records] == ["manager_unheard"]
     notifier.close()
 

@@ -1,5 +1,8 @@
 """The verbs of scenario scripts that apply one command to the state machine.
 
+A *scenario script* is a `*.txt` file in this folder, with one command on a line, such as `handoff 0
+e2 balance`. `test_scenarios.py` runs each script and compares the effects with a recorded trace.
+
 In an argument, `e1/2` means the second incarnation of the executor e1, and `e1` its first. `0@1000`
 means shard "0" at epoch 1000, and `0` that shard at its current epoch.
 """
@@ -27,6 +30,7 @@ def build_command(state: ClusterState, *words: str) -> commands.Command:  # noqa
         case ("join", executor):
             name, incarnation = _parse_executor(executor)
             return cmd.join(name, incarnation=incarnation)
+        # The last word names an incarnation that has exited, so its lease is not waited for.
         case ("join", executor, dead_predecessor):
             name, incarnation = _parse_executor(executor)
             return cmd.join(name, incarnation=incarnation, predecessor_dead=dead_predecessor)
@@ -34,6 +38,7 @@ def build_command(state: ClusterState, *words: str) -> commands.Command:  # noqa
             return cmd.announce_leaving(name, back_within_s=float(back_within_s))
         case ("close", executor, cause, *options):
             return _close_incarnation(executor, CloseCause(cause), options)
+        # A restarted executor takes over the shards of its previous incarnation.
         case ("inherit", name, predecessor):
             return cmd.inherit_shards(name, predecessor=predecessor)
         case ("assign", *pairs):  # each is SHARD=EXECUTOR
@@ -45,8 +50,9 @@ def build_command(state: ClusterState, *words: str) -> commands.Command:  # noqa
             move = HandoffStart(key, epoch_of(state, key), target, Cause(cause))
             return commands.StartHandoffs(namespace=NS, moves=(move,))
         case ("abort", key):
-            claims = (Claim(key, epoch_of(state, key)),)
+            claims = (Claim(key, epoch_of(state, key)),)  # a `Claim` names one assignment
             return commands.AbortHandoffs(namespace=NS, claims=claims, at_ms=AT_MS)
+        # An executor acknowledges that it has stopped, prepared or failed to start these shards.
         case ("released" | "prepared" | "failed" as result, executor, *shards):
             name, incarnation = _parse_executor(executor)
             keys_and_epochs = [_parse_shard(state, shard) for shard in shards]
@@ -88,7 +94,10 @@ def _parse_shard(state: ClusterState, word: str) -> tuple[str, int]:
 
 
 def _close_incarnation(executor: str, cause: CloseCause, options: list[str]) -> commands.Command:
-    """`options` are `SHARD=NEW_OWNER` pairs, and optionally `reserve=SECONDS`."""
+    """Build the command that ends an incarnation and passes on or reserves its shards.
+
+    `options` are `SHARD=NEW_OWNER` pairs, and optionally `reserve=SECONDS`.
+    """
     name, incarnation = _parse_executor(executor)
     new_owners = dict(option.split("=") for option in options)
     reserve_s = float(new_owners.pop("reserve", "0"))

@@ -1,5 +1,8 @@
 """Simulated clients of the real state machine, whose history must be linearizable.
 
+The consensus simulation (`consensus.py`) runs these clients while it injects faults into Raft
+nodes, and calls `check_final_state` at the end.
+
 The clients write and read *registers*: small, independent parts of the state, which `registers.py`
 models. A register is a shard's pin ("pin:0"), an executor's drain ("drain:d1") or a shard's owner
 ("own:2"). Clients know neither the injected faults nor the expected responses.
@@ -48,7 +51,8 @@ OPERATION_TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = (0.05, 0.4)
 """The range of a client's pause between two operations."""
 OPERATIONS_MAX: Final = 300
-"""Limit per register, which keeps the linearizability search short."""
+"""Limit per register, which keeps the linearizability search short. A client that picks a full
+register stops."""
 
 
 @dataclass(slots=True)
@@ -59,9 +63,11 @@ class Call:
     register: str
     """Kind and key, such as "pin:0"."""
     name: str
+    """The operation, such as "pin", "move" or "read"."""
     argument: Any
     called_s: float
     send: Callable[[SimNode, "Call", int], None]
+    """Sends the attempt with this number to a node."""
     is_retry_safe: bool
     """Whether a retry is safe: the operation is a read or has an idempotency key."""
     attempts: int = 0
@@ -136,6 +142,7 @@ class Clients:
     def _build_write(
         self, client: str, register: str, name: str, argument: Any, command: commands.Command
     ) -> Call:
+        """`command` goes to a node. `name` and `argument` describe it to the register's model."""
         has_key = self.rng.random() < 0.7
         entry: commands.Entry = command
         if has_key:
@@ -341,6 +348,7 @@ def find_register_conflict(register: str, history: list[Operation]) -> str | Non
         return find_conflict(history, registers.pin_model, initial=registers.UNPINNED)
     if register.startswith("drain:"):
         return find_conflict(history, registers.drain_model, initial="")
+    # The setup gave the shard to this executor, under an epoch that the model does not know yet.
     first_owner = registers.Owned(OWNER_EXECUTORS[0], target=None, epoch=0, is_epoch_known=False)
     return find_conflict(history, registers.owner_model, initial=first_owner)
 
@@ -383,6 +391,7 @@ def _read_pin(key: str, machine: SimStateMachine) -> registers.Pinned:
 
 
 def _read_drain(target: str, machine: SimStateMachine) -> str:
+    """Return the id of the executor's drain, or "" if it has none."""
     drain = machine.product_machine.state.namespaces[NAMESPACE].drains.get(
         (TargetKind.EXECUTOR, target)
     )
@@ -390,5 +399,6 @@ def _read_drain(target: str, machine: SimStateMachine) -> str:
 
 
 def _read_owner(key: str, machine: SimStateMachine) -> tuple[str, str | None, int]:
+    """Return the owner, the target of a handoff in progress, and the epoch."""
     shard = machine.product_machine.state.namespaces[NAMESPACE].shards[key]
     return shard.executor or "", shard.target, shard.epoch

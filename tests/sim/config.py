@@ -1,7 +1,8 @@
 """The random parameters of a consensus simulation, in which Raft nodes run under faults.
 
-They come from a generator of their own, so they depend only on the seed. Changing the order of the
-draws would change what every seed does.
+`consensus.py` builds the cluster and the faults of each run from them. They come from a generator
+of their own, so they depend only on the seed. Changing the order of the draws, or the text that
+seeds the generator, would change what every seed does.
 """
 
 import random
@@ -32,6 +33,7 @@ class SimConfig:
     """Whether, without disks, all nodes but one may lose their state at once. Committed entries may
     then be lost, but only if no surviving node has them."""
     has_disks: bool
+    """Whether nodes keep their Raft state across a restart."""
     skew: float
     """The maximum error of a node's clock rate."""
     stray_ratio: float = 0.0
@@ -45,7 +47,7 @@ def draw_config(seed: int) -> SimConfig:
     rng = random.Random(f"mix {seed}")
     config = SimConfig(
         delay_s=rng.choice([(0.0002, 0.002), (0.001, 0.02), (0.001, 0.02), (0.001, 0.15)]),
-        # All exceed the largest entry, as in production, so that PySyncObj never splits an entry.
+        # All exceed the largest entry, as in production, so the Raft library never splits one.
         batch_bytes=rng.choice([800, 800, 1600, 65_536]),
         chunk_bytes=rng.choice([64, 256, 2048]),
         compaction_entries=rng.choice([10, 40, 40, 150, 100_000]),
@@ -57,8 +59,8 @@ def draw_config(seed: int) -> SimConfig:
         has_disks=rng.random() < 0.5,
         skew=rng.choice([0.0, 0.01, 0.01, 0.1]),
     )
-    # With five nodes a false majority does not need all the other nodes, so stray messages expose
-    # more bugs.
+    # A repeated message could be miscounted towards a majority. With five nodes such a majority
+    # does not need all the other nodes, so these messages expose more bugs.
     stray_ratios_by_size = {3: (0.0, 0.0, 0.02), 5: (0.0, 0.15, 0.15)}
     config = replace(config, stray_ratio=rng.choice(stray_ratios_by_size[config.size]))
     # Most seeds with disks also add and remove members.

@@ -1,8 +1,9 @@
 """The state machine that the nodes of the consensus simulation replicate.
 
-It accepts two kinds of log entries. A *numbered command* only appends its number to a list, which
-shows which writes the log kept and in what order. Any other entry is a real command of the product,
-and goes to the product's own state machine.
+That simulation runs Raft nodes under random faults in virtual time. Its state machine accepts two
+kinds of log entries. A *numbered command* only appends its number to a list, which shows which
+writes the log kept and in what order. Any other entry is a real command of the product, and goes to
+the product's own state machine.
 
 The Raft member calls `apply` for each entry, `parts` to take a snapshot and `prepare` to read one.
 """

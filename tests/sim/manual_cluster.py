@@ -1,4 +1,13 @@
-"""A simulated Raft cluster that a test drives by hand, without a random script."""
+"""A simulated Raft cluster that a test drives by hand, without a random script.
+
+The tests of recovery and of membership changes use it to cause one exact sequence of faults. A
+*numbered command* is a log entry that only records its number. A *patch* is one of our corrections
+to the Raft library. To *force* a cluster is to let one surviving node continue alone, under a new
+cluster id, after the majority was lost.
+
+The base class provides the virtual clock (`world`), the `names` of all machines, the running
+`nodes`, and a `checker` that records what was committed and acknowledged.
+"""
 
 import random
 
@@ -17,6 +26,7 @@ class ManualCluster(SimCluster):
     """`without` names the Raft patches to omit. `options` go to `SimCluster`."""
 
     def __init__(self, seed=0, *, without=(), **options):
+        # The sizes are small, so that short tests also split appends and take snapshots.
         defaults = {
             "delay_s": (0.001, 0.02),
             "batch_bytes": 1200,
@@ -82,6 +92,7 @@ class ManualCluster(SimCluster):
         return first
 
     def propose_cluster_id(self, cluster_id):
+        """Propose the entry that gives a new cluster its id, without waiting for the result."""
         command = Bootstrap(cluster_id=cluster_id, epoch_base=1)
         self.leader().submit(encode_entry(command), lambda _kind, _result: None)
 
@@ -110,6 +121,7 @@ class ManualCluster(SimCluster):
         command = ForceNewCluster(
             cluster_id=new_id, former_id=former_id, epoch_base=FORCED_EPOCH_BASE, at_ms=1
         )
+        # This appends `command` to the log on the disk, and reads the new id from its outcome.
         return force_new_cluster(
             self.config(name),
             SimStateMachine(),

@@ -17,6 +17,7 @@ def test_state_machine_survives_a_snapshot_round_trip():
     snapshot_parts = machine.parts()
     machine.apply(99, encode_numbered_command(7))  # too late for the snapshot
 
+    # `prepare` is a generator that decodes the snapshot and returns a function to install it.
     copy = SimStateMachine()
     install = run_to_completion(copy.prepare(snapshot_parts))
     install()

@@ -1,8 +1,9 @@
 """Like TCP, the simulated network keeps messages in order and loses them only on disconnect.
 
-Each test starts with two connected nodes, and `world` is the virtual clock. `sever` breaks a
-connection, and `block` partitions one direction. A *stray* is a late copy of a message, which real
-TCP would not deliver.
+It connects the Raft nodes of the consensus simulation. The tests start with two connected nodes,
+and `world` is the virtual clock. `sever` breaks a connection, and `block` partitions one direction.
+A *stray* is a late copy of a message, which real TCP would not deliver. The last test covers the
+drifting clocks that `world` gives to nodes.
 """
 
 import pytest

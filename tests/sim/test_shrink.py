@@ -1,7 +1,8 @@
 """The simulator minimizes a failing fault script by dropping the lines that it does not need.
 
 `shorten(lines, fails, may_continue)` does the search on line numbers. `shrink(seed)` applies it to
-a real simulation.
+a real simulation. `fails` says whether a script of just the given lines still fails, and
+`may_continue` is asked before each try.
 """
 
 import pytest

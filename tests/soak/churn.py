@@ -1,5 +1,9 @@
 """Generates a seeded sequence of operations and faults for the soak test.
 
+The soak test (`python -m tests.soak`) runs a cluster under this churn for a long time, to find
+leaks. A `Fleet` holds the real node and executor processes, an `operator`, and the `keys` of the
+shards that exist.
+
 The fleet can always tolerate them: at most one executor and one node are down, at most one drain is
 active, and most shards remain.
 """
@@ -87,7 +91,7 @@ class Churn:
         await operator.undrain_executor(self._namespace, name, reason=REASON)
 
     async def _swap_shard(self) -> None:
-        """Retire one shard and declare another."""
+        """Retire one shard and create another."""
         index = self._rng.randrange(len(self._fleet.keys))
         old, new = self._fleet.keys[index], self._spare_keys.pop(0)
         self._fleet.keys[index] = new
@@ -108,6 +112,7 @@ class Churn:
         )
 
     async def _park(self) -> None:
+        """The kit calls parking a shard `drain_shard`."""
         operator, key = self._fleet.operator, self._rng.choice(self._fleet.keys)
         await operator.drain_shard(self._namespace, key, reason=REASON)
         await asyncio.sleep(self._rng.uniform(*PAUSE_RANGE_S))

@@ -1,4 +1,8 @@
-"""Records a process's resource use in a file of JSON lines, and reads it back."""
+"""Records a process's resource use in a file of JSON lines, and reads it back.
+
+The soak test runs a cluster for a long time to find leaks. Each of its nodes records samples, and
+the test then checks that they do not grow.
+"""
 
 import asyncio
 import os

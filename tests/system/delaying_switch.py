@@ -1,5 +1,8 @@
 """A user-space switch that delays and drops frames, for kernels without netem.
 
+`network.py` runs it between the nodes' Linux network namespaces, so that system tests can simulate
+a slow or lossy network. netem is the kernel's own way to do that.
+
 Run `python delaying_switch.py OUTSIDE PORT ...` with network interface names. Each line of stdin is
 a JSON object with `delay_s`, `jitter_s` and `loss`. Frames to or from OUTSIDE are forwarded
 immediately. Exits when stdin closes. Uses only the standard library.
@@ -71,6 +74,7 @@ class Switch:
         source_mac = data[HEADER_BYTES + 6 : HEADER_BYTES + 12]
         self._port_by_mac[source_mac] = source
         target_port = self._port_by_mac.get(target_mac)
+        # A frame for an unknown or broadcast address goes to every port.
         for port in self.ports if target_port is None else [target_port]:
             if port is source:
                 continue

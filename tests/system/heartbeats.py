@@ -1,4 +1,8 @@
-"""An executor whose heartbeats a test sends one by one, to the node of its choice."""
+"""An executor whose heartbeats a test sends one by one, to the node of its choice.
+
+The tests of pauses and partitions use it to see whether a former leader still renews leases. The
+kit's executor would switch to another node by itself.
+"""
 
 from typing import NamedTuple
 
@@ -14,6 +18,8 @@ class HeartbeatResult(NamedTuple):
 
 
 class ManualExecutor:
+    """`nodes` is the test's `NodeProcesses`, a cluster of real node processes."""
+
     def __init__(self, nodes, namespace="beats", executor="e1"):
         self._nodes = nodes
         self._namespace = namespace
@@ -35,6 +41,7 @@ class ManualExecutor:
         return term
 
     async def send_heartbeat(self, node, *, joining=False, timeout_s=HEARTBEAT_TIMEOUT_S):
+        """Send one heartbeat to the node of this name, without retries."""
         self._sequence += 1
         status, body = await self._nodes.request(
             "POST",

@@ -164,7 +164,7 @@ async def test_a_leader_killed_in_a_phase_leaves_one_owner(tmp_path, executor_na
         if callback == "prepare":
             assert one.is_running  # the owner serves until the target has prepared
         await nodes.kill(await nodes.wait_for_leader())
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(0.2)  # the callback stays blocked for a moment after the kill
         recording.gates[callback].set()
         shard = await assert_one_owner_after_handoff(operator, one, two)
         # The handoff completed under a new epoch, or it aborted and left the shard in place.

@@ -76,7 +76,7 @@ async def test_mass_failure_pauses_failover_until_executors_return_or_an_operato
     async with running_fleet(tmp_path, executors=12, has_routers=False, lease_s=LEASE_S) as fleet:
         await check_paused_executors_keep_their_shards(fleet)
         await check_dead_executors_fail_over_once_an_operator_proceeds(fleet)
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(1.0)  # time for the new owners to start their shards
         tenures = fleet.tenures()
         assert overlaps(tenures) == []  # no shard ran on two executors at once
         # `epoch_faults` lists the successive tenures of a shard whose epoch did not grow. That is
@@ -111,7 +111,7 @@ async def check_paused_executors_keep_their_shards(fleet: RecordedFleet):
         fleet.processes.send_signal(name, signal.SIGCONT)
         await asyncio.sleep(0.4)
     await wait_for_mass_failure_state(fleet, "none")
-    await asyncio.sleep(1.0)
+    await asyncio.sleep(1.0)  # time for a wrong failover to show
     assert await owners_and_epochs(fleet) == before
     assert await failure_events(fleet) == ["mass_failure_raised", "mass_failure_over"]
     assert await read_mass_failure_gauges(fleet) == ["0.0"] * 3

@@ -1,4 +1,4 @@
-"""Real nodes that are paused with SIGSTOP, or killed, never act on stale leadership.
+"""Real nodes that are paused (SIGSTOP) or killed lose no write and never act as stale leaders.
 
 Background clients keep overwriting three registers, which are replicated values.
 `registers.attempts` records every write. A consistency error is a lost write, or a rejected write
@@ -165,7 +165,7 @@ async def test_killing_one_node_at_a_time_loses_no_write_and_no_term_has_two_lea
 
 
 async def test_two_nodes_that_lose_their_state_together_continue_from_the_leader(tmp_path):
-    """The nodes have no journal, so both followers restart empty."""
+    """The nodes keep no state on disk, so both followers restart empty."""
     async with three_running_nodes(tmp_path) as nodes:
         await nodes.create_namespace_with_retries("kept")
         _, others = await nodes.leader_and_followers()

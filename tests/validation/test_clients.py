@@ -3,6 +3,9 @@
 The working folder was written by `shard-coordinator init`: `n1/` (`NODE`) has the node's files, and
 `clients/` the clients' tokens. A running node rereads changed files by itself. `cluster check`
 exits with 1 for a warning.
+
+`reported_faults` is the text of the problems that a node reports to `cluster check`. A test revokes
+a token by commenting out its line in `tokens.toml`.
 """
 
 import asyncio

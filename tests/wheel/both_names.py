@@ -1,6 +1,8 @@
 """Input for mypy: the documented modules have the same types under both import names.
 
-The kit can be imported as `shard_coordinator` or as `client`. This file is never executed.
+The kit can be imported as `shard_coordinator` or as `client`. `python -m tests.wheel` type-checks
+this file against the installed wheel, with a sample of names from those modules. It is never
+executed.
 """
 
 from typing import assert_type

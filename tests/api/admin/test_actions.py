@@ -114,7 +114,7 @@ async def test_a_malformed_or_misspelled_dry_run_flag_is_rejected(api: ApiClient
 @pytest.mark.parametrize(
     "data",
     [
-        b'{"reason":"a","reason":"b"}',
+        b'{"reason":"a","reason":"b"}',  # a repeated field
         b'{"reason":"' + b"r" * 1025 + b'"}',
         b'{"reason":1}',
         b'{"reason":null}',

@@ -3,6 +3,9 @@
 `tokens` is the node's tokens file: `add` and `revoke` rewrite it, and `bearer(label)` returns a
 token's `Authorization` header. A node watches that file, and `node.reload()` forces a read. It then
 logs `tokens_read`, or `tokens_kept` if the file is invalid.
+
+A token's *label* is its name in that file, and its *scope* lists the namespaces, executor names or
+hosts for which it may act.
 """
 
 import asyncio
@@ -155,7 +158,7 @@ async def test_invalid_file_keeps_the_previous_tokens(
     caplog.set_level(logging.INFO)
     for corrupt in (
         lambda: tokens.path.write_text("[tokens"),
-        lambda: tokens.path.chmod(0o644),
+        lambda: tokens.path.chmod(0o644),  # a file that others can read is refused
         tokens.path.unlink,
     ):
         caplog.clear()
@@ -195,6 +198,7 @@ async def test_repeated_failures_get_429_but_valid_tokens_still_work(
     responses = [await pause_balancer(api, invalid_token) for _ in range(FAILURES_MAX + 5)]
     assert [response.status for response in responses] == [401] * FAILURES_MAX + [429] * 5
     assert int(responses[-1].headers["Retry-After"]) > 1
+    # A rejected caller learns nothing about the cluster.
     assert not {"X-Cluster-Id", "X-Leader"} & set(responses[-1].headers)
     assert (await pause_balancer(api, tokens.bearer("boss"))).status == 200
     rejections = node.store.stats.rejected

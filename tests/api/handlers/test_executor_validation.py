@@ -4,6 +4,9 @@
 namespace. `api.join` and `api.heartbeat` simulate an executor, as the incarnation `<executor>-a`
 unless a test names another. A heartbeat lists running shards in `shards`, and stopped ones that it
 wants to recover in `last_held`. Epochs and sequence numbers must be below 2**53.
+
+`response.invalid_field` is the field that the first error names. In it, `[...]` stands for any key
+of a map.
 """
 
 import math

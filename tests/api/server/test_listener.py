@@ -136,7 +136,8 @@ def test_accepting_pauses_while_descriptors_are_exhausted(
             async with asyncio.timeout(PATIENCE_S):
                 assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
             writer.close()
-        # It logs each failed attempt, and pauses after it instead of spinning.
+        # It logs each failed attempt, and pauses after it instead of spinning. So there is one
+        # record per pause, with a margin of two.
         assert len(caplog.records) <= 2 + (time.monotonic() - started_at) / acceptor.PAUSE_S
 
     uvloop.run(scenario())

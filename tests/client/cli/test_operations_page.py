@@ -2,6 +2,9 @@
 
 The test builds the fleet that the page describes, runs each command, and compares the output after
 masking times and ids. `make rewrite` sets REWRITE, which replaces outdated output in the page.
+
+`cluster` is a real node that the tests share, and `operator` is a client of it. A second test keeps
+each task on the page to two commands.
 """
 
 import asyncio
@@ -126,7 +129,7 @@ def example_executor(cluster, name, number, is_set_up):
         host=f"host-{number}",
         address=f"10.0.0.{number}:7933",
         on_start=start,
-        leave_timeout_s=0.05,
+        leave_timeout_s=0.05,  # so that the test ends quickly
     )
 
 

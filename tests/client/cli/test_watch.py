@@ -35,7 +35,7 @@ async def test_watch_refreshes_on_events(cluster, operator, namespace, monkeypat
         states.append((await session.operator.shard(namespace, "a")).state)
         if states[-1] == "parked":
             raise StopWatchingError
-        await operator.drain_shard(namespace, "a", reason="poison")
+        await operator.drain_shard(namespace, "a", reason="poison")  # parks it, which is an event
 
     cli_session = Session(Settings(tuple(cluster.endpoints), namespace), operator)
     with pytest.raises(StopWatchingError):

@@ -1,4 +1,4 @@
-"""What heartbeats tell the leader about an executor's capacity and its unfinished starts.
+"""Heartbeats report capacity and unfinished starts, and an outdated response renews no lease.
 
 The field `starting` lists the shards whose start is queued or running. It is newer than the
 released API, so an executor sends it only to a leader that responds with `accepts_starting`.

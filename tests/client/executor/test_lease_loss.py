@@ -9,6 +9,9 @@ While `fake.heartbeat_override` or `poll_override` is set, it is the response to
 `fake.clock.skip` advances the lease's clock without running timers, like a paused process.
 `callback_log` records the start and stop callbacks and the `Shard` handles that they receive. A
 handle's `may_act()` says whether the executor may work on the shard now.
+
+`fake.assign` replaces all of the executor's assignments. `leave_timeout_s` limits the time that an
+executor takes to exit, and is short so that tests end quickly during an outage.
 """
 
 import asyncio
@@ -229,6 +232,8 @@ async def test_a_closed_incarnation_stops_continued_shards(fake, callback_log):
 
 
 async def test_a_superseded_executor_ends(fake, callback_log):
+    """An executor is superseded when another process has joined under its name."""
+
     async def run_executor():
         async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
             await run_outage_until_continued(fake, executor)

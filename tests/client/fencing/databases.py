@@ -1,7 +1,9 @@
 """A test database with a `SqlFence`, and the decorator that selects the kinds of database.
 
-`SqlFence.admit` records a shard's epoch in the caller's transaction, and rejects a lower one.
-`kind` is "sqlite", "postgresql" or "mariadb".
+The fencing tests use it to check that SQL databases reject a shard's former owner. `SqlFence.admit`
+takes a *token*, which is a shard and an epoch. It records the epoch in the caller's transaction,
+and rejects a lower one. `kind` is "sqlite", "postgresql" or "mariadb", and the `db` fixture in
+`conftest.py` builds a `Database` of that kind.
 """
 
 import contextlib
@@ -33,9 +35,10 @@ class Database:
     def __init__(self, kind, login):
         self.kind, self.login = kind, login
         self.connections = contextlib.ExitStack()
+        """The fixture exits this stack, which closes every connection."""
         self.paramstyle = "qmark" if kind == "sqlite" else "pyformat"
         if kind == "mariadb":
-            # With a wrapped cursor, only this syntax tells the fence which server it has.
+            # The fence cannot detect the server behind a `WrappedCursor`, so name its syntax.
             self.fence = SqlFence(self.paramstyle, insert_verb="INSERT IGNORE", insert_clause="")
         else:
             self.fence = SqlFence(self.paramstyle)
@@ -77,7 +80,7 @@ class Database:
 
 
 class WrappedCursor:
-    """Hides the driver and offers only the `Cursor` protocol."""
+    """Hides the driver from the fence, and offers only the three members that a fence needs."""
 
     def __init__(self, cursor):
         self._cursor, self.execute, self.fetchone = cursor, cursor.execute, cursor.fetchone

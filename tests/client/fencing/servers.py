@@ -1,4 +1,8 @@
-"""Starts temporary PostgreSQL, MariaDB and Redis servers on loopback."""
+"""Starts temporary PostgreSQL, MariaDB and Redis servers on loopback.
+
+The fencing tests use them, through the fixtures in `conftest.py`, to check that real stores reject
+the writes of a shard's former owner.
+"""
 
 import contextlib
 import os
@@ -106,6 +110,7 @@ def postgresql():
         def connect():
             return psycopg.connect(**login, dbname="postgres", autocommit=True)
 
+        # SIGQUIT is an immediate shutdown that also ends the child processes.
         with running_server(folder, command, connect, stop_signal=signal.SIGQUIT):
             with connect() as connection:
                 connection.execute("CREATE DATABASE fence")  # the default for this user
@@ -134,14 +139,16 @@ def mariadb():
         run_initializer(folder, [install, *options, "--skip-test-db"])
         login = {"host": HOST, "port": port, "user": USER, "password": PASSWORD}
         options += [f"--bind-address={HOST}", f"--port={port}", f"--socket={folder}/socket"]
-        # From MariaDB 11.6 on, this would turn a stale snapshot into a server error.
-        options += ["--loose-innodb-snapshot-isolation=OFF", f"--init-file={folder}/setup"]
+        # From MariaDB 11.6 on, snapshot isolation would turn a stale snapshot into a server error.
+        options += ["--loose-innodb-snapshot-isolation=OFF"]
+        options += [f"--init-file={folder}/setup"]
         with running_server(folder, [server, *options], lambda: pymysql.connect(**login)):
             yield login
 
 
 @contextlib.contextmanager
 def redis_server():
+    """Run a server that saves nothing to disk, and yield its port."""
     server = find_program("redis-server", "redis-server")
     with folder_and_port() as (folder, port):
         command = [server, "--bind", HOST, "--port", str(port), "--save", ""]

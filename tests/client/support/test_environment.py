@@ -1,4 +1,8 @@
-"""Clients created without endpoints take their connection settings from `SHARDCTL_*` variables."""
+"""Clients created without endpoints take their connection settings from `SHARDCTL_*` variables.
+
+A `transport` sends a client's HTTP requests, `scripted_server` stands in for a node, and `blocking`
+has the kit's clients for programs without asyncio.
+"""
 
 import asyncio
 import os

@@ -1,6 +1,8 @@
 """A restore leaves running shards alone, returns others to their owners, and raises epochs.
 
-A backup holds each namespace's policy, shards and operator actions.
+A backup is a file with each namespace's policy, shards and operator actions, and a *restore* writes
+them back to a cluster. `replace_with_empty_cluster` loses all of the coordinator's state while
+executors keep running. `import_shards` adds shards with their pins, parks and preferred owners.
 
 `LocalCluster` is an in-process coordinator on virtual time. `cluster.place({key: executor})`
 creates shards and moves them there, and `cluster.elect()` replaces the leader. `drain_shard` parks

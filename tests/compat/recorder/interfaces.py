@@ -1,7 +1,8 @@
 """Records the names and signatures that programs and operators depend on.
 
-Runs inside an unpacked release. `test_interfaces.py` and `test_openapi.py` compare the result with
-the current code.
+It runs inside an unpacked release, and the result of each `record_` function is saved as a JSON
+file. `test_interfaces.py` and `test_openapi.py` compare those files with the current code, to find
+changes that would break users. `describe` turns code into plain data.
 """
 
 import ast
@@ -29,6 +30,7 @@ SERVER_COMMANDS = ("--help", "token new --help", "dev --help", "demo --help", "i
 
 
 def record_interfaces():
+    """Describe what operators use: commands, settings, metrics and logs."""
     modules = describe.import_modules("coordinator", "shard_coordinator")
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     return {
@@ -37,7 +39,12 @@ def record_interfaces():
         "settings": describe.settings_keys(Settings),
         "tokens": describe.settings_keys(TokenEntry),
         "metrics": describe.metric_labels(
-            PREFIX, counter=COUNTERS, gauge=GAUGES, histogram=HISTOGRAMS, info=OTHERS
+            # `OTHERS` holds the `build_info` metric.
+            PREFIX,
+            counter=COUNTERS,
+            gauge=GAUGES,
+            histogram=HISTOGRAMS,
+            info=OTHERS,
         ),
         "loggers": describe.logger_names(modules),
         "log_events": sorted(_log_events(modules)),
@@ -46,7 +53,7 @@ def record_interfaces():
 
 
 def _log_events(modules):
-    """Return the event names and keys in the format strings of all logging calls."""
+    """Return the event names and keys of all logging calls, whose format is `EVENT KEY=%s ...`."""
     events = set()
     for node in describe.syntax_nodes(modules):
         if isinstance(node, ast.Call) and node.args and getattr(node.func, "attr", "") in LOG_CALLS:
@@ -55,6 +62,7 @@ def _log_events(modules):
 
 
 def record_openapi():
+    """Return the OpenAPI document of the HTTP API, without its descriptions."""
     full = json.loads(document(ROUTES))
     return describe.without_prose({key: full[key] for key in ("paths", "components", "security")})
 

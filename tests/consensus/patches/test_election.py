@@ -4,6 +4,8 @@ A patch is one of our corrections to PySyncObj, the Raft library. `without` omit
 the defect that each corrects. `Harness` runs member n1 of three on a manual clock, and the test
 plays n2 and n3. Its `engine` is the Raft library's object, with the term and the log. An append
 makes its sender, by default n2, the leader that n1 follows.
+
+`harness.advance` runs n1's timers as time passes, whereas adding to `harness.now` runs none.
 """
 
 import pytest
@@ -199,6 +201,9 @@ def test_a_broken_link_to_another_follower_starts_nothing():
     harness.raft.link_closed("n3")
     harness.advance(0.2, step_s=0.01)
     assert harness.take_sent("n2", "pre_vote") == []
+
+
+# A node that is not the leader.
 
 
 def test_a_follower_refuses_to_propose_at_once():

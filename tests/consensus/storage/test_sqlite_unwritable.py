@@ -2,6 +2,8 @@
 
 A journal is a node's Raft state on disk. Each Raft step commits one `Batch` to it. `opened_journal`
 yields the file and the state recovered from it.
+
+`copy_as_if_killed` copies the files of an open journal, as a crash would leave them.
 """
 
 import contextlib
@@ -21,10 +23,11 @@ from tests.consensus.storage.journals import (
 def test_a_commit_on_a_full_disk_is_atomic_and_retryable(tmp_path):
     with opened_journal(tmp_path) as (file, _):
         file.commit(Batch(entries=make_entries(first=1, count=3), term_and_vote=(1, None)))
+        # Simulate a full disk, by letting the database grow by only two pages.
         (pages,) = file._db.execute("pragma page_count").fetchone()
         file._db.execute(f"pragma max_page_count = {pages + 2}")
         large = Batch(entries=make_entries(first=4, count=300, size=500), term_and_vote=(2, "n2"))
-        for _ in range(2):
+        for _ in range(2):  # a retry fails in the same way
             with pytest.raises(DiskUnwritable, match="full"):
                 file.commit(large)
         copy = copy_as_if_killed(tmp_path, tmp_path.with_name("full"))

@@ -1,4 +1,4 @@
-"""The controller keeps shards within their pools.
+"""The controller keeps shards within their pools, and tells operators what each pool lacks.
 
 A pool ties shards to the executors of some zones. An executor's zone is the first two letters of
 its name here, and shards in no named pool belong to the pool "default". The policy's `high_mark` is
@@ -76,6 +76,7 @@ def test_a_new_pool_gets_its_shards_by_handoff_once_it_has_an_executor():
     # Without pools or ceilings, the leader builds no index of them.
     assert world.soft_state.limits.index is None
     since = world.now
+    # `drain_in_flight` limits the concurrent handoffs of required moves.
     change_policy(world, pools=(EU_POOL,), drain_in_flight=1)
     # No executor is in the pool's zone yet, so its shards keep running where they are.
     world.run_for(seconds=5)
@@ -128,6 +129,7 @@ def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override
     world = world_with_executors(
         ["eu1", "us1", "us2"], shards=0, pools=(EU_POOL,), max_shards_per_executor=2
     )
+    # An import adds shards from an operator's file, and may name an owner for each.
     # The owner that the import names for each shard. The executor "late" never joins.
     imported_owners = {"0": "us1", "a": "us2", "b": "us2", "c": "us2", "d": "late"}
     shards = tuple(
@@ -154,6 +156,7 @@ def test_an_imported_owner_is_only_a_preference_that_pools_and_ceilings_override
 
 
 def executors_needed_by_pool(world: World):
+    """The number of executors that each pool needs to stay within its ceiling and high mark."""
     return {pool: status.needed for pool, status in status_by_pool(world).items()}
 
 

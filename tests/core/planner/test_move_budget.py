@@ -1,7 +1,7 @@
 """The move budget: a token bucket that lets a fraction of a namespace's shards move per window.
 
 With the settings here, 1,000 shards allow 10 moves per 60 s, or one every 6 s. `take` returns how
-many of the requested moves are granted.
+many of the requested moves are granted. A *swap* exchanges two shards between two executors.
 """
 
 import pytest

@@ -7,6 +7,11 @@ one executor. A plan has the fleet's statistics `before` and `after` its moves, 
 possible balance in `bound`.
 
 `plan_idle_levelling` evens out shard counts by moving shards that have almost no load.
+
+A `Fleet` is the planner's input: executors and the shards of each. An executor `is_source` if it
+may give up shards. A *cooldown* keeps a shard in place after a move. `bound.max` is the lowest
+possible utilisation of the hottest executor, and a *dominant* shard is so heavy that it is best run
+alone.
 """
 
 import random

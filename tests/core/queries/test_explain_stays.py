@@ -74,7 +74,10 @@ def test_balancing_by_load_does_not_move_a_shard_that_reports_none() -> None:
 
 
 def world_rebalancing_without_loads() -> World:
-    """e1 has 12 shards that report no load. e2 has joined, and an operator requests a rebalance."""
+    """e1 has 12 shards that report no load. e2 has joined, and an operator requests a rebalance.
+
+    Such a request is *urgent*: the next step starts balancing, however small the imbalance.
+    """
     world = settled_world(executors=1, shards=12, load_of=lambda _key: None).run_for(seconds=20)
     world.add_executor("e2")
     world.run_for(seconds=1)
@@ -89,7 +92,7 @@ def test_a_requested_rebalance_is_explained_as_urgent() -> None:
 def test_without_loads_an_executor_with_as_many_shards_is_ruled_out() -> None:
     world = world_rebalancing_without_loads().run_for(seconds=120)
     (rejected,) = explain_shard(world, "0").elsewhere
-    assert rejected.rule is RejectionRule.NOT_COLDER
+    assert rejected.rule is RejectionRule.NOT_COLDER  # it is at least as utilised as the owner
 
 
 def test_without_loads_the_result_of_a_pass_is_measured_in_shards() -> None:

@@ -51,6 +51,7 @@ def test_shard_stats_show_load_and_cooldown() -> None:
     state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
     soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 2.0})))
+    # A cooldown is the time for which the balancer leaves a shard in place after a move.
     soft.balancer.start_cooldown("0", seconds=30, now=NOW)
     measured, unmeasured = (shard_stats(soft, key, NOW + 10) for key in ("0", "1"))
     assert measured.load == pytest.approx(2.0)
@@ -87,6 +88,7 @@ def test_balance_status_counts_the_load_but_not_the_capacity_of_a_draining_execu
 
 
 def test_balance_status_reports_stale_loads() -> None:
+    """The status is stale while too few loads are known to balance by load."""
     state = state_with(executors=3, shards=6, policy=balancer_policy(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
     assert balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale

@@ -3,6 +3,9 @@
 A namespace here is fixed if it is built with shards, unless `kind` says otherwise. `state_with`
 gives the shards "0", "1", … to the executors e1, e2, … in turn. An outcome's `count` is the number
 of shards that the command affected. An unchanged revision shows that a command had no effect.
+
+`duties_by_key` says whether an executor must "run" or "release" (stop) each of its shards.
+`close_incarnation` removes an executor, and gives its shards to the `new_owners`, if any.
 """
 
 from coordinator.core.commands import Reason

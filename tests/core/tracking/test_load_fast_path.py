@@ -3,6 +3,10 @@
 It updates the executor's whole block of loads at once. It returns False if the report needs the
 general path, `record_loads`. `take_changed` returns the executors whose means may have changed
 since its last call. Executors are named "e" and "f", and shards "a" to "c".
+
+A *report* is the loads in one heartbeat. The tracker keeps a smoothed mean of each shard's load
+over `horizon_s`, and stores one executor's means together in a *block*. *Fast path* here means this
+shortcut, and is unrelated to HTTP. `gained` names shards that were added since the last report.
 """
 
 import pytest

@@ -1,7 +1,7 @@
 """A namespace's soft state follows its policy and is freed with it.
 
 The `Controller` keeps one `SoftState` per namespace. `state_with` builds a replicated state with
-one namespace.
+one namespace. `NOW` is a time on the leader's monotonic clock, and `AT_MS` one on the wall clock.
 """
 
 from itertools import pairwise
@@ -21,6 +21,7 @@ def test_a_policy_change_reaches_smoothing_and_budget() -> None:
     apply_ok(state, cmd.set_policy(balancer_policy(smoothing_horizon_s=7.0, move_budget_ratio=0.5)))
     controller.step(state, NOW, AT_MS)
     soft = controller.soft_state(namespace_of(state), NOW)
+    # These are the period over which loads are smoothed, and the share of shards that may move.
     assert (soft.loads.horizon_s, soft.balancer.budget.ratio) == (7.0, 0.5)
 
 
@@ -43,7 +44,7 @@ def test_the_controller_is_idle_after_its_only_namespace_is_deleted() -> None:
 
 
 def test_soft_state_is_freed_in_slices() -> None:
-    shards = 2 * FREE_MAX
+    shards = 2 * FREE_MAX  # one slice frees the loads of at most `FREE_MAX` shards
     state = state_with(executors=1, shards=shards)
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)

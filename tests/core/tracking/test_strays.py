@@ -239,6 +239,7 @@ def apply_harmless_event(world: World, rng: random.Random) -> None:
     key = rng.choice(sorted(world.namespace.shards))
     match rng.randrange(7):
         case 0:
+            # If its death is proven, the new incarnation need not wait for the old lease.
             executor.restart(is_proven_dead=rng.random() < 0.5)
         case 1:
             executor.is_partitioned = not executor.is_partitioned
@@ -247,7 +248,7 @@ def apply_harmless_event(world: World, rng: random.Random) -> None:
         case 3 if executor.is_alive:
             executor.crash(world.now)
         case 4:
-            executor.fails_to_start ^= {key}
+            executor.fails_to_start ^= {key}  # breaks or repairs the start of this shard
         case _:
             world.state.apply(cmd.move_shard(key, target=executor.name))
 

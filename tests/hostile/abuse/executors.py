@@ -1,4 +1,9 @@
-"""Well-behaved executors that record their heartbeat latency."""
+"""Well-behaved executors that record their heartbeat latency.
+
+The abuse benchmark (`python -m tests.hostile.abuse`) overloads a local cluster with bad requests,
+and uses these executors to measure how well legitimate clients are still served. They only send
+heartbeats, and run no shards.
+"""
 
 import asyncio
 import ssl
@@ -12,6 +17,7 @@ EXECUTORS: Final = 40
 SHARDS: Final = 20_000
 """In total; enough to make the routing table expensive to serve."""
 HEARTBEAT_INTERVAL_S: Final = 0.25
+"""How often each executor really sends. The policy asks for only one heartbeat in 2 s."""
 LEASE_S: Final = 10.0
 REQUEST_TIMEOUT_S: Final = 5.0
 
@@ -31,7 +37,7 @@ class HonestExecutors:
         self._namespace_url = f"{url}/v1/namespaces/{namespace}"
         self._log = HeartbeatLog()
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
+            connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),  # True is the default
             timeout=aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S),
         )
         self._tasks: list[asyncio.Task[None]] = []
@@ -61,7 +67,7 @@ class HonestExecutors:
             return dict((await response.json())["owners"]) if response.status == 200 else {}
 
     async def count_lost_executors(self) -> int:
-        """Return the number of expired leases reported by the coordinator."""
+        """Return how often the coordinator has reported an executor as lost or evicted."""
         url = f"{self._namespace_url}/events?kind=executor_lost,executor_evicted&limit=1000"
         async with self._session.get(url) as response:
             return len((await response.json())["events"])
@@ -90,7 +96,8 @@ class HonestExecutors:
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 self._log.errors.append(f"{type(error).__name__} {error}")
             self._log.latencies_s.append(time.monotonic() - sent_at)
-            # Keep each executor's phase, or one stall would synchronize all later heartbeats.
+            # Skip the missed intervals but keep this executor's offset from the others, or one
+            # stall would synchronize all later heartbeats.
             late_s = time.monotonic() - due
             due += HEARTBEAT_INTERVAL_S * (1 + max(0, int(late_s / HEARTBEAT_INTERVAL_S)))
             await asyncio.sleep(due - time.monotonic())

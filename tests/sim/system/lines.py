@@ -1,5 +1,9 @@
 """Builds the lines of scripts that tests write by hand: faults and operator actions.
 
+A *script* lists what happens in one run of the system simulation, and a *line* is one `Event` of
+it, which begins at `at_s` simulated seconds. A duration whose name ends in `leases` is a multiple
+of the lease.
+
 `injector.py` and `actions.py` carry the lines out. A line has only two general parameters, `span_s`
 and `fraction`, so these functions convert their arguments to what each kind expects.
 """
@@ -15,6 +19,7 @@ the place of one that the action ignores."""
 
 
 def _line(kind, *names, at_s, span_s=1.0, fraction=0.0) -> Event:
+    # `scripted.py` numbers the lines when it builds the script.
     return Event(number=0, at_s=at_s, kind=kind, names=names, span_s=span_s, fraction=fraction)
 
 
@@ -81,6 +86,7 @@ def delay_messages(*, sender, receiver, up_to_leases, at_s, for_s):
 
 
 def close_leader_api(*, at_s, for_leases):
+    """Close the leader's HTTP port. Raft is unaffected."""
     return _line("close_leader_api", at_s=at_s, span_s=for_leases)
 
 
@@ -113,6 +119,7 @@ def crash_all_nodes(*, at_s, down_s=0.05):
 
 
 def restart_node_empty(node, *, at_s, down_s=0.5):
+    """Here and below, a node that restarts *empty* has lost all of its state."""
     return _line("wipe_node", node, at_s=at_s, span_s=2 * down_s)
 
 
@@ -125,6 +132,7 @@ def restart_two_nodes_empty(*, survivor, at_s, down_s=0.05):
 
 
 def restart_two_followers_empty_with_bootstrap(*, at_s, down_s=0.05):
+    """They restart with `--bootstrap`, the option for founding a new cluster."""
     # A high `fraction` selects this variant, in which the named node does not choose the survivor.
     return _line("wipe_two", "n1", at_s=at_s, span_s=2 * down_s, fraction=1.0)
 
@@ -135,6 +143,7 @@ def restart_all_nodes_empty_with_clocks_set_back(*, at_s, down_s=0.05):
 
 def restore_old_journals(*, copied_at_s, age_leases, down_leases=0.0):
     """Copy the nodes' disks, and `age_leases` later restart all nodes from the copies."""
+    # The nodes stay down for `2 * fraction` leases.
     return _line(
         "restore_old_journals", at_s=copied_at_s, span_s=age_leases, fraction=down_leases / 2
     )
@@ -169,10 +178,12 @@ def deploy_executor(executor, *, at_s):
 
 
 def start_second_process(executor, *, at_s):
+    """Start another process under the same executor name, as a faulty supervisor might."""
     return _line("duplicate_executor", executor, at_s=at_s)
 
 
 def replace_lock_file_with_copy(executor, *, at_s):
+    """An executor locks this file while it lives. The unlocked copy suggests that it has died."""
     # A high `fraction` would leave no copy.
     return _line("replace_lock", executor, at_s=at_s, fraction=0.0)
 

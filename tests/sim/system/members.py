@@ -1,7 +1,8 @@
 """Adds and removes nodes through the operator API, one at a time, while other faults go on.
 
-A `NodeHost` is the simulated machine of a node, whose `node` is None while it is down. A new member
-is first only listed, and becomes a voter once it has caught up.
+The fault injector of the system simulation calls `toggle` when its script asks for a change of the
+Raft members. A `NodeHost` is the simulated machine of a node, whose `node` is None while it is
+down. A new member is first only listed, and becomes a voter once it has caught up.
 """
 
 import asyncio
@@ -70,7 +71,7 @@ class MemberChanges:
 
     async def _remove(self, operator: Operator, host: NodeHost) -> None:
         """Repeat the request until some node has committed the removal, then kill the process."""
-        host.is_being_removed = True
+        host.is_being_removed = True  # so that its exit on removal does not fail the seed
         while all(host.name in member_list.addresses for member_list in self._committed_lists()):
             with contextlib.suppress(ShardCoordinatorError):
                 await operator.remove_member(host.name)
@@ -92,5 +93,6 @@ class MemberChanges:
         return [member_list for member_list in lists if member_list.version == self._version]
 
     def _write_peers_setting(self, host: NodeHost) -> None:
+        """List the current members in the settings with which the node will next start."""
         peers = {member.name: self._addresses[member.name] for member in self.members}
         host.settings = replace(host.settings, node=replace(host.settings.node, peers=peers))

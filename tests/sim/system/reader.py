@@ -1,6 +1,8 @@
 """A simulated client that makes linearizable lookups on random nodes.
 
-`ReplicaChecker` checks that no result is older than the state at the time of the request.
+It runs in the system simulation as a `Program`, whose `main` is started on a simulated machine. A
+linearizable lookup must show a state no older than the one at the time of the request. `begin_read`
+notes that state, and the `ReplicaChecker` compares the result with it.
 """
 
 import asyncio
@@ -19,6 +21,7 @@ PAUSE_MAX_S: Final = 0.5
 TIMEOUT_S: Final = 4.0
 """Long enough for most paused nodes to resume and respond."""
 NO_OWNER: Final = ("shard_unassigned", "shard_parked", "shard_not_found")
+"""The errors that say that a shard has no owner. Any other error leaves nothing to check."""
 
 
 class LinearizableReader(Program):

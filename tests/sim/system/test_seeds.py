@@ -30,9 +30,9 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert summary["crashes"] > 15
     assert summary["partitions"] > 8
     assert summary["moves"] > 30
-    assert summary["actions"] > 30
-    assert summary["responses"] > 1500
-    assert summary["terms"] > 10
+    assert summary["actions"] > 30  # of the operator
+    assert summary["responses"] > 1500  # HTTP responses that clients received
+    assert summary["terms"] > 10  # Raft terms
     # Checked linearizable lookups, comparisons of replicas, and stops that saved their state.
     assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
 
