@@ -75,7 +75,7 @@ def _even_bound(
     remaining = total
     dominant_count = 0
     for load, _ in heaviest[:-1] if len(heaviest) == executors else heaviest:
-        if load <= remaining / (executors - dominant_count) * (1.0 + _ROUNDING):
+        if load <= (remaining + _ROUNDING * total) / (executors - dominant_count):
             break
         remaining -= load
         dominant_count += 1

@@ -39,6 +39,9 @@ _LIGHT_CANDIDATES = 64
 # no such limit, hundreds of very light shards would delay the relief of an executor.
 _UNCONNECTED_GAIN = 0.1
 
+# A lower score can be the rounding error of a move that gains nothing, and of its reverse too.
+_ROUNDING_SCORE = 1e-12
+
 # Work (see incremental.py) of one search and of one swap candidate.
 _STEP_WORK = 200
 _SWAP_WORK = 10
@@ -304,7 +307,7 @@ def score_threshold(gap: float, typical: float) -> float:
     """
     ideal = gap / 2.0
     shard = min(ideal, typical)
-    return 2.0 * shard * (gap - shard)
+    return max(2.0 * shard * (gap - shard), _ROUNDING_SCORE)
 
 
 def typical_shard(state: WorkingState) -> Incremental[float]:

@@ -245,8 +245,9 @@ def test_no_plan_beats_its_bound(fleet: Fleet, gaps) -> None:
     capacities=st.lists(st.sampled_from([0.25, 1.0, 1.0, 2.0, 5.0]), min_size=1, max_size=6),
     owner_indexes=st.lists(st.integers(0, 5), min_size=30, max_size=30),
 )
-# These tiny loads are subnormal floats, and vanish when added to the first.
+# These tiny loads vanish when added to the first. Those of 2e-311 are subnormal floats.
 @example(shard_loads=[1.0, 2e-311, 2e-311], capacities=[0.25, 1.0], owner_indexes=[0] * 30)
+@example(shard_loads=[1.0, 1e-20, 1e-20], capacities=[1.0, 1.0, 1.0], owner_indexes=[0] * 30)
 def test_no_random_placement_beats_the_bound_under_any_capacities(
     shard_loads, capacities, owner_indexes
 ) -> None:

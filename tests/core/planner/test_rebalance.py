@@ -123,6 +123,12 @@ def test_a_small_gap_is_not_closed_with_many_very_light_shards() -> None:
     assert plan_tuning(gap_of_8_percent).stop is StopReason.LEVEL
 
 
+def test_a_move_that_only_exchanges_two_loads_is_not_planned() -> None:
+    """Moving the 0.1 to b gains only a rounding error, so the next plan would move it back."""
+    fleet = fleet_with_loads(a=[1, 0.1], b=[1])
+    assert plan_tuning(fleet, start_gap=0.0, stop_gap=0.0).moves == ()
+
+
 def test_a_single_executor_is_level() -> None:
     plan = plan_tuning(fleet_with_loads(a=[5, 5, 5]))
     assert plan.stop is StopReason.LEVEL
