@@ -109,7 +109,7 @@ class SimulatedFleet:
         return [
             process
             for process in self.live_executors
-            if not process.is_retiring  # leaving or drained
+            if not process.is_leaving_or_drained
             and process.name not in self.workload.failing_executors
         ]
 
@@ -203,7 +203,7 @@ class SimulatedFleet:
         except errors.Conflict as error:
             self._unmet_requirements.append(f"the drain was refused: {error}")
         else:
-            process.is_retiring = True  # no longer expected to carry load
+            process.is_leaving_or_drained = True  # no longer expected to carry load
 
     def mark_event(self, description: str) -> None:
         """Mark an event of the scenario. Deadlines count from the last, figures from the first."""

@@ -99,7 +99,7 @@ class ExecutorProcess:
         self.start_count = 0
         """How many shard starts it has completed."""
         self.joined_at = math.inf  # until it has joined
-        self.is_retiring = False
+        self.is_leaving_or_drained = False
         """Whether it is leaving or drained, and so not expected to carry load. The harness sets it
         for a drain. This is unrelated to retiring a shard."""
         self.is_killed = False
@@ -160,7 +160,7 @@ class ExecutorProcess:
 
     def terminate(self) -> None:
         """Leave as on SIGTERM; `task` ends when it has left."""
-        self.is_retiring = True
+        self.is_leaving_or_drained = True
         self._terminated.set()
 
     def kill(self) -> None:

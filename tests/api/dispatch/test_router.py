@@ -136,4 +136,4 @@ async def test_few_resources_are_tried_for_any_path(index, monkeypatch):
             make_mocked_request(route.method, route.path.replace("{", "").replace("}", ""))
         )
         # Only routes with the same number of segments and a matching last one are tried.
-        assert tries <= 6, route.path
+        assert 1 <= tries <= 6, route.path

@@ -42,7 +42,7 @@ async def test_no_token_is_logged_or_put_into_the_environment(token_path, caplog
         with pytest.raises(errors.ShardCoordinatorError) as raised:
             await operator.namespaces()
     assert TOKEN not in caplog.text + repr(raised.value) + str(raised.value)
-    assert "SHARDCTL_TOKEN" not in os.environ
+    assert [name for name, value in os.environ.items() if TOKEN in value] == []
 
 
 def test_token_and_token_file_are_mutually_exclusive(token_path):

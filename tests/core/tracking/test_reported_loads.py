@@ -135,6 +135,7 @@ def test_resetting_an_executor_forgets_its_reported_keys() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     report_loads(state, soft, {"0": 1.0})
+    assert "e1" in soft.reports.keys
     soft.reports.reset("e1")
     assert "e1" not in soft.reports.keys
 

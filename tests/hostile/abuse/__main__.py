@@ -67,12 +67,12 @@ async def sample_usage(pid: int, usages: list[Usage]) -> None:
 
 
 async def count_long_polls(nodes: Nodes, url: str) -> float:
-    """Return the number of open long polls from the node's metrics, or -1 if they lack it."""
+    """Return the number of open long polls from the node's metrics."""
     _, output = await nodes.request("GET", f"{url}/metrics", timeout_s=RECOVERY_S)
     for line in output.decode().splitlines():
         if line.startswith("shard_coordinator_watch_waiters "):
             return float(line.split()[1])
-    return -1.0
+    raise RuntimeError(f"{url}/metrics has no count of long polls")
 
 
 async def seconds_until(condition: Callable[[], Any], timeout_s: float) -> float | None:
@@ -112,7 +112,7 @@ async def measure(
                 # Each executor keeps one extra connection that it opened while responses were slow.
                 return (
                     read_usage(pid).files <= initial_usage.files + EXECUTORS
-                    and await count_long_polls(nodes, url) <= 0
+                    and await count_long_polls(nodes, url) == 0
                 )
 
             recovered_s = await seconds_until(has_released_resources, RECOVERY_S)
