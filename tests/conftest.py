@@ -2,7 +2,7 @@
 
 import logging
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import settings
@@ -28,6 +28,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--screenshots", metavar="DIR", help="save dashboard screenshots in DIR")
     parser.addoption("--axe", metavar="FILE", help="path to axe.min.js, for accessibility tests")
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
+    """Use one process more than there are cores, because tests wait for a quarter of their time."""
+    return (yield) + 1
 
 
 @pytest.hookimpl(trylast=True)  # after -m and -k have made their selection
