@@ -80,8 +80,8 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
     ):
         tenants = await _pick_tenant_names(http, hashed.url, sizes.skew_name_set_count)
         # Let the coordinator's balancer learn the loads from unmeasured traffic.
-        unused_seed = sizes.rounds  # the rounds use the seeds below this one
-        await _send_requests(http, sharded.url, tenants, sizes.skew_warm_up_s, seed=unused_seed)
+        warm_up_seed = sizes.rounds  # the rounds use the seeds below this one
+        await _send_requests(http, sharded.url, tenants, sizes.skew_warm_up_s, seed=warm_up_seed)
         for round_number in range(sizes.rounds):
             for column, deployment in {"Middleware": sharded, "nginx's hash": hashed}.items():
                 cpu_before_s = {pid: cpu_s([pid]) for pid in deployment.worker_pids}

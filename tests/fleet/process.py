@@ -100,8 +100,7 @@ class ExecutorProcess:
         """How many shard starts it has completed."""
         self.joined_at = math.inf  # until it has joined
         self.is_leaving_or_drained = False
-        """Whether it is leaving or drained, and so not expected to carry load. The harness sets it
-        for a drain. This is unrelated to retiring a shard."""
+        """If so, it is not expected to carry load. The harness sets this for a drain."""
         self.is_killed = False
         self._now: Final = cluster.now
         self._workload: Final = workload

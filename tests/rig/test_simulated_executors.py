@@ -28,11 +28,14 @@ async def test_a_crashed_executor_loses_its_lease_and_the_others_get_its_shards(
         async with running_simulated_group(group) as executors:
             await wait_until_they_own_all_shards(executors)
             crashed = max(executors, key=lambda executor: len(executor.epoch_by_shard))
+            old_epochs = dict(crashed.epoch_by_shard)
+            assert old_epochs
             crashed.crash()
             survivors = [executor for executor in executors if executor is not crashed]
             await wait_until_they_own_all_shards(survivors)
     new_epochs = {}
     for survivor in survivors:
         new_epochs |= survivor.epoch_by_shard
-    assert all(new_epochs[key] > old_epoch for key, old_epoch in crashed.epoch_by_shard.items())
+    assert all(new_epochs[key] > old_epoch for key, old_epoch in old_epochs.items())
+    # The benchmarks count a lease as lost once the executor's own deadline has passed.
     assert count_executors([crashed]).lost_lease == 1

@@ -4,8 +4,8 @@ The soak test (`python -m tests.soak`) runs a cluster under this churn for a lon
 leaks. A `Fleet` holds the real node and executor processes, an `operator`, and the `keys` of the
 shards that exist.
 
-The fleet can always tolerate them: at most one executor and one node are down, at most one drain is
-active, and most shards remain.
+The fleet can always tolerate the faults: at most one executor and one node are down, at most one
+drain is active, and most shards remain.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Forced recovery after two of three nodes and their disks are lost, with executors running.
 
-`--force-new-cluster ID` makes the surviving node continue from its journal under a new cluster ID,
-and the two empty nodes then join it.
+`--force-new-cluster OLD_ID` makes the surviving node continue from its journal under a new cluster
+ID, and the two empty nodes then join it.
 """
 
 import asyncio

@@ -3,7 +3,8 @@
 Routine balancing (fine tuning) moves only a few shards per minute, and uses smoothed loads, which
 lag behind a sudden change. An urgent rebalance starts after the fleet changes, at an operator's
 request, or when an executor has been saturated (at its capacity) for `SATURATED_S` or far above the
-others for `HOT_S`. `urgency.trigger` is set while one is in progress.
+others for `HOT_S`. `urgency.trigger` is set while one is in progress. Only a saturated or hot
+executor makes the controller discard outdated smoothed loads and measure again.
 
 The policy's `by` chooses what is evened out: load, shard count, or (AUTO) load if any is reported.
 `BudgetScope.ALL` applies the move budget to urgent moves too. `World` runs the real controller
@@ -130,7 +131,8 @@ def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_r
         world.run_for(seconds=300)
         counts.append(world.shard_counts["e1"])
     # The first rise moves two shards off e1. When the load falls, only one returns, because the
-    # smoothed loads include the time at high load. The second rise moves nothing.
+    # smoothed loads include the time at high load. With five shards, e1 does not count as hot after
+    # the second rise, so nothing moves.
     assert counts == [4, 5, 5]
 
 
@@ -186,9 +188,9 @@ def test_recent_load_shifts_delay_an_urgent_rebalance_unless_the_executor_is_sat
     """
     urgency = UrgencyTracker()
     for _ in range(4):
-        urgency.record_shift(discarded=[], now=-age_s)  # no outdated smoothed loads were dropped
+        urgency.record_shift(discarded=[], now=-age_s)  # only the time matters here
     for now in range(int(HOT_S) + 5):
-        # e1 is overloaded throughout. At most 10 s count between two observations.
+        # e1 is overloaded throughout. `gap_max_s` caps longer steps than these of 1 s.
         saturation_of_overloaded = {"e1": is_saturated}
         urgency.observe_overload(saturation_of_overloaded, now, gap_max_s=10.0)
     has_started = urgency.trigger is not None
