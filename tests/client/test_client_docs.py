@@ -67,10 +67,11 @@ class FakeJobQueue:
 
 async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
     acme, beta = FakeJobQueue(job_count=2), FakeJobQueue(job_count=1)
-    unopened_queues = {"acme": acme, "beta": beta}
+    opened_keys = []
 
     async def open_queue(key):
-        return unopened_queues.pop(key)
+        opened_keys.append(key)
+        return {"acme": acme, "beta": beta}[key]
 
     # The block's `run_jobs` runs an executor, which does the jobs in the queue of each shard.
     run_jobs = run_block("executor", open_queue=open_queue)["run_jobs"]
@@ -83,6 +84,7 @@ async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
         assert all(epoch > 1 << 40 for epoch in acme.epochs + beta.epochs)
         os.kill(os.getpid(), signal.SIGTERM)
         await running
+        assert sorted(opened_keys) == ["acme", "beta"]
         assert acme.is_closed
         assert beta.is_closed
         assert cluster.owners() == {}

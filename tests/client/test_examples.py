@@ -108,7 +108,7 @@ async def test_the_rate_limit_holds_across_all_servers(cluster, create_namespace
             assert set(statuses) <= {200, 429}, statuses
             # The processes share the caller's token bucket: one burst of 10, plus its refill.
             refill = rate_limiter.PER_S * (time.monotonic() - began_at)
-            assert rate_limiter.BURST <= statuses.count(200) <= rate_limiter.BURST + refill
+            assert 10 <= statuses.count(200) <= 10 + refill
         # The two processes own the 64 shards between them.
         executors = await operator.executors("limits")
         assert len(executors) == 2

@@ -9,9 +9,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.state_machine import (
-    ADDRESS_CHARS_MAX,
     MEMBERS_MAX,
-    URL_CHARS_MAX,
     ClusterState,
 )
 from tests.core.builders import apply_ok, expect_refusal, state_without_namespaces
@@ -57,8 +55,9 @@ def test_member_move_is_idempotent() -> None:
         move_member_command(node=""),
         move_member_command(raft=""),
         move_member_command(api=""),
-        move_member_command(raft="h" * (ADDRESS_CHARS_MAX + 1)),
-        move_member_command(api="h" * (URL_CHARS_MAX + 1)),
+        # One character too many. If the limits changed, old logs would replay differently.
+        move_member_command(raft="h" * 262),
+        move_member_command(api="h" * 513),
     ],
 )
 def test_a_move_needs_a_name_an_address_and_a_url_of_bounded_length(

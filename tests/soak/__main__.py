@@ -184,9 +184,11 @@ class Soak:
             missing = [key for key in fleet.keys if not fleet.owner_of(key)]
             result.failures.append(f"unassigned after the churn: {missing[:5]}")
         try:
-            await until(self._nodes.replicas_are_equal, SETTLE_S)
+            digests = await until(self._nodes.digests_at_one_index, SETTLE_S)
+            if len(digests) > 1:
+                result.failures.append(f"the nodes' states differ: {digests}")
         except TimeoutError:
-            result.failures.append("the nodes did not reach the same state")
+            result.failures.append("the nodes did not reach the same log index")
 
     async def _repair(self, key: str) -> None:
         """Repair shards that an interrupted operation left parked, pinned or undeclared."""

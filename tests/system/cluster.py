@@ -90,15 +90,20 @@ class NodeProcesses(Nodes):
         leader = await self.wait_for_leader()
         return leader, [name for name in self.names if name != leader]
 
-    async def replicas_are_equal(self) -> bool:
-        """Return whether all nodes have applied the same log index and hash to the same state."""
+    async def digests_at_one_index(self) -> set[str]:
+        """Return the nodes' state hashes, or none unless all report the same applied log index."""
         requests = [self.cluster_view(name, "?digest=true") for name in self.names]
-        states = set()
+        indexes, digests = set(), set()
         for view in await asyncio.gather(*requests):
             if view is None or view.digest is None:
-                return False
-            states.add((view.applied_index, view.digest))
-        return len(states) == 1
+                return set()
+            indexes.add(view.applied_index)
+            digests.add(view.digest)
+        return digests if len(indexes) == 1 else set()
+
+    async def replicas_are_equal(self) -> bool:
+        """Return whether all nodes have applied the same log index and hash to the same state."""
+        return len(await self.digests_at_one_index()) == 1
 
 
 @contextlib.asynccontextmanager

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.app import APP_CONTEXT
+from coordinator.api.auth.credentials import CHECK_EVERY_S
 from coordinator.api.auth.rate_limit import FAILURES_MAX
 from coordinator.node import Node, StartError
 from tests.api.client import ApiClient, api_client
@@ -47,6 +48,7 @@ def tokens(tmp_path: Path) -> TokensFile:
 @pytest.fixture
 async def node(tokens: TokensFile, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     """A node with these tokens and the namespace `jobs`. It notices changes of the file quickly."""
+    assert CHECK_EVERY_S <= 1.0  # the manual promises a reload within a second
     monkeypatch.setattr("coordinator.api.auth.credentials.CHECK_EVERY_S", 0.02)
     settings = cluster_settings(extra_toml=tokens.settings_toml + JOBS_SETTINGS)
     async with running_nodes(*settings) as (node,):

@@ -16,7 +16,7 @@ import pytest
 from coordinator.api.http.long_poll import JITTER
 from tests.api.client import ApiClient, wait_for_polls
 from tests.api.responses import ApiResponse
-from tests.waiting import PATIENCE_S, until
+from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -160,7 +160,7 @@ async def test_poll_without_changes_times_out_with_no_body(api: ApiClient):
     cursor = (await get_assignments(api, ns_path, "e1")).body["cursor"]
     started_at = time.monotonic()
     poll = get_assignments(api, ns_path, "e1", f"&after={cursor}&wait=400ms")
-    response = await asyncio.wait_for(poll, PATIENCE_S)
+    response = await asyncio.wait_for(poll, timeout=5)
     assert (response.status, response.raw) == (304, b"")
     # This header is the time since the node last heard from the leader, which here is itself.
     assert float(response.headers["X-Leader-Contact-Seconds"]) < 5

@@ -40,7 +40,7 @@ async def test_executor_list_reports_restarting_executors(
     shardctl, new_executor, operator, namespace
 ):
     await operator.declare_shards(namespace, ["a", "b"])
-    async with new_executor("e1") as executor:
+    async with new_executor("e1", leave_timeout_s=10) as executor:
         await until(lambda: len(executor.running()) == 2)
         await executor.leave(back_within_s=20.0)
         listed = await shardctl("executor list")

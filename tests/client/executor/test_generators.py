@@ -30,24 +30,24 @@ def new_executor(cluster, **options):
 
 
 async def test_a_generator_starts_before_its_yield_and_stops_after_it():
-    may_act_in_start, may_act_in_stop = {}, {}
+    may_act_in_start, may_act_in_stop = [], []
     async with LocalCluster() as cluster:
         executor = new_executor(cluster)
 
         @executor.shard
         async def run(shard):
-            may_act_in_start[shard.key] = shard.may_act()
+            may_act_in_start.append((shard.key, shard.may_act()))
             yield
-            may_act_in_stop[shard.key] = shard.may_act()
+            may_act_in_stop.append((shard.key, shard.may_act()))
 
         async with executor:
             await cluster.declare("orders", "mail")
-            assert may_act_in_start == {"mail": True, "orders": True}
-            assert may_act_in_stop == {}
+            assert sorted(may_act_in_start) == [("mail", True), ("orders", True)]
+            assert may_act_in_stop == []
             await cluster.operator().drain_shard("test", "mail", reason="test")  # parks it
             await cluster.settle()
-            assert may_act_in_stop == {"mail": False}
-        assert may_act_in_stop == {"mail": False, "orders": False}
+            assert may_act_in_stop == [("mail", False)]
+        assert may_act_in_stop == [("mail", False), ("orders", False)]
 
 
 async def test_an_error_before_the_yield_is_a_failed_start():
@@ -136,19 +136,18 @@ async def test_a_generator_must_yield_exactly_once():
 
 
 async def test_a_synchronous_generator_runs_outside_the_main_thread():
-    threads = {}
+    calls = []
 
     def run(shard):
-        threads[f"start {shard.key}"] = threading.current_thread()
+        calls.append(("start", shard.key, threading.current_thread() is threading.main_thread()))
         yield
-        threads[f"stop {shard.key}"] = threading.current_thread()
+        calls.append(("stop", shard.key, threading.current_thread() is threading.main_thread()))
 
     callbacks = callbacks_for(run)
     await callbacks.start(LoneShard("orders"))
-    assert list(threads) == ["start orders"]
+    assert calls == [("start", "orders", False)]
     await callbacks.stop(LoneShard("orders"))
-    assert list(threads) == ["start orders", "stop orders"]
-    assert threading.main_thread() not in threads.values()
+    assert calls == [("start", "orders", False), ("stop", "orders", False)]
 
 
 async def test_stopping_a_shard_whose_generator_never_started_does_nothing():

@@ -94,7 +94,7 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(backup_file
     ):
         operator = cluster.operator()
         await cluster.place(dict.fromkeys("abcd", "e1"))
-        await operator.drain_shard(NAMESPACE, "a", reason="test")
+        await operator.drain_shard(NAMESPACE, "a", reason="")  # an empty reason parks too
         await operator.pin_shard(NAMESPACE, "b", "e1", reason="test", expires_in_s=2)
         await operator.drain_host(NAMESPACE, "h1", reason="test")
         await operator.save_backup(backup_file)
@@ -105,7 +105,7 @@ async def test_the_differences_predict_a_restore_into_a_live_cluster(backup_file
         await operator.set_pool(NAMESPACE, GOLD)
         await operator.change_policy(NAMESPACE, {"lease_ttl_s": 30})
         await cluster.place({"later": "e1"})
-        await operator.drain_shard(NAMESPACE, "d", reason="test")
+        await operator.drain_shard(NAMESPACE, "d", reason="")
         await cluster.advance(5)
         before = await fetch_backup_contents(operator)
         predicted = await operator.restore_backup(backup_file, dry_run=True)
@@ -172,7 +172,7 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
         async with CallbackLog().new_executor(cluster.endpoints, NAMESPACE, "e1"):
             await operator.import_shards(
                 NAMESPACE,
-                [ShardRecord("a", pin="e1", parked="test"), ShardRecord("deleted", parked="test")],
+                [ShardRecord("a", pin="e1", parked=""), ShardRecord("deleted", parked="")],
             )
             await operator.drain_executor(NAMESPACE, "e1", reason="test", force=True)
             await operator.cordon_zone(NAMESPACE, "west")

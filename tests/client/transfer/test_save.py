@@ -64,7 +64,8 @@ async def test_backup_shows_one_point_in_time(has_election, shards, parked):
         is_mid_read = call.target.endswith("-2")  # a page token ends with the page number
         if is_mid_read and not has_changed:
             has_changed = True
-            records = [ShardRecord(key, parked="test") for key in range(1300)]
+            # `parked` is the reason. An empty one must count as a park too.
+            records = [ShardRecord(key, parked="") for key in range(1300)]
             await operator.import_shards(NAMESPACE, records)
             if has_election:
                 await cluster.elect()

@@ -145,6 +145,7 @@ def test_one_proposal_too_many_is_refused_only_with_the_patch(without, is_refuse
     harness = Harness(without=without)
     harness.become_leader()
     callback = Mock()
+    assert IN_FLIGHT_MAX == 20_000  # as documented
     harness.raft.propose(b"x", callback, in_flight=IN_FLIGHT_MAX - 1)
     with pytest.raises(Overloaded) if is_refused else nullcontext():
         harness.raft.propose(b"x", callback, in_flight=IN_FLIGHT_MAX)
@@ -156,6 +157,7 @@ def test_one_proposal_too_many_is_refused_only_with_the_patch(without, is_refuse
 def test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch(without, is_refused):
     harness = Harness(without=without)
     harness.become_leader()
+    assert LOG_BYTES_MAX == 256 << 20  # as documented
     harness.engine.log.size_bytes = LOG_BYTES_MAX + 1
     with pytest.raises(Overloaded) if is_refused else nullcontext():
         harness.propose()

@@ -128,6 +128,7 @@ async def test_one_malformed_message_ends_the_link_of_a_member(n1: LoneMember):
 
 async def test_a_frame_above_the_limit_ends_the_link_before_it_is_read(n1: LoneMember):
     n2 = await n1.connect_as_member("n2")
+    assert FRAME_BYTES_MAX == 8 << 20  # nodes of every release must agree on it
     n2.writer.write((FRAME_BYTES_MAX + 1).to_bytes(FRAME_HEADER_BYTES, "little"))
     await n2.read_until_closed()
     assert not connected_peers(n1.node)
@@ -173,6 +174,11 @@ async def test_a_silent_link_is_closed_in_time_only_with_the_keepalive_patch():
         await n1.connect_as_member("n2")
         await asyncio.sleep(1.5 * dead_after_s)
         assert connected_peers(n1.node) == {"n2"}
+
+
+async def test_by_default_a_link_may_be_silent_for_one_second():
+    async with running_lone_member(has_timeouts=True) as n1:
+        assert n1.link_policy.dead_after_s == 1.0
 
 
 async def test_an_idle_link_carries_pings(n1: LoneMember):
