@@ -57,7 +57,7 @@ async def cluster(tmp_path):
 def break_forwarding_on_the_ordinary_path(cluster: Cluster):
     """Leave the follower only its fast path for forwarding. Skip the test if that is off."""
     if cluster.follower._listener._fast_path is None:
-        pytest.skip("needs the fast path")
+        pytest.skip("the fast path is off: --public-aiohttp, or an untested aiohttp release")
     cluster.follower.app[APP_CONTEXT].forwarder.forward = None  # calling it now raises an error
 
 

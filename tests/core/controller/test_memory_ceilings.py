@@ -23,14 +23,8 @@ from tests.core.controller.pools_and_ceilings import (
     status_by_pool,
     world_with_executors,
 )
-from tests.core.limit_checks import check_limits_on_commit
 
-
-@pytest.fixture(autouse=True)
-def check_every_assignment():
-    """Fail the test if any command gives a shard to an executor against a pool or a ceiling."""
-    with check_limits_on_commit(pytest.fail):
-        yield
+pytestmark = pytest.mark.usefixtures("fail_on_pool_or_ceiling_violation")
 
 
 def test_a_new_leader_knows_the_memory_of_a_dead_executors_shards():

@@ -34,18 +34,14 @@ from tests.core.controller.pools_and_ceilings import (
     world_with_executors,
 )
 from tests.core.controller_world import WALL_MS, World
-from tests.core.limit_checks import check_limits_on_commit, find_needless_wait
+from tests.core.limit_checks import find_needless_wait
 
 EU_POOL = Pool(name="eu", keys=("0", "1", "2", "3"), zones=("eu",))
 ROAMING_POOL = replace(EU_POOL, when_empty=WhenEmpty.ANYWHERE)
 """Its shards run anywhere while its zone has no executor."""
 
 
-@pytest.fixture(autouse=True)
-def check_every_assignment():
-    """Fail the test if any command gives a shard to an executor against a pool or a ceiling."""
-    with check_limits_on_commit(pytest.fail):
-        yield
+pytestmark = pytest.mark.usefixtures("fail_on_pool_or_ceiling_violation")
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,8 @@ from coordinator.core.model.types import NamespaceKind
 from tests.core import command_builders as cmd
 from tests.core.ceiling_cases import best_hottest_to_mean, skewed_ceiling_case
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.limit_checks import check_limits_on_commit
 
-
-@pytest.fixture(autouse=True)
-def check_every_assignment():
-    """Fail the test if any command gives a shard to an executor against a pool or a ceiling."""
-    with check_limits_on_commit(pytest.fail):
-        yield
+pytestmark = pytest.mark.usefixtures("fail_on_pool_or_ceiling_violation")
 
 
 def fragmented_world(*, large, small, ceiling=100, mode=BalancerMode.OFF, **policy):
