@@ -31,8 +31,10 @@ from coordinator.core.commands import (
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.restart import plan_ignored_assignments
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.admission import Admission
 from coordinator.core.tracking.restart import RestartGuard
+from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.timers import ClusterTimers
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces
 from coordinator.runtime.busy_time import busy_s
@@ -360,6 +362,14 @@ class LeaderLoop:
         if self._controller is None:
             raise NotLeader(self._store.consensus.status().leader)
         return self._controller
+
+    def view(self, namespace: str) -> tuple[NamespaceState, SoftState] | None:
+        """Return a namespace's replicated and soft state, or None if it does not exist."""
+        controller = self.current()
+        state = self._store.state.namespaces.get(namespace)
+        if state is None:
+            return None
+        return state, controller.soft_state(state, self._clock.monotonic())
 
 
 def is_background(commands: Sequence[Command]) -> bool:

@@ -116,7 +116,7 @@ class NodeMetrics:
             families.add("api_certificate_left_seconds", left_s)
         families.add("raft_leader_changes", stats.leaderships)
         families.add_by_label("log_lines", stats.log_lines)
-        families.add_by_label("heartbeats", self._leader.heartbeats_total)
+        families.add_by_label("heartbeats", self._leader.heartbeats.total)
         for (route, code), count in sorted(stats.responses.items()):
             families.add("http_requests", count, route, str(code))
         families.add_by_label("http_turned_away", stats.rejected)

@@ -242,7 +242,7 @@ class World:
         return outcome
 
     def stop_and_leave(self, name: str) -> None:
-        """Stop the executor and close its incarnation, as `LeaderService.leave` does."""
+        """Stop the executor and close its incarnation, as `Departures.leave` does."""
         executor, controller = self.executors[name], self.controller
         assert controller is not None
         executor.running.clear()

@@ -50,7 +50,7 @@ def hold_views(namespace: NamespaceState, soft: SoftState, app: AppContext) -> l
     """List the current holds of a namespace."""
     name, now = namespace.info.name, app.clock.monotonic()
     fleet = build_fleet(namespace, soft, now)
-    return _restart_holds(name, app.leader.restart_hold_s(name)) + [
+    return _restart_holds(name, app.leader.restart_checks.restart_hold_s(name)) + [
         HoldView(
             namespace=name,
             kind=hold.kind.value,

@@ -116,7 +116,9 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
         respond,
         would=f"evict executor {name}" + (" and reassign its shards immediately" if force else ""),
         preview=lambda: preview_drain(ctx, {name}),
-        execute=lambda entry: ctx.app.leader.evict(command.namespace, name, entry, force=force),
+        execute=lambda entry: ctx.app.leader.departures.evict(
+            command.namespace, name, entry, force=force
+        ),
     )
 
 

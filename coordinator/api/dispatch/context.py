@@ -33,8 +33,9 @@ from coordinator.api.http.routing_cache import RoutingCache
 from coordinator.config.settings import Settings
 from coordinator.consensus import Status
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.leader.heartbeats import ConfirmedTerm
 from coordinator.leader.plan_worker import PlanWorker
-from coordinator.leader.service import ConfirmedTerm, LeaderService
+from coordinator.leader.service import LeaderService
 from coordinator.metrics.collector import NodeMetrics
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore

@@ -41,7 +41,7 @@ from coordinator.core.state.assignments import release_cause
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat, Work
 from coordinator.core.tracking.loads.tracker import ProcessSignals
-from coordinator.leader.service import ConfirmedTerm, HeartbeatResult
+from coordinator.leader.heartbeats import ConfirmedTerm, HeartbeatResult
 from coordinator.store.watches import DELTA
 
 _WRONG_HOST: Final = "the token is limited to executors on other hosts"
@@ -82,7 +82,7 @@ def heartbeat(ctx: BaseContext) -> Result:
     body: HeartbeatRequest = ctx.decode_body()
     _check_token_limits(app, ctx.caller, name, executor, body)
     report = _to_heartbeat(app, executor, body, ctx.received_at)
-    result = app.leader.try_heartbeat(name, report, confirmed)
+    result = app.leader.heartbeats.try_heartbeat(name, report, confirmed)
     if result is None:
         return Defer(partial(_commit_heartbeat, report, confirmed))
     return Reply(_heartbeat_response(app, result))
@@ -92,7 +92,7 @@ async def _commit_heartbeat(
     report: Heartbeat, confirmed: ConfirmedTerm, ctx: RequestContext[Any]
 ) -> web.Response:
     """Commit the join, profile change or claims in a heartbeat, or raise its rejection."""
-    result = await ctx.app.leader.heartbeat(ctx.namespace_name, report, confirmed)
+    result = await ctx.app.leader.heartbeats.heartbeat(ctx.namespace_name, report, confirmed)
     if isinstance(result, Refused):
         raise refused(result)
     return ctx.respond(_heartbeat_response(ctx.app, result))
@@ -272,7 +272,7 @@ def assignments(ctx: BaseContext) -> Result:
         if seen > namespace.revision:
             return catch_up(cursor)
     _check_incarnation(namespace, executor, incarnation)
-    if ctx.app.leader.withholds_assignments(namespace.info.name):
+    if ctx.app.leader.restart_checks.withholds_assignments(namespace.info.name):
         raise ApiError(
             "recovering",
             "assignments resume one lease after a restart of all nodes; keep running your shards",
@@ -312,7 +312,8 @@ def _poll_retry_s(app: AppContext, lease_s: float) -> float:
     waiting = sum(
         len(namespace.executors)
         for name, namespace in app.store.state.namespaces.items()
-        if namespace.info.window is not None or app.leader.withholds_assignments(name)
+        if namespace.info.window is not None
+        or app.leader.restart_checks.withholds_assignments(name)
     )
     return max(min(1.0, lease_s / 4), min(waiting / REJECTED_POLLS_PER_S, lease_s / 2))
 
@@ -382,7 +383,9 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     _check_keys("finished", [claim.key for claim in body.finished])
     _check_keys("failed_stops", [stop.key for stop in body.failed_stops])
     for failures in (body.failed, body.failed_stops):
-        ctx.app.leader.record_errors(ctx.namespace_name, ((f.key, f.error) for f in failures))
+        ctx.app.leader.shard_reports.record_errors(
+            ctx.namespace_name, ((f.key, f.error) for f in failures)
+        )
     # First, so that whoever sees a release also sees its failure.
     are_recorded = await _record_failed_stops(ctx)
     command = Acknowledge(
@@ -415,7 +418,7 @@ async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
     are_recorded = True
     stops = [FailedStop(s.key, s.epoch, s.cause, s.error) for s in ctx.body.failed_stops]
     for at in range(0, len(stops), EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
-        are_recorded &= await ctx.app.leader.record_failed_stops(
+        are_recorded &= await ctx.app.leader.shard_reports.record_failed_stops(
             RecordFailedStops(
                 namespace=ctx.namespace_name,
                 executor=ctx.executor,
@@ -452,7 +455,7 @@ async def _end_shards(
         is_idle=is_idle,
         at_ms=ctx.app.clock.wall_ms(),
     )
-    outcome = await ctx.app.leader.end_shards(command)
+    outcome = await ctx.app.leader.shard_reports.end_shards(command)
     if isinstance(outcome, Refused):
         raise refused(outcome)
     namespace = ctx.namespace
@@ -466,10 +469,10 @@ async def deregister(ctx: RequestContext[None]) -> web.Response:
     _check_host_scope(ctx.caller, namespace, executor, incarnation)
     if boolean(ctx.query, "exited"):
         exited = Incarnation(executor, incarnation)
-        if await ctx.app.leader.report_exit(namespace.info.name, exited):
+        if await ctx.app.leader.departures.report_exit(namespace.info.name, exited):
             return ctx.respond(CursorResponse(cursor=ctx.cursor_of(namespace)), 202)
     elif namespace.closed.get((executor, incarnation)) is not CloseCause.LEFT:
-        outcome = await ctx.app.leader.leave(namespace.info.name, executor, incarnation)
+        outcome = await ctx.app.leader.departures.leave(namespace.info.name, executor, incarnation)
         if isinstance(outcome, Refused):
             raise refused(outcome)
     return web.Response(status=204)

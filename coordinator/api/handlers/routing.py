@@ -99,9 +99,11 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
         reason = "no_leader" if app.leader_url is None else "shard_unassigned"
         raise ApiError(reason, f"shard {key!r} has no owner, as far as this node knows")
     with app.polls.slot():
-        outcome = await app.leader.owner_of(name, key, create=create, timeout_s=OWNER_WAIT_S)
+        outcome = await app.leader.lookups.owner_of(
+            name, key, create=create, timeout_s=OWNER_WAIT_S
+        )
     if isinstance(outcome, Refused):
-        if outcome.reason is Reason.QUOTA_EXCEEDED and app.leader.expects_room(name):
+        if outcome.reason is Reason.QUOTA_EXCEEDED and app.leader.lookups.expects_room(name):
             detail = f"{outcome.detail}; retry, because other shards end"
             raise ApiError("quota_exceeded", detail, retry_after_s=ROOM_RETRY_S)
         raise refused(outcome)
@@ -123,7 +125,9 @@ async def owners(ctx: RequestContext[OwnersRequest]) -> web.Response:
     create = namespace.info.kind is NamespaceKind.OPEN and ctx.caller.may(Permission.CREATE)
     if create:
         app.access.check_shard_creation(ctx.request)
-    wait = partial(app.leader.owner_of, namespace.info.name, create=create, timeout_s=OWNERS_WAIT_S)
+    wait = partial(
+        app.leader.lookups.owner_of, namespace.info.name, create=create, timeout_s=OWNERS_WAIT_S
+    )
     with app.polls.slot():
         await asyncio.gather(*map(wait, keys))
     namespace = ctx.ready_namespace()
@@ -147,7 +151,7 @@ def routing(ctx: BaseContext) -> Result:
         position = cursor.position(app.cluster_id, namespace.revision)
         if position is CursorPosition.AHEAD:
             return catch_up(cursor)
-        if app.leader.is_ambiguous(cursor.revision) and not ctx.wait_s:
+        if app.leader.restart_checks.is_ambiguous(cursor.revision) and not ctx.wait_s:
             position = CursorPosition.NEW  # a router's first poll after an error does not wait
         if position is CursorPosition.CURRENT:
             return Wait((namespace.info.name, None), cursor.revision, ctx.wait_s, namespace)
@@ -188,7 +192,7 @@ async def wait_for_revision(ctx: RequestContext[Any], name: str, cursor: Cursor)
     namespace = ctx.namespace_of(name)
     if cursor.position(ctx.app.cluster_id, namespace.revision) is not CursorPosition.AHEAD:
         return namespace
-    await ctx.app.leader.check_cursor(namespace, cursor.revision)
+    await ctx.app.leader.restart_checks.check_cursor(namespace, cursor.revision)
     await ctx.app.polls.caught_up(name, cursor)
     namespace = ctx.namespace_of(name)
     if cursor.position(ctx.app.cluster_id, namespace.revision) is CursorPosition.AHEAD:

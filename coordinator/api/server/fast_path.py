@@ -34,7 +34,7 @@ from coordinator.api.http.request_ids import RequestIds
 from coordinator.api.server import relay
 from coordinator.api.server.header_cache import Payload, RepeatedRequest
 from coordinator.consensus import ConsensusError, Multiplexer
-from coordinator.leader.service import ConfirmedTerm
+from coordinator.leader.heartbeats import ConfirmedTerm
 
 log = logging.getLogger("coordinator.api")
 

@@ -70,7 +70,7 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
         return await api.request("POST", path, data=encode(body), headers=headers)
 
     route = "/v1/namespaces/{namespace}/executors/{executor}/heartbeat"
-    stats, heartbeat_counts = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats_total
+    stats, heartbeat_counts = node.store.stats, node.app[APP_CONTEXT].leader.heartbeats.total
     responses_before, heartbeats_before = stats.responses[route, 200], heartbeat_counts["ok"]
     fast_path_counts.clear()
     fast = await send_heartbeat(sequence=2, path=path)

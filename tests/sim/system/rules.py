@@ -20,7 +20,7 @@ from coordinator.core.rules import executors, handoffs
 from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.restart import RestartGuard
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.leader import service
+from coordinator.leader import heartbeats
 from shard_coordinator import lease
 from shard_coordinator.executor.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.reconciler import Reconciler
@@ -91,7 +91,7 @@ RULES: Final[Mapping[str, Rule]] = {
     ),
     "not-renewed": Rule(
         "heartbeat responses name the shards whose lease is no longer renewed",
-        owner=service,
+        owner=heartbeats,
         attribute="_heartbeat_result",
         build_unsafe=unsafe.renew_every_shard,
     ),

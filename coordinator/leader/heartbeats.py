@@ -1,0 +1,299 @@
+"""Renews leases, and commits the joins, profile changes and claims that heartbeats carry.
+
+A heartbeat is acknowledged only after a quorum has confirmed this node's leadership, and the
+confirmation must start after the request arrived. A deposed leader thus cannot renew a lease.
+"""
+
+import logging
+from dataclasses import replace
+from itertools import islice
+from typing import NamedTuple, assert_never
+
+from coordinator.consensus import NotLeader
+from coordinator.core.commands import (
+    AdoptClaims,
+    Applied,
+    InheritShards,
+    Outcome,
+    Reason,
+    Refused,
+    UpdateExecutor,
+)
+from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.membership import arrival_floor, join_command
+from coordinator.core.model.policy import LeaseLoss
+from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
+from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
+from coordinator.core.tracking.soft_state import SoftState
+from coordinator.leader.departures import Departures
+from coordinator.leader.loop import LeaderLoop
+from coordinator.runtime.clock import Clock
+from coordinator.store.store import ReplicatedStore
+
+log = logging.getLogger("coordinator.leader")
+
+VALIDATION_ATTEMPTS = 5
+"""A heartbeat is validated again after each `RequiredAction` that it needs."""
+
+ADDRESSES_COMPARED = 256
+"""A join looks for a shared address among this many of the newest executors. Workers behind one
+port start together, and comparing all would take most of a join's time in a large fleet."""
+
+
+class HeartbeatResult(NamedTuple):
+    """The content of a successful heartbeat response."""
+
+    lease_ttl_s: float
+    heartbeat_interval_s: float
+    status: str
+    revision: int
+    term: int
+    on_lease_loss: LeaseLoss
+    not_renewed: tuple[str, ...]
+    idle_shard_ttl_s: float | None
+    report_interval_s: float
+    release_timeout_s: float
+    can_hand_off: bool
+
+
+class ConfirmedTerm(NamedTuple):
+    """A term that a quorum confirmed. It may have ended since."""
+
+    controller: Controller
+    term: int
+
+
+class Heartbeats:
+    """The leader's handling of heartbeats."""
+
+    def __init__(
+        self, loop: LeaderLoop, store: ReplicatedStore, clock: Clock, departures: Departures
+    ) -> None:
+        self._loop = loop
+        self._store = store
+        self._clock = clock
+        self._departures = departures
+        self.total: dict[str, int] = {}
+        """The number of heartbeats by outcome."""
+
+    def try_heartbeat(
+        self, namespace: str, heartbeat: Heartbeat, confirmed: ConfirmedTerm
+    ) -> HeartbeatResult | None:
+        """Acknowledge a heartbeat that needs no commit.
+
+        Otherwise record nothing and return None; the caller then uses `heartbeat`.
+        """
+        controller, now = confirmed.controller, self._clock.monotonic()
+        self._loop.heartbeat_wait_s = now - heartbeat.received_at
+        state = self._store.state.namespaces.get(namespace)
+        if state is None or not self._loop.is_current(controller):
+            return None
+        if not self._fits_journal(state, heartbeat):
+            return None
+        soft = controller.soft_state(state, now)
+        if soft.validate_heartbeat(state, heartbeat) is not None:
+            return None
+        if not soft.record_heartbeat(state, heartbeat):
+            return None
+        self._count("ok")
+        return self._result(state, soft, heartbeat, confirmed.term)
+
+    async def heartbeat(
+        self, namespace: str, heartbeat: Heartbeat, confirmed: ConfirmedTerm
+    ) -> HeartbeatResult | Refused:
+        """Commit any changes that the heartbeat needs, then acknowledge or refuse it.
+
+        `confirmed` must have been requested after the heartbeat arrived.
+        """
+        result = await self._acknowledge(confirmed.controller, namespace, heartbeat, confirmed.term)
+        self._count(result.reason if isinstance(result, Refused) else "ok")
+        return result
+
+    def _require_current(self, controller: Controller) -> None:
+        if not self._loop.is_current(controller):
+            raise NotLeader(self._store.consensus.status().leader)
+
+    def _fits_journal(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
+        """After a restart of all nodes, whether the state accounts for the executor's lease."""
+        guard, state = self._loop.restart, self._store.state
+        if not guard.is_checking(state, heartbeat.received_at):
+            return True
+        had_evidence = guard.evidence(state)
+        fits = guard.check_heartbeat(namespace, heartbeat)
+        if guard.evidence(state) and not had_evidence:
+            self._loop.wake()
+        return fits
+
+    def _result(
+        self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
+    ) -> HeartbeatResult:
+        is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
+        strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
+        return _heartbeat_result(state, soft, heartbeat, term, strays)
+
+    def _count(self, outcome: str) -> None:
+        self._loop.admission.heartbeats += 1
+        self.total[outcome] = self.total.get(outcome, 0) + 1
+
+    async def _acknowledge(
+        self, controller: Controller, namespace: str, heartbeat: Heartbeat, term: int
+    ) -> HeartbeatResult | Refused:
+        for _ in range(VALIDATION_ATTEMPTS):
+            self._require_current(controller)
+            state = self._store.state.namespaces.get(namespace)
+            if state is None:
+                return Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {namespace!r}")
+            if not self._fits_journal(state, heartbeat):
+                return Refused(
+                    Reason.RECOVERING,
+                    "the cluster restarted and is comparing its journals with the executors;"
+                    " retry, and include `shards` in the heartbeat",
+                )
+            soft = controller.soft_state(state, self._clock.monotonic())
+            outcome: Outcome
+            match soft.validate_heartbeat(state, heartbeat):
+                case None:
+                    is_recorded = soft.record_heartbeat(state, heartbeat)
+                    return (
+                        self._result(state, soft, heartbeat, term)
+                        if is_recorded
+                        else _retry_later(heartbeat)
+                    )
+                case RequiredAction.WAIT:
+                    outcome = _retry_later(heartbeat)
+                case RequiredAction.JOIN:
+                    outcome = await self._join(state, soft, heartbeat)
+                    soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
+                case RequiredAction.UPDATE:
+                    # The first handoffs of a leaving executor follow this commit at once.
+                    soft.reports.stopping[heartbeat.executor] = heartbeat.stopping
+                    outcome = await self._update(state, heartbeat)
+                case RequiredAction.INHERIT:
+                    outcome = await self._inherit(state, soft, heartbeat)
+                case RequiredAction.CLAIM:
+                    outcome = await self._adopt(controller, state, soft, heartbeat)
+                case Refused() as refusal:
+                    outcome = refusal
+                case never:
+                    assert_never(never)
+            if isinstance(outcome, Refused):
+                return outcome
+        return _retry_later(heartbeat)
+
+    async def _update(self, state: NamespaceState, heartbeat: Heartbeat) -> Outcome:
+        """Commit an executor's changed profile."""
+        return await self._store.execute(
+            UpdateExecutor(
+                namespace=state.info.name,
+                executor=heartbeat.executor,
+                incarnation=heartbeat.incarnation,
+                profile=heartbeat.profile,
+                at_ms=self._clock.wall_ms(),
+            )
+        )
+
+    async def _join(self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Outcome:
+        """Register an incarnation, and stop renewing the one that it supersedes."""
+        admission, namespace = self._loop.admission, state.info.name
+        if refusal := admission.refusal(self._store.state, state, heartbeat):
+            log.warning(
+                "join_refused namespace=%s executor=%s why=%s",
+                namespace,
+                heartbeat.executor,
+                refusal.detail,
+            )
+            return refusal
+        at_ms = self._clock.wall_ms()
+        floor = arrival_floor(state, soft, heartbeat.received_at, at_ms)
+        command = replace(join_command(state, soft, heartbeat, at_ms), epoch_floor=floor)
+        with admission.committing(namespace):
+            outcome = await self._departures.commit_closing(
+                state, soft, heartbeat.executor, command
+            )
+        if isinstance(outcome, Applied):
+            soft.reports.reset(heartbeat.executor)
+            log.info("executor_joined namespace=%s executor=%s", namespace, heartbeat.executor)
+            _warn_of_shared_address(state, heartbeat)
+        return outcome
+
+    async def _inherit(
+        self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat
+    ) -> Outcome:
+        """End the wait of a successor that already runs shards, so that it can claim them."""
+        command = InheritShards(
+            namespace=state.info.name,
+            executor=heartbeat.executor,
+            predecessor=state.executors[heartbeat.executor].predecessor or "",
+            at_ms=heartbeat.at_ms,
+        )
+        while isinstance(await self._departures.commit_and_record(command, state, soft), Applied):
+            record = state.executors.get(heartbeat.executor)
+            if record is None or record.ending is None:  # that was the last batch
+                break
+        return Applied()
+
+    async def _adopt(
+        self, controller: Controller, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat
+    ) -> Outcome:
+        """Commit an executor's claims to the shards that it already runs."""
+        chunks = [*chunk_claims(soft.claims.uncommitted(state, heartbeat))]
+        for chunk in chunks or [()]:  # without claims, the lease length must still be committed
+            command = AdoptClaims(
+                namespace=state.info.name,
+                executor=heartbeat.executor,
+                incarnation=heartbeat.incarnation,
+                claims=chunk,
+                is_held=True,
+                at_ms=heartbeat.at_ms,
+                lease_s=0.0 if heartbeat.joining else heartbeat.lease_s,
+            )
+            outcome = await self._store.execute(command)
+            if isinstance(outcome, Refused):
+                return _retry_later(heartbeat)  # the incarnation or claim window has closed
+            controller.record_outcome(command, outcome, self._store.state, self._clock.monotonic())
+        return Applied()
+
+
+def _warn_of_shared_address(state: NamespaceState, heartbeat: Heartbeat) -> None:
+    """Workers behind one port receive each other's requests, which they must reject."""
+    address = heartbeat.profile.address
+    newest = islice(reversed(state.executors.items()), ADDRESSES_COMPARED)
+    for name, other in newest if address else ():
+        if other.profile.address == address and name != heartbeat.executor:
+            log.warning(
+                "executor_address_shared namespace=%s executor=%s other=%s address=%s hint=%s",
+                state.info.name,
+                heartbeat.executor,
+                name,
+                address,
+                "give each process its own address",
+            )
+            return
+
+
+def _retry_later(heartbeat: Heartbeat) -> Refused:
+    return Refused(
+        Reason.RECOVERING, f"a change to executor {heartbeat.executor!r} is being committed; retry"
+    )
+
+
+def _heartbeat_result(
+    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int, strays: list[str]
+) -> HeartbeatResult:
+    policy = state.info.policy
+    return HeartbeatResult(
+        lease_ttl_s=policy.lease_ttl_s,
+        heartbeat_interval_s=policy.heartbeat_interval_s,
+        status=state.status_of(state.executors[heartbeat.executor]),
+        revision=state.revision,
+        term=term,
+        on_lease_loss=policy.on_lease_loss,
+        not_renewed=(*state.overdue_of(heartbeat.executor), *strays),
+        idle_shard_ttl_s=policy.idle_shard_ttl_s,
+        report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
+        release_timeout_s=policy.handoff.release_timeout_s,
+        can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
+        or any(map(state.accepts, state.executors.values())),
+    )

@@ -1,0 +1,63 @@
+"""Handles what owners report about their shards: requests to end them, and failed callbacks."""
+
+import logging
+from collections.abc import Iterable
+
+from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops, Refused
+from coordinator.core.tracking.failures.start_failures import fenced_epoch
+from coordinator.leader.loop import LeaderLoop
+from coordinator.leader.shielded import run_shielded
+from coordinator.runtime.clock import Clock
+from coordinator.store.store import ReplicatedStore
+
+log = logging.getLogger("coordinator.leader")
+
+
+class ShardReports:
+    """The leader's handling of reports about shards."""
+
+    def __init__(self, loop: LeaderLoop, store: ReplicatedStore, clock: Clock) -> None:
+        self._loop = loop
+        self._store = store
+        self._clock = clock
+
+    async def end_shards(self, command: EndShards) -> Outcome:
+        """Commit an owner's request to retire shards, unless it would change nothing."""
+        view, outcome = self._loop.view(command.namespace), self._store.check(command)
+        if view is None or isinstance(outcome, Refused) or not outcome.count:
+            return outcome
+
+        async def commit() -> Outcome:
+            outcome, totals = await self._store.execute(command), view[1].stats.ended_total
+            if isinstance(outcome, Applied):
+                totals[command.cause] = totals.get(command.cause, 0) + outcome.count
+            return outcome
+
+        return await run_shielded(commit())
+
+    async def record_failed_stops(self, command: RecordFailedStops, *, is_repeat: bool) -> bool:
+        """Log and count new failed stops. Return whether their events could be committed.
+
+        The first such event needs every node to be up, and to read format 3.
+        """
+        if (view := self._loop.view(command.namespace)) is None:
+            return False
+        outcome = await self._store.execute(command)
+        for stop in () if is_repeat else command.stops:
+            view[1].stats.failed_stops_total[stop.cause] += 1
+            log.error(
+                "stop_failed namespace=%s executor=%s shard=%s cause=%s error=%s",
+                command.namespace,
+                command.executor,
+                stop.key,
+                stop.cause,
+                stop.error,
+            )
+        return isinstance(outcome, Applied)
+
+    def record_errors(self, namespace: str, errors: Iterable[tuple[str, str]]) -> None:
+        """Look for fences that are ahead of this cluster, given shard keys and callback errors."""
+        for key, error in errors:
+            epoch = fenced_epoch(error)
+            if epoch >= self._store.state.next_epoch and (view := self._loop.view(namespace)):
+                view[1].failures.record_fenced(key, epoch, self._clock.monotonic())
