@@ -25,7 +25,7 @@ from coordinator.api.schemas import (
     shards,
 )
 from coordinator.core.model import policy
-from shard_coordinator import protocol, views
+from shard_coordinator import protocol, traffic, views
 
 Record = type[msgspec.Struct]
 
@@ -73,6 +73,7 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.HeldShard, data_plane.HeldShard),
     (protocol.ProcessSignals, data_plane.ProcessSignals),
     (protocol.Work, data_plane.RunningWork),
+    (traffic.Traffic, data_plane.TrafficReport),
     (protocol.Heartbeat, data_plane.HeartbeatRequest),
     (protocol.EpochRef, data_plane.ClaimRecord),
     (protocol.FailedStart, data_plane.FailedClaim),
@@ -173,7 +174,7 @@ def test_every_client_record_is_covered_by_these_tests() -> None:
     paired = {client_record for client_record, _ in REQUESTS + RESPONSES}
     known = {
         cls
-        for module in (protocol, views)
+        for module in (protocol, traffic, views)
         for cls in vars(module).values()
         if isinstance(cls, type)
         and issubclass(cls, msgspec.Struct)

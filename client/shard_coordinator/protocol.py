@@ -10,6 +10,8 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from shard_coordinator.traffic import Traffic
+
 T = TypeVar("T")
 
 UNDECLARED_CAPACITY: Final = float("1")
@@ -95,6 +97,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     waiting: dict[str, Work] = {}  # by key, for the stops that wait for work
     other_work: Work | UnsetType = UNSET  # work without a shard, for which a drain waits
     interrupted: int = 0  # requests and jobs, since the last successful heartbeat
+    traffic: Traffic | UnsetType = UNSET
 
 
 class EpochRef(Struct, frozen=True):
@@ -157,6 +160,8 @@ class HeartbeatAnswer(Struct, frozen=True):
     release_timeout_s: float | None = None
     can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
     accepts_waiting: bool = False  # older nodes reject the heartbeat's fields from `busy` on
+    accepts_traffic: bool = False  # older nodes reject `Heartbeat.traffic`
+    is_cut_off: bool = False  # other executors cannot reach this one, or it cannot reach them
 
 
 class Assignment(Struct, frozen=True):

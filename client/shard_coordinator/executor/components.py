@@ -17,6 +17,7 @@ from shard_coordinator.executor.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.siblings import SiblingWatcher
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
+from shard_coordinator.traffic import Traffic
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,7 @@ def build_components(
     finish_timeout_s: float | None,
     idle_timeout_s: float | None,
     other_work: Activity | None,
+    traffic: Callable[[], Traffic] | None,
     on_lease_state: Callable[[LeaseState], object],
     on_error: Callable[[Exception], object],
 ) -> Components:
@@ -108,6 +110,7 @@ def build_components(
         sampler=loads,
         recorded_loads=None if recorder is None else lambda: recorder.take(profile.namespace),
         other_work=other_work,
+        traffic=traffic,
         on_rejoin=acks.clear,
     )
     poller = AssignmentPoller(

@@ -29,6 +29,7 @@ from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
 from shard_coordinator.shard import Shard
+from shard_coordinator.traffic import Traffic
 from shard_coordinator.transport import Transport
 
 _log: Final = logging.getLogger("client.executor")
@@ -86,6 +87,8 @@ class Executor:
             namespace's `idle_shard_ttl_s`.
         other_work: Work without a shard, for which a drain waits too. The ASGI middleware passes
             the requests of `Sticky` sessions.
+        traffic: Returns the figures of the requests that this process runs and forwards, for each
+            heartbeat. Must not block. The ASGI middleware passes it.
         leave_timeout_s: The time for all stops on exit. The most recently used shards go first, and
             those that remain are logged and reported to the coordinator.
         back_within_s: On exit, stop the shards and reserve them for this name for so many seconds,
@@ -134,6 +137,7 @@ class Executor:
         finish_timeout_s: float | None = None,
         idle_timeout_s: float | None = None,
         other_work: Activity | None = None,
+        traffic: Callable[[], Traffic] | None = None,
         back_within_s: float | None = None,
         lock_dir: str | os.PathLike[str] | None = None,
         watch_siblings: bool = False,
@@ -182,6 +186,7 @@ class Executor:
             finish_timeout_s=finish_timeout_s,
             idle_timeout_s=idle_timeout_s,
             other_work=other_work,
+            traffic=traffic,
             on_lease_state=self._notify_lease_state,
             on_error=self._fail,
         )
@@ -215,6 +220,11 @@ class Executor:
     def status(self) -> str:
         """The status reported by the coordinator: active, cordoned, draining or drained."""
         return self._components.heartbeats.status
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the coordinator moves all shards away, because of `Traffic.unreachable`."""
+        return self._components.heartbeats.is_cut_off
 
     @property
     def idle_timeout_s(self) -> float | None:

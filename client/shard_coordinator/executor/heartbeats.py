@@ -21,6 +21,7 @@ from shard_coordinator.executor.runner import ShardRunner
 from shard_coordinator.executor.sampling import LoadSampler
 from shard_coordinator.executor.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
+from shard_coordinator.traffic import Traffic, bounded
 
 _log: Final = logging.getLogger("client.heartbeats")
 
@@ -57,10 +58,12 @@ class HeartbeatSender:
         sampler: LoadSampler,
         recorded_loads: Callable[[], Mapping[str, float]] | None,
         other_work: Activity | None,
+        traffic: Callable[[], Traffic] | None,
         on_rejoin: Callable[[], object],
     ) -> None:
         self.incarnation = mint()
         self.status = "active"  # as reported by the coordinator
+        self.is_cut_off = False  # likewise
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
         self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
@@ -79,11 +82,13 @@ class HeartbeatSender:
         self._reports: Final = ReportSchedule()
         self._recorded_loads: Final = recorded_loads
         self._other_work: Final = other_work
+        self._traffic: Final = traffic
         self._on_rejoin: Final = on_rejoin
         self._lease_ttl_s = _LEASE_TTL_S
         self._sequence = 0
         self._sends_starting = False  # whether the last response advertised support
         self._sends_waiting = False  # likewise
+        self._sends_traffic = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -173,8 +178,9 @@ class HeartbeatSender:
             return
         except errors.Invalid:
             has_work = heartbeat.busy or heartbeat.waiting or heartbeat.interrupted
-            if has_work or heartbeat.other_work is not UNSET:
-                self._sends_waiting = False  # a node of 0.3.0 leads now, and needs `stopping`
+            if has_work or heartbeat.other_work is not UNSET or heartbeat.traffic is not UNSET:
+                # A node of 0.3.0 leads now, and needs `stopping`.
+                self._sends_waiting = self._sends_traffic = False
                 await self._send()
                 return
             if not any(
@@ -212,7 +218,7 @@ class HeartbeatSender:
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains
-        if has_changed and renewal.status in _UNDO_BY_STATUS:
+        if has_changed and renewal.status in _UNDO_BY_STATUS and not renewal.is_cut_off:
             # A drain or cordon outlasts a restart, so the process may be idle unexpectedly.
             _log.warning(
                 "executor_takes_no_shards namespace=%s executor=%s status=%s hint=%s",
@@ -224,6 +230,8 @@ class HeartbeatSender:
         self.status, self.can_hand_off = renewal.status, renewal.can_hand_off
         self._sends_starting = renewal.accepts_starting
         self._sends_waiting = renewal.accepts_waiting
+        self._sends_traffic = renewal.accepts_traffic
+        self.is_cut_off = renewal.is_cut_off
         self.reports_stops = renewal.release_timeout_s is not None
         self._continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
@@ -260,8 +268,18 @@ class HeartbeatSender:
             max_memory=profile.max_memory,
             memory=self._runner.memory() if self._sends_starting else {},
             process=self._monitor.read(now),
+            traffic=self._read_traffic(),
         )
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
+
+    def _read_traffic(self) -> Traffic | UnsetType:
+        if self._traffic is None or not self._sends_traffic:
+            return UNSET
+        try:
+            return bounded(self._traffic())
+        except Exception:  # noqa: BLE001 - user code must not cost the lease
+            _log.exception("callback_failed callback=traffic")
+            return UNSET
 
     def _with_work(self, heartbeat: Heartbeat, now: float) -> Heartbeat:
         waits, other = self._runner.waits, self._other_work

@@ -12,6 +12,7 @@ from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 Incarnation = Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{1,64}$(?!\n)")]
 Measurement = Annotated[float, Meta(ge=0, le=1_000_000_000_000)]
 Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
+Count = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
 ShardKey = Annotated[str, Meta(min_length=1, max_length=256)]
 Capacity = Annotated[float, Meta(gt=0, le=1_000_000_000_000)]
 HostName = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._:@-]{0,127})?$(?!\n)")]
@@ -43,6 +44,20 @@ class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omi
     oldest_s: Measurement = 0.0  #: How long the oldest has run.
     what: str = ""  #: Describes the oldest for operators. The first 128 characters are kept.
     left_s: Measurement | None = None  #: Seconds until the executor interrupts it, if it does.
+
+
+class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """An executor's requests. The counts and `wait_s` are totals since its process started."""
+
+    local: Count = 0  #: Keyed requests that it received and ran itself.
+    forwarded: Count = 0  #: Keyed requests that it received and passed on.
+    errors: Annotated[dict[str, Count], Meta(max_length=64)] = {}
+    """The error responses that it produced, by cause. An unknown cause counts as `other`."""
+    wait_s: Measurement = 0.0  #: The time that requests spent waiting for a shard.
+    keys: Count = 0  #: Keys in memory.
+    unsaved_s: Measurement = 0.0  #: The age of the oldest unsaved change.
+    unreachable: Annotated[dict[str, Measurement], Meta(max_length=64)] = {}
+    """By executor name, for how many seconds this executor has had no response from it."""
 
 
 class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -94,6 +109,9 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     interrupted: Annotated[int, Meta(ge=0, le=2**31)] = 0
     """Requests and jobs that were cut short since the last successful heartbeat, for the metrics.
     It needs `accepts_waiting`."""
+    traffic: TrafficReport | None = None
+    """The requests of an executor that forwards to others. Send it only after a response with
+    `accepts_traffic`: older nodes reject the field."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -115,6 +133,10 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     accepts_waiting: bool = True
     """Heartbeats may include `busy`, `waiting`, `other_work` and `interrupted`. Older nodes omit
     this."""
+    accepts_traffic: bool = True  #: Heartbeats may include `traffic`. Older nodes omit this.
+    is_cut_off: bool | UnsetType = UNSET
+    """True if the executor's shards move away because it and other executors cannot reach each
+    other. It should then fail its readiness check. Otherwise omitted."""
     idle_shard_ttl_s: float | UnsetType = UNSET
     """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
     report_interval_s: float = 0.0

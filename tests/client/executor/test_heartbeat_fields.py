@@ -18,6 +18,7 @@ from coordinator.core.tracking.soft_state import SoftState
 from shard_coordinator import LeaseState, LoadRecorder
 from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.traffic import Traffic
 from tests.client.callback_log import noop
 from tests.compat.release import read_fixture
 
@@ -156,3 +157,28 @@ async def test_a_renewal_that_is_older_than_the_executors_assignments_is_ignored
             monkeypatch.setattr(transport, "request", respond_to_heartbeats_at_revision_1)
             await asyncio.sleep(11)  # longer than the lease
             assert LeaseState.LOST in states
+
+
+def failing_traffic():
+    raise RuntimeError("a bug in the callback")
+
+
+@pytest.mark.parametrize(
+    ("traffic", "is_old_node"),
+    [
+        (failing_traffic, False),
+        (lambda: Traffic(wait_s=-1.0), False),
+        (lambda: Traffic(local=1), True),
+    ],
+    ids=["raises", "invalid", "older_leader"],
+)
+async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_old_node):
+    states = []
+    async with LocalCluster() as cluster:
+        transport = DowngradableTransport(cluster)
+        options = {"transport": transport, "on_lease": states.append, "traffic": traffic}
+        async with cluster.executor("e", on_start=noop, on_stop=noop, **options):
+            await asyncio.sleep(5)
+            transport.is_old_node = is_old_node
+            await asyncio.sleep(30)
+            assert states == [LeaseState.CONNECTED]
