@@ -10,7 +10,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --ed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster test test-long test-slow test-compat test-wheel test-recipes lint types format browser bench fuzz lock audit cover rewrite
+.PHONY: help setup demo cluster test test-long test-slow test-compat test-wheel test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -63,6 +63,11 @@ browser: setup ## test the dashboard, cookies and CORS, and write screenshots/ (
 	@$(INSTALL) '.[browser]'
 	@test -e $(VENV)/package/axe.min.js || ! command -v npm >/dev/null || npm pack --silent axe-core@4.10.2 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/axe-core-4.10.2.tgz -C $(VENV) package/axe.min.js || true
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
+
+docs: setup ## build the manual as a searchable site in build/site (ARGS=serve shows it; diagrams need npm)
+	@$(INSTALL) '.[docs]'
+	@test -e $(VENV)/package/dist/mermaid.tiny.js || { npm pack --silent @mermaid-js/tiny@11.17.1 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/mermaid-js-tiny-11.17.1.tgz -C $(VENV) package/dist/mermaid.tiny.js; } || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --config-file docs/site/mkdocs.yml
 
 bench: setup ## run the benchmarks (about half an hour) and update docs/benchmarks.md (ARGS=--quick: small sizes)
 	@$(INSTALL) '.[bench]'

@@ -1,29 +1,31 @@
 """The kit's exceptions.
 
-ShardCoordinatorError
-├── Refused                 the coordinator rejected the request
-│   ├── Invalid
-│   ├── Unauthenticated
-│   ├── Forbidden
-│   ├── NotFound
-│   ├── Conflict
-│   │   └── ShardParked
-│   ├── PreconditionFailed
-│   └── RateLimited
-├── Unavailable             a later retry may succeed
-│   ├── NoLeader
-│   ├── Recovering
-│   ├── Unassigned
-│   ├── Unreachable
-│   ├── TimedOut
-│   ├── OutcomeUnknown
-│   └── BadAnswer
-├── BadFile
-├── Misdirected
-├── LeaseLost
-├── FencedOut
-├── Contended
-└── IncarnationClosed
+    ShardCoordinatorError
+    ├── Refused                 the coordinator rejected the request
+    │   ├── Invalid
+    │   ├── Unauthenticated
+    │   ├── Forbidden
+    │   ├── NotFound
+    │   ├── Conflict
+    │   │   └── ShardParked
+    │   ├── PreconditionFailed
+    │   └── RateLimited
+    ├── Unavailable             a later retry may succeed
+    │   ├── NoLeader
+    │   ├── Recovering
+    │   ├── Unassigned
+    │   ├── Unreachable
+    │   ├── TimedOut
+    │   ├── OutcomeUnknown
+    │   └── BadAnswer
+    ├── BadFile
+    ├── Misdirected
+    ├── LeaseLost
+    ├── FencedOut
+    ├── Contended
+    └── IncarnationClosed
+
+Catching a class also catches those below it.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,0 +1,38 @@
+"""The page of public Python names agrees with what the modules export."""
+
+import importlib
+import inspect
+import re
+
+import pytest
+
+from tests.docs.pages import ROOT
+
+ROWS = re.findall(
+    r"^\| \[`([\w.]+)`\]\(\.\./(\S+)\) \| (.+?) \|",
+    (ROOT / "docs/python.md").read_text(),
+    re.MULTILINE,
+)
+
+
+def exported_names(module):
+    if hasattr(module, "__all__"):
+        return set(module.__all__)
+    classes = inspect.getmembers(module, inspect.isclass)
+    return {n for n, cls in classes if cls.__module__ == module.__name__ and not n.startswith("_")}
+
+
+@pytest.mark.parametrize(("name", "cell"), [(n, cell) for n, _, cell in ROWS if "`" in cell])
+def test_a_row_lists_what_its_module_exports(name, cell):
+    listed = set(re.findall(r"`(\w+)`", cell))
+    if "the exceptions" in cell:
+        listed |= exported_names(importlib.import_module("shard_coordinator.errors"))
+    assert listed == exported_names(importlib.import_module(name))
+
+
+def test_the_site_has_a_reference_for_each_public_module():
+    navigation = (ROOT / "docs/site/mkdocs.yml").read_text()
+    assert [path for _, path, _ in ROWS] == re.findall(
+        r": (client/\S+\.py)$", navigation, re.MULTILINE
+    )
+    assert ROWS
