@@ -2,6 +2,7 @@
 
 The check runs before any lease expiry is acted on. Evicted and leaving executors are neither
 counted nor protected. A restarted executor still inherits its shards, since that moves nothing.
+The loss of one machine is an ordinary failure, however many executors it ran.
 """
 
 from dataclasses import dataclass
@@ -14,8 +15,10 @@ from coordinator.core.commands import (
     Reason,
     Refused,
 )
+from coordinator.core.model.policy import MASS_FAILURE_HOLD_S, MASS_FAILURE_RATIO, Policy
 from coordinator.core.model.types import Executor, Incarnation
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.machines import is_one_machine
 from coordinator.core.tracking.failures.mass_failure import is_mass_failure
 from coordinator.core.tracking.roster import is_expected
 from coordinator.core.tracking.soft_state import SoftState
@@ -92,10 +95,22 @@ def summarize_liveness(
     if include_unseen:
         unheard.update(name[0] for name in roster.present if name not in soft.reports.sequences)
     silent = [counted[name] for name in sorted(unheard) if name in counted]
-    ratio = namespace.info.policy.mass_failure_ratio
-    return LivenessSummary(
-        tuple(silent), len(counted), is_mass_failure(len(silent), len(counted), ratio)
-    )
+    policy = namespace.info.policy
+    is_mass = is_mass_failure(len(silent), len(counted), policy.mass_failure_ratio)
+    if is_mass and not _is_cautious(policy):
+        live = (record.profile for name, record in counted.items() if name not in unheard)
+        is_mass = not is_one_machine([record.profile for record in silent], live)
+    return LivenessSummary(tuple(silent), len(counted), is_mass)
+
+
+def _is_cautious(policy: Policy) -> bool:
+    """Whether the policy pauses failover sooner or longer than the default does.
+
+    Such a policy counts executors even if they share a machine.
+    """
+    hold_s = policy.mass_failure_hold_s
+    is_longer = hold_s is None or hold_s > MASS_FAILURE_HOLD_S
+    return is_longer or policy.mass_failure_ratio < MASS_FAILURE_RATIO
 
 
 def is_silent(namespace: NamespaceState, soft: SoftState, record: Executor, now: float) -> bool:

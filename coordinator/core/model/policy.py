@@ -18,6 +18,10 @@ SHARDS_MAX: Final = 1_000_000
 MEMORY_MAX: Final = 2**53 - 1
 """The highest memory value: the largest integer that is safe for every JSON reader."""
 
+MASS_FAILURE_RATIO: Final = 0.5
+MASS_FAILURE_HOLD_S: Final = 60.0
+"""The defaults of the policy fields with these names."""
+
 _DAY_S: Final = 86_400.0
 _T = TypeVar("_T")
 
@@ -241,11 +245,12 @@ class Policy:
     )
     # At 0, any three unresponsive executors would pause failover.
     mass_failure_ratio: float = _setting(
-        0.5,
+        MASS_FAILURE_RATIO,
         "Failover pauses when this fraction of the executors, and at least three, are "
         "unresponsive, because a network fault is the likely cause. It resumes when they return, "
         "when replacements join, after `mass_failure_hold_s`, or on "
-        "`shardctl mass-failure proceed`.",
+        "`shardctl mass-failure proceed`. The loss of one of several machines does not pause "
+        "failover, unless you lower this ratio or raise `mass_failure_hold_s`.",
         gt=0,
         le=1,
     )
@@ -312,7 +317,7 @@ class Policy:
         since=2,
     )
     mass_failure_hold_s: float | None = _setting(
-        60.0,
+        MASS_FAILURE_HOLD_S,
         "After this long, a paused failover proceeds as far as the live executors have room. With "
         "`forever` (returned as null), or if `on_lease_loss` is `continue`, only an operator can "
         "make it proceed.",

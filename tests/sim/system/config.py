@@ -75,6 +75,8 @@ class SimConfig:
     """Whether a client makes linearizable lookups."""
     finish_timeout_s: float | None = None
     """If set, shards run jobs, and moves wait so long for them (see `jobs.py`)."""
+    shares_machine: bool = False
+    """Whether e1 to e3 advertise ports of one address, so that their loss is no mass failure."""
 
     @property
     def is_open(self) -> bool:
@@ -172,6 +174,7 @@ def draw_config(seed: int) -> SimConfig:
         faults_s=quiet_s + 7.0 + 2.5 * lease_s,
         watches_siblings=rng.random() < 0.7,
         finish_timeout_s=rng.choice([None, None, 2.0, 8.0]),
+        shares_machine=rng.random() < 0.5,
     )
 
 

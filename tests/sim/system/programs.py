@@ -59,6 +59,8 @@ class SharedContext:
     """The directory for executor name locks, or None to disable them."""
     watches_siblings: bool
     """Whether an executor reports the exit of another whose lock it finds released."""
+    addresses: dict[str, str] = field(default_factory=dict)
+    """The address of each executor that does not advertise its own machine."""
     processes: list[Process] = field(default_factory=list)
     """Every process started so far."""
 
@@ -204,7 +206,7 @@ class ExecutorProgram(Program):
             on_lease=on_lease,
             max_concurrent_callbacks=self.context.concurrent_callbacks,
             host=self.machine.name,
-            address=f"{self.machine.name}:80",
+            address=self.context.addresses.get(self.name, f"{self.machine.name}:80"),
             version=self.version,
             lock_dir=self.context.lock_dir,
             watch_siblings=self.context.watches_siblings,

@@ -32,6 +32,7 @@ BASE_CONFIG = replace(
     has_warmup=False,
     release_timeout_leases=0.3,
     mass_failure_ratio=1.0,
+    shares_machine=False,
     poison_threshold=20,
     idle_ttl_s=None,
     has_reads=False,

@@ -142,6 +142,7 @@ class Scenario:
             concurrent_callbacks=config.concurrent_callbacks,
             lock_dir=Path(self._folder.name) if config.has_locks else None,
             watches_siblings=config.has_locks and config.watches_siblings,
+            addresses={f"e{n}": f"shared:{n}" for n in (1, 2, 3) if config.shares_machine},
         )
         self.executors = self._make_executors()
         self.routers = {
