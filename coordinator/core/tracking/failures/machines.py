@@ -33,11 +33,10 @@ def is_one_machine(silent: Sequence[ExecutorProfile], live: Iterable[ExecutorPro
 
 def _split(address: str) -> tuple[str, int | None]:
     """The host and port of a URL or of `HOST:PORT`. An address may also be any other text."""
-    try:
+    with suppress(ValueError):
         parts = urlsplit(address if "://" in address else f"//{address}")
         return parts.hostname or "", parts.port
-    except ValueError:
-        return "", None
+    return "", None
 
 
 def _names_a_machine(name: str) -> bool:
