@@ -17,7 +17,7 @@ COMMANDS: Final = {
     "routers": ("bench.routers", "how fast a change reaches all routers, compared with etcd"),
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
-    "web": ("bench.web.command", "the ASGI middleware, compared with Redis and nginx"),
+    "web": ("bench.web.command", "the ASGI middleware, compared with Redis, PostgreSQL and nginx"),
     "stored": ("bench.web.stored", "`SqlStore` with ever new keys, compared with Redis"),
 }
 """The module and summary of each command. Modules are imported on use: some need extras."""

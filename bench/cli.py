@@ -66,7 +66,7 @@ def run_benchmark(
         try:
             result = uvloop.run(measure(Path(folder)))
         except Exception:
-            _print_log_tails(Path(folder))
+            print_log_tails(Path(folder))
             raise
     return print_result(result, as_json=as_json)
 
@@ -82,7 +82,8 @@ def print_result(result: Result, *, as_json: bool) -> int:
     return 1 if result.failures else 0
 
 
-def _print_log_tails(folder: Path) -> None:
+def print_log_tails(folder: Path) -> None:
+    """Print the end of each server's log to stderr."""
     for path in sorted(folder.rglob("*.log"), key=lambda log: log.stat().st_mtime):
         for line in path.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]:
             print_progress(f"{path.stem}: {line}")

@@ -16,12 +16,24 @@ class Samples:
     """The values of each table cell, one per round. Rows and columns appear in the order added."""
 
     _values: dict[tuple[str, str], list[float]] = field(default_factory=dict)
+    _texts: dict[tuple[str, str], str] = field(default_factory=dict)
     _units: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def add(self, row: str, column: str, value: float, unit: str = "") -> None:
         """Record one round's value. A cell in `s` is shown in `ms` if its median is below 1."""
         self._values.setdefault((row, column), []).append(value)
         self._units[row, column] = unit
+
+    def set_text(self, row: str, column: str, text: str) -> None:
+        """Fill a cell that is not measured."""
+        self._values[row, column] = []
+        self._texts[row, column] = text
+
+    def update(self, other: "Samples") -> None:
+        """Take over the cells of `other`."""
+        self._values |= other._values
+        self._texts |= other._texts
+        self._units |= other._units
 
     def to_table(self, heading: str = "") -> Table:
         """Return the table, with `heading` above the row labels."""
@@ -34,8 +46,8 @@ class Samples:
         return [row, *(self._format_cell(row, column) for column in columns)]
 
     def _format_cell(self, row: str, column: str) -> str:
-        if (row, column) not in self._values:
-            return ""
+        if not self._values.get((row, column)):
+            return self._texts.get((row, column), "")
         return _format_median_and_range(self._values[row, column], self._units[row, column])
 
 

@@ -1,6 +1,7 @@
 """Runs the benchmarks in turn, and writes their tables into docs/benchmarks.md.
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
+Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import msgspec
 
 from bench.cli import Result, print_result
 from bench.page import PAGE_PATH, insert_tables
+from bench.web.command import TABLES as WEB_TABLES
 from tests.rig.results import print_progress
 
 
@@ -37,15 +39,28 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),
     "capacity": Arguments(full="", quick="--quick"),
-    "web": Arguments(full="", quick="--quick"),
+    **{
+        f"web-{table}": Arguments(full=" ".join(parts), quick=" ".join([*parts, "--quick"]))
+        for table, (_, parts) in WEB_TABLES.items()
+    },
     "stored": Arguments(full="", quick="--rounds 1 --new-keys 300 --many-keys 1000"),
 }
+
+
+def select_runs(names: Sequence[str]) -> list[str]:
+    """Return the runs that have one of these names, or belong to a benchmark that has."""
+    return [
+        run
+        for name in names
+        for run in ARGUMENTS_BY_BENCHMARK
+        if name in {run, run.partition("-")[0]}
+    ]
 
 
 def run_and_update_page(name: str, *, is_quick: bool) -> bool:
     """Run one benchmark in its own process, and return whether it succeeded."""
     variants = ARGUMENTS_BY_BENCHMARK[name]
-    arguments = [name, *(variants.quick if is_quick else variants.full).split()]
+    arguments = [name.partition("-")[0], *(variants.quick if is_quick else variants.full).split()]
     command = " ".join(["python -m bench", *arguments])
     print_progress(f"== {command}")
     argv = [sys.executable, "-m", "bench", *arguments, "--json"]
@@ -72,10 +87,10 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(all_names)}")
     parser.add_argument("--quick", action="store_true", help="small sizes; keeps the page as it is")
     args = parser.parse_args(argv)
-    if unknown := [name for name in args.names if name not in all_names]:
+    if unknown := [name for name in args.names if not select_runs([name])]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
     failed = []
-    for name in args.names or all_names:
+    for name in select_runs(args.names) or all_names:
         has_succeeded = run_and_update_page(name, is_quick=args.quick)
         if not has_succeeded:
             failed.append(name)

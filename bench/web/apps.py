@@ -12,14 +12,17 @@ import os
 import sqlite3
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import closing
-from typing import Any
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing
+from typing import TYPE_CHECKING, Any
 
 from fastapi import FastAPI, Request
 
 from shard_coordinator import Shard, SqlStore
 from shard_coordinator.asgi import ShardMiddleware
+
+if TYPE_CHECKING:
+    from redis.asyncio import Redis
 
 
 def _query_sqlite(query: str, *values: object) -> Any:
@@ -52,7 +55,11 @@ def sharded_counter() -> FastAPI:
 
     app = FastAPI()
     app.add_middleware(
-        ShardMiddleware, namespace="counts", key="/count/{name}", state=counter_lifetime
+        ShardMiddleware,
+        namespace="counts",
+        key="/count/{name}",
+        state=counter_lifetime,
+        **proxy_options(),
     )
 
     @app.post("/count/{name}", response_model=None)
@@ -61,16 +68,12 @@ def sharded_counter() -> FastAPI:
         counter["count"] += 1
         return {"name": name, "count": counter["count"], "worker": os.getpid()}
 
-    return _with_worker_route(app)
+    return with_probes(app)
 
 
 def stored_counter() -> FastAPI:
     """The README's counter, in a SQLite file of its own."""
-    app = FastAPI()
-    counts = SqlStore(os.environ["STORE_FILE"], default={"count": 0})
-    app.add_middleware(
-        ShardMiddleware, namespace="counts", key="/count/{name}", shard_count=256, state=counts
-    )
+    app = stored_app(default={"count": 0})
 
     @app.post("/count/{name}", response_model=None)
     async def count(name: str, request: Request) -> object:
@@ -78,20 +81,63 @@ def stored_counter() -> FastAPI:
         counter["count"] += 1
         return {"name": name, "count": counter["count"], "worker": os.getpid()}
 
-    return _with_worker_route(app)
+    return with_probes(app)
+
+
+def committed_counter() -> FastAPI:
+    """The same counter, which responds only when its database has the count."""
+    app = stored_app(default={"count": 0})
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str, request: Request) -> object:
+        counter = request.state.shard_state
+        counter["count"] = new_count = counter["count"] + 1
+        await request.state.stored.save()
+        return {"name": name, "count": new_count, "worker": os.getpid()}
+
+    return with_probes(app)
+
+
+def postgresql_counter() -> FastAPI:
+    """A counter that updates a row, with one prepared statement and one round trip."""
+    import asyncpg
+
+    update = "UPDATE counts SET count = count + 1 WHERE key = $1 RETURNING count"
+    insert = "INSERT INTO counts VALUES ($1, 0) ON CONFLICT DO NOTHING"
+
+    async def skip_reset(_connection: object) -> None:
+        """Replaces the query with which the pool would reset a connection after each use."""
+
+    @asynccontextmanager
+    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+        async with asyncpg.create_pool(os.environ["STORE_URL"], reset=skip_reset) as pool:
+            await pool.execute(
+                "SELECT pg_advisory_xact_lock(0);"  # the workers start at the same time
+                "CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count BIGINT)"
+            )
+            app.state.pool = pool
+            yield
+
+    app = FastAPI(lifespan=lifespan)
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str) -> object:
+        while (new_count := await app.state.pool.fetchval(update, name)) is None:
+            await app.state.pool.execute(insert, name)
+        return {"name": name, "count": new_count, "worker": os.getpid()}
+
+    return with_probes(app)
 
 
 def redis_counter() -> FastAPI:
     """The same counter in Redis, through one connection pool per worker."""
-    from redis.asyncio import Redis
-
-    app, store = FastAPI(), Redis(host="127.0.0.1", port=int(os.environ["REDIS_PORT"]))
+    app, store = FastAPI(), connect_redis()
 
     @app.post("/count/{name}", response_model=None)
     async def count(name: str) -> object:
         return {"name": name, "count": await store.incr(name), "worker": os.getpid()}
 
-    return _with_worker_route(app)
+    return with_probes(app)
 
 
 def bare_counter() -> FastAPI:
@@ -103,7 +149,7 @@ def bare_counter() -> FastAPI:
         counts[name] += 1
         return {"name": name, "count": counts[name], "worker": os.getpid()}
 
-    return _with_worker_route(app)
+    return with_probes(app)
 
 
 def tenants() -> FastAPI:
@@ -127,9 +173,33 @@ def sharded_tenants() -> FastAPI:
     return app
 
 
-def _with_worker_route(app: FastAPI) -> FastAPI:
-    """Add a route without a key, which tells a client which worker has its connection."""
+def stored_app(default: object) -> FastAPI:
+    """Return an application without routes, whose state is set up as in the README."""
+    app, store = FastAPI(), SqlStore(os.environ["STORE_URL"], default=default)
+    app.add_middleware(
+        ShardMiddleware, namespace="counts", key="/count/{name}", shard_count=256, state=store
+    )
+    return app
 
+
+def connect_redis() -> "Redis":
+    """Return a worker's connection pool."""
+    from redis.asyncio import Redis
+
+    return Redis.from_url(os.environ["STORE_URL"])
+
+
+def proxy_options() -> dict[str, Any]:
+    """Return the middleware's options for HAProxy, if this server is behind it."""
+    if "SHARDCTL_WORKER_NAME" not in os.environ:
+        return {}
+    return {"owner_header": "x-shard-owner", "ready_path": "/ready"}
+
+
+def with_probes(app: FastAPI) -> FastAPI:
+    """Add routes without a key, for HAProxy's check and to find a connection's worker."""
+
+    @app.get("/ready")
     @app.post("/worker")
     async def worker() -> dict[str, int]:
         return {"worker": os.getpid()}

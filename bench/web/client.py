@@ -1,4 +1,4 @@
-"""A minimal HTTP client for the counter applications, and a check of the counts that they return.
+"""A minimal HTTP and WebSocket client, and a check of the counts that the applications return.
 
 It uses plain sockets, to leave the CPU to the servers under test.
 """
@@ -14,9 +14,19 @@ from typing import Final, Self
 
 import msgspec
 
+from tests.rig.owner_proxy import RECEIVER_HEADER
 from tests.rig.web_servers import WAIT_S
 
 _CONTENT_LENGTH: Final = re.compile(rb"content-length: (\d+)")
+_RECEIVER: Final = re.compile(rf"{RECEIVER_HEADER}: (\d+)".encode())
+_UPGRADE: Final = (
+    "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
+    "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
+)
+_TEXT_FRAME: Final = 0x81
+_CLOSE_FRAME: Final = 0x88
+_IS_MASKED: Final = 0x80
+_SERVICE_RESTART: Final = (1012).to_bytes(2)
 
 
 class CounterResponse(msgspec.Struct):
@@ -35,14 +45,18 @@ class StatusError(Exception):
     """A response's status was not 200."""
 
 
+class KeyMovedError(Exception):
+    """The server closed a WebSocket with 1012, which asks the client to reconnect."""
+
+
 class CounterClient:
-    """One connection to a counter application, with one request at a time."""
+    """One connection to an application, with one request at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader: Final = reader
         self._writer: Final = writer
         self.worker_pid = 0
-        """The process that accepted the connection. It may forward requests to another."""
+        """The process that received the last request. It may forward requests to another."""
 
     @classmethod
     async def connect(cls, port: int) -> Self:
@@ -55,18 +69,44 @@ class CounterClient:
         """Increment a key's counter."""
         return await self._post(f"/count/{key}")
 
+    async def open_websocket(self, path: str) -> None:
+        """Turn the connection into a WebSocket, for messages of up to 125 bytes."""
+        await self._request(f"GET {path}", _UPGRADE, b"101")
+
+    def send_message(self, text: bytes) -> None:
+        """Send a text message. Its mask is zero, which leaves it unchanged."""
+        self._writer.write(bytes([_TEXT_FRAME, _IS_MASKED | len(text), 0, 0, 0, 0]) + text)
+
+    async def receive_message(self) -> bytes:
+        """Return the next text message. Pings are ignored."""
+        while True:
+            kind, length = await self._reader.readexactly(2)
+            payload = await self._reader.readexactly(length)
+            if kind == _TEXT_FRAME:
+                return payload
+            if kind == _CLOSE_FRAME:
+                if payload.startswith(_SERVICE_RESTART):
+                    raise KeyMovedError
+                raise ConnectionError(f"the WebSocket closed with {int.from_bytes(payload[:2])}")
+
     def close(self) -> None:
         """Close the connection."""
         self._writer.close()
 
     async def _post(self, path: str) -> CounterResponse:
-        request = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n"
-        self._writer.write(request.encode())
+        head = await self._request(f"POST {path}", "Content-Length: 0\r\n", b"200")
+        (length,) = _CONTENT_LENGTH.findall(head)
+        return _decode(await self._reader.readexactly(int(length)))
+
+    async def _request(self, line: str, headers: str, status: bytes) -> bytes:
+        """Send a request without a body, and return the head of its response."""
+        self._writer.write(f"{line} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n".encode())
         head = await self._reader.readuntil(b"\r\n\r\n")
-        length = _CONTENT_LENGTH.search(head)
-        if length is None or not head.startswith(b"HTTP/1.1 200"):
-            raise StatusError(f"POST {path}: {head.splitlines()[0].decode()}")
-        return _decode(await self._reader.readexactly(int(length[1])))
+        if not head.startswith(b"HTTP/1.1 " + status):
+            raise StatusError(f"{line}: {head.splitlines()[0].decode()}")
+        if receiver := _RECEIVER.search(head):
+            self.worker_pid = int(receiver[1])
+        return head
 
 
 @contextlib.asynccontextmanager
@@ -90,6 +130,16 @@ async def connect_evenly(
                         os.kill(client.worker_pid, signal.SIGSTOP)
                         paused_workers.callback(os.kill, client.worker_pid, signal.SIGCONT)
         yield connected
+
+
+@contextlib.asynccontextmanager
+async def connect_to_proxy(port: int, *, count: int) -> AsyncIterator[list[CounterClient]]:
+    """Open `count` connections to a proxy, which picks a worker for each request."""
+    with contextlib.ExitStack() as connections:
+        yield [
+            connections.enter_context(contextlib.closing(await CounterClient.connect(port)))
+            for _ in range(count)
+        ]
 
 
 def require_consecutive_counts(responses: Iterable[CounterResponse]) -> None:

@@ -1,79 +1,112 @@
 """Measures the ASGI middleware under uvicorn, with default options and a local node (`local://`).
 
-The application is a counter per key, which a generator saves. It is compared with a version that
-counts in Redis, and with a bare one that has neither middleware nor store. The versions are
-measured in turn, in several rounds. A wrong count ends the run with an error.
+Each part is one experiment. Compared applications are measured in turn, in several rounds. A part
+fails on a wrong or lost count, and the other parts still run.
 
-Each part is one experiment:
-
+- warm, warm8: a counter per key with 2 and with 8 workers, compared with counts in Redis
+- proxy8: the same with 8 servers behind HAProxy, which learns each key's owner
+- hot: all requests are for one key
+- document20, document200: changes to a JSON document of 20 or 200 KB, compared with Redis
+- commit, commit-hot: writes that PostgreSQL commits before the response, compared with a row update
+- rooms, rooms-proxy: messages to WebSocket rooms, compared with Redis's pub/sub
 - crash: how long keys are unavailable after their worker is killed
 - first: the latency of the first request for a key
 - new: throughput when every request is for a new key
-- warm, warm8: throughput for keys that are already running, with 2 and with 8 workers
 - handoff: how long requests wait while their key moves to another worker
 - skew: the balance of unequal, CPU-bound tenants, compared with nginx's consistent hash
 """
 
 import dataclasses
-import functools
 import shutil
-from collections.abc import Awaitable, Callable, Sequence
+import time
+import traceback
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.cli import Result, make_parser, run_benchmark
+import pytest
+
+from bench.cli import (
+    Result,
+    create_round_folder,
+    make_parser,
+    positive_int,
+    print_log_tails,
+    run_benchmark,
+)
 from bench.samples import Samples
-from bench.web import crash, handoff, keys, skew
-from bench.web.servers import REDIS_SERVER
+from bench.web import crash, handoff, keys, skew, workloads
 from bench.web.sizes import QUICK, Sizes
+from tests.rig.owner_proxy import HAPROXY
 from tests.rig.results import print_progress
 from tests.rig.web_servers import Servers, run_servers
 
-PARTS: Final[dict[str, Callable[[Servers, Sizes, Samples], Awaitable[None]]]] = {
-    "crash": crash.measure,
-    "first": keys.measure_first_requests,
-    "new": keys.measure_new_keys,
-    "warm": functools.partial(keys.measure_warm_keys, workers=2),
-    "warm8": functools.partial(keys.measure_warm_keys, workers=8),
-    "handoff": handoff.measure,
-    "skew": skew.measure,
+Part = Callable[[Servers, Sizes, Samples], Awaitable[None]]
+"""Runs one experiment, and adds its measurements to the `Samples`."""
+
+TABLES: Final[dict[str, tuple[str, Mapping[str, Part]]]] = {
+    "counter": ("Requests to a counter", workloads.COUNTER),
+    "documents": ("Changes to a document", workloads.DOCUMENTS),
+    "commits": ("Committed writes", workloads.COMMITS),
+    "rooms": ("Messages to a room", workloads.ROOMS),
+    "keys": (
+        "A counter in a generator",
+        {
+            "crash": crash.measure,
+            "first": keys.measure_first_requests,
+            "new": keys.measure_new_keys,
+            "handoff": handoff.measure,
+        },
+    ),
+    "skew": ("Skewed tenants", {"skew": skew.measure}),
 }
-"""Each function runs one experiment, and adds its measurements to the `Samples`."""
-PARTS_WITHOUT_REDIS: Final = {"handoff", "skew"}
+"""The heading and the parts of each table."""
+_PROXY_BY_PART: Final = {"proxy8": HAPROXY, "rooms-proxy": HAPROXY, "skew": skew.NGINX}
 
 
-async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:
-    """Run the parts in turn. `skew` has its own table, and the others share one."""
-    counter_samples, skew_samples = Samples(), Samples()
+async def measure(folder: Path, names: Sequence[str], sizes: Sizes) -> Result:
+    """Run the named parts in turn. One that fails adds nothing to its table."""
+    tables, failures = {}, []
+    for table_name, (heading, parts) in TABLES.items():
+        samples = Samples()
+        for name in filter(names.__contains__, parts):
+            part_folder, began_at = create_round_folder(folder), time.monotonic()
+            try:
+                samples.update(await _run_part(parts[name], name, part_folder, sizes))
+            # The tests' rig for PostgreSQL reports a missing or failed server in pytest's way.
+            except (Exception, pytest.skip.Exception, pytest.fail.Exception) as error:  # noqa: BLE001
+                print_log_tails(part_folder)
+                traceback.print_exc()
+                failures.append(f"{name}: {error!r}")
+            print_progress(f"{name} took {time.monotonic() - began_at:.0f} s")
+        if (table := samples.to_table(heading)).lines:
+            tables[f"web-{table_name}"] = table
+    return Result(tables, failures)
+
+
+async def _run_part(part: Part, name: str, folder: Path, sizes: Sizes) -> Samples:
+    if name in _PROXY_BY_PART and not shutil.which(_PROXY_BY_PART[name]):
+        raise RuntimeError(f"{_PROXY_BY_PART[name]} is missing; install it")
+    samples = Samples()
     async with run_servers(folder) as launcher:
         launcher.endpoints = "local://"  # the middleware starts its own coordinator node
-        for part in parts:
-            print_progress(part)
-            await PARTS[part](launcher, sizes, skew_samples if part == "skew" else counter_samples)
-    tables = {
-        "web": counter_samples.to_table(heading="A counter in a generator"),
-        "skew": skew_samples.to_table(heading="Skewed tenants"),
-    }
-    non_empty_tables = {name: table for name, table in tables.items() if table.lines}
-    return Result(non_empty_tables)
+        await part(launcher, sizes, samples)
+    return samples
 
 
 def main(argv: Sequence[str]) -> int:
+    all_names = [name for _, parts in TABLES.values() for name in parts]
     parser = make_parser("web", __doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)}")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="listed above; default: all")
     parser.add_argument("--quick", action="store_true", help="one small round")
-    parser.add_argument("--rounds", type=int, help=f"default: {Sizes().rounds}")
+    parser.add_argument(
+        "--rounds", type=positive_int, help=f"default: {Sizes().rounds}; comparisons run 2n - 1"
+    )
     args = parser.parse_args(argv)
-    parts = args.parts or list(PARTS)
-    sizes = QUICK if args.quick else Sizes()
-    if unknown := set(parts) - set(PARTS):
+    names = args.parts or all_names
+    if unknown := set(names) - set(all_names):
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
+    sizes = QUICK if args.quick else Sizes()
     if args.rounds is not None:
-        if args.rounds < 1:
-            parser.error("--rounds must be at least 1")
         sizes = dataclasses.replace(sizes, rounds=args.rounds)
-    if set(parts) - PARTS_WITHOUT_REDIS and not shutil.which(REDIS_SERVER):
-        parser.error("redis-server is missing; install it, or run only `handoff` and `skew`")
-    if "skew" in parts and not shutil.which(skew.NGINX):
-        parser.error("nginx is missing; install it, or name the parts other than `skew`")
-    return run_benchmark(lambda folder: measure(folder, parts, sizes), as_json=args.json)
+    return run_benchmark(lambda folder: measure(folder, names, sizes), as_json=args.json)

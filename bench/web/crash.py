@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from bench.samples import Samples
 from bench.web.client import CounterClient, CounterResponse, StatusError, require_consecutive_counts
-from bench.web.servers import REDIS_COUNTER, SHARDED_COUNTER, AppServer, CounterApp, running_app
+from bench.web.servers import REDIS_COUNTER, SHARDED_COUNTER, App, AppServer, running_app
 from bench.web.sizes import Sizes
 from tests.rig.web_servers import WAIT_S, Servers
 
@@ -65,9 +65,7 @@ async def _measure_with_replacement(launcher: Servers, samples: Samples) -> None
         samples.add(row, SHARDED_COUNTER.column, seconds, "s")
 
 
-async def _measure_without_replacement(
-    launcher: Servers, samples: Samples, app: CounterApp
-) -> None:
+async def _measure_without_replacement(launcher: Servers, samples: Samples, app: App) -> None:
     async with running_app(launcher, app) as server:
         launcher.processes.send_signal(server.name, signal.SIGSTOP)  # pauses only the supervisor
         kill = await _kill_a_worker(server)

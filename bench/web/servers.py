@@ -1,7 +1,6 @@
-"""Runs the web benchmark's counter applications under uvicorn, each with the store that it needs.
+"""Runs the web benchmark's applications under uvicorn, each with the store that it needs.
 
-All count the requests for each key. `launcher` starts named processes in a scratch folder and
-keeps their logs.
+`launcher` starts named processes in a scratch folder and keeps their logs.
 """
 
 import asyncio
@@ -14,91 +13,115 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.web.client import CounterClient, connect_evenly
+from bench.web.client import CounterClient, connect_evenly, connect_to_proxy
+from bench.web.stores import RunningStore, Store, running_store
+from shard_coordinator._support import local_folder
+from tests.rig.owner_proxy import start_proxy
 from tests.rig.processes import free_ports
-from tests.rig.web_servers import Servers, wait_for_port
-
-REDIS_SERVER: Final = shutil.which("redis-server") or "redis-server"
+from tests.rig.web_servers import Servers
 
 
-class CounterApp(NamedTuple):
-    """One version of the counter."""
+class App(NamedTuple):
+    """One of the measured applications."""
 
     factory: str
-    """The name of its function in `bench.web.apps`."""
-    column: str
-    """Its column in the result table."""
+    """Its function, as `module:name` in `bench.web`."""
+    column: str = ""
+    """Its column, in a table that has one per application."""
+    store: Store = Store.SQLITE
+    key_prefix: str | None = None
+    """The path before the key, if it uses the middleware. Its workers then start a coordinator
+    node on this machine (`local://`)."""
+    variables: tuple[tuple[str, str], ...] = ()
+    """Its own environment variables."""
 
 
-SHARDED_COUNTER: Final = CounterApp("sharded_counter", column="Middleware")
-"""Uses the middleware. Its workers start a coordinator node on this machine (`local://`)."""
-STORED_COUNTER: Final = CounterApp("stored_counter", column="`SqlStore`")
-"""The same with `SqlStore` and 256 shards."""
-REDIS_COUNTER: Final = CounterApp("redis_counter", column="Counts in Redis")
-"""Keeps the counts in a Redis server."""
-BARE_COUNTER: Final = CounterApp("bare_counter", column="Bare application")
+SHARDED_COUNTER: Final = App("apps:sharded_counter", "Middleware", key_prefix="/count/")
+STORED_COUNTER: Final = App("apps:stored_counter", "`SqlStore`", key_prefix="/count/")
+REDIS_COUNTER: Final = App("apps:redis_counter", "Counts in Redis", Store.REDIS)
+BARE_COUNTER: Final = App("apps:bare_counter", "Bare application")
 """Counts separately in each worker, and so shows the speed of the web framework alone."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class AppServer:
-    """A running `uvicorn --workers N`: a supervisor process and its workers."""
+    """A running `uvicorn --workers N`, or HAProxy in front of N servers with one worker each."""
 
-    app: CounterApp
+    app: App
     name: str
-    """The name by which the launcher knows its process and log."""
+    """The launcher's name for the process on `port`, and the prefix of those behind it."""
     port: int
     workers: int
+    has_proxy: bool
     node_folder: Path
     """The folder of its `local://` node, which exits when the folder is removed."""
-    redis_port: int
-
-    @property
-    def store_file(self) -> Path:
-        """The SQLite file of its `SqlStore`."""
-        return self.node_folder.with_suffix(".db")
+    store: RunningStore
 
     async def start(self, launcher: Servers) -> None:
-        """Start uvicorn, and wait until its workers have started."""
-        await launcher.start_uvicorn(
-            self.name,
-            self.port,
-            f"bench.web.apps:{self.app.factory}",
-            "--factory",
-            workers=self.workers,
-            # Environment variables:
-            SHARDCTL_LOCAL_DIR=str(self.node_folder),
-            REDIS_PORT=str(self.redis_port),
-            STORE_FILE=str(self.store_file),
+        """Start the processes, and wait until all workers have started."""
+        if not self.has_proxy:
+            await self._start_uvicorn(launcher, self.name, self.port, self.workers)
+            return
+        # With one to spare, since nothing listens on `self.port` yet.
+        ports = [port for port in free_ports(self.workers + 1) if port != self.port][: self.workers]
+        port_by_server = {f"{self.name}.{port}": port for port in ports}
+        await asyncio.gather(
+            *(
+                self._start_uvicorn(launcher, name, port, 1, SHARDCTL_WORKER_NAME=f"web{number}")
+                for number, (name, port) in enumerate(port_by_server.items(), start=1)
+            )
         )
+        await start_proxy(
+            launcher, self.name, self.port, port_by_server, key_prefix=self.app.key_prefix
+        )
+
+    async def _start_uvicorn(
+        self, launcher: Servers, name: str, port: int, workers: int, **variables: str
+    ) -> None:
+        variables.update(self.app.variables)
+        variables |= {"SHARDCTL_LOCAL_DIR": str(self.node_folder), "STORE_URL": self.store.url}
+        # Connections stay open through the other side's turn.
+        options = ("--factory", "--timeout-keep-alive=75")
+        await launcher.start_uvicorn(
+            name, port, f"bench.web.{self.app.factory}", *options, workers=workers, **variables
+        )
+
+    def process_names(self, launcher: Servers) -> list[str]:
+        """Return the launcher's names for the web servers and the proxy."""
+        return [name for name in launcher.processes.running if name.split(".")[0] == self.name]
+
+    def root_pids(self, launcher: Servers) -> list[int]:
+        """Return the processes that, with their descendants, take part in serving requests."""
+        pids = [launcher.processes.running[name].pid for name in self.process_names(launcher)]
+        if self.app.key_prefix is not None:
+            pids.append(int((self.node_folder / local_folder.PID).read_text()))
+        return [*pids, *self.store.pids]
 
     def connect_clients(
         self, count: int
     ) -> contextlib.AbstractAsyncContextManager[list[CounterClient]]:
         """Open `count` client connections, evenly spread over the workers."""
+        if self.has_proxy:
+            return connect_to_proxy(self.port, count=count)
         return connect_evenly(self.port, workers=self.workers, count=count)
 
 
 @contextlib.asynccontextmanager
 async def running_app(
-    launcher: Servers, app: CounterApp, workers: int = 2
+    launcher: Servers, app: App, workers: int = 2, *, has_proxy: bool = False
 ) -> AsyncIterator[AppServer]:
     """Serve an application until the context exits."""
-    port, redis_port = free_ports(2)
-    name = f"{app.factory}-{port}"
-    server = AppServer(app, name, port, workers, launcher.folder / name, redis_port)
-    async with contextlib.AsyncExitStack() as stack:
-        if app is REDIS_COUNTER:
-            argv = [REDIS_SERVER, "--bind", "127.0.0.1", "--port", str(redis_port)]
-            argv += ["--dir", str(launcher.folder), "--save", ""]  # nothing is stored on disk
-            await launcher.processes.start(f"store-{port}", argv)
-            stack.push_async_callback(launcher.processes.kill, f"store-{port}")
-            await wait_for_port(redis_port)
-        # Removing the folder makes the `local://` node exit.
-        stack.callback(shutil.rmtree, server.node_folder, ignore_errors=True)
-        await server.start(launcher)
-        yield server
-        await _kill_with_workers(launcher, name)
+    async with running_store(app.store, launcher.folder) as store:
+        (port,) = free_ports(1)
+        name = f"{app.factory.partition(':')[2]}-{port}"
+        server = AppServer(app, name, port, workers, has_proxy, launcher.folder / name, store)
+        try:
+            await server.start(launcher)
+            yield server
+            for process_name in server.process_names(launcher):
+                await _kill_with_workers(launcher, process_name)
+        finally:
+            shutil.rmtree(server.node_folder, ignore_errors=True)
 
 
 async def _kill_with_workers(launcher: Servers, name: str) -> None:
@@ -110,11 +133,11 @@ async def _kill_with_workers(launcher: Servers, name: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def running_counters(launcher: Servers, workers: int = 2) -> AsyncIterator[list[AppServer]]:
+async def running_counters(launcher: Servers) -> AsyncIterator[list[AppServer]]:
     """Run the generator, Redis and bare counters, so that their rounds can alternate."""
     async with contextlib.AsyncExitStack() as stack:
         starts = [
-            stack.enter_async_context(running_app(launcher, app, workers))
+            stack.enter_async_context(running_app(launcher, app))
             for app in (SHARDED_COUNTER, REDIS_COUNTER, BARE_COUNTER)
         ]
         yield await asyncio.gather(*starts)

@@ -18,8 +18,14 @@ class Sizes:
     """Requests per round of the part `first`, which times the first request for a key."""
     new_key_count: int = 2_000
     """Keys per round of `new`, which measures throughput when every request is for a new key."""
-    warm_round_s: float = 2.0
-    """The duration of a round of `warm` or `warm8`, which request keys that are already running."""
+    warm_key_count: int = 200
+    """The keys among which callers pick in a comparison, unless it has one hot key."""
+    room_count: int = 8
+    """The WebSocket rooms of `rooms` and `rooms-proxy`."""
+    warm_up_s: float = 1.0
+    """Unmeasured traffic before the first round of a comparison."""
+    turn_s: float = 2.0
+    """How long each side of a comparison is measured in a round."""
     move_count: int = 100
     """Moves per round of `handoff`, which moves a busy key between two workers."""
     skew_round_s: float = 8.0
@@ -35,7 +41,10 @@ QUICK: Final = Sizes(
     rounds=1,
     first_request_count=10,
     new_key_count=200,
-    warm_round_s=0.5,
+    warm_key_count=32,
+    room_count=2,
+    warm_up_s=0.1,
+    turn_s=0.3,
     move_count=10,
     skew_round_s=1.0,
     skew_warm_up_s=1.0,

@@ -24,6 +24,7 @@ from bench.samples import Samples
 from bench.web.client import CounterClient, require_consecutive_counts
 from bench.web.keys import CLIENT_COUNT, record_throughput, send_batch
 from bench.web.servers import REDIS_COUNTER, STORED_COUNTER, AppServer, running_app
+from bench.web.stores import SQLITE_URL
 from tests.rig.cpu import cpu_s
 from tests.rig.results import print_progress
 from tests.rig.web_servers import WAIT_S, Servers, run_servers
@@ -83,7 +84,7 @@ def _resident_bytes(pid: int) -> int:
 
 
 def _count_saved(server: AppServer) -> int:
-    with contextlib.closing(sqlite3.connect(server.store_file)) as database:
+    with contextlib.closing(sqlite3.connect(server.store.url.removeprefix(SQLITE_URL))) as database:
         return int(database.execute("SELECT COUNT(*) FROM shard_state").fetchone()[0])
 
 

@@ -12,7 +12,7 @@ from bench.__main__ import COMMANDS, main
 from bench.cli import Result
 from bench.page import BEGIN_MARKER, END_MARKER, PAGE_PATH, insert_tables
 from bench.samples import Samples
-from bench.suite import ARGUMENTS_BY_BENCHMARK
+from bench.suite import ARGUMENTS_BY_BENCHMARK, select_runs
 from coordinator import __version__
 from tests.rig.results import Table
 
@@ -49,7 +49,15 @@ def test_a_table_without_markers_is_an_error():
 
 
 def test_the_suite_runs_every_benchmark():
-    assert ARGUMENTS_BY_BENCHMARK.keys() == COMMANDS.keys() - {"all"}
+    assert select_runs(list(COMMANDS)) == list(ARGUMENTS_BY_BENCHMARK)
+    assert [name for name in COMMANDS if not select_runs([name])] == ["all"]
+
+
+def test_each_web_table_has_its_own_run_and_section():
+    runs = select_runs(["web"])
+    assert select_runs(["web-rooms"]) == ["web-rooms"]
+    assert "web-rooms" in runs
+    assert [run for run in runs if BEGIN_MARKER.format(run) not in PAGE_PATH.read_text()] == []
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -67,6 +75,7 @@ def test_every_command_has_help(name, capsys):
         ("fleet --size=1", "at least 3"),
         ("writes --rounds=0", "above 0"),
         ("scale --shards=5", "at most --shards"),
+        ("web nothing", "unknown part"),
         ("all nothing", "unknown benchmark"),
     ],
 )

@@ -1,11 +1,26 @@
-"""The web benchmark fails unless each key's counter returned 1, 2, 3 and so on, in any order.
+"""The web benchmark's checks and arithmetic.
 
+A part fails unless each key's counter returned 1, 2, 3 and so on, in any order.
 A repeated, skipped or reset count would mean two owners, a request that ran twice, or lost state.
 """
 
+import contextlib
+import json
+import sqlite3
+from types import SimpleNamespace
+
 import pytest
 
+from bench.samples import Samples
+from bench.web import command
 from bench.web.client import CounterResponse, require_consecutive_counts
+from bench.web.comparison import Turn
+from bench.web.document_apps import new_document
+from bench.web.servers import STORED_COUNTER
+from bench.web.sizes import QUICK
+from bench.web.stores import RunningStore
+from bench.web.traffic import Increments
+from bench.web.workloads import COUNTER
 
 
 def responses(key, counts):
@@ -20,3 +35,52 @@ def responses(key, counts):
 def test_only_the_key_with_a_wrong_count_fails_the_run(counts, error):
     with pytest.raises(RuntimeError, match=f"key 'wrong' returned count {error}"):
         require_consecutive_counts(responses("reordered", [2, 1, 3]) + responses("wrong", counts))
+
+
+async def test_a_count_that_the_database_lacks_fails_the_run(tmp_path):
+    async def increment(key):
+        return CounterResponse(worker_pid=1, key=key, count=1)
+
+    server = SimpleNamespace(
+        app=STORED_COUNTER,
+        store=RunningStore(f"sqlite:///{tmp_path}/state.db", pids=[]),
+        connect_clients=lambda _: contextlib.nullcontext([SimpleNamespace(increment=increment)]),
+    )
+    traffic = Increments(server, QUICK, has_one_key=True, saved_within_s=0)
+    async with traffic.callers():  # requests each key once
+        pass
+    with contextlib.closing(sqlite3.connect(tmp_path / "state.db", isolation_level=None)) as table:
+        table.execute("CREATE TABLE shard_state (state_key, value)")
+        with pytest.raises(RuntimeError, match="the database has 0 of 1 increments"):
+            await traffic.check()
+        table.execute("INSERT INTO shard_state VALUES ('key-0', ?)", [json.dumps({"count": 1})])
+        await traffic.check()
+
+
+def test_a_ratio_above_one_favours_the_middleware():
+    samples = Samples()
+    ours = Turn(cpu_s_each=0.001, per_s=900, forwarded_fraction=0.5)
+    theirs = Turn(cpu_s_each=0.002, per_s=300, forwarded_fraction=0)
+    COUNTER["warm"].record(samples, ours=ours, theirs=theirs)
+    our_line, their_line = samples.to_table().lines
+    assert our_line[1:] == ["2", "3", "1 ms", "900 /s", "50 %", COUNTER["warm"].ours.crash_loses]
+    assert their_line[1:] == ["", "", "2 ms", "300 /s", "", COUNTER["warm"].theirs.crash_loses]
+
+
+@pytest.mark.parametrize("size_bytes", [20_000, 200_000])
+def test_a_document_has_the_stated_size(size_bytes):
+    assert len(new_document(size_bytes)) == pytest.approx(size_bytes, rel=0.01)
+
+
+async def test_a_failed_part_discards_only_its_own_results(tmp_path, monkeypatch):
+    async def fail(_launcher, _sizes, samples):
+        samples.add("wrong", "column", 1)
+        raise RuntimeError("lost a count")
+
+    async def succeed(_launcher, _sizes, samples):
+        samples.add("right", "column", 2)
+
+    monkeypatch.setattr(command, "TABLES", {"table": ("", {"fail": fail, "succeed": succeed})})
+    result = await command.measure(tmp_path, ["fail", "succeed"], QUICK)
+    assert result.tables["web-table"].lines == [["right", "2"]]
+    assert result.failures == ["fail: RuntimeError('lost a count')"]

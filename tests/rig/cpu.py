@@ -7,6 +7,7 @@ less, so several benchmarks report that.
 import contextlib
 import math
 import os
+from collections import defaultdict
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,25 @@ def cpu_s(pids: Collection[int]) -> float:
         user_ticks, system_ticks = fields_after_name[11:13]  # fields 14 and 15 in proc(5)
         ticks += int(user_ticks) + int(system_ticks)
     return ticks / TICKS_PER_S
+
+
+def tree_cpu_s(pids: Collection[int]) -> float:
+    """Return the CPU seconds of these processes and their descendants, including ended ones.
+
+    Raises KeyError if one of `pids` has ended.
+    """
+    ticks, children = {}, defaultdict(list)
+    for folder in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has just ended
+            fields_after_name = (folder / "stat").read_bytes().rpartition(b")")[2].split()
+            children[int(fields_after_name[1])].append(int(folder.name))
+            # Fields 14 to 17 in proc(5): its own time, and that of the children it has waited for.
+            ticks[int(folder.name)] = sum(map(int, fields_after_name[11:15]))
+    tree, unvisited = set(), list(pids)
+    while unvisited:
+        tree.add(pid := unvisited.pop())
+        unvisited += children[pid]
+    return sum(ticks[pid] for pid in tree) / TICKS_PER_S
 
 
 def lower_priority(nice: int) -> None:

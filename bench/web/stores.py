@@ -1,0 +1,73 @@
+"""Starts the database of one application, and reads what a `SqlStore` has saved there."""
+
+import contextlib
+import enum
+import json
+import sqlite3
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench.baselines import redis
+from bench.baselines.installed import REDIS
+from bench.cli import create_round_folder
+
+SQLITE_URL: Final = "sqlite:///"
+
+
+class Store(enum.Enum):
+    SQLITE = enum.auto()
+    REDIS = enum.auto()
+    """Stores nothing on disk."""
+    POSTGRESQL = enum.auto()
+    """Has its default settings, so a commit waits for the disk."""
+
+
+class RunningStore(NamedTuple):
+    url: str
+    pids: list[int]
+
+
+@contextlib.asynccontextmanager
+async def running_store(store: Store, parent_folder: Path) -> AsyncIterator[RunningStore]:
+    """Yield an empty database."""
+    folder = create_round_folder(parent_folder)
+    match store:
+        case Store.SQLITE:
+            yield RunningStore(f"{SQLITE_URL}{folder}/state.db", [])
+        case Store.REDIS:
+            _require_redis()
+            async with redis.running_server(folder) as (port, pids):
+                yield RunningStore(f"redis://127.0.0.1:{port}", pids)
+        case Store.POSTGRESQL:
+            from tests.client.fencing.servers import postgresql
+
+            with postgresql(syncs_commits=True) as login:
+                url = "postgresql://{user}:{password}@{host}:{port}/{user}".format_map(login)
+                ((pid_file,),) = _query(url, "SELECT pg_read_file('postmaster.pid')")
+                yield RunningStore(url, [int(pid_file.split()[0])])
+
+
+def read_saved_counts(store: RunningStore) -> dict[str, int]:
+    """Return the count of each key in the table of a `SqlStore`."""
+    rows = _query(store.url, "SELECT state_key, value FROM shard_state")
+    return {key: json.loads(value)["count"] for key, value in rows}
+
+
+def _query(url: str, query: str) -> list[tuple[str, ...]]:
+    if url.startswith(SQLITE_URL):
+        with contextlib.closing(sqlite3.connect(url.removeprefix(SQLITE_URL))) as database:
+            return database.execute(query).fetchall()
+    import psycopg
+
+    with psycopg.connect(url) as connection:
+        return connection.execute(query).fetchall()
+
+
+def _require_redis() -> None:
+    from redis.utils import HIREDIS_AVAILABLE
+
+    if not REDIS.is_installed:
+        raise RuntimeError(f"{REDIS.name} is missing; install it (Debian: {REDIS.debian_package})")
+    if not HIREDIS_AVAILABLE:
+        raise RuntimeError("Redis's client is slower without hiredis; install the `bench` extra")
