@@ -61,7 +61,8 @@ async def test_the_frames_of_one_loop_iteration_share_a_batch():
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 7, 10_000])
-async def test_messages_arrive_whole_however_the_socket_splits_them(chunk_bytes):
+async def test_messages_arrive_whole_however_the_socket_splits_them(chunk_bytes, monkeypatch):
+    monkeypatch.setattr(wire, "_BACKLOG_RESPONSE_S", 3600)
     caller, owner, requests = connected_wire(), connected_wire(), []
     link = caller.open_link()
     owner.open_link(lambda _channel, request: requests.append(request))
@@ -73,7 +74,8 @@ async def test_messages_arrive_whole_however_the_socket_splits_them(chunk_bytes)
     for start in range(0, len(data), chunk_bytes):
         owner.data_received(data[start : start + chunk_bytes])
     assert requests == ["a", "b" * 300, "c"]
-    assert len(owner.transport.written) == 3  # one response to each ping
+    # One response to each ping. A partial message gets one too, as a ping may be stuck behind it.
+    assert len(owner.transport.written) == 3 + (chunk_bytes < len(data))
 
 
 async def test_a_caller_may_send_only_a_short_handshake():

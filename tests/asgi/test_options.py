@@ -13,6 +13,7 @@ from fastapi import FastAPI
 
 from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.connection import Access
 
@@ -29,6 +30,11 @@ from shard_coordinator.connection import Access
         {"state": dict},  # not a generator function
         {"shard_count": 0},
         {"peer_host": "0.0.0.0"},
+        {"peer_port": 70_000},
+        {"advertise_host": "10.0.0.1:7400"},
+        {"advertise_host": "::"},
+        {"advertise_port": 7400},  # without a `peer_port`
+        {"owner_header": "x owner"},
         {"sate": None},  # misspelled
     ],
 )
@@ -36,6 +42,20 @@ def test_the_error_for_a_wrong_option_names_it(option):
     (name,) = option
     with pytest.raises((TypeError, ValueError), match=name):
         ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
+
+
+def test_an_address_comes_from_the_options_or_else_from_the_environment():
+    environ = {
+        "SHARDCTL_PEER_HOST": "0.0.0.0",
+        "SHARDCTL_PEER_PORT": "7400",
+        "SHARDCTL_ADVERTISE_HOST": "[fd00::1]\n",
+        "SHARDCTL_ADVERTISE_PORT": " 17400",
+    }
+    assert read_address(PeerAddress(), environ) == PeerAddress("0.0.0.0", 7400, "fd00::1", 17400)
+    assert read_address(PeerAddress(peer_port=8400), environ).ports(2) == (8402, 17402)
+    assert read_address(PeerAddress(), dict.fromkeys(environ, "")) == PeerAddress()
+    with pytest.raises(ValueError, match=r"SHARDCTL_PEER_PORT must be a port number.*'tcp://x'"):
+        read_address(PeerAddress(), {"SHARDCTL_PEER_PORT": "tcp://x"})
 
 
 async def test_a_wrong_option_fails_the_startup_of_fastapi():

@@ -18,10 +18,32 @@ ShardName = tuple[str, str]  # namespace and shard key
 _Span = tuple[ShardName, float]  # the shard that a thread works on, and its CPU clock at the start
 
 
-class _Current(threading.local):
-    """The shard to charge for tasks that this thread creates."""
+# Reading a thread's CPU clock is a system call, which would cost more than many steps do.
+_SHORT_STEP_S: Final = 0.001
+_READ_EVERY_S: Final = 0.02
 
-    account: "tuple[ThreadCpu, ShardName] | None" = None
+
+class _Thread:
+    """What one thread is working on, and how much of its CPU has been charged."""
+
+    __slots__ = ("_uncharged_s", "account", "charged_s", "read_at")
+
+    def __init__(self) -> None:
+        self.account: tuple[ThreadCpu, ShardName] | None = None  # also for the tasks it creates
+        self.charged_s = 0.0
+        self._uncharged_s, self.read_at = time.thread_time(), time.perf_counter()
+
+    def limit(self, step_s: float, now: float) -> float:
+        """Reduce a step's duration to the CPU that was not charged since the last call."""
+        uncharged_s = time.thread_time() - self.charged_s
+        cpu_s = max(0.0, min(step_s, uncharged_s - self._uncharged_s))
+        self._uncharged_s, self.read_at = uncharged_s - cpu_s, now
+        return cpu_s
+
+
+class _Current(threading.local):
+    def __init__(self) -> None:
+        self.thread = _Thread()
 
 
 _current: Final = _Current()
@@ -39,38 +61,60 @@ class ThreadCpu:
         self._lock = threading.Lock()
         self._spans: dict[int, _Span] = {}  # by thread
         self._used: dict[ShardName, float] = {}
+        self._with_long_steps: set[ShardName] = set()
 
     def call(self, name: ShardName, function: Callable[..., T], *args: object) -> T:
         """Run a function and charge its CPU to the shard.
 
         In nested calls, only the innermost call's shard is charged.
         """
-        account, _current.account = _current.account, (self, name)
+        thread = _current.thread
+        account, thread.account = thread.account, (self, name)
         outer = self._switch(name)
         try:
             return function(*args)
         finally:
             self._switch(outer)
-            _current.account = account
+            thread.account = account
 
     @types.coroutine
     def steps(self, name: ShardName, inner: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Await a coroutine, and charge each of its steps as `call` would."""
+        """Await a coroutine, and charge each of its steps to the shard.
+
+        A step is charged its duration. A long one may have been blocked, so it is checked against
+        the thread's CPU clock. That clock is then also read before the shard's next steps, until
+        `take`, which makes the check exact.
+        """
         loop = asyncio.get_running_loop()
         if type(factory := loop.get_task_factory()) is not _TaskFactory:
             loop.set_task_factory(_TaskFactory(_create_task, factory))
+        thread, account = _current.thread, (self, name)
         step: Callable[[Any], Any] = inner.send
         value: Any = None
         while True:
-            account, _current.account = _current.account, (self, name)
-            outer = self._switch(name)
+            outer_account, thread.account = thread.account, account
+            outer = None if outer_account is None else self._switch(None)  # pauses a `call`
+            charged_s, began_at = thread.charged_s, time.perf_counter()
+            if began_at - thread.read_at > _READ_EVERY_S or name in self._with_long_steps:
+                thread.limit(0.0, began_at)
             try:
                 awaited = step(value)
             except StopIteration as stop:
                 return stop.value  # type: ignore[no-any-return]
             finally:
-                self._switch(outer)
-                _current.account, value = account, None  # an error would refer back to this frame
+                now = time.perf_counter()
+                step_s = now - began_at - (thread.charged_s - charged_s)  # without nested work
+                if step_s > _SHORT_STEP_S:
+                    if len(self._with_long_steps) < self._names_max:
+                        self._with_long_steps.add(name)
+                    step_s = thread.limit(step_s, now)
+                if step_s > 0.0:
+                    thread.charged_s += step_s
+                    with self._lock:
+                        self._charge(name, step_s)
+                if outer is not None:
+                    self._switch(outer)
+                thread.account, value = outer_account, None  # an error would refer to this frame
             try:
                 step, value = inner.send, (yield awaited)
             except GeneratorExit:
@@ -89,6 +133,7 @@ class ThreadCpu:
                     self._spans[thread] = name, now_s
                     self._charge(name, now_s - since_s)
             used, self._used = self._used, {}
+            self._with_long_steps = set()
             return used
 
     def _switch(self, name: ShardName | None) -> ShardName | None:
@@ -100,6 +145,7 @@ class ThreadCpu:
             if span is None:
                 return None
             self._charge(span[0], now_s - span[1])
+            _current.thread.charged_s += now_s - span[1]
             return span[0]
 
     def _charge(self, name: ShardName, cpu_s: float) -> None:
@@ -150,7 +196,7 @@ class _TaskFactory(functools.partial[Any]):
 def _create_task(
     previous: Callable[..., Any] | None, loop: asyncio.AbstractEventLoop, work: Any, **options: Any
 ) -> Any:
-    account = _current.account
+    account = _current.thread.account
     if account is not None and isinstance(work, Coroutine) and not isinstance(work, Measured):
         work = Measured(*account, work)
     if previous is None:

@@ -1,6 +1,7 @@
-"""Keeps the keys of `always=[...]` running without requests."""
+"""Keeps shards running without requests: those of `always`, and those that an outage needs."""
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -14,6 +15,7 @@ _log: Final = logging.getLogger("client.asgi")
 
 _INTERVAL_S: Final = 0.25  # shorter than any useful `idle_shard_ttl_s`
 _RETRY_S: Final = 1.0
+_LOOKUPS_MAX: Final = 1024
 
 
 def read_always(keys: Iterable[Key], shard_count: int | None) -> tuple[str, ...]:
@@ -51,3 +53,20 @@ async def keep_running(
             await asyncio.sleep(_INTERVAL_S)
 
     await asyncio.gather(*map(keep, keys))
+
+
+async def start_all(shard_count: int, router: Router, is_needed: Callable[[], bool]) -> None:
+    """While `is_needed`, create the missing shards of `shard_count`. Runs until cancelled.
+
+    In an open namespace a shard starts at its first request, which is impossible during an outage.
+    """
+    while True:
+        await asyncio.sleep(_RETRY_S)
+        if is_needed():
+            keys = map(str, range(shard_count))
+            missing = (key for key in keys if not (router.owner(key) or router.is_parked(key)))
+            lookups = map(router.lookup, itertools.islice(missing, _LOOKUPS_MAX))
+            for result in await asyncio.gather(*lookups, return_exceptions=True):
+                if isinstance(result, Exception):
+                    _log.warning("shards_not_started error=%s", result)
+                    break

@@ -1,15 +1,20 @@
-"""Takes a request to the owner of its key, and retries while the key starts or moves."""
+"""Takes a request to the owner of its key, and retries while the key starts or moves.
+
+A request whose shard runs here goes to `LocalShards.serve`. Any other goes through
+`forwarding.forward` and a link to the owner's `incoming.serve_forwarded`, which calls the same
+`serve` there.
+"""
 
 import asyncio
-import contextlib
 import functools
 import logging
 import math
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.keys import is_valid_key
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
@@ -42,7 +47,7 @@ INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control
 
 
 class Delivery:
-    """Handles the requests whose shard is not running in this worker, and those of sessions."""
+    """Runs or forwards the keyed requests that this worker's server receives."""
 
     def __init__(self, app: App, timeout_s: float, *, check_order: bool) -> None:
         """With `check_order`, warn if outer middleware sets values that are not forwarded."""
@@ -51,57 +56,71 @@ class Delivery:
         self._has_checked_order = not check_order
         self._waiting = 0
         self._looked_up: Final[set[str]] = set()
-        self._logged_at = -math.inf
+        self._logged_at: Final[dict[str, float]] = {}  # by template
 
-    async def run(
+    async def deliver(
         self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        """Forward the request, or run it once its shard is here, or respond with an error."""
-        if is_test_client(scope) and worker.has_no_coordinator:
-            raise RuntimeError(f"{worker.router.last_error}. {TEST_ADVICE}")
+        """Run the request here, or forward it, or respond with an error."""
+        shard = worker.executor.owned(key) if worker.executor and isinstance(key, str) else None
+        if shard is not None and await worker.shards.admit(shard):
+            worker.counts.local += 1
+            await worker.shards.serve(shard, self._app, scope, receive, send)
+            return
         portable = portable_scope(scope, worker.lifespan)
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
         first = await receive() if has_small_body(scope) else None
 
-        async def there(address: str, key: str) -> None:
-            await relay(await worker.peers.link(address, worker.name), key)
-
         def relay(link: Link, key: str) -> Awaitable[None]:
-            run = functools.partial(forward, link, key, portable, receive, first=first)
-            return worker.relays.serve(scope, send, run)
+            handler = functools.partial(forward, link, key, portable, receive, first=first)
+            return worker.relays.track(scope, send, handler)
 
         try:
-            # Most requests need none of the lookups, retries and deadlines of `_deliver`.
+            # Most requests need none of the lookups, retries and deadlines of `_retry`.
             if isinstance(key, str) and (link := worker.link_to_owner(key)) is not None:
-                with contextlib.suppress(errors.Misdirected):  # the application never saw it
+                try:
                     await relay(link, key)
+                except errors.Misdirected:
+                    pass  # the application never saw it
+                else:
+                    worker.counts.forwarded += 1
                     return
-            here = await self._deliver(worker, key, there)
-        except OwnerError as error:
-            if error.original is None:
-                raise
-            raise error.original from error
-        except OwnerLostError as error:
-            await self._report_lost_owner(worker, scope, send, error)
+            if is_test_client(scope) and worker.has_no_coordinator:
+                raise RuntimeError(f"{worker.router.last_error}. {TEST_ADVICE}")
+            here = await self._retry(worker, key, relay)
+        except (OwnerError, OwnerLostError) as error:
+            worker.counts.forwarded += 1
+            await self._report_failed_owner(worker, scope, send, error)
             return
         except errors.ShardCoordinatorError as error:
             # The details name internal addresses, so only the log gets them.
             self.warn("request_not_served shard=%r error=%s", key, error)
-            await respond(self._app, scope, send, *_response_for(error))
+            cause, status, text = self._response_for(worker, key, error)
+            worker.counts.errors[cause] += 1
+            await respond(self._app, scope, send, status, text)
             return
+        if not here:
+            worker.counts.forwarded += 1
+            return
+        worker.counts.local += 1
         receive = receive if first is None else prepend(first, receive)
         if isinstance(here, Shard):
             await worker.shards.serve(here, self._app, scope, receive, send)
-        elif here:
+        else:
             await worker.shards.wait_for_turn()
-            run = functools.partial(self._app, scope, receive)
-            await worker.sessions.requests.serve(scope, send, run)
+            application = functools.partial(self._app, scope, receive)
+            await worker.sessions.requests.track(scope, send, application)
 
-    async def _report_lost_owner(
-        self, worker: Worker, scope: Scope, send: Send, error: OwnerLostError
+    async def _report_failed_owner(
+        self, worker: Worker, scope: Scope, send: Send, error: OwnerError | OwnerLostError
     ) -> None:
-        _log.warning("request_interrupted_by_lost_owner path=%r error=%s", scope["path"], error)
+        if isinstance(error, OwnerError):
+            if error.original is None:
+                raise error
+            raise error.original from error
+        self.warn("request_interrupted_by_lost_owner path=%r error=%s", scope["path"], error)
+        worker.counts.errors["owner_lost"] += 1
         if worker.executor is not None:
             worker.executor.count_interruption()
         if error.has_response:
@@ -109,42 +128,75 @@ class Delivery:
         text = "The worker was lost. It may have processed the request."
         await respond(self._app, scope, send, 502, text)
 
-    async def _deliver(
-        self, worker: Worker, key: str | SessionId, there: Forward
+    async def _retry(
+        self, worker: Worker, key: str | SessionId, relay: Callable[[Link, str], Awaitable[None]]
     ) -> Shard | bool | None:
         """Forward the request, or return its shard (for a session, True) once it can run here."""
-        deadline = lease_now_s() + self._timeout_s
-        delay_s = _RETRY_S
-        while True:
-            # Even during an outage one attempt is made: the owner may still have its lease.
-            wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
-            try:
-                if isinstance(key, SessionId):
-                    return await worker.sessions.deliver(key, there)
-                return await self._attempt(worker, key, there, wait_s)
-            except (errors.Unavailable, errors.RateLimited) as error:
-                if isinstance(error, errors.RateLimited):
-                    if not _expects_room(error):
-                        raise
-                    delay_s = _RETRY_MAX_S
-                is_full = self._waiting >= REQUESTS_WAITING_MAX
-                # A successor may be waiting for this process to exit, as with `--reload`.
-                is_futile = worker.is_in_outage or worker.has_no_successor
-                if is_full or is_futile or lease_now_s() >= deadline:
-                    raise
-            self._waiting += 1
-            try:
-                if isinstance(key, SessionId):
-                    await asyncio.sleep(delay_s)
-                else:
-                    await wait_for_shard(worker.executor, worker.router, key, delay_s)
-            finally:
-                self._waiting -= 1
-            delay_s = min(delay_s * 2, _RETRY_MAX_S)
+        if isinstance(key, str) and not is_valid_key(key):
+            raise errors.Invalid(INVALID_KEY)
+        began_at, relayed_s, delay_s = lease_now_s(), 0.0, _RETRY_S
 
-    async def _attempt(
-        self, worker: Worker, key: str, there: Forward, wait_s: float
-    ) -> Shard | None:
+        async def there(address: str, key: str) -> None:
+            nonlocal relayed_s
+            link = await worker.peers.link(address, worker.name)
+            sent_at = lease_now_s()
+            try:
+                await relay(link, key)
+            finally:
+                relayed_s = lease_now_s() - sent_at
+
+        try:
+            while True:
+                try:
+                    if isinstance(key, SessionId):
+                        return await worker.sessions.deliver(key, there)
+                    return await self._attempt(worker, key, there)
+                except (errors.Unavailable, errors.RateLimited) as error:
+                    if isinstance(error, errors.RateLimited):
+                        if not _expects_room(error):
+                            raise
+                        delay_s = _RETRY_MAX_S
+                    is_late = lease_now_s() >= began_at + self._timeout_s
+                    if is_late or self._is_full or _is_futile(worker, key):
+                        raise
+                await self._wait(worker, key, delay_s)
+                delay_s = min(delay_s * 2, _RETRY_MAX_S)
+        finally:
+            worker.counts.wait_s += max(0.0, lease_now_s() - began_at - relayed_s)
+
+    @property
+    def _is_full(self) -> bool:
+        return self._waiting >= REQUESTS_WAITING_MAX
+
+    async def _wait(self, worker: Worker, key: str | SessionId, delay_s: float) -> None:
+        self._waiting += 1
+        try:
+            if isinstance(key, SessionId):
+                await asyncio.sleep(delay_s)
+            else:
+                await wait_for_shard(worker.executor, worker.router, key, delay_s)
+        finally:
+            self._waiting -= 1
+
+    def _response_for(
+        self, worker: Worker, key: str | SessionId, error: errors.ShardCoordinatorError
+    ) -> tuple[str, int, str]:
+        """Return the cause that operators see, and the client's status and text."""
+        if isinstance(error, errors.Invalid):
+            return "invalid_key", 400, INVALID_KEY
+        if error.reason == "shard_not_found":
+            return "not_found", 404, "The shard does not exist."
+        if isinstance(error, errors.ShardParked):
+            return "parked", 503, "The shard is parked."
+        if self._is_full or isinstance(error, errors.RateLimited):
+            cause = "overloaded"
+        elif _owner_address(worker, key) in worker.peers.failures:
+            cause = "unreachable"
+        else:
+            cause = "outage" if worker.is_in_outage else "timeout"
+        return cause, 503, "The shard is unavailable."
+
+    async def _attempt(self, worker: Worker, key: str, there: Forward) -> Shard | None:
         if worker.router.is_parked(key):
             raise errors.ShardParked("the shard is parked")
         if worker.switchboard is None:
@@ -155,6 +207,8 @@ class Delivery:
                 raise errors.Unassigned("the shard has no owner")
             self._looked_up.add(key)
             asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
+        # Even during an outage one attempt is made: the owner may still have its lease.
+        wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
         shard = await worker.switchboard.call(
             key, _local, lambda owner: there(owner.address, key), timeout_s=wait_s
         )
@@ -173,9 +227,9 @@ class Delivery:
             )
 
     def warn(self, template: str, *values: object) -> None:
-        """Log a problem with a request, unless another was just logged."""
-        if (now := lease_now_s()) - self._logged_at >= _LOG_INTERVAL_S:
-            self._logged_at = now
+        """Log a problem with a request, unless another of its kind was just logged."""
+        if (now := lease_now_s()) - self._logged_at.get(template, -math.inf) >= _LOG_INTERVAL_S:
+            self._logged_at[template] = now
             _log.warning(template, *values)
 
 
@@ -194,11 +248,16 @@ def _expects_room(error: errors.RateLimited) -> bool:
     return error.reason == "quota_exceeded" and (error.retry_after_s or math.inf) <= _ATTEMPT_S
 
 
-def _response_for(error: errors.ShardCoordinatorError) -> tuple[int, str]:
-    if isinstance(error, errors.Invalid):
-        return 400, INVALID_KEY
-    if error.reason == "shard_not_found":
-        return 404, "The shard does not exist."
-    if isinstance(error, errors.ShardParked):
-        return 503, "The shard is parked."
-    return 503, "The shard is unavailable."
+def _owner_address(worker: Worker, key: str | SessionId) -> str:
+    if isinstance(key, SessionId):
+        return worker.sessions.find(key) or ""
+    owner = worker.router.owner(key)
+    return "" if owner is None else owner.address
+
+
+def _is_futile(worker: Worker, key: str | SessionId) -> bool:
+    """Whether waiting cannot help, because the shard can get no other owner."""
+    if worker.peers.is_silent(_owner_address(worker, key)):
+        return False  # its owner may only be busy
+    # A successor may be waiting for this process to exit, as with `--reload`.
+    return worker.is_in_outage or worker.has_no_successor

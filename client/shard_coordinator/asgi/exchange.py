@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.activity import Activity, Use
+from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.daphne import break_off
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
@@ -109,7 +110,7 @@ class Exchange(Progress, Use):
         is_only_cancellation = self._is_cancelled and not self._task.uncancel()
         return is_only_cancellation if isinstance(error, asyncio.CancelledError) else self._is_cut
 
-    async def finish(self, app: App) -> None:
+    async def finish(self, app: App, counts: RequestCounts) -> None:
         """End the response of a request that was disconnected or interrupted."""
         scope = self._scope
         if self._closing is not None:
@@ -122,6 +123,7 @@ class Exchange(Progress, Use):
             await respond(app, scope, self._send, 503, "The shard is moving.")
         else:
             _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
+            counts.errors["interrupted"] += 1
             if self.first is None:
                 await respond(app, scope, self._send, 504, "The shard stopped during the request.")
             elif not self.is_complete:
@@ -136,26 +138,29 @@ class Exchange(Progress, Use):
 class OpenRequests:
     """Requests that use no shard of this worker: those that it forwards, or those of sessions."""
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, counts: RequestCounts) -> None:
+        self._counts: Final = counts
         self.activity: Final = Activity(lease_now_s)
         self._app: Final = app
 
     def __len__(self) -> int:
         return len(self.activity.requests())
 
-    async def serve(self, scope: Scope, send: Send, run: Callable[[Send], Awaitable[None]]) -> None:
-        """Await `run` until it returns or an exit ends it."""
+    async def track(
+        self, scope: Scope, send: Send, handler: Callable[[Send], Awaitable[None]]
+    ) -> None:
+        """Await `handler` until it returns or an exit ends it."""
         exchange = Exchange(scope, send)
         self.activity.begin(exchange)
         try:
-            await run(exchange.send)
+            await handler(exchange.send)
         except (Exception, asyncio.CancelledError) as error:
             if not exchange.absorbs(error):
                 raise
         finally:
             self.activity.end(exchange)
         if exchange.is_ending and not exchange.is_complete:
-            await exchange.finish(self._app)
+            await exchange.finish(self._app, self._counts)
 
     def disconnect(self, *, is_forwarding: bool = False) -> None:
         """End the requests that are not work. Call this periodically during an exit."""

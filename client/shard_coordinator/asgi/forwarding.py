@@ -85,6 +85,7 @@ async def forward(
     or sent, so the request can be retried.
     """
     channel = link.open((key, scope, first))
+    channel.key = key
     upload: asyncio.Task[Exception | None] | None = None
     sent = Progress()
     try:

@@ -46,9 +46,11 @@ OnOpen = Callable[["Channel", Any], None]
 class Channel:
     """One side of a forwarded request."""
 
-    __slots__ = ("_consumed", "_frames", "_link", "_number", "_waiters", "_window", "last")
+    __slots__ = ("_consumed", "_frames", "_link", "_number", "_waiters", "_window", "key", "last")
 
     def __init__(self, link: "Link", number: int) -> None:
+        self.key = ""
+        """The request's shard, on the forwarding side."""
         self._link: Final = link
         self._number: Final = number
         self._frames: Final[deque[tuple[Kind, Any]]] = deque()
@@ -133,6 +135,8 @@ class Link:
         self.loop: Final = asyncio.get_running_loop()
         self.channels: Final[dict[int, Channel]] = {}
         self.is_open = True
+        self.is_silent = False  # see `health`
+        self.has_got_goodbye = False
         self._send_batch: Final = send_batch
         self._on_open: Final = on_open
         self._unsent: list[msgspec.Raw] = []
@@ -173,6 +177,7 @@ class Link:
                 channel = self.channels[number] = Channel(self, number)
                 self._on_open(channel, payload)
             elif kind is Kind.GOODBYE:
+                self.has_got_goodbye = True
                 self.end(Kind.REJECT)
                 return False
         return True

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import functools
 import inspect
 import logging
 import math
@@ -10,8 +9,9 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Final
 
+from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
-from shard_coordinator.asgi.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.messages import App, Receive, Scope, Send, with_header
 from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_rejection
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.stored import StoredKeys
@@ -40,6 +40,10 @@ class LocalShards:
         recorder: LoadRecorder,
     ) -> None:
         self.recorder: Final = recorder
+        self._stored: Final = state if isinstance(state, StoredKeys) else None
+        self.counts: Final = RequestCounts() if self._stored is None else self._stored.counts
+        self.owner_header: tuple[bytes, bytes] | None = None
+        """Added to every response."""
         self._open_state: Final = _as_context_manager(state, concurrency)
         self._states: Final[dict[Shard, tuple[object, _Measure]]] = {}
         self._warns_at = KEYS_BEFORE_WARNING
@@ -48,7 +52,7 @@ class LocalShards:
         self._slice_ends_at = -math.inf
         self._is_slice_due = False
 
-    async def run(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def run_shard(self, shard: Shard) -> AsyncGenerator[None, None]:
         """The executor's shard generator."""
         async with contextlib.AsyncExitStack() as stack:
             try:
@@ -62,6 +66,10 @@ class LocalShards:
                 yield
             finally:
                 del self._states[shard]
+
+    def memory(self) -> tuple[int, float]:
+        """Return the number of keys in memory, and the age of the oldest unsaved change."""
+        return (len(self._states), 0.0) if self._stored is None else self._stored.memory()
 
     def warn_if_piled_up(self) -> None:
         """Warn whenever the number of keys has doubled. Call this while they have no timeout."""
@@ -111,16 +119,21 @@ class LocalShards:
     ) -> None:
         """Run the application. The caller must not suspend after `admit`."""
         if (entry := self._states.get(shard)) is None:  # the state generator failed, and was logged
+            self.counts.errors["shard_failed"] += 1
             await respond(app, scope, send, 503, "The shard has failed.")
             return
         state, measure = entry
-        run = functools.partial(state.serve, app) if isinstance(state, _LOADS_PER_REQUEST) else app
+        if self.owner_header is not None:
+            send = with_header(send, self.owner_header)
         # A copy, because some servers give all requests of a connection the same dict.
         scope["state"] = {**(scope.get("state") or {}), "shard": shard, "shard_state": state}
         exchange = Exchange(scope, send, self.recorder.busy(shard) if self._uses_threads else None)
         shard.activity.begin(exchange)
         try:
-            await measure(run(scope, receive, exchange.send))
+            if isinstance(state, _LOADS_PER_REQUEST):
+                await measure(state.serve(app, scope, receive, exchange.send))
+            else:
+                await measure(app(scope, receive, exchange.send))
         except (Exception, asyncio.CancelledError) as error:
             if not exchange.absorbs(error):
                 if exchange.is_complete and isinstance(error, asyncio.CancelledError):
@@ -136,7 +149,7 @@ class LocalShards:
                 exchange.end_busy()
         # The shard is already free to move, however slowly the client reads.
         if exchange.is_ending:
-            await exchange.finish(app)
+            await exchange.finish(app, self.counts)
 
 
 def _as_context_manager(state: Any, concurrency: int) -> OpenState:

@@ -4,11 +4,13 @@ import asyncio
 import functools
 import logging
 import os
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, Unpack
 
 from shard_coordinator._support.callbacks import is_async
 from shard_coordinator._support.keys import Key, is_valid_key
+from shard_coordinator.asgi.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.always import read_always
 from shard_coordinator.asgi.cors import is_preflight
 from shard_coordinator.asgi.delivery import INVALID_KEY, TEST_ADVICE, Delivery, is_test_client
@@ -82,10 +84,18 @@ class ShardMiddleware:
         shard_count: Hashes the keys into this many shards. Required for a fixed namespace.
         ready_path: A path at which to answer readiness checks.
         endpoints: The coordinator's nodes. See `Access` for the default.
+        owner_header: A response header in which to name the executor that ran the request, so
+            that a proxy can learn where each key lives.
         name: Replaces the hostname in the executor names, `HOSTNAME-0`, `HOSTNAME-1` and so on.
-        peer_host: The local address at which other workers reach this one. Defaults to the one
-            from which this machine reaches the coordinator.
-        peer_port: The private port of worker 0. Worker n adds n. Defaults to any free port.
+            Defaults to `SHARDCTL_WORKER_NAME`.
+        peer_host: The local address of the private port, on which other workers connect. Defaults
+            to `SHARDCTL_PEER_HOST`, or the address from which this machine reaches the coordinator.
+        peer_port: The private port of a machine's first worker. Each further worker takes the next
+            higher port. Defaults to `SHARDCTL_PEER_PORT`, or any free port.
+        advertise_host: The address or name that other workers connect to, if it is not `peer_host`,
+            as in a container with published ports. Defaults to `SHARDCTL_ADVERTISE_HOST`.
+        advertise_port: The published port that leads to `peer_port`, if its number differs.
+            Defaults to `SHARDCTL_ADVERTISE_PORT`.
         router_token_file: The token with the router role. Without `endpoints`, it defaults to
             `SHARDCTL_ROUTER_TOKEN_FILE`. Otherwise the executor's token is used.
         timeout_s: How long a request waits for its shard to run before it gets a 503.
@@ -108,9 +118,12 @@ class ShardMiddleware:
         shard_count: int | None = None,
         ready_path: str | None = None,
         endpoints: str | Sequence[str] | None = None,
+        owner_header: str | None = None,
         name: str | None = None,
         peer_host: str | None = None,
         peer_port: int = 0,
+        advertise_host: str | None = None,
+        advertise_port: int = 0,
         router_token_file: str | os.PathLike[str] | None = None,
         timeout_s: float = TIMEOUT_S,
         finish_timeout_s: float | None = None,
@@ -119,8 +132,11 @@ class ShardMiddleware:
     ) -> None:
         self.app: Final = app
         self._option_error: Exception | None = None
+        address = PeerAddress(peer_host, peer_port, advertise_host, advertise_port)
         try:
-            _check_options(shard_count, peer_host, executor_options)
+            _check_options(shard_count, executor_options)
+            _check_owner_header(owner_header, key)
+            address = read_address(address, os.environ)
             self._always = read_always(always, shard_count)
             self._read_key = _reader(
                 key, shard_count, has_unused_state=bool(state and not self._always)
@@ -145,19 +161,20 @@ class ShardMiddleware:
         self._async_key: Final = key if callable(key) and is_async(key) else None
         self._is_long_poll: Final = long_polls
         self._state: Final = state
+        self._is_stored: Final = isinstance(state, Stored)
         self._shard_count: Final = shard_count
         self._ready_path: Final = ready_path
         self._settings: Final = WorkerSettings(
             endpoints,
             namespace,
-            name,
-            peer_host,
-            peer_port,
+            name or os.environ.get("SHARDCTL_WORKER_NAME", "").strip(),
+            address,
             router_token_file,
             executor_options,
             limits,
             has_sessions=isinstance(key, Sticky),
-            has_bounded_keys=shard_count is not None or isinstance(state, Stored),
+            has_bounded_keys=shard_count is not None or self._is_stored,
+            owner_header=owner_header,
         )
         self._worker: Worker | None = None
         self._litestar: Final = find_litestar(app)
@@ -171,7 +188,7 @@ class ShardMiddleware:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this worker has a lease and a routing table, and is not exiting."""
+        """Whether this worker has joined, is not exiting, and is no worse off than the others."""
         worker = self._first._worker  # noqa: SLF001 - same class
         return worker is not None and worker.is_ready
 
@@ -183,7 +200,9 @@ class ShardMiddleware:
         if scope.get(_FORWARDED) == self._settings.namespace:
             await self.app(scope, receive, send)
             return
-        worker = await self._first._find_worker(scope)  # noqa: SLF001
+        worker = self._first._worker  # noqa: SLF001 - same class
+        if worker is None or not worker.is_watching_server:
+            worker = await self._first._find_worker(scope)  # noqa: SLF001
         if self._ready_path is not None and route_path(scope) == self._ready_path:
             status, text = (200, "ready") if self.is_ready else (503, "not ready")
             await respond(self.app, scope, send, status, text)
@@ -207,48 +226,44 @@ class ShardMiddleware:
         else:
             await self._route(worker, key, scope, receive, send)
 
-    async def _refuse(self, scope: Scope, send: Send, error: Exception) -> bool:
-        """Respond to an error of the key function. Return False if it is not the client's."""
-        if (rejection := as_rejection(error)) is not None:
-            await respond_rejected(self.app, scope, send, rejection)
-        elif isinstance(error, BodyTooLargeError):
-            await respond(self.app, scope, send, 413, str(error))
-        elif isinstance(error, LookupError | ValueError):
-            self._delivery.warn("shard_key_not_found path=%r error=%r", scope["path"], error)
-            await respond(self.app, scope, send, 400, "The request has no valid shard key.")
-        else:
-            return isinstance(error, ClientLeftError)
-        return True
-
-    async def _route(
+    def _route(
         self,
         worker: Worker | None,
         key: str | SessionId,
         scope: Scope,
         receive: Receive,
         send: Send,
-    ) -> None:
+    ) -> Awaitable[None]:
         if worker is None:
             raise RuntimeError(_NO_WORKER)
         if scope["type"] == "websocket":
             send = with_restart_code(send)
         if isinstance(key, SessionId):
-            await self._delivery.run(worker, key, scope, receive, key.tagging(send))
-            return
-        if isinstance(self._state, Stored):
+            return self._delivery.deliver(worker, key, scope, receive, key.tagging(send))
+        if self._is_stored:
             if not is_valid_key(key):
-                await respond(self.app, scope, send, 400, INVALID_KEY)
-                return
+                return self._refuse_key(scope, send, 400, INVALID_KEY)
             scope[STORED_KEY] = key
         if self._shard_count is not None:
             key = shard_for(key, self._shard_count)
-        shard = None if worker.executor is None else worker.executor.owned(key)
-        if shard is not None and await worker.shards.admit(shard):
-            await worker.shards.serve(shard, self.app, scope, receive, send)
-        elif is_valid_key(key):
-            await self._delivery.run(worker, key, scope, receive, send)
+        return self._delivery.deliver(worker, key, scope, receive, send)
+
+    async def _refuse(self, scope: Scope, send: Send, error: Exception) -> bool:
+        """Respond to an error of the key function. Return False if it is not the client's."""
+        if (rejection := as_rejection(error)) is not None:
+            await respond_rejected(self.app, scope, send, rejection)
+        elif isinstance(error, BodyTooLargeError):
+            await self._refuse_key(scope, send, 413, str(error))
+        elif isinstance(error, LookupError | ValueError):
+            self._delivery.warn("shard_key_not_found path=%r error=%r", scope["path"], error)
+            await self._refuse_key(scope, send, 400, "The request has no valid shard key.")
         else:
-            await respond(self.app, scope, send, 400, INVALID_KEY)
+            return isinstance(error, ClientLeftError)
+        return True
+
+    async def _refuse_key(self, scope: Scope, send: Send, status: int, text: str) -> None:
+        self._first._shards.counts.errors["invalid_key"] += 1  # noqa: SLF001 - same class
+        await respond(self.app, scope, send, status, text)
 
     async def _run_lifespan(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         start = functools.partial(self._start, scope)
@@ -269,7 +284,7 @@ class ShardMiddleware:
             self._worker = None
             await worker.close()
             raise
-        worker.keep_running(self._always)
+        worker.keep_running(self._always, self._shard_count)
         return worker
 
     def _entry(self, lifespan: Scope) -> App:
@@ -311,11 +326,9 @@ class ShardMiddleware:
             await self._worker.close()
 
 
-def _check_options(shard_count: int | None, peer_host: str | None, others: ExecutorOptions) -> None:
+def _check_options(shard_count: int | None, others: ExecutorOptions) -> None:
     if shard_count is not None and shard_count < 1:
         raise ValueError(f"shard_count must be at least 1, got {shard_count}")
-    if peer_host in {"0.0.0.0", "::"}:  # noqa: S104 - rejects it
-        raise ValueError(f"peer_host must be an address that others can reach, not {peer_host}")
     if (idle_s := others.get("idle_timeout_s")) is not None and (shard_count or not idle_s > 0):
         raise ValueError(
             "idle_timeout_s must be more than 0 seconds, and cannot be combined with shard_count,"
@@ -323,6 +336,15 @@ def _check_options(shard_count: int | None, peer_host: str | None, others: Execu
         )
     if unknown := others.keys() - ExecutorOptions.__annotations__.keys():
         raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+
+
+def _check_owner_header(header: object, key: object) -> None:
+    if header is None:
+        return
+    if not isinstance(header, str) or not re.fullmatch(r"[\w-]+", header, re.ASCII):
+        raise ValueError(f"owner_header must be a name such as 'x-shard-owner', got {header!r}")
+    if isinstance(key, Sticky):
+        raise TypeError("owner_header is for shards; a Sticky id already names its worker")
 
 
 def _check_long_polls(long_polls: object) -> None:

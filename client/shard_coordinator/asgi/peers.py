@@ -15,11 +15,13 @@ import socket
 import ssl
 import struct
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Container, Coroutine
+from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from shard_coordinator._support.callbacks import cancel_tasks
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import close_in_children
 from shard_coordinator.asgi.identity import Credentials, Purpose, fingerprint_of
 from shard_coordinator.asgi.link import Channel, Kind, Link
@@ -34,6 +36,7 @@ HAS_UNIX_LINKS: Final = sys.platform == "linux"
 _PROTOCOL: Final = "shard-link/2"  # for ALPN; workers before 0.4.0 name none
 _CONNECT_TIMEOUT_S: Final = 3.0
 _GOODBYE_TIMEOUT_S: Final = 2.0
+_ADVICE: Final = "check firewalls, and `peer_host` or `advertise_host` of that worker"
 
 
 class PeerServer:
@@ -56,7 +59,9 @@ class PeerServer:
         self._is_closing = False
         self._old: Final = OldLinkServer(self._refusal, self._open, self._keep)
 
-    async def listen(self, host: str, port: int) -> str:
+    async def listen(
+        self, host: str, port: int, advertise_host: str | None = None, advertise_port: int = 0
+    ) -> str:
         """Open the port and the Unix socket, and return the address to register."""
         await self._old.runner.setup()
         context = self._credentials.server_context()
@@ -66,7 +71,8 @@ class PeerServer:
             return Wire(self._connected)
 
         self._servers.append(await self._loop.create_server(create_wire, host, port, ssl=context))
-        address = self._credentials.address(*self._servers[0].sockets[0].getsockname()[:2])
+        host, port = self._servers[0].sockets[0].getsockname()[:2]
+        address = self._credentials.address(advertise_host or host, advertise_port or port)
         if HAS_UNIX_LINKS:
             try:
                 self._servers.append(
@@ -138,6 +144,15 @@ class PeerServer:
         task.add_done_callback(self._requests.discard)
 
 
+@dataclass(slots=True)
+class Failure:
+    """Since when and why another worker has not responded."""
+
+    since: float
+    reason: str
+    is_logged: bool = False
+
+
 class PeerClient:
     """Keeps one link to each worker that this one forwards to."""
 
@@ -149,28 +164,76 @@ class PeerClient:
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3
         self._context.set_alpn_protocols([_PROTOCOL])
         self._links: Final[dict[str, asyncio.Future[Link | str]]] = {}  # or why there is none
+        self._open: Final[dict[str, Link]] = {}
         self._tasks: Final[set[asyncio.Task[None]]] = set()
+        # All by address:
+        self.wires: Final[dict[str, Wire]] = {}  # of the open links, except to older workers
+        self.failures: Final[dict[str, Failure]] = {}
+        self.departed: Final[set[str]] = set()  # the workers that have said goodbye
 
     def open_link(self, address: str) -> Link | None:
-        """Return the link to this address if one is open already."""
-        pending = self._links.get(address)
-        link = pending.result() if pending is not None and pending.done() else None
-        return link if isinstance(link, Link) and link.is_open else None
+        """Return the link to this address if it can take a request now."""
+        link = self._open.get(address)
+        return link if link is not None and link.is_open and not link.is_silent else None
 
-    async def link(self, address: str, own_name: str) -> Link:
-        """Return an open link. Raises `Misdirected`, because nothing was sent yet."""
-        pending = self._links.get(address)
-        if pending is None:
+    def is_silent(self, address: str) -> bool:
+        """Whether the link is open but has no responses, as when the other worker is busy."""
+        return address in self._open and self._open[address].is_silent
+
+    def connect(self, address: str, own_name: str) -> asyncio.Future[Link | str]:
+        """Begin to open a link, unless there is one. The result is the link or an error."""
+        if address not in self._links:
             pending = self._links[address] = asyncio.get_running_loop().create_future()
             task = asyncio.create_task(self._keep_link(address, own_name, pending))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+        return self._links[address]
+
+    async def link(self, address: str, own_name: str) -> Link:
+        """Return a link that can take a request. Raises `Misdirected`, as nothing was sent yet."""
+        pending = self.connect(address, own_name)
         link = pending.result() if pending.done() else await asyncio.shield(pending)
         if isinstance(link, str):
             raise Misdirected(link)
         if not link.is_open:
             raise Misdirected("the connection was closed")
+        if link.is_silent:
+            raise Misdirected("the worker does not respond")
         return link
+
+    async def ask(self, address: str, own_name: str, question: str, timeout_s: float) -> Any:
+        """Send a request that is for the worker itself. Return its response, or None."""
+        with contextlib.suppress(Misdirected, TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                link = await self.link(address, own_name)
+                channel = link.open((question, {"headers": []}, None))
+                try:
+                    kind, response = await channel.get()
+                finally:
+                    channel.close(Kind.ABORT)
+                return response if kind is Kind.END else None
+        return None
+
+    async def probe(self, address: str, own_name: str) -> bool:
+        """Return whether the worker accepts a new connection to its port."""
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                wire = await self._connect_by_tls(address)
+                stack.callback(wire.abort)
+                await self._shake_hands(wire, address, own_name)
+                return True
+        return False
+
+    def note_response(self, address: str) -> None:
+        """Record that the worker has responded."""
+        if (failure := self.failures.pop(address, None)) is not None and failure.is_logged:
+            _log.info("peer_reachable address=%s", urlsplit(address).netloc)
+
+    def forget_all_but(self, addresses: Container[str]) -> None:
+        """Drop what is known about the workers that are no longer in the routing table."""
+        for address in [one for one in {*self.failures, *self.departed} if one not in addresses]:
+            self.failures.pop(address, None)
+            self.departed.discard(address)
 
     async def close(self) -> None:
         """Close all links."""
@@ -180,13 +243,15 @@ class PeerClient:
         self, address: str, name: str, pending: asyncio.Future[Link | str]
     ) -> None:
         """Connect, set `pending`, and wait until the connection ends."""
-        failure = "this worker is exiting"
+        failure, began_at = "this worker is exiting", lease_now_s()
         try:
             async with contextlib.AsyncExitStack() as stack:
                 connecting = await stack.enter_async_context(asyncio.timeout(_CONNECT_TIMEOUT_S))
 
                 def set_link(link: Link) -> None:
                     connecting.reschedule(None)
+                    self._open[address] = link
+                    self.note_response(address)
                     pending.set_result(link)
 
                 wire = await _connect_locally(address) or await self._connect_by_tls(address)
@@ -199,12 +264,21 @@ class PeerClient:
                 else:
                     await self._shake_hands(wire, address, name)
                     set_link(wire.open_link())
+                    self.wires[address] = wire
                     await wire.wait_closed()
         except (OSError, ValueError) as error:
-            failure = f"{type(error).__name__}: {error}; check `peer_host` and firewalls"
+            cause = str(error) or f"no connection within {_CONNECT_TIMEOUT_S:g} s"
+            failure = f"{type(error).__name__}: {cause}; {_ADVICE}"
             _log.debug("peer_link_failed address=%s error=%s", address, failure)
+            if address not in self.departed:
+                since = max(began_at, lease_now_s() - _CONNECT_TIMEOUT_S)
+                self.failures.setdefault(address, Failure(since, failure)).reason = failure
         finally:
             del self._links[address]
+            self.wires.pop(address, None)
+            if (link := self._open.pop(address, None)) is not None and link.has_got_goodbye:
+                self.departed.add(address)
+                self.failures.pop(address, None)
             if not pending.done():
                 pending.set_result(failure)
 

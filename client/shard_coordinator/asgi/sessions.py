@@ -14,7 +14,6 @@ from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.exchange import OpenRequests
-from shard_coordinator.asgi.link import Kind
 from shard_coordinator.asgi.peers import PeerClient
 from shard_coordinator.asgi.sticky import SessionId, tag_of
 from shard_coordinator.router import Router
@@ -122,16 +121,16 @@ class Sessions:
         """Forward the request, or return True if it is to run here. Raises `Unavailable`."""
         if not self._router.is_ready:
             raise errors.Unreachable("this worker has no routing table")
-        address = self._find(session)
+        address = self.find(session)
         if session.tags and address is None:
             await self._router.refresh()  # the worker may have just joined
-            address = self._find(session)
+            address = self.find(session)
         if address is not None:
             with contextlib.suppress(errors.Misdirected):
                 return await self._send(session, address, EXISTING, forward)
             # Only the coordinator can tell a worker that is gone from one that is slow.
             await self._router.refresh()
-            if self._find(session) == address:
+            if self.find(session) == address:
                 raise errors.Unassigned("the session's worker does not respond")
             return await self.deliver(session, forward)
         for address in await self._candidates(session.value):
@@ -156,7 +155,7 @@ class Sessions:
             raise
         return is_here
 
-    def _find(self, session: SessionId) -> str | None:
+    def find(self, session: SessionId) -> str | None:
         """Return the address of the session's worker. It never comes from the client."""
         rows = self._router.executors().values()
         version = self._router.cursor, len(rows)  # a snapshot can drop rows at the same cursor
@@ -198,13 +197,5 @@ class Sessions:
             self._router.refresh()  # drops the workers that have left
 
     async def _ask_for_load(self, address: str) -> Load | None:
-        with contextlib.suppress(errors.Misdirected, TimeoutError):
-            async with asyncio.timeout(_SURVEY_TIMEOUT_S):
-                link = await self._peers.link(address, self._worker.name)
-                channel = link.open((LOAD, {"headers": []}, None))
-                try:
-                    kind, load = await channel.get()
-                finally:
-                    channel.close(Kind.ABORT)
-                return Load(load["sessions"], load["cpu"]) if kind is Kind.END else None
-        return None
+        load = await self._peers.ask(address, self._worker.name, LOAD, _SURVEY_TIMEOUT_S)
+        return None if load is None else Load(load["sessions"], load["cpu"])

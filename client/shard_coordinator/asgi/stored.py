@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any, Final, Self
 
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import STORED_KEY, App, Receive, Scope, Send
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.responses import respond
@@ -39,6 +40,8 @@ class StoredKeys:
         self._shard_count: Final = shard_count
         self._always: Final = always
         self._logged_at = -math.inf
+        self.counts: Final = RequestCounts()
+        self.memory: Final = stored.memory
 
     @contextlib.asynccontextmanager
     async def open(self, shard: Shard) -> AsyncIterator[Self]:
@@ -80,4 +83,5 @@ class StoredKeys:
         if (now := lease_now_s()) - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
             _log.error("key_not_available path=%r", scope["path"], exc_info=error)
+        self.counts.errors["store"] += 1
         await respond(app, scope, send, 503, "The key's state is unavailable.")

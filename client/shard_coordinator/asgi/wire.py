@@ -4,6 +4,7 @@ The first message in each direction belongs to the handshake in `peers`. An empt
 """
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any, Final, cast
 
@@ -19,6 +20,7 @@ _CHECK_INTERVAL_S: Final = 5.0
 _SILENT_CHECKS_UNTIL_PING: Final = 3
 _SILENT_CHECKS_MAX: Final = 5
 _CLOSE_TIMEOUT_S: Final = 0.5
+_BACKLOG_RESPONSE_S: Final = 0.5
 
 
 class Wire(asyncio.Protocol):
@@ -32,9 +34,11 @@ class Wire(asyncio.Protocol):
         self._on_connected: Final = on_connected
         self._handshake: Final[asyncio.Future[bytes]] = self._loop.create_future()
         self._is_closed: Final = asyncio.Event()
-        self._link: Link | None = None
+        self.link: Link | None = None
         self._buffer = bytearray()
         self._silent_checks = 0
+        self.quiet_ticks = 0  # `health` counts them, and any data resets them
+        self._responded_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -51,32 +55,36 @@ class Wire(asyncio.Protocol):
         self._is_closed.set()
         if self._timer is not None:
             self._timer.cancel()
-        if self._link is not None:
-            self._link.end()
+        if self.link is not None:
+            self.link.end()
         elif not self._handshake.done():
             self._handshake.set_result(b"")
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete message on."""
-        self._silent_checks = 0
-        if self._link and not self._buffer and len(data) - 4 == int.from_bytes(data[:4]) > 0:
-            self._receive(self._link, data[4:])  # the usual case
+        self._silent_checks = self.quiet_ticks = 0
+        if self.link and not self._buffer and len(data) - 4 == int.from_bytes(data[:4]) > 0:
+            self._receive(self.link, data[4:])  # the usual case
             return
         buffer = self._buffer
         buffer += data
         while len(buffer) >= (end := 4 + int.from_bytes(buffer[:4])):
-            if self._link is None and self._handshake.done():
+            if self.link is None and self._handshake.done():
                 break  # the rest waits for `open_link`
             message = bytes(memoryview(buffer)[4:end])
             del buffer[:end]
-            if self._link is None:
+            if self.link is None:
                 self._handshake.set_result(message)
             elif message:
-                self._receive(self._link, message)
+                self._receive(self.link, message)
             else:
                 self.write(EMPTY_BATCH)
-        if self._link is None and len(buffer) > _HANDSHAKE_BYTES_MAX:
+        if self.link is None and len(buffer) > _HANDSHAKE_BYTES_MAX:
             self.transport.abort()
+        elif self.link and buffer and self._loop.time() >= self._responded_at + _BACKLOG_RESPONSE_S:
+            # On a slow network, the other worker's ping is queued behind this data.
+            self._responded_at = self._loop.time()
+            self.write(EMPTY_BATCH)
 
     def _receive(self, link: Link, batch: bytes) -> None:
         if not link.receive(batch):
@@ -86,6 +94,10 @@ class Wire(asyncio.Protocol):
         """Send a message. The windows of the channels bound how much the transport buffers."""
         if not self.transport.is_closing():
             self.transport.write(len(message).to_bytes(4) + message)
+
+    def ping(self) -> None:
+        """Ask the other worker for an empty batch."""
+        self.write(b"")
 
     def write_handshake(self, *texts: str) -> None:
         """Send this side's part of the handshake."""
@@ -100,19 +112,19 @@ class Wire(asyncio.Protocol):
 
     def open_link(self, on_open: OnOpen | None = None) -> Link:
         """End the handshake, and return the link that uses this connection."""
-        self._link = Link(self.write, on_open)
+        self.link = Link(self.write, on_open)
         self._check_silence()
         self.data_received(b"")
         if self._is_closed.is_set():
             self.connection_lost(None)
-        return self._link
+        return self.link
 
     def _check_silence(self) -> None:
         if self._silent_checks >= _SILENT_CHECKS_MAX:
             self.transport.abort()
             return
         if self._silent_checks == _SILENT_CHECKS_UNTIL_PING:
-            self.write(b"")
+            self.ping()
         self._silent_checks += 1
         self._timer = self._loop.call_later(_CHECK_INTERVAL_S, self._check_silence)
 
@@ -122,8 +134,8 @@ class Wire(asyncio.Protocol):
 
     async def close(self) -> None:
         """Send what is queued, if that takes only a moment, and close the connection."""
-        if self._link is not None:
-            self._link.flush()
+        if self.link is not None:
+            self.link.flush()
         if not self.transport.is_closing():
             self.transport.close()
         try:

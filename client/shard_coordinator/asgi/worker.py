@@ -11,43 +11,46 @@ import platform
 import signal
 import socket
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
+from urllib.parse import quote
 
 from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.endpoints import LOCAL, parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
-from shard_coordinator.asgi.always import keep_running
-from shard_coordinator.asgi.exchange import OpenRequests, ResponseInterrupted
-from shard_coordinator.asgi.forwarding import ForwardedRequest
+from shard_coordinator.asgi.addresses import PeerAddress
+from shard_coordinator.asgi.always import keep_running, start_all
+from shard_coordinator.asgi.exchange import OpenRequests
+from shard_coordinator.asgi.health import TICK_S, PeerHealth
 from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip, private_folder
+from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.limits import TimeLimits
-from shard_coordinator.asgi.link import Channel, Kind, Link
+from shard_coordinator.asgi.link import Link
 from shard_coordinator.asgi.listeners import Listener, find_listeners
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
 from shard_coordinator.asgi.peers import PeerClient, PeerServer
-from shard_coordinator.asgi.portable import describe_error
-from shard_coordinator.asgi.sessions import EXISTING, LOAD, NEW, Sessions
+from shard_coordinator.asgi.readiness import compare_with_peers
+from shard_coordinator.asgi.sessions import Sessions
 from shard_coordinator.asgi.signals import ExitSignals
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
 from shard_coordinator.router import Router
 from shard_coordinator.switchboard import Switchboard
+from shard_coordinator.traffic import Traffic
 
 _log: Final = logging.getLogger("client.asgi")
 
 OUTAGE_S: Final = 3.0  # without a current lease for this long; longer than an election
-_TICK_S: Final = 0.25
 _RETRY_S: Final = 1.0
 # A server still accepts requests just after a signal, and there may be no other worker for them.
 _LAST_REQUESTS_S: Final = 0.5
 _LOCAL_START_S: Final = 20.0  # gunicorn replaces a worker whose startup takes 30 s
-_ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
+_WITHOUT_LEASE: Final = {LeaseState.LOST, LeaseState.CONTINUED}
 _MISCONFIGURED: Final = (errors.Unauthenticated, errors.Forbidden, errors.Invalid)
 
 
@@ -58,13 +61,13 @@ class WorkerSettings:
     endpoints: str | Sequence[str] | None
     namespace: str
     name: str | None
-    peer_host: str | None
-    peer_port: int
+    address: PeerAddress
     router_token_file: str | os.PathLike[str] | None
     executor_options: Mapping[str, Any]
     limits: TimeLimits
     has_sessions: bool = False
     has_bounded_keys: bool = False
+    owner_header: str | None = None
 
 
 class Worker:
@@ -78,11 +81,12 @@ class Worker:
         self, settings: WorkerSettings, shards: LocalShards, lifespan: Scope, app: App
     ) -> None:
         """`app` receives the requests that other workers forward."""
-        self._app: Final = app
+        self.app = app
         self._settings: Final = settings
-        self.shards: Final = shards
-        self.relays: Final = OpenRequests(app)
-        self.lifespan: Final = lifespan
+        self.shards = shards
+        self.counts: Final = shards.counts
+        self.relays: Final = OpenRequests(app, self.counts)
+        self.lifespan = lifespan
         self._prefix: Final = settings.name or socket.gethostname()
         self._credentials: Final = Credentials()
         self.router: Final = _create_router(settings)
@@ -93,11 +97,13 @@ class Worker:
         )
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
         self.peers: Final = PeerClient(self._credentials)
-        self.sessions: Final = Sessions(self, self.router, self.peers, OpenRequests(app))
+        self._health: Final = PeerHealth(self.router, self.peers)
+        self.sessions = Sessions(self, self.router, self.peers, OpenRequests(app, self.counts))
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
         self._listeners: list[Listener] | None = None
         self._is_member = False
+        self._is_worse_off = False  # than the other workers, while it has no lease
         self._ticks_without_lease = 0
         self._is_starting = True
         self._left_at = math.inf
@@ -105,6 +111,7 @@ class Worker:
         self._should_leave: Final = asyncio.Event()
         self._resources: Final = contextlib.AsyncExitStack()
         self._resources.push_async_callback(self.peers.close)
+        self._resources.push_async_callback(self._health.close)
         self._signals: Final = ExitSignals(self._leave, has_lifespan="type" in lifespan)
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -125,7 +132,7 @@ class Worker:
         """Whether the coordinator has been unavailable for longer than an election or restart."""
         # Counting ticks keeps a slow event loop from being mistaken for an outage.
         limit_s = _LOCAL_START_S if LOCAL in self._urls else OUTAGE_S
-        return self._ticks_without_lease * _TICK_S >= limit_s and not self._is_connected
+        return self._ticks_without_lease * TICK_S >= limit_s and not self.is_connected
 
     @property
     def has_no_coordinator(self) -> bool:
@@ -146,7 +153,13 @@ class Worker:
         return self._task.get_loop().is_closed()
 
     @property
-    def _is_connected(self) -> bool:
+    def is_watching_server(self) -> bool:
+        """Whether the worker runs, and `watch_server` has found what it needs."""
+        return self._listeners is not None and not self.is_abandoned
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether its lease is being renewed."""
         return self._lease_state is LeaseState.CONNECTED
 
     @property
@@ -155,12 +168,12 @@ class Worker:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the worker has a lease and a routing table, and is not exiting."""
-        return (
-            self._lease_state is not LeaseState.LOST
-            and self.router.is_ready
-            and not self._should_leave.is_set()
-        )
+        """Whether the worker has joined, is not exiting, and is no worse off than the others."""
+        if self.executor is None or not self.router.is_ready or self.is_leaving:
+            return False
+        if self._lease_state in _WITHOUT_LEASE:
+            return not self._is_worse_off
+        return not self.executor.is_cut_off
 
     async def started(self) -> None:
         """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
@@ -188,14 +201,23 @@ class Worker:
         is_usable = is_listed or not self._settings.has_sessions
         return has_polled and is_usable and self.switchboard is not None
 
-    def keep_running(self, keys: tuple[str, ...]) -> None:
-        """Keep these shards running somewhere in the fleet, until this worker leaves."""
+    def keep_running(self, keys: tuple[str, ...], shard_count: int | None) -> None:
+        """Keep the shards that need no request running in the fleet, until this worker leaves."""
 
         def switchboard() -> Switchboard | None:
             return None if self._should_leave.is_set() else self.switchboard
 
-        task = asyncio.create_task(keep_running(keys, self.router, switchboard))
-        self._resources.push_async_callback(cancel_tasks, [task])
+        def needs_all() -> bool:
+            continues = self.executor is not None and self.executor.continues_on_lease_loss
+            return continues and self.is_connected and self.router.is_ready and not self.is_leaving
+
+        if shard_count is None:
+            self._spawn(keep_running(keys, self.router, switchboard))
+        else:
+            self._spawn(start_all(shard_count, self.router, needs_all))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(work)])
 
     def link_to_owner(self, key: str) -> Link | None:
         """Return an open link to the shard's owner, unless the shard is moving."""
@@ -238,8 +260,9 @@ class Worker:
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(_TICK_S)
-            self._ticks_without_lease = 0 if self._is_connected else self._ticks_without_lease + 1
+            await asyncio.sleep(TICK_S)
+            self._ticks_without_lease = 0 if self.is_connected else self._ticks_without_lease + 1
+            self._health.tick(self.name, is_member=self._is_member)
             self.shards.observe_threads()
             has_timeout = self.executor is None or self.executor.idle_timeout_s is not None
             if not has_timeout and not self._settings.has_bounded_keys:
@@ -252,9 +275,31 @@ class Worker:
                 self.relays.disconnect(is_forwarding=True)
                 self.sessions.requests.disconnect()
 
+    async def _compare_while_without_lease(self) -> None:
+        while True:
+            await asyncio.sleep(_RETRY_S)
+            self._is_worse_off = self._lease_state in _WITHOUT_LEASE and await compare_with_peers(
+                self.router, self.peers, self.name, len(self._health.unreachable())
+            )
+
+    def _traffic(self) -> Traffic:
+        counts, (keys, unsaved_s) = self.counts, self.shards.memory()
+        return Traffic(
+            local=counts.local,
+            forwarded=counts.forwarded,
+            errors=dict(counts.errors),
+            wait_s=counts.wait_s,
+            keys=keys,
+            unsaved_s=unsaved_s,
+            unreachable=self._health.unreachable(),
+        )
+
     async def _run(self) -> None:
-        server = PeerServer(self._credentials, self.router, self._serve_forwarded)
-        self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(self._tick())])
+        server = PeerServer(
+            self._credentials, self.router, functools.partial(serve_forwarded, self)
+        )
+        self._spawn(self._tick())
+        self._spawn(self._compare_while_without_lease())
         try:
             if LOCAL in self._urls:  # fails the startup if the node cannot start
                 node = LocalTransport()
@@ -262,8 +307,10 @@ class Worker:
                 await node.start(_LOCAL_START_S, self._settings.namespace)
             await self._resources.enter_async_context(self.router)
             self._resources.push_async_callback(self.sessions.close)
-            port = self._settings.peer_port and self._settings.peer_port + self._number.value
-            address = await server.listen(await self._find_host(), port)
+            port, advertise_port = self._settings.address.ports(self._number.value)
+            advertise_host = self._settings.address.advertise_host
+            host = await self._find_host()
+            address = await server.listen(host, port, advertise_host, advertise_port)
             if self._settings.has_sessions:
                 self.sessions.address = address
             await self._stay_joined(address)
@@ -281,8 +328,8 @@ class Worker:
             await server.close()
 
     async def _find_host(self) -> str:
-        if self._settings.peer_host:
-            return self._settings.peer_host
+        if self._settings.address.peer_host:
+            return self._settings.address.peer_host
         while True:
             try:
                 return await asyncio.to_thread(local_ip, self._urls)
@@ -319,9 +366,12 @@ class Worker:
             recorder=self.shards.recorder,
             finish_timeout_s=limits.finish_s,
             other_work=self.sessions.requests.activity if self._settings.has_sessions else None,
+            traffic=self._traffic,
             **options,
         )
-        executor.shard(self.shards.run)
+        executor.shard(self.shards.run_shard)
+        if header := self._settings.owner_header:
+            self.shards.owner_header = header.lower().encode(), quote(self.name).encode()
         try:
             async with executor:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
@@ -331,48 +381,6 @@ class Worker:
                     await asyncio.wait_for(self._is_stopped.wait(), _LAST_REQUESTS_S)
         finally:
             self._is_member = False
-
-    async def _serve_forwarded(self, channel: Channel, payload: object) -> None:
-        reason: object
-        outcome, reason = Kind.REJECT, "the shard is not running there"
-        try:
-            request = ForwardedRequest(channel, payload, self.lifespan)
-            if request.key in {NEW, EXISTING, LOAD}:
-                await self.shards.wait_for_turn()
-                if not self.sessions.admit(request.key):
-                    return
-                if request.key == LOAD:
-                    outcome, reason = Kind.END, self.sessions.load
-                    return
-                outcome, reason = Kind.ABORT, "the worker exited"
-                run = functools.partial(self._app, request.scope, request.receive)
-                await self.sessions.requests.serve(request.scope, channel.send, run)
-                outcome, reason = Kind.END, ""
-                return
-            if self.switchboard is None:
-                return
-            try:
-                shard = await self.switchboard.owned(request.key, timeout_s=_ARRIVAL_S)
-            except errors.Misdirected:
-                return
-            if not await self.shards.admit(shard):
-                return
-            outcome, reason = Kind.ABORT, "the owner exited"
-            await self.shards.serve(shard, self._app, request.scope, request.receive, channel.send)
-            outcome, reason = Kind.END, ""
-        except Exception as error:  # noqa: BLE001 - user code
-            text = f"{type(error).__name__} in {self.name}; see its log"
-            outcome, reason = Kind.FAIL, {"text": text, **describe_error(error)}
-            is_expected = channel.last is not None and _is_disconnect(error)
-            if not is_expected and not isinstance(error, ResponseInterrupted):
-                _log.exception("forwarded_request_failed executor=%s", self.name)
-        finally:
-            channel.close(outcome, reason)
-
-
-def _is_disconnect(error: Exception) -> bool:
-    """Whether the error came from a closed channel. Frameworks convert it to their own type."""
-    return any(isinstance(one, ConnectionResetError) for one in (error, error.__context__))
 
 
 def _create_router(settings: WorkerSettings) -> Router:

@@ -227,6 +227,11 @@ class Executor:
         return self._components.heartbeats.is_cut_off
 
     @property
+    def continues_on_lease_loss(self) -> bool:
+        """Whether the namespace's `on_lease_loss` is `continue`."""
+        return self._components.heartbeats.continues_on_loss
+
+    @property
     def idle_timeout_s(self) -> float | None:
         """How long a shard may be unused before it ends, by the option or else by the policy."""
         return self._components.runner.idle_ttl_s

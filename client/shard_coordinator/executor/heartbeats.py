@@ -92,7 +92,7 @@ class HeartbeatSender:
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
-        self._continues_on_loss = False  # the namespace's `on_lease_loss` policy
+        self.continues_on_loss = False  # the namespace's `on_lease_loss` policy
         self._cluster_id = ""  # the cluster that granted the lease
         self._silent_since: float | None = None  # since when heartbeats have found no quorum
         self._wakeup: Final = asyncio.Event()
@@ -119,7 +119,7 @@ class HeartbeatSender:
         from a proxy or a leaderless node are no such sign.
         """
         since = self._silent_since
-        if not self._continues_on_loss or since is None:
+        if not self.continues_on_loss or since is None:
             return False
         return self._clock() - since >= self._lease_ttl_s * _TIMEOUT_RATIO
 
@@ -233,7 +233,7 @@ class HeartbeatSender:
         self._sends_traffic = renewal.accepts_traffic
         self.is_cut_off = renewal.is_cut_off
         self.reports_stops = renewal.release_timeout_s is not None
-        self._continues_on_loss = renewal.on_lease_loss == "continue"
+        self.continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
         self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
         self._reports.set_interval(renewal.report_interval_s)

@@ -145,6 +145,13 @@ class Stored(Generic[T]):
             raise Misdirected(f"shard {shard.key!r} has stopped, or was not opened")
         return StoredValue(cache, shard, key)
 
+    def memory(self) -> tuple[int, float]:
+        """Return this event loop's number of keys, and the age of its oldest unsaved change."""
+        if (cache := self._caches.get(asyncio.get_running_loop())) is None:
+            return 0, 0.0
+        now = cache.loop.time()
+        return len(cache.entries), now - next(iter(cache.saver.unsaved.values()), now)
+
 
 class SqlStore(Stored[Any]):
     """A `Stored` for JSON values, in a fenced table that it creates.

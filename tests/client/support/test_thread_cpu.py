@@ -87,6 +87,21 @@ def test_child_tasks_are_charged_to_their_shard_and_other_tasks_are_not(run):
     run(main())
 
 
+async def test_rare_heavy_work_is_not_missed_and_blocking_is_not_charged():
+    async def use(cpu_s, blocks_s=0.0):
+        time.sleep(blocks_s)  # noqa: ASYNC251
+        return burn_cpu(cpu_s)
+
+    recorder, frequent = LoadRecorder(), 0.0
+    for number in range(1000):
+        frequent += await recorder.measure("frequent", use(0.0002))
+        if number % 100 == 0:
+            await recorder.measure("blocked", use(0, blocks_s=0.03))
+        if number == 777:
+            rare = await recorder.measure("rare", use(0.2))
+    assert_shares(recorder, frequent=frequent, rare=rare, blocked=0)
+
+
 async def test_nested_work_threads_and_busy_sections_are_each_charged_once():
     recorder = LoadRecorder()
 

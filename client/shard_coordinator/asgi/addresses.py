@@ -1,0 +1,78 @@
+"""Where a worker opens its private port, and which address it gives to the others."""
+
+import ipaddress
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+_PORT_MAX: Final = 65535
+_HOST_NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*\.?", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class PeerAddress:
+    """See `ShardMiddleware` for their meanings. A port is that of worker 0, or 0 if unset."""
+
+    peer_host: str | None = None
+    peer_port: int = 0
+    advertise_host: str | None = None
+    advertise_port: int = 0
+
+    def ports(self, worker_number: int) -> tuple[int, int]:
+        """Return the port that a worker opens and the one that it advertises, or 0 for each."""
+        return (
+            self.peer_port and self.peer_port + worker_number,
+            self.advertise_port and self.advertise_port + worker_number,
+        )
+
+
+def read_address(given: PeerAddress, environ: Mapping[str, str]) -> PeerAddress:
+    """Take the missing values from the environment, and check all. Raises ValueError."""
+
+    def read(option: str) -> tuple[str, str]:
+        """Return the value, and the name under which the user has set it."""
+        if value := getattr(given, option):
+            return str(value).strip(), option
+        variable = f"SHARDCTL_{option.upper()}"
+        return environ.get(variable, "").strip(), variable
+
+    advertise_host = _host(*read("advertise_host"), allows_any=False)
+    address = PeerAddress(
+        _host(*read("peer_host"), allows_any=advertise_host is not None),
+        _port(*read("peer_port")),
+        advertise_host,
+        _port(*read("advertise_port")),
+    )
+    if address.advertise_port and not address.peer_port:
+        raise ValueError(
+            f"{read('advertise_port')[1]} needs a fixed port to lead to; set `peer_port` or"
+            " SHARDCTL_PEER_PORT too"
+        )
+    return address
+
+
+def _host(text: str, name: str, *, allows_any: bool) -> str | None:
+    if not text:
+        return None
+    host = text.removeprefix("[").removesuffix("]")
+    try:
+        is_any = ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        if _HOST_NAME.fullmatch(host):
+            return host
+        raise ValueError(
+            f"{name} must be an IP address or a host name, without a port, got {text!r}"
+        ) from None
+    if is_any and not allows_any:
+        raise ValueError(
+            f"{name} must be an address that others can reach, not {text}; to listen on all"
+            " addresses, give such an address as `advertise_host` or SHARDCTL_ADVERTISE_HOST"
+        )
+    return host
+
+
+def _port(text: str, name: str) -> int:
+    if text and not (text.isascii() and text.isdigit() and int(text) <= _PORT_MAX):
+        raise ValueError(f"{name} must be a port number up to {_PORT_MAX}, got {text!r}")
+    return int(text or 0)

@@ -1,0 +1,96 @@
+"""Serves the requests that other workers forward to this one."""
+
+import contextlib
+import functools
+import logging
+from typing import Any, Final, Protocol
+
+from shard_coordinator import errors
+from shard_coordinator.asgi.exchange import ResponseInterrupted
+from shard_coordinator.asgi.forwarding import ForwardedRequest
+from shard_coordinator.asgi.link import Channel, Kind
+from shard_coordinator.asgi.local import LocalShards
+from shard_coordinator.asgi.messages import App, Scope
+from shard_coordinator.asgi.portable import describe_error
+from shard_coordinator.asgi.readiness import HAS_LEASE
+from shard_coordinator.asgi.sessions import EXISTING, LOAD, NEW, Sessions
+from shard_coordinator.executor.executor import Executor
+from shard_coordinator.shard import Shard
+from shard_coordinator.switchboard import Switchboard
+
+_log: Final = logging.getLogger("client.asgi")
+
+_ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
+_NOT_SHARDS: Final = frozenset({NEW, EXISTING, LOAD, HAS_LEASE})
+# The frames that end a channel.
+_NOT_HERE: Final = Kind.REJECT, "the shard is not running there"
+_EXITED: Final = Kind.ABORT, "the owner exited"
+_DONE: Final = Kind.END, ""
+
+
+class Owner(Protocol):
+    """What a forwarded request needs of the worker that serves it."""
+
+    app: App
+    lifespan: Scope
+    shards: LocalShards
+    sessions: Sessions
+    executor: Executor | None
+    switchboard: Switchboard | None
+
+    @property
+    def name(self) -> str:
+        """The executor name."""
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether its lease is being renewed."""
+
+
+async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None:
+    """Run the application if the request belongs here, and tell the sender how that ended."""
+    outcome: tuple[Kind, object] = _NOT_HERE
+    try:
+        request = ForwardedRequest(channel, payload, worker.lifespan)
+        key, scope, shards = request.key, request.scope, worker.shards
+        if key not in _NOT_SHARDS:
+            shard = None if worker.executor is None else worker.executor.owned(key)
+            shard = shard or await _arrival(worker, key)
+            if shard is not None and await shards.admit(shard):
+                outcome = _EXITED
+                await shards.serve(shard, worker.app, scope, request.receive, channel.send)
+                outcome = _DONE
+        elif key == HAS_LEASE:
+            outcome = Kind.END, worker.is_connected
+        else:
+            await shards.wait_for_turn()
+            if not worker.sessions.admit(key):
+                return
+            if key == LOAD:
+                outcome = Kind.END, worker.sessions.load
+                return
+            outcome = _EXITED
+            application = functools.partial(worker.app, scope, request.receive)
+            await worker.sessions.requests.track(scope, channel.send, application)
+            outcome = _DONE
+    except Exception as error:  # noqa: BLE001 - user code
+        text = f"{type(error).__name__} in {worker.name}; see its log"
+        outcome = Kind.FAIL, {"text": text, **describe_error(error)}
+        is_expected = channel.last is not None and _is_disconnect(error)
+        if not is_expected and not isinstance(error, ResponseInterrupted):
+            _log.exception("forwarded_request_failed executor=%s", worker.name)
+    finally:
+        channel.close(*outcome)
+
+
+async def _arrival(worker: Owner, key: str) -> Shard | None:
+    """Wait a moment for a shard that is on its way to this worker."""
+    if worker.switchboard is not None:
+        with contextlib.suppress(errors.Misdirected):
+            return await worker.switchboard.owned(key, timeout_s=_ARRIVAL_S)
+    return None
+
+
+def _is_disconnect(error: Exception) -> bool:
+    """Whether the error came from a closed channel. Frameworks convert it to their own type."""
+    return any(isinstance(one, ConnectionResetError) for one in (error, error.__context__))
