@@ -57,15 +57,17 @@ plugins:
 nav:
   - Home: README.md
   - Get started:
-      - docs/quickstart.md
+      - docs/tutorial.md
       - docs/concepts.md
       - docs/guarantees.md
   - Write a service:
       - docs/web.md
       - docs/stored.md
       - docs/recipes.md
+      - docs/queue-consumer.md
       - docs/client.md
       - docs/fencing.md
+      - docs/curl-tour.md
       - docs/protocol.md
   - Run a cluster:
       - docs/deployment.md
@@ -82,6 +84,7 @@ nav:
       - docs/cli.md
       - docs/configuration.md
       - docs/metrics.md
+      - docs/reference/local.md
       - docs/benchmarks.md
       - CHANGELOG.md
   - Python reference:

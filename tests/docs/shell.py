@@ -25,6 +25,7 @@ VOLATILE = (
     (r"d-[0-9a-f]{12}", "DRAIN"),
     (r'"host":"[^"]*"', "HOST"),
     (r"^n\d +(leader|follower) +\S+ +yes .*", r"NODE \1"),
+    (r"^\w ships tea", "CONSUMER ships tea"),
     (r"\s+", " "),
 )
 

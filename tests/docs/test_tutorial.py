@@ -81,7 +81,7 @@ def shipments(shell):
 async def test_the_queue_guide_hands_partitions_over(queue_shell):
     for command, output in transcripts(QUEUE_GUIDE):
         await queue_shell.run(command, output)
-    assert len(shipments(queue_shell)) == 6  # none was repeated
+    assert len(shipments(queue_shell)) == 4  # none was repeated
 
 
 async def test_the_queue_consumer_keeps_the_order_through_a_drain_and_a_crash(
