@@ -19,6 +19,7 @@ from coordinator import __version__
 from coordinator.command import cert, dev, init, token
 from coordinator.command.healthcheck import is_alive
 from coordinator.config.environment import misspelled_variables
+from coordinator.config.reachability import check_addresses
 from coordinator.config.settings import LogLevel, Settings, SettingsError, load_settings
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
@@ -142,11 +143,13 @@ def _warn_about_variables() -> None:
 
 
 def _check(settings: Settings) -> int:
-    """Print what is wrong with the files that the settings name, and return the exit status."""
-    findings = validate(settings)
-    for message in (*findings.errors, *(f"warning: {text}" for text in findings.warnings)):
+    """Print what is wrong with the files and addresses in the settings. Return the exit status."""
+    findings, problems = validate(settings), check_addresses(settings)
+    errors = [*findings.errors, *(one.text for one in problems if one.is_error)]
+    warnings = [*findings.warnings, *(one.text for one in problems if not one.is_error)]
+    for message in (*errors, *(f"warning: {text}" for text in warnings)):
         sys.stderr.write(f"shard-coordinator: {message}\n")
-    return 2 if findings.errors else 0
+    return 2 if errors else 0
 
 
 if __name__ == "__main__":

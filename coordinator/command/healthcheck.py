@@ -12,7 +12,7 @@ from coordinator.config.settings import Settings
 
 TIMEOUT_S: Final = 5.0
 
-_WILDCARDS: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - compared, not bound
+_WILDCARDS: Final = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - keys
 
 
 def is_alive(settings: Settings, timeout_s: float = TIMEOUT_S) -> bool:

@@ -283,7 +283,7 @@ def _check_api(settings: Settings, errors: ErrorCollector) -> None:
         return
     url = settings.api.advertised_url
     if not url:
-        if host in {"0.0.0.0", "::"}:  # noqa: S104 - compared, not bound
+        if host in {"*", "0.0.0.0", "::"}:  # noqa: S104 - compared, not bound
             errors.add("api.advertised_url", f"is required because api.bind is a wildcard ({host})")
         return
     if problem := url_error(url):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from coordinator.config.settings import DEFAULT_API_PORT
-from coordinator.runtime.addresses import is_loopback, split_address
+from coordinator.runtime.addresses import ALL_ADDRESSES, is_loopback, split_address
 
 _DNS_NAME: Final = re.compile(r"([a-z0-9][a-z0-9-]{0,62}\.)*(?![0-9]+$)[a-z0-9][a-z0-9-]{0,62}")
 
@@ -31,9 +31,11 @@ class Host(NamedTuple):
 
     @property
     def bind(self) -> str:
-        """The address to listen on."""
+        """The address to listen on. A name may have IPv4 or IPv6 addresses, now or later."""
         if is_loopback(self.name.strip("[]")):
             return self.name
+        if _DNS_NAME.fullmatch(self.name):
+            return ALL_ADDRESSES
         return "[::]" if ":" in self.name else "0.0.0.0"  # noqa: S104 - behind TLS and tokens
 
 
@@ -57,6 +59,8 @@ def parse_host(text: str) -> Host:
     if port == 65_535:
         raise ValueError(f"{text!r}: the port must be below 65535, because Raft uses the next one")
     name = _parse_name(name)
+    if name in {"0.0.0.0", "::"} or name.startswith("fe80:"):  # noqa: S104 - rejects it
+        raise ValueError(f"{text!r}: use an address at which other machines can reach the node")
     return Host(f"[{name}]" if ":" in name else name, port)
 
 

@@ -16,7 +16,7 @@ data:
     # The StatefulSet sets node.name, api.advertised_url and the Raft certificate for each pod
     # through environment variables.
     [node]
-    raft_bind = "0.0.0.0:7071"
+    raft_bind = "*:7071"
 
     # Use DNS names, because a recreated pod gets a new IP address.
     [node.peers]
@@ -25,7 +25,7 @@ data:
     shard-coordinator-2 = "shard-coordinator-2.shard-coordinator-peers:7071"
 
     [api]
-    bind = "0.0.0.0:7070"
+    bind = "*:7070"
 
     # Without a journal, losing two pods at once loses pins, parks and drains.
     [storage]

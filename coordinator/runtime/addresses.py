@@ -2,6 +2,10 @@
 
 import ipaddress
 import re
+from typing import Final
+
+ALL_ADDRESSES: Final = "*"
+"""The host that listens on IPv4 and IPv6. `0.0.0.0` and `::` each listen on only one of them."""
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -24,6 +28,11 @@ def split_address_lenient(address: str) -> tuple[str, int]:
     if not host or not port.isdigit() or int(port) > 65535:
         raise ValueError(f"{address!r} is not host:port")
     return host.strip("[]"), int(port)
+
+
+def listen_host(host: str) -> str | None:
+    """Return the host to pass to `getaddrinfo` or `create_server`."""
+    return None if host == ALL_ADDRESSES else host
 
 
 def is_loopback(host: str) -> bool:

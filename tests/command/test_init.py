@@ -86,7 +86,7 @@ def test_each_nodes_settings_have_its_host_and_the_data_folder():
     assert main(["A.example,192.0.2.1:8000", "[2001:db8::1]", "--data-dir", '/a "b"\\é']) == 0
     nodes = [load_settings(f"cluster/n{number}/node.toml", {}) for number in (1, 2, 3)]
     assert [(node.api_url, node.node.raft_bind) for node in nodes] == [
-        ("https://a.example:7070", "0.0.0.0:7071"),
+        ("https://a.example:7070", "*:7071"),
         ("https://192.0.2.1:8000", "0.0.0.0:8001"),
         ("https://[2001:db8::1]:7070", "[::]:7071"),
     ]
@@ -123,6 +123,8 @@ def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys
         ("a b c$d", "not a DNS name"),
         ("a b 192.0.2.300", "not a DNS name"),
         ("a b http://c", "is not HOST[:PORT]"),
+        ("a b [::]", "other machines can reach"),
+        ("a b [fe80::1%eth0]", "other machines can reach"),
         ("a b c:65535", "below 65535"),
     ],
 )

@@ -8,6 +8,8 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
+from coordinator.runtime.addresses import ALL_ADDRESSES, listen_host
+
 log = logging.getLogger("coordinator.api")
 
 BACKLOG: Final = 1024
@@ -40,12 +42,17 @@ class Acceptor:
         """
         loop = asyncio.get_running_loop()
         addresses = await loop.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            listen_host(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         bound: list[socket.socket] = []
         try:
             for family, kind, protocol, _, address in dict.fromkeys(addresses):
-                listening = socket.socket(family, kind, protocol)
+                try:
+                    listening = socket.socket(family, kind, protocol)
+                except OSError as error:
+                    if error.errno == errno.EAFNOSUPPORT and host == ALL_ADDRESSES:
+                        continue  # a kernel without IPv6
+                    raise
                 bound.append(listening)
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:

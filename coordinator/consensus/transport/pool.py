@@ -32,7 +32,7 @@ from coordinator.consensus.transport.handshake import (
 from coordinator.consensus.transport.resolver import Resolver
 from coordinator.consensus.transport.streams import Multiplexer, Services
 from coordinator.consensus.transport.tls import RELOAD_INTERVAL_S, Certificates, TlsSession
-from coordinator.runtime.addresses import is_loopback, split_address_lenient
+from coordinator.runtime.addresses import is_loopback, listen_host, split_address_lenient
 
 PING: Final = pack({"type": "ping"})
 
@@ -118,7 +118,7 @@ class LinkPool:
             )
         try:
             self._server = await self.loop.create_server(
-                lambda: Link(self, None), host, port, backlog=self.policy.backlog
+                lambda: Link(self, None), listen_host(host), port, backlog=self.policy.backlog
             )
         except OSError as error:
             raise ConsensusError(f"cannot bind the Raft port {address}: {error}") from error
