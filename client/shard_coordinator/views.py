@@ -31,6 +31,7 @@ class BalancerPolicy(Struct, frozen=True):
     load_cost: float = 1.0
     by: str = "auto"
     budget_scope: str = "auto"
+    low_mark: float | None = None
 
 
 class HandoffPolicy(Struct, frozen=True):

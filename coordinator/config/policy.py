@@ -4,13 +4,20 @@ The schemas are derived from the field declarations in `core.model.policy`.
 """
 
 import dataclasses
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
 from msgspec.structs import asdict
 
-from coordinator.core.model.policy import BalancerPolicy, BudgetScope, HandoffPolicy, Policy
+from coordinator.core.model.policy import (
+    BalanceBy,
+    BalancerPolicy,
+    BudgetScope,
+    HandoffPolicy,
+    Policy,
+)
 from coordinator.core.model.pools import NAME_PATTERN, POOLS_MAX, Pool, WhenEmpty, pool_errors
 
 _Section = TypeVar("_Section", Policy, BalancerPolicy, HandoffPolicy)
@@ -124,6 +131,7 @@ def contradictions(policy: Policy) -> tuple[tuple[str, str], ...]:
         errors.append(
             ("balancer.stop_gap", f"must be at most balancer.start_gap ({balancer.start_gap:g})")
         )
+    errors += (("balancer.low_mark", error) for error in _low_mark_errors(balancer))
     ceiling = policy.max_memory_per_executor
     if ceiling is not None and policy.default_shard_memory > ceiling:
         errors.append(
@@ -131,6 +139,19 @@ def contradictions(policy: Policy) -> tuple[tuple[str, str], ...]:
         )
     errors += (("pools", error) for error in pool_errors(policy.pools))
     return tuple(errors)
+
+
+def _low_mark_errors(balancer: BalancerPolicy) -> Iterator[str]:
+    if balancer.low_mark is None:
+        return
+    if balancer.high_mark is None:
+        yield "needs balancer.high_mark; set both marks, or unset this one"
+    elif balancer.low_mark >= balancer.high_mark:
+        yield f"must be below balancer.high_mark ({balancer.high_mark:g})"
+    if balancer.quiet_mark is not None:
+        yield "replaces balancer.quiet_mark; unset one of them"
+    if balancer.by is BalanceBy.COUNT:
+        yield "applies to load, but balancer.by is count; unset it, or balance by load"
 
 
 def _given_fields(fields: Struct) -> dict[str, Any]:

@@ -146,7 +146,7 @@ LEADER_GAUGES: Final[Definitions] = {
         _BY_NAMESPACE,
     ),
     "fleet_spread_gap_ratio": (
-        "Spread minus its lower bound; 0 if the quiet mark explains it",
+        "Spread minus its lower bound; 0 if the quiet mark or the water marks explain it",
         _BY_NAMESPACE,
     ),
     "fleet_static_hash_spread_ratio": (

@@ -127,6 +127,21 @@ async def test_a_silent_executor_is_marked():
         cluster.heal("b")
 
 
+async def test_water_marks_can_be_previewed_and_then_set():
+    # "a" is at 12 % of its capacity, and each of its shards is 1 %.
+    async with uneven_cluster(load=1.0, capacity=100.0) as (cluster, operator):
+        marks = {"start_gap": 0.2, "high_mark": 0.13, "low_mark": 0.095}
+        await operator.change_policy(NS, {"balancer": marks})
+        await cluster.advance(20)
+        view = await operator.balance(NS)
+        assert (shard_counts(cluster), view.last_pass.stopped) == ({"a": 12}, "below_high_mark")
+        lower = {"balancer": {"high_mark": 0.11}}
+        assert (await operator.what_if(NS, policy=lower)).plan.moves == 3
+        await operator.change_policy(NS, lower)
+        await cluster.advance(120)
+        assert shard_counts(cluster) == {"a": 9, "b": 3}
+
+
 async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
     # An executor is *quiet* up to the utilisation `quiet_mark`, by default 25 %. The balancer takes
     # no load off a quiet executor by itself.

@@ -88,6 +88,24 @@ def test_every_policy_field_can_be_set(section, request_form):
     assert set(request_form.__struct_fields__) == {field.name for field in fields(section)}
 
 
+@pytest.mark.parametrize(
+    ("others", "errors"),
+    [
+        ({"high_mark": 0.75}, []),
+        ({}, ["needs balancer.high_mark"]),
+        ({"high_mark": 0.65}, ["must be below balancer.high_mark (0.65)"]),
+        ({"high_mark": 0.75, "quiet_mark": 0.5}, ["replaces balancer.quiet_mark"]),
+        ({"high_mark": 0.75, "by": "count"}, ["applies to load, but balancer.by is count"]),
+    ],
+)
+def test_the_low_mark_must_fit_the_other_fields(others, errors):
+    changes = msgspec.convert({"balancer": {"low_mark": 0.65, **others}}, PolicyFields)
+    found = contradictions(merged(Policy(), changes))
+    assert [(path, text.partition(";")[0]) for path, text in found] == [
+        ("balancer.low_mark", error) for error in errors
+    ]
+
+
 def test_a_policy_must_not_contradict_itself():
     assert contradictions(Policy()) == ()
     # The heartbeat interval may be at most half of the default lease of 10 s.

@@ -49,7 +49,18 @@ def test_a_non_default_value_needs_format_2(field_path, policy):
     assert added_fields.limited_to(policy, readable=1) == Policy()
 
 
-@pytest.mark.parametrize("policy", [policy for _, policy in ADDED_FIELDS])
+WATER_MARKS = balancer_policy(high_mark=0.75, low_mark=0.65)
+
+
+def test_the_low_mark_needs_format_4():
+    command = cmd.set_policy(WATER_MARKS)
+    with pytest.raises(NotReadableYetError, match=r"policy\.balancer\.low_mark needs format 4"):
+        FORMATS.encode(command, readable=3)
+    assert FORMATS.decode(FORMATS.encode(command, readable=4)) == (4, command)
+    assert added_fields.limited_to(WATER_MARKS, readable=3) == balancer_policy(high_mark=0.75)
+
+
+@pytest.mark.parametrize("policy", [WATER_MARKS, *(policy for _, policy in ADDED_FIELDS)])
 def test_a_non_default_value_survives_a_snapshot(policy):
     state = state_without_executors()
     apply_ok(state, cmd.set_policy(policy))

@@ -35,7 +35,7 @@ from coordinator.api.schemas.plans import (
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.passes import plan_options, why_held_up, why_not_tuning
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark
+from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
     has_work,
@@ -66,6 +66,7 @@ from coordinator.core.planner.whatif import (
 from coordinator.core.queries.pools import pool_statuses, total_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs, replay_plan
+from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import WORK_MAX
 
 routes: Final = RouteTable()
@@ -151,7 +152,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     current, waiting = Scenario(inputs.executors, inputs.holdings), _waiting_keys(namespace)
     balancer, now = policy.balancer, ctx.app.clock.monotonic()
     tuning = replace(
-        without_limits(_simulation_options(policy, inputs), current.shards),
+        without_limits(_simulation_options(policy, soft, inputs), current.shards),
         quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
     )
     stop_gap = 0.0 if by_count else balancer.stop_gap
@@ -208,7 +209,7 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     scenario = Scenario(inputs.executors, inputs.holdings)
     capacities = [member.capacity for member in scenario.open_executors]
     sizes = _parse_sizes(ctx.query.get("executors"), max(1, len(capacities)), scenario.shards)
-    options = _simulation_options(namespace.info.policy, inputs)
+    options = _simulation_options(namespace.info.policy, soft, inputs)
     high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
     full = 1.0 if soft.has_known_capacities(namespace) else None
     needed = None if high_mark is None else executors_needed(scenario, high_mark)
@@ -361,7 +362,7 @@ def _parse_sizes(text: str | None, current: int, shards: int) -> list[int]:
     return list(range(lower, upper + 1))
 
 
-def _simulation_options(policy: Policy, inputs: PlannerInput) -> PlanOptions:
+def _simulation_options(policy: Policy, soft: SoftState, inputs: PlannerInput) -> PlanOptions:
     """Take the gaps and costs from a policy. Its rate limits do not affect the final placement."""
     balancer = policy.balancer
     return PlanOptions(
@@ -370,6 +371,7 @@ def _simulation_options(policy: Policy, inputs: PlannerInput) -> PlanOptions:
         budget=len(inputs.executors),
         load_cost=balancer.load_cost,
         quiet_mark=balancer.quiet_mark,
+        marks=water_marks(soft, balancer),
     )
 
 

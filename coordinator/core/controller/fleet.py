@@ -177,8 +177,8 @@ def to_plan_shards(fleet: Fleet, soft: SoftState, shards: Iterable[Shard]) -> li
 
 def is_by_count(policy: Policy, *, has_load: bool) -> bool:
     """Whether every shard weighs 1. A plan's figures are then counts, not loads."""
-    by = policy.balancer.by
-    return by is BalanceBy.COUNT or (by is BalanceBy.AUTO and not has_load)
+    by, has_marks = policy.balancer.by, policy.balancer.low_mark is not None
+    return by is BalanceBy.COUNT or (by is BalanceBy.AUTO and not (has_load or has_marks))
 
 
 def counts_shards(policy: Policy, fleet: Fleet) -> bool:

@@ -22,6 +22,7 @@ STOPS: Final[Mapping[str, str]] = {
     StopReason.NO_EXECUTORS: "no executor can receive shards",
     StopReason.LEVEL: "the most and least loaded executors are within the allowed gap",
     StopReason.QUIET: "every executor is at or under the quiet mark",
+    StopReason.BELOW_HIGH_MARK: "no executor is above the high mark or on its way to the low mark",
     StopReason.BELOW_START_GAP: "no move gains enough to reach balancer.start_gap",
     StopReason.NOTHING_WORTH_IT: "the imbalance exceeds the gap, but no move is worth its cost",
     StopReason.BUDGET: "more moves would help, but the move budget or a handoff limit is reached",
@@ -60,6 +61,8 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     RejectionRule.UNMEASURED: "its load was never reported",
     RejectionRule.COOLDOWN: "it was moved recently and is in cooldown{rest}",
     RejectionRule.QUIET: "{source} has weight {source_before}, at or under the quiet mark",
+    RejectionRule.BELOW_HIGH_MARK: "{source} has weight {source_before}, and sheds load only after"
+    " it passes the high mark",
     RejectionRule.NOT_OPEN: "{target} cannot receive shards: it is drained, cordoned, leaving,"
     " unresponsive or backed off",
     RejectionRule.BANNED: "it recently failed to start on {target}",

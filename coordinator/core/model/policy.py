@@ -121,7 +121,8 @@ class BalancerPolicy:
     high_mark: float | None = _setting(
         None,
         "The highest acceptable utilization. `shardctl balance capacity` sizes the fleet by it, "
-        "and a drain that would raise the mean above it is rejected unless forced.",
+        "and a drain that would raise the mean above it is rejected unless forced. It starts "
+        "moves only if `low_mark` is set.",
         gt=0,
         le=1_000_000_000,
     )
@@ -169,7 +170,8 @@ class BalancerPolicy:
     )
     by: BalanceBy = _setting(
         BalanceBy.AUTO,
-        "What to balance: load or shard count. `auto` uses load if executors report any.",
+        "What to balance: load or shard count. `auto` uses load if executors report any, or if "
+        "`low_mark` is set.",
         since=2,
     )
     budget_scope: BudgetScope = _setting(
@@ -178,6 +180,15 @@ class BalancerPolicy:
         "executor or relieve an overloaded one. `all` includes them. `auto` means `all` if the "
         "budget differs from the default, and `tuning` otherwise.",
         since=2,
+    )
+    low_mark: float | None = _setting(
+        None,
+        "If set, balancing takes load only off an executor whose utilization has passed "
+        "`high_mark`, and only until it is down to this value. It must be below `high_mark`, and "
+        "replaces `quiet_mark`. `shardctl balance now` ignores both marks.",
+        gt=0,
+        le=1_000_000_000,
+        since=4,
     )
 
     @property

@@ -14,6 +14,7 @@ from coordinator.core.planner.hash_baseline import (
 )
 from coordinator.core.planner.incremental import Incremental, run_to_completion
 from coordinator.core.planner.limits import MoveBudget
+from coordinator.core.planner.marks import find_shedding
 from coordinator.core.planner.model import (
     BlockedExecutor,
     BlockedReason,
@@ -33,6 +34,7 @@ from coordinator.core.planner.model import (
     ShardHold,
     ShardLoads,
     StopReason,
+    WaterMarks,
     by_pool,
     fleet_stats,
 )
@@ -73,9 +75,11 @@ __all__ = [
     "ShardHold",
     "ShardLoads",
     "StopReason",
+    "WaterMarks",
     "best_possible",
     "by_pool",
     "compute_hash_baseline",
+    "find_shedding",
     "fleet_stats",
     "hash_baseline_incrementally",
     "hash_place",

@@ -36,6 +36,7 @@ class StopReason(StrEnum):
     NO_EXECUTORS = "no_executors"  # no executor can receive shards
     LEVEL = "level"  # hottest and coldest are closer than the gap
     QUIET = "quiet"  # every source is at or below the quiet mark
+    BELOW_HIGH_MARK = "below_high_mark"  # with water marks, no executor has load left to shed
     BELOW_START_GAP = "below_start_gap"  # steps exist, but none passes the start threshold
     NOTHING_WORTH_IT = "nothing_worth_it"  # uneven, but no legal step is worth its cost
     BUDGET = "budget"  # limits prevented further moves
@@ -278,6 +279,20 @@ class RampAllowance:
     at_least: int = 0  # shards allowed regardless of their load, since shards are indivisible
 
 
+@dataclass(frozen=True, slots=True)
+class WaterMarks:
+    """An executor sheds load from when its utilisation passes `high` until it is down to `low`."""
+
+    high: float
+    low: float
+    shedding: frozenset[str] = frozenset()
+    """The executors that were shedding load in the last pass."""
+
+    def keeps_load(self, executor: str, utilisation: float) -> bool:
+        """Whether the executor keeps its load at this utilisation."""
+        return utilisation <= (self.low if executor in self.shedding else self.high)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanOptions:
     """Thresholds and limits of a plan. Gaps are fractions of the mean executor load."""
@@ -298,6 +313,8 @@ class PlanOptions:
     """Executors at or below this utilisation keep their shards."""
     busy: frozenset[str] = frozenset()
     """Executors for which an urgent plan ignores the quiet mark."""
+    marks: WaterMarks | None = None
+    """If set, they replace the quiet mark, and idle shards stay too."""
     is_urgent: bool = False
     """Plan urgent moves instead of fine tuning."""
     evens_counts: bool = False

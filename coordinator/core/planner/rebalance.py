@@ -20,6 +20,7 @@ from coordinator.core.planner.incremental import (
 )
 from coordinator.core.planner.limits import MoveLimiter
 from coordinator.core.planner.make_room import find_room
+from coordinator.core.planner.marks import plan_shedding
 from coordinator.core.planner.model import (
     BlockedExecutor,
     BlockedReason,
@@ -60,6 +61,8 @@ def _plan_pool(
 ) -> Incremental[Plan]:
     """Plan one pool. Idle shards move only if no load-based move is about to change the fleet."""
     planner = plan_urgent if options.is_urgent else plan_tuning
+    if options.marks is not None:
+        return (yield from plan_shedding(planner, executors, holdings, options, options.marks))
     plan = yield from planner(executors, holdings, options)
     if plan.moves or plan.stop in (StopReason.BUDGET, StopReason.NO_EXECUTORS):
         return plan

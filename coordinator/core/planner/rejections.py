@@ -35,6 +35,8 @@ class RejectionRule(StrEnum):
     COOLDOWN = "cooldown"
     QUIET = "quiet"
     """The source is at or below the quiet mark."""
+    BELOW_HIGH_MARK = "below_high_mark"
+    """The source has not passed the high mark since it was last at or below the low one."""
     NOT_OPEN = "not_open"
     """The target is drained, cordoned, leaving or unresponsive."""
     BANNED = "banned"
@@ -156,13 +158,15 @@ class MoveEvaluator:
     ) -> RejectionRule:
         state, source = self._state, self._state.executors[source_index].name
         pair = make_pair(state, source_index, target_index)
+        utilisation, marks = state.utilisation(source_index), self._options.marks
         rules = (
             (not state.executors[source_index].is_source, RejectionRule.SOURCE_WAITS),
             (
                 shard.hold is not None,
                 _RULE_BY_HOLD.get(shard.hold or ShardHold.PINNED, RejectionRule.PINNED),
             ),
-            (self._options.is_quiet(source, state.utilisation(source_index)), RejectionRule.QUIET),
+            (self._options.is_quiet(source, utilisation), RejectionRule.QUIET),
+            (marks and marks.keeps_load(source, utilisation), RejectionRule.BELOW_HIGH_MARK),
             (not state.executors[target_index].is_open, RejectionRule.NOT_OPEN),
             (state.executors[target_index].name in shard.banned, RejectionRule.BANNED),
             (not state.allows(shard.key, target_index), RejectionRule.NO_ROOM),

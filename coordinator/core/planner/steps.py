@@ -313,11 +313,12 @@ def score_threshold(gap: float, typical: float) -> float:
 def typical_shard(state: WorkingState) -> Incremental[float]:
     """Estimate the load-weighted median shard load, as a fraction of the mean executor load.
 
-    Weighting keeps idle shards from skewing it. Shards above the mean executor load are excluded.
+    Weighting keeps idle shards from skewing it. Shards above the mean executor load are excluded,
+    and so are those of executors that give up none.
     """
     ranked = [
         owned
-        for owned in (state.shard_loads[index] for _, index in state.ranking())
+        for owned in (state.shard_loads[index] for _, index in state.sources)
         if owned.total > 0.0
     ]
     step = -(-len(ranked) // _SAMPLED_EXECUTORS) or 1

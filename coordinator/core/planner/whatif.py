@@ -11,6 +11,7 @@ from typing import Final
 from coordinator.core.model.eligibility import Limits, Room, Usage
 from coordinator.core.model.pools import DEFAULT_POOL
 from coordinator.core.planner.hash_baseline import HashBaseline, compute_hash_baseline
+from coordinator.core.planner.marks import find_shedding
 from coordinator.core.planner.model import (
     Holdings,
     Move,
@@ -271,6 +272,9 @@ def simulate_scenario(
     for _ in range(PASSES_MAX if scenario.holdings.limits else 0):
         if not last.moves:
             break
+        if options.marks is not None:
+            shedding = find_shedding(scenario.executors, scenario.holdings, options.marks)
+            options = replace(options, marks=replace(options.marks, shedding=shedding))
         scenario = after_moves(scenario, last.moves)
         last = plan_pass(scenario.executors, scenario.holdings, options)
         plan = replace(last, moves=plan.moves + last.moves, before=plan.before)

@@ -63,6 +63,8 @@ _REMEDIES: Final = {
     " `shardctl cluster raise-epoch-floor EPOCH` with the highest epoch in the store.",
     "quiet": "No action is needed: moves start when load rises. To level it anyway, run"
     " `{set} balancer.quiet_mark=0.001`.",
+    "below_high_mark": "No action is needed: moves start when an executor passes"
+    " balancer.high_mark. To level the load once, run `{ctl} balance now`.",
     "floor": "Split the dominant shards in `{ctl} balance status`, or add a larger executor.",
     "pinned": "Run `{ctl} shard unpin KEY`.",
     "cooldown": "Wait, or lower balancer.cooldown_s.",
@@ -88,6 +90,8 @@ _REMEDIES: Final = {
     "join_refused": "Remove that cause, or start fewer executors. Refused executors retry.",
     "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
 }
+
+_LEFT_UNEVEN: Final = (StopReason.QUIET, StopReason.BELOW_HIGH_MARK)
 
 _LASTING_BLOCKS: Final = (
     BlockedReason.PINNED,
@@ -271,7 +275,7 @@ def _passes(
         message = f"Executor {blocked.executor} is not relieved: {messages.BLOCKS[blocked.reason]}."
         is_lasting = blocked.reason in _LASTING_BLOCKS
         yield NamespaceHold(HoldKind.BLOCKED, blocked.reason.value, message, is_lasting)
-    elif plan is not None and plan.stop is StopReason.QUIET and _is_uneven(namespace, fleet):
+    elif plan is not None and plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, fleet):
         message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
         yield NamespaceHold(HoldKind.SKIPPED, plan.stop.value, message, needs_attention=False)
 

@@ -45,6 +45,8 @@ class BalancerState:
     last_pass: BalancePass | None = None
     is_descending: bool = False
     """A budget or a limit cut the last pass short, and the next one continues its work."""
+    shedding: frozenset[str] = frozenset()
+    """The executors that have passed the high water mark and are not yet down to the low one."""
     cooldown_until: dict[str, float] = field(default_factory=dict)
     decisions: DecisionLog = field(default_factory=DecisionLog)
     fleet_probe: tuple[float, float] | None = None

@@ -26,6 +26,7 @@ from coordinator.core.planner import (
     PlanShard,
     RejectionRule,
     Scenario,
+    WaterMarks,
     list_rejections,
     plan_pass,
     whatif,
@@ -80,9 +81,10 @@ back instead, the passes would never end."""
 
 # An urgent pass relieves an overload, and a routine one evens out the remaining differences.
 @pytest.mark.parametrize("is_urgent", [False, True], ids=["routine", "urgent"])
+@pytest.mark.parametrize("marks", [None, WaterMarks(high=4.0, low=3.0)], ids=["gaps", "marks"])
 @pytest.mark.parametrize("seed", [*range(40), REGRESSION_SEED])
 def test_passes_on_a_random_fleet_respect_the_budget_pools_and_ceilings_and_converge(
-    seed, is_urgent
+    seed, is_urgent, marks
 ):
     budget, max_shards, max_memory = 6, 7, 120
     rng = random.Random(seed)
@@ -98,7 +100,7 @@ def test_passes_on_a_random_fleet_respect_the_budget_pools_and_ceilings_and_conv
     scenario = build_scenario(loads, memory_by_key, max_shards=max_shards, max_memory=max_memory)
 
     for _ in range(50):
-        moves = plan_one_pass(scenario, is_urgent=is_urgent, budget=budget).moves
+        moves = plan_one_pass(scenario, is_urgent=is_urgent, budget=budget, marks=marks).moves
         if not moves:
             return
         assert len(moves) <= budget
@@ -131,8 +133,9 @@ def test_a_cold_executor_at_its_ceiling_gives_up_a_light_shard_to_make_room():
     assert (move.source, move.reason) == ("us2", MoveReason.MAKE_ROOM)
 
 
-def test_a_simulation_runs_further_passes_that_use_the_room_made():
-    plan = whatif.simulate_scenario(COLD_EXECUTOR_IS_FULL, OPTIONS).plan
+@pytest.mark.parametrize("marks", [None, WaterMarks(high=8.0, low=6.0)])
+def test_a_simulation_runs_further_passes_that_use_the_room_made(marks):
+    plan = whatif.simulate_scenario(COLD_EXECUTOR_IS_FULL, replace(OPTIONS, marks=marks)).plan
     # us2 ends with one heavy shard and two light ones.
     assert plan.after.hottest_utilisation == pytest.approx(5.0 + 2 * 0.1)
 

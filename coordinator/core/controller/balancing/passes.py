@@ -15,7 +15,7 @@ from coordinator.core.controller.balancing.baseline import start_baseline
 from coordinator.core.controller.balancing.effects import measure_effects
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
-from coordinator.core.controller.balancing.quiet import quiet_mark
+from coordinator.core.controller.balancing.quiet import quiet_mark, water_marks
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
     has_work,
@@ -36,6 +36,7 @@ from coordinator.core.planner import (
     RampAllowance,
     StopReason,
     by_pool,
+    find_shedding,
     list_rejections,
     plan_incrementally,
 )
@@ -221,6 +222,7 @@ def _pass(
             return BalancePass(at_ms, None, skipped)
         inputs = PlanInputs(snapshot.executors, snapshot.holdings, options)
         plan = yield from plan_incrementally(snapshot.executors, snapshot.holdings, options)
+    soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, options.marks)
     rejections = tuple(list_rejections(inputs.executors, inputs.holdings, inputs.options, plan))
     yield len(snapshot.executors) * EXECUTOR_WORK + SLICE_WORK // 2
     result = BalancePass(at_ms, plan, rejected=rejections, is_by_count=snapshot.is_by_count)
@@ -292,6 +294,7 @@ def base_plan_options(
         per_executor=min(balancer.max_in_flight_per_executor, balancer.max_in_flight),
         load_cost=balancer.load_cost,
         quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
+        marks=water_marks(soft, balancer),
         busy=frozenset() if soft.balancer.urgency.trigger is None else soft.balancer.urgency.busy,
     )
 

@@ -5,12 +5,29 @@ from typing import Final
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.fleet import Fleet, counts_shards
 from coordinator.core.model.policy import BalancerPolicy
+from coordinator.core.planner import WaterMarks
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
 
 DEFAULT_QUIET_RATIO: Final = 0.25
 """The default quiet mark, as a fraction of a known capacity, or of `high_mark` if that is lower."""
+
+
+def water_marks(soft: SoftState, balancer: BalancerPolicy) -> WaterMarks | None:
+    """The water marks in effect under this policy. `balance now` overrides them."""
+    is_requested = soft.balancer.urgency.trigger is UrgencyTrigger.OPERATOR
+    if balancer.low_mark is None or balancer.high_mark is None or is_requested:
+        return None
+    return WaterMarks(balancer.high_mark, balancer.low_mark, soft.balancer.shedding)
+
+
+def start_mark(
+    namespace: NamespaceState, soft: SoftState, balancer: BalancerPolicy, *, by_count: bool
+) -> float | None:
+    """The utilisation up to which no executor starts to shed load."""
+    marks = water_marks(soft, balancer)
+    return marks.high if marks else quiet_mark(namespace, soft, balancer, by_count=by_count)
 
 
 def quiet_mark(
@@ -20,7 +37,8 @@ def quiet_mark(
     if balancer.quiet_mark is not None:
         return balancer.quiet_mark
     is_requested = soft.balancer.urgency.trigger is UrgencyTrigger.OPERATOR
-    if by_count or is_requested or not soft.has_known_capacities(namespace):
+    has_marks = balancer.low_mark is not None
+    if by_count or is_requested or has_marks or not soft.has_known_capacities(namespace):
         return None
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
 
@@ -56,10 +74,10 @@ def find_busy(
 def is_quiet(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> bool:
     """Whether any imbalance is left on purpose.
 
-    Every executor is then at or below the quiet mark, apart from those of dominant shards.
+    Every executor is then at or below the `start_mark`, apart from those of dominant shards.
     """
     policy, plan = namespace.info.policy, soft.stats.plan
-    mark = quiet_mark(namespace, soft, policy.balancer, by_count=counts_shards(policy, fleet))
+    mark = start_mark(namespace, soft, policy.balancer, by_count=counts_shards(policy, fleet))
     if mark is None:
         return False
     above = [

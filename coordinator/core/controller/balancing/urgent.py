@@ -6,7 +6,7 @@ from math import fsum, hypot
 from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark
+from coordinator.core.controller.balancing.quiet import find_busy, start_mark
 from coordinator.core.model.policy import BalanceBy, BalancerPolicy
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import Plan, PlanExecutor, PlanOptions, ShardHold, StopReason, by_pool
@@ -116,7 +116,7 @@ def _overloaded(
         for name in find_relievable(balancer, executors, recent)
         if soft.is_saturated(namespace, name)
     }
-    mark = quiet_mark(namespace, soft, balancer, by_count=snapshot.is_by_count) or 0.0
+    mark = start_mark(namespace, soft, balancer, by_count=snapshot.is_by_count) or 0.0
     excess = {
         executor.name: recent[executor.name].total / executor.capacity / best[executor.pool] - 1.0
         for executor in executors
