@@ -56,6 +56,7 @@ class HeartbeatResult(NamedTuple):
     report_interval_s: float
     release_timeout_s: float
     can_hand_off: bool
+    is_cut_off: bool
 
 
 class ConfirmedTerm(NamedTuple):
@@ -296,4 +297,5 @@ def _heartbeat_result(
         release_timeout_s=policy.handoff.release_timeout_s,
         can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
         or any(map(state.accepts, state.executors.values())),
+        is_cut_off=heartbeat.executor in soft.cut_offs,
     )

@@ -37,6 +37,7 @@ from coordinator.core.tracking.restart import RestartGuard
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.timers import ClusterTimers
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces
+from coordinator.leader.reach_log import ReachLog
 from coordinator.runtime.busy_time import busy_s
 from coordinator.runtime.clock import Clock
 from coordinator.store import added_fields
@@ -281,7 +282,7 @@ class LeaderLoop:
 
     async def _run(self, controller: Controller, configured: ConfiguredNamespaces) -> None:
         ticker = asyncio.get_running_loop().create_task(self._tick())
-        busy = 0
+        busy, reach_log = 0, ReachLog(controller)
         try:
             while True:
                 await self._choose_first_format()
@@ -296,6 +297,7 @@ class LeaderLoop:
                 step = controller.step(self._store.state, now, self._clock.wall_ms())
                 step_s = self._clock.monotonic() - now
                 self._store.stats.steps.observe(step_s)
+                reach_log.write(self._store.state, now)
                 busy = count_busy_steps(step.commands, busy)
                 if not step.commands:
                     await self._sleep(step.wake_at - now, step_s)

@@ -413,6 +413,7 @@ class World:
             busy=executor.working & running.keys() if executor.reports_busy else (),
             waiting=dict.fromkeys(executor.waiting, Work(1, 5.0, "job", executor.work_left_s)),
             other_work=None if executor.other_work is None else Work(executor.other_work),
+            traffic=executor.traffic(self.now),
             memory=self.shard_memory,
             declares_capacity=executor.capacity != UNDECLARED_CAPACITY,
             predecessor_dead=executor.predecessor_dead,

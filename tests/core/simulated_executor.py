@@ -9,12 +9,14 @@ from dataclasses import dataclass, field, replace
 from coordinator.core import commands
 from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.core.state.assignments import Assignment
+from coordinator.core.tracking.heartbeat import Traffic
 from tests.core import command_builders as cmd
 
 CLOCK_ERROR = 0.01
 """The difference between clock rates that leases allow for."""
 UNDECLARED_CAPACITY = 1.0
 """An executor with this capacity sends heartbeats that declare none."""
+NO_TRAFFIC = Traffic(0, 0, {}, 0.0, 0, 0.0, {})
 
 
 @dataclass
@@ -49,6 +51,8 @@ class SimExecutor:
     """The time that it reports until it interrupts that work."""
     other_work: int | None = None
     """The number of requests that belong to no shard; None if it never has any."""
+    unreachable_since: dict[str, float] | None = None
+    """Since when each other executor has not responded; None if it reports no traffic."""
     crashes_on_start: set[str] = field(default_factory=set)
     """Shards whose start kills the process."""
     keeps_running: set[str] = field(default_factory=set)
@@ -112,6 +116,13 @@ class SimExecutor:
         It shortens the lease by a safety margin, and measures it on its own fast or slow clock.
         """
         return self.lease_renewed_at + self.lease_length_s * (1 - CLOCK_ERROR) / self.clock_rate
+
+    def traffic(self, now: float) -> Traffic | None:
+        """Like a web worker, it reports the executors that have not responded for 2.5 s."""
+        if self.unreachable_since is None:
+            return None
+        ages = {name: now - at for name, at in self.unreachable_since.items() if now - at >= 2.5}
+        return NO_TRAFFIC._replace(unreachable=ages)
 
     def has_lease(self, now: float) -> bool:
         return self.is_alive and now < self.lease_end

@@ -3,6 +3,7 @@
 An action on a host or zone also applies to executors that join it later.
 """
 
+import asyncio
 import secrets
 from collections.abc import Container, Iterator
 from functools import partial
@@ -32,7 +33,15 @@ from coordinator.api.schemas.executors import (
     HostView,
     ZoneView,
 )
-from coordinator.core.commands import Applied, EndCordon, EndDrain, StartCordon, StartDrain
+from coordinator.core.commands import (
+    Applied,
+    EndCordon,
+    EndDrain,
+    Entry,
+    Outcome,
+    StartCordon,
+    StartDrain,
+)
 from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import TargetKind
@@ -108,7 +117,9 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     """Keep current shards but assign no new ones."""
     fields, (kind, name) = action_fields(ctx), _target(ctx)
     until_ms = expiry_ms(fields, ctx.body.expires_in_s)
-    existing = ctx.namespace.cordons.get((kind, name))
+    existing, execute = ctx.namespace.cordons.get((kind, name)), None
+    if existing is not None and existing.is_automatic:
+        existing, execute = None, partial(_replace_cordon, ctx)
     command = StartCordon(
         **fields,
         kind=kind,
@@ -119,8 +130,23 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
     warnings = _other_expiry(existing, command, "cordon")
     return await submit_command(
-        ctx, command, lambda _: _respond_target(ctx), would=would, warnings=warnings
+        ctx,
+        command,
+        lambda _: _respond_target(ctx),
+        would=would,
+        warnings=warnings,
+        execute=execute,
     )
+
+
+async def _replace_cordon(ctx: RequestContext[CordonRequest], start: Entry) -> Outcome:
+    """Replace the leader's cordon, which would end by itself, with the operator's.
+
+    Both commands are proposed at once, so that the leader cannot set its own again between them.
+    """
+    end = EndCordon(**action_fields(ctx), kind=TargetKind.EXECUTOR, target=ctx.executor)
+    _, outcome = await asyncio.gather(ctx.app.store.execute(end), ctx.app.store.execute(start))
+    return outcome
 
 
 @_group_action(f"{ZONE}/uncordon", "zones.uncordon", ZoneView)
@@ -199,6 +225,8 @@ def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str
         if kind is TargetKind.EXECUTOR and not is_known:
             raise ApiError("executor_not_found", f"executor {name!r} is not registered")
         yield f"{kind} {name} had no {what} of its own"
+    elif active is namespace.cordons and namespace.cordons[ended].is_automatic:
+        yield f"{name} is cut off from other workers, so the leader will cordon it again"
     closed = [
         executor.id
         for executor in namespace.covered(ended)

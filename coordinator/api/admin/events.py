@@ -173,9 +173,14 @@ def _build_filter(ctx: RequestContext[None]) -> EventFilter:
 
 
 def _is_operator_action(event: Event) -> bool:
-    # The leader ends its own holds under the name "coordinator".
-    ends_hold = event.kind in (EventKind.SHARD_UNPARKED, EventKind.MASS_FAILURE_PROCEEDED)
-    return event.by != "" and not (ends_hold and event.by == COORDINATOR)
+    # The leader ends its own holds, and cordons cut-off workers, under the name "coordinator".
+    may_be_automatic = event.kind in (
+        EventKind.SHARD_UNPARKED,
+        EventKind.MASS_FAILURE_PROCEEDED,
+        EventKind.CORDON_STARTED,
+        EventKind.CORDON_ENDED,
+    )
+    return event.by != "" and not (may_be_automatic and event.by == COORDINATOR)
 
 
 async def _catch_up(ctx: RequestContext[None], cursor: Cursor) -> NamespaceState:

@@ -24,6 +24,7 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatRequest,
     HeartbeatResponse,
     RunningWork,
+    TrafficReport,
 )
 from coordinator.core.commands import Acknowledge, EndShards, FailedStop, RecordFailedStops, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
@@ -39,7 +40,7 @@ from coordinator.core.model.types import (
 from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.assignments import release_cause
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
-from coordinator.core.tracking.heartbeat import Heartbeat, Work
+from coordinator.core.tracking.heartbeat import ERROR_CAUSES, Heartbeat, Traffic, Work
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.leader.heartbeats import ConfirmedTerm, HeartbeatResult
 from coordinator.store.watches import DELTA
@@ -134,6 +135,7 @@ def _to_heartbeat(
         waiting={key: _work(work) for key, work in body.waiting.items()},
         other_work=None if body.other_work is None else _work(body.other_work),
         interrupted=body.interrupted,
+        traffic=None if body.traffic is None else _traffic(body.traffic),
         memory=body.memory,
         declares_capacity=body.capacity is not UNSET,
         process=_signals(body),
@@ -153,6 +155,22 @@ def _work(work: RunningWork) -> Work:
     return Work(work.count, work.oldest_s, what, work.left_s)
 
 
+def _traffic(report: TrafficReport) -> Traffic:
+    errors: dict[str, int] = {}
+    for given, count in report.errors.items():
+        cause = given if given in ERROR_CAUSES else "other"
+        errors[cause] = errors.get(cause, 0) + count
+    return Traffic(
+        local=report.local,
+        forwarded=report.forwarded,
+        errors=errors,
+        wait_s=report.wait_s,
+        keys=report.keys,
+        unsaved_s=report.unsaved_s,
+        unreachable=report.unreachable,
+    )
+
+
 def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatResponse:
     return HeartbeatResponse(
         lease_ttl_s=result.lease_ttl_s,
@@ -166,6 +184,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         report_interval_s=result.report_interval_s,
         release_timeout_s=result.release_timeout_s,
         can_hand_off=UNSET if result.can_hand_off else False,
+        is_cut_off=result.is_cut_off or UNSET,
     )
 
 

@@ -24,6 +24,7 @@ from coordinator.core.commands import (
 from coordinator.core.controller.balancing.passes import plan_balance
 from coordinator.core.controller.balancing.sampling import take_sample
 from coordinator.core.controller.claim_window import plan_arrival_floor, plan_window, window_ends_at
+from coordinator.core.controller.cut_offs import plan_cut_offs
 from coordinator.core.controller.deadlines import (
     next_deadline,
     old_leases_end_at,
@@ -161,7 +162,8 @@ class Controller:
             return urgent or plan_window(namespace, soft, now, at_ms)
         has_other_work = partial(soft.may_have_other_work, namespace, now=now)
         return (
-            plan_deadlines(namespace, soft, now, at_ms)
+            plan_cut_offs(namespace, soft, now, at_ms)
+            or plan_deadlines(namespace, soft, now, at_ms)
             or plan_action_expiry(namespace, at_ms, has_other_work)
             or plan_poison(namespace, soft, now, at_ms)
             or plan_assignments(namespace, soft, now, at_ms)

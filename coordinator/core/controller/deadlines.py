@@ -74,7 +74,8 @@ def plan_deadlines(
 def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[HandoffId]:
     """Choose the waiting moves to withdraw, and keep balancing from repeating them at once."""
     soft.work.expire_withdrawals(now)
-    shards = [s for s in soft.work.moves_with_work(namespace) if should_withdraw(namespace, s)]
+    moves = soft.work.moves_with_work(namespace)
+    shards = [shard for shard in moves if should_withdraw(namespace, shard, soft.cut_offs)]
     for shard in shards:
         soft.work.record_withdrawal(shard.key, now)
         if shard.next_cause is Cause.BALANCE:  # the shard has not moved after all

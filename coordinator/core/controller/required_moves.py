@@ -30,6 +30,7 @@ from coordinator.core.model.types import ExecutorStatus, HandoffStart, Placement
 from coordinator.core.planner import hash_place
 from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.roster import is_expected
 from coordinator.core.tracking.soft_state import SoftState
 
 REQUIRED_CAUSES = (Cause.DRAIN, Cause.LEAVING, Cause.PIN, Cause.LIMIT)
@@ -127,7 +128,7 @@ def _place(
 def plan_required_moves(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
-    """Handoffs away from drained and leaving executors, and towards pins."""
+    """Handoffs away from drained, leaving and cut-off executors, and towards pins."""
     if now < soft.limits.next_drain_at:
         return []
     limit = namespace.info.policy.drain_in_flight
@@ -235,22 +236,31 @@ def _stop_turns(soft: SoftState, pending: list[tuple[Shard, Cause]]) -> dict[str
 def _start(namespace: NamespaceState, shard: Shard, target: str, cause: Cause) -> HandoffStart:
     """Build a handoff, with a note for the event log."""
     source = shard.executor or ""
-    drain = namespace.drain_of(namespace.executors[source]) if cause is Cause.DRAIN else None
-    reason = "" if drain is None else drain.reason
+    reason = ""
+    if cause is Cause.DRAIN:
+        drain = namespace.drain_of(namespace.executors[source])
+        reason = "it was cut off from other workers" if drain is None else drain.reason
     note = messages.describe_required_move(cause, source, target, reason)
     return HandoffStart(shard.key, shard.epoch, target, cause, note=note)
 
 
 def _shards_to_move(namespace: NamespaceState, soft: SoftState) -> Iterator[tuple[Shard, Cause]]:
     """Yield each owned shard that must move, with the cause."""
-    for record in soft.roster.refreshed(namespace).draining:
+    sources = {record.id: record for record in soft.roster.refreshed(namespace).draining}
+    for name in sorted(soft.cut_offs.workers):
+        record = namespace.executors.get(name)
+        # One that is restarting keeps its shards, unless it is still cut off afterwards.
+        if record is not None and is_expected(record) and not namespace.accepts(record):
+            sources[name] = record
+    for record in sources.values():
         if record.predecessor is not None or record.evicted:
             continue
         is_leaving = record.profile.status is ExecutorStatus.LEAVING
+        ignores_pins = is_leaving or record.id in soft.cut_offs
         for key in sorted(namespace.owned(record.id)):
             shard = namespace.shards[key]
             # A pin to a drained executor wins, and the drain shows as blocked.
-            if shard.state is ShardState.OWNED and (is_leaving or shard.pin != record.id):
+            if shard.state is ShardState.OWNED and (ignores_pins or shard.pin != record.id):
                 yield shard, Cause.LEAVING if is_leaving else Cause.DRAIN
     # Filter before sorting: this runs after every change, and few pinned shards are misplaced.
     shards = namespace.shards
@@ -259,7 +269,6 @@ def _shards_to_move(namespace: NamespaceState, soft: SoftState) -> Iterator[tupl
         shard = shards[key]
         if shard.state is not ShardState.OWNED:
             continue
-        owner = namespace.executors[shard.executor or ""]
         target = namespace.executors.get(shard.pin or "")
-        if target is not None and namespace.accepts(target) and not namespace.is_draining(owner):
+        if target is not None and namespace.accepts(target) and shard.executor not in sources:
             yield shard, Cause.PIN

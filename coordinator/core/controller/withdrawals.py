@@ -1,12 +1,14 @@
 """Decides which moves are withdrawn, instead of waiting for the running work of their shard."""
 
+from collections.abc import Container
+
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
 
 
-def should_withdraw(namespace: NamespaceState, shard: Shard) -> bool:
+def should_withdraw(namespace: NamespaceState, shard: Shard, cut_off: Container[str] = ()) -> bool:
     """Whether a waiting move is optional, has lost its reason, or cannot reach its target.
 
     If the shard must still move, a later step starts another move.
@@ -16,7 +18,7 @@ def should_withdraw(namespace: NamespaceState, shard: Shard) -> bool:
         return False  # it stops the shard in any case
     if not namespace.accepts(namespace.executors[shard.target or ""]):
         return True
-    is_drained = namespace.is_draining(owner) and shard.pin != owner.id
+    is_drained = owner.id in cut_off or (namespace.is_draining(owner) and shard.pin != owner.id)
     match shard.next_cause:
         case Cause.BALANCE:
             return True

@@ -5,13 +5,16 @@ Expiry uses the wall clock. A wrong clock ends an action early or late, but cann
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Executor, Pause, TargetKind
 
 Target = tuple[TargetKind, str]
 """The executor, host or zone that a drain or cordon applies to."""
+
+CUT_OFF_REASON: Final = "cut off from other workers; this cordon ends by itself"
+"""Identifies the leader's own cordons in stored state, so it must never change."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +46,11 @@ class Cordon:
     since_ms: int
     until_ms: int | None = None
     """Expiry time, or None for no expiry."""
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether the leader set it for a worker that is cut off."""
+        return self.reason == CUT_OFF_REASON and self.kind is TargetKind.EXECUTOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -188,6 +188,8 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
     record = namespace.executors.get(shard.executor)
     if record is not None and namespace.is_draining(record):
         why = f"{shard.executor} is draining or leaving"
+    elif shard.executor in soft.cut_offs:
+        why = f"{shard.executor} is cut off from other workers"
     elif (room := current_room(namespace)) and not room.serves(
         shard.executor, pool := namespace.pools.of_key(shard.key)
     ):

@@ -3,10 +3,9 @@
 Read-only. It uses executor totals and the last pass, so it is cheap enough for every scrape.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
-from heapq import nsmallest
 from math import ceil
 from typing import Final
 
@@ -27,6 +26,7 @@ from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, StopReason
 from coordinator.core.queries.pools import pool_statuses
+from coordinator.core.queries.traffic import broken_paths, describe_paths, list_names
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.backoff import BackoffReason
@@ -40,8 +40,8 @@ join, a loss or an election."""
 REFUSED_JOIN_S: Final = 60.0
 """How long a refused join is reported. The kit retries at least every 15 s."""
 
-NAMES_MAX: Final = 5
-"""Executors or shards named in one message."""
+UNSAVED_S: Final = 60.0
+"""The age at which an unsaved change needs attention."""
 
 _REMEDIES: Final = {
     "recovering": "Wait one lease. This is normal in a new namespace.",
@@ -88,6 +88,13 @@ _REMEDIES: Final = {
     " To continue without the rest of the backup, run `{ctl} backup abandon`.",
     "not_joined": "Start those executors, or import again with `--join-timeout 1s`.",
     "join_refused": "Remove that cause, or start fewer executors. Refused executors retry.",
+    "no_response": "Allow TCP connections to these addresses from the other hosts: check firewalls"
+    " and routes. Workers return by themselves after the repair.",
+    "too_wide": "Allow TCP connections between all workers: check firewalls, routes and the"
+    " addresses that the workers advertise.",
+    "returning": "No action is needed.",
+    "unsaved": "Fix the save error in the worker's log. Do not restart it before the save succeeds:"
+    " the changes would be lost.",
     "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
 }
 
@@ -115,6 +122,8 @@ class HoldKind(StrEnum):
     MISPLACED = "misplaced"
     IMPORT = "import"
     JOIN_REFUSED = "join_refused"
+    UNREACHABLE = "unreachable"
+    UNSAVED = "unsaved"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +155,8 @@ def list_holds(
     """The current holds, at most one per kind and reason."""
     return [
         *_failover(namespace, soft, now, at_ms),
+        *_unreachable(namespace, soft),
+        *_unsaved(soft),
         *_imports(namespace, at_ms),
         *_refused_joins(soft, now),
         *_limits(namespace, soft, fleet),
@@ -212,13 +223,38 @@ def _failover(
         yield NamespaceHold(HoldKind.FAILOVER, "waiting", message, retry_in_s=left_s)
 
 
+def _unreachable(namespace: NamespaceState, soft: SoftState) -> Iterator[NamespaceHold]:
+    paths = broken_paths(namespace, soft)
+    cut_off = list_names(soft.cut_offs.workers.keys() & namespace.executors.keys())
+    if paths:
+        message, reason = describe_paths(paths), "no_response"
+        if cut_off:
+            message += f" Cut off, so that other workers take their shards: {cut_off}."
+        if soft.cut_offs.is_too_wide:
+            message += " Requests fail, because too few workers would be left to take the shards."
+            reason = "too_wide"
+        yield NamespaceHold(HoldKind.UNREACHABLE, reason, message)
+    elif cut_off:
+        message = f"Cut-off workers return once no fault is reported for a while: {cut_off}."
+        yield NamespaceHold(HoldKind.UNREACHABLE, "returning", message, needs_attention=False)
+
+
+def _unsaved(soft: SoftState) -> Iterator[NamespaceHold]:
+    ages = {name: t.unsaved_s for name, t in soft.traffic.reports() if t.unsaved_s >= UNSAVED_S}
+    if ages:
+        message = (
+            f"Changes have been unsaved for up to {max(ages.values()):.0f} s on {list_names(ages)}."
+        )
+        yield NamespaceHold(HoldKind.UNSAVED, "unsaved", message)
+
+
 def _imports(namespace: NamespaceState, at_ms: int) -> Iterator[NamespaceHold]:
     if namespace.info.is_restoring:
         message = "No shard starts, because a restore has not ended."
         yield NamespaceHold(HoldKind.IMPORT, "restoring", message)
     if names := awaited_executors(namespace, at_ms):
         left_s = (namespace.info.import_wait_until_ms - at_ms) / 1000
-        message = f"Imported shards wait {ceil(left_s)} s more for {_names(names)} to join."
+        message = f"Imported shards wait {ceil(left_s)} s more for {list_names(names)} to join."
         yield NamespaceHold(HoldKind.IMPORT, "not_joined", message, retry_in_s=left_s)
 
 
@@ -295,7 +331,7 @@ def _parks(namespace: NamespaceState, soft: SoftState, now: float) -> Iterator[N
     if keys := namespace.strikes.auto_parked:
         left_s = _soonest(map(soft.parks.retry_at, keys), now)
         retry = "" if left_s is None else f" Next retry in {ceil(left_s)} s."
-        message = f"Shards parked after crashes or failed starts: {_names(keys)}.{retry}"
+        message = f"Shards parked after crashes or failed starts: {list_names(keys)}.{retry}"
         yield NamespaceHold(HoldKind.PARKED, "poison", message, retry_in_s=left_s)
 
 
@@ -306,7 +342,7 @@ def _backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> Iterato
             left_s = _soonest(map(soft.backoff.probe_at, names), now)
             probe = "A probe is running." if left_s is None else f"Next probe in {ceil(left_s)} s."
             cause = reason.replace("_", " ")
-            message = f"Executors that get no shards after {cause}: {_names(names)}. {probe}"
+            message = f"Executors that get no shards after {cause}: {list_names(names)}. {probe}"
             yield NamespaceHold(HoldKind.BACKED_OFF, reason.value, message, retry_in_s=left_s)
 
 
@@ -325,14 +361,9 @@ def _saturation(
     by_count = counts_shards(policy, fleet)
     relievable = set(() if by_count else find_relievable(policy.balancer, fleet.executors, recent))
     if names := [executor.name for executor in saturated if executor.name not in relievable]:
-        message = f"Saturated executors that moves cannot relieve: {_names(names)}."
+        message = f"Saturated executors that moves cannot relieve: {list_names(names)}."
         yield NamespaceHold(HoldKind.SATURATED, "by_count" if by_count else "no_relief", message)
 
 
 def _soonest(times: Iterator[float | None], now: float) -> float | None:
     return min((max(0.0, at - now) for at in times if at is not None), default=None)
-
-
-def _names(names: Collection[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(nsmallest(NAMES_MAX, names)) + more

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol
+from typing import Final, NamedTuple, Protocol
 
 from coordinator.core.commands import Refused
 from coordinator.core.model.types import ExecutorProfile
@@ -40,6 +40,36 @@ class Work:
     """Seconds until the executor interrupts the work; None if it does not."""
 
 
+ERROR_CAUSES: Final = (
+    "invalid_key",
+    "not_found",
+    "parked",
+    "timeout",
+    "overloaded",
+    "outage",
+    "unreachable",
+    "owner_lost",
+    "interrupted",
+    "shard_failed",
+    "store",
+    "other",
+)
+
+
+class Traffic(NamedTuple):
+    """A worker's requests. The counts and `wait_s` are totals since its process started."""
+
+    local: int
+    forwarded: int
+    errors: Mapping[str, int]
+    """The keys are among `ERROR_CAUSES`."""
+    wait_s: float
+    keys: int
+    unsaved_s: float
+    unreachable: Mapping[str, float]
+    """By executor, for how many seconds the worker has had no response from it."""
+
+
 @dataclass(slots=True, kw_only=True)  # frozen is four times slower to create
 class Heartbeat:
     """One heartbeat. `shards` maps the keys held to epoch and load."""
@@ -64,6 +94,7 @@ class Heartbeat:
     """Work that belongs to no shard; None if the executor never has any."""
     interrupted: int = 0
     """Requests and jobs that were cut short since the last successful heartbeat."""
+    traffic: Traffic | None = None
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     declares_capacity: bool = False

@@ -17,6 +17,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
 from coordinator.core.tracking.claims import ClaimTracker, epoch_error, is_claim
+from coordinator.core.tracking.cut_offs import CutOffTracker
 from coordinator.core.tracking.failures.backoff import ExecutorBackoff
 from coordinator.core.tracking.failures.crashes import CrashTracker
 from coordinator.core.tracking.failures.mass_failure import MassFailureTracker
@@ -34,6 +35,7 @@ from coordinator.core.tracking.roster import Roster
 from coordinator.core.tracking.starts import PendingStarts
 from coordinator.core.tracking.stats import LeaderStats
 from coordinator.core.tracking.strays import StrayTracker
+from coordinator.core.tracking.traffic import TrafficTracker
 from coordinator.core.tracking.urgency import UrgencyTracker
 from coordinator.core.tracking.work import WorkTracker
 
@@ -88,6 +90,9 @@ class SoftState:
         self.crashes = CrashTracker()
         self.parks = ParkRetries()
         self.mass_failure = MassFailureTracker(self.roster, self.reports.sequences)
+
+        self.traffic = TrafficTracker()
+        self.cut_offs = CutOffTracker(namespace, now)
 
         self.limits = LimitTracker()
         self.handoffs = HandoffTracker()
@@ -255,6 +260,7 @@ class SoftState:
         self._record_starts(namespace, heartbeat)
         self.reports.record(namespace, heartbeat)
         self.work.record(namespace, heartbeat)
+        self.traffic.record(namespace, heartbeat)
         self.stats.interrupted_total += heartbeat.interrupted
         if heartbeat.memory:
             self.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
@@ -289,6 +295,7 @@ class SoftState:
         if executor not in self.leases:
             self.reports.reset(executor)
             self.work.forget(executor)
+            self.traffic.forget(executor)
 
     def record_claims(
         self,

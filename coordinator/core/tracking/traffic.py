@@ -1,0 +1,149 @@
+"""Tracks the requests that workers report, and which workers cannot reach each other.
+
+A worker reports every other one that does not respond, also if that one is busy, frozen or dead. A
+report is confirmed only once both have sent timely heartbeats while the failure lasted.
+"""
+
+from collections.abc import Container, Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from coordinator.core.planner.cover import Pair
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import Heartbeat, Traffic
+
+RESPONSE_S: Final = 2.0
+"""The time that a running worker gets to respond to another, which probes it every second."""
+
+LATE_S: Final = 1.0
+"""A heartbeat this late, or with this much event loop lag, shows that its worker is busy."""
+
+RATE_WINDOW_S: Final = 10.0
+"""Rates cover at least this period, and less than twice as much."""
+
+
+class Rates(NamedTuple):
+    """A worker's recent requests per second."""
+
+    local: float
+    forwarded: float
+    errors: float
+
+
+class _Sample(NamedTuple):
+    at: float
+    traffic: Traffic
+
+
+@dataclass(slots=True)
+class _Failure:
+    """An uninterrupted period in which one worker got no response from another."""
+
+    reported_at: float
+    began_at: float
+    """The earliest estimate. A delayed heartbeat gives a later one."""
+    incarnation: str
+    """The target's."""
+    running_at: float | None = None
+    """The time of one of the target's heartbeats after `reported_at`."""
+    is_confirmed: bool = False
+
+
+@dataclass(slots=True)
+class _Worker:
+    incarnation: str
+    last: _Sample
+    window: tuple[_Sample, _Sample]
+    """Where the rates start, and where they will start next."""
+    timely_since: float
+    """All heartbeats after this time were on time."""
+    failures: dict[str, _Failure] = field(default_factory=dict)
+
+
+class TrafficTracker:
+    """One namespace's workers: the executors whose heartbeats have `traffic`."""
+
+    def __init__(self) -> None:
+        self._workers: dict[str, _Worker] = {}
+
+    def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        """Replace the executor's report."""
+        name, traffic, at = heartbeat.executor, heartbeat.traffic, heartbeat.received_at
+        if traffic is None:
+            self._workers.pop(name, None)
+            return
+        sample, worker = _Sample(at, traffic), self._workers.get(name)
+        if worker is None or worker.incarnation != heartbeat.incarnation:
+            worker = _Worker(heartbeat.incarnation, sample, (sample, sample), timely_since=at)
+            self._workers[name] = worker
+        delay_s = at - worker.last.at - namespace.info.policy.heartbeat_interval_s
+        lag_s = heartbeat.process.event_loop_lag_s if heartbeat.process else None
+        if max(delay_s, lag_s or 0.0) >= LATE_S:
+            worker.timely_since = at
+        if at - worker.window[1].at >= RATE_WINDOW_S:
+            worker.window = (worker.window[1], sample)
+        worker.last = sample
+        worker.failures = {
+            other: _continued(worker.failures.get(other), worker, target, age_s)
+            for other, age_s in traffic.unreachable.items()
+            if other != name and (target := self._workers.get(other)) is not None
+        }
+
+    def forget(self, executor: str) -> None:
+        """Drop the report of an incarnation that has ended."""
+        self._workers.pop(executor, None)
+
+    def of(self, executor: str) -> Traffic | None:
+        """The executor's last report."""
+        worker = self._workers.get(executor)
+        return None if worker is None else worker.last.traffic
+
+    def reports(self) -> Iterator[tuple[str, Traffic]]:
+        """Yield each worker's name and last report."""
+        return ((name, worker.last.traffic) for name, worker in self._workers.items())
+
+    def rates(self, executor: str) -> Rates | None:
+        """The executor's recent rates; None before its second report."""
+        worker = self._workers.get(executor)
+        if worker is None or worker.last.at <= worker.window[0].at:
+            return None
+        (since, old), (until, new) = worker.window[0], worker.last
+        errors = sum(new.errors.values()) - sum(old.errors.values())
+        counts = (new.local - old.local, new.forwarded - old.forwarded, errors)
+        return Rates(*(max(0, count) / (until - since) for count in counts))
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether any worker reports another, with or without confirmation."""
+        return any(worker.failures for worker in self._workers.values())
+
+    def pairs(self, live: Container[str]) -> dict[Pair, bool]:
+        """The reported pairs of live workers, and whether each is confirmed."""
+        return {
+            (name, other): failure.is_confirmed
+            for name, worker in self._workers.items()
+            if name in live
+            for other, failure in worker.failures.items()
+            if other in live
+        }
+
+
+def _continued(
+    failure: _Failure | None, reporter: _Worker, target: _Worker, age_s: float
+) -> _Failure:
+    """Update a failure with the reporter's newest heartbeat, or start a new one."""
+    at = reporter.last.at
+    began_at = at - age_s
+    if (
+        failure is None
+        or began_at > failure.reported_at
+        or failure.incarnation != target.incarnation
+    ):
+        return _Failure(at, began_at, target.incarnation)
+    failure.began_at = min(failure.began_at, began_at)
+    running_at, heard_at = failure.running_at, target.last.at
+    if running_at is None or running_at < max(reporter.timely_since, target.timely_since):
+        failure.running_at = heard_at if heard_at > failure.reported_at else None
+    elif heard_at > running_at and failure.began_at + age_s >= running_at + RESPONSE_S:
+        failure.is_confirmed = True
+    return failure
