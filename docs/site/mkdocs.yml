@@ -84,7 +84,15 @@ nav:
       - docs/cli.md
       - docs/configuration.md
       - docs/metrics.md
+      - docs/reference/limits.md
+      - docs/reference/kit.md
+      - docs/reference/stored.md
+      - docs/reference/fencing.md
       - docs/reference/local.md
+      - docs/reference/cluster.md
+      - docs/reference/backup.md
+      - docs/reference/operations.md
+      - docs/reference/placement.md
       - docs/benchmarks.md
       - CHANGELOG.md
   - Python reference:
