@@ -269,11 +269,12 @@ async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, 
 
 
 def test_the_documented_lease_states_and_errors_exist():
+    reference = (Path(__file__).parents[2] / "docs/reference/kit.md").read_text()
     for word in ("SUSPENDED", "LOST", "CONTINUED"):
-        assert word in PAGE
+        assert word in reference
         assert LeaseState[word]
     for name in ("ShardParked", "FencedOut", "IncarnationClosed", "NoLeader", "Unreachable"):
-        assert name in PAGE
+        assert name in reference
         assert name in shard_coordinator.__all__
 
 
