@@ -3,8 +3,9 @@
 import contextlib
 import enum
 import json
+import signal
 import sqlite3
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -40,12 +41,25 @@ async def running_store(store: Store, parent_folder: Path) -> AsyncIterator[Runn
             async with redis.running_server(folder) as (port, pids):
                 yield RunningStore(f"redis://127.0.0.1:{port}", pids)
         case Store.POSTGRESQL:
-            from tests.client.fencing.servers import postgresql
+            with _running_postgresql() as postgresql:
+                yield postgresql
 
-            with postgresql(syncs_commits=True) as login:
-                url = "postgresql://{user}:{password}@{host}:{port}/{user}".format_map(login)
-                ((pid_file,),) = _query(url, "SELECT pg_read_file('postmaster.pid')")
-                yield RunningStore(url, [int(pid_file.split()[0])])
+
+@contextlib.contextmanager
+def _running_postgresql() -> Iterator[RunningStore]:
+    """Unlike the tests' server, this one syncs its commits."""
+    import psycopg
+
+    import tests.client.fencing.servers as rig
+
+    initdb, server = (rig.find_program(name, "postgresql") for name in ("initdb", "postgres"))
+    with rig.folder_and_port(setup=rig.PASSWORD) as (folder, port):
+        options = "-D data -U bench -A password --pwfile=setup -E UTF8 --no-locale --no-sync"
+        rig.run_initializer(folder, [initdb, *options.split()])
+        url = f"postgresql://bench:{rig.PASSWORD}@{rig.HOST}:{port}/postgres"
+        command = [server, "-D", "data", "-h", rig.HOST, "-p", str(port), "-k", ""]
+        with rig.running_server(folder, command, lambda: psycopg.connect(url), signal.SIGQUIT):
+            yield RunningStore(url, [int((folder / "data/postmaster.pid").read_text().split()[0])])
 
 
 def read_saved_counts(store: RunningStore) -> dict[str, int]:
