@@ -63,6 +63,7 @@ nav:
   - Write a service:
       - docs/web.md
       - docs/stored.md
+      - docs/routing.md
       - docs/recipes.md
       - docs/queue-consumer.md
       - docs/client.md
