@@ -96,6 +96,7 @@ RESPONSES: list[tuple[Record, Record]] = [
     (protocol.FieldProblem, problems.FieldError),
     (views.NamespaceView, namespaces.NamespaceView),
     (views.ExecutorView, executors.ExecutorView),
+    (views.TrafficView, executors.TrafficView),
     (views.ReturningExecutor, executors.ReturningExecutor),
     (views.ExecutorsPage, executors.ExecutorsResponse),
     (views.NamespacesPage, namespaces.NamespacesResponse),

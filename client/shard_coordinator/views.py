@@ -132,6 +132,22 @@ class AwaitedWork(Struct, frozen=True):
     left_s: float | None = None  # until the executor interrupts it
 
 
+class TrafficView(Struct, frozen=True):
+    """A web worker's requests. Totals count from the start of its process."""
+
+    local: int = 0
+    forwarded: int = 0
+    errors: dict[str, int] = {}  # by cause
+    wait_s: float = 0.0  # spent waiting for a shard
+    local_per_s: float | None = None
+    forwarded_per_s: float | None = None
+    errors_per_s: float | None = None
+    keys: int = 0  # in memory
+    unsaved_s: float = 0.0  # the age of the oldest unsaved change
+    cannot_reach: list[str] = []  # hosts
+    unreachable_from: list[str] = []  # hosts
+
+
 class ExecutorView(Struct, frozen=True):
     """An executor's status. Fields that only the leader tracks may be None."""
 
@@ -164,6 +180,8 @@ class ExecutorView(Struct, frozen=True):
     max_memory: int | None = None
     memory: int = 0
     waiting: list[AwaitedWork] = []  # what its moves and its drain wait for: the 10 oldest
+    cut_off: bool | None = None  # it gets no shards because of a network fault between workers
+    traffic: TrafficView | None = None  # of a web worker
 
 
 class ReturningExecutor(Struct, frozen=True):

@@ -214,6 +214,29 @@ groups:
           summary: "A drain in {{ $labels.namespace }} has been in effect for 24 hours."
           runbook: docs/runbook.md#shardcoordinatordrainleftover
 
+  - name: shard-coordinator web workers
+    rules:
+      - alert: ShardCoordinatorWorkersUnreachable
+        # The minute covers the time in which a new leader confirms the workers' reports.
+        expr: max by (job, cluster, namespace, host, addresses, from_hosts) (max_over_time(shard_coordinator_workers_unreachable[1m])) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "Workers of {{ $labels.namespace }} on {{ $labels.from_hosts }} cannot connect to {{ $labels.host }} at {{ $labels.addresses }}, although its workers are running. Allow TCP to these addresses in the firewalls, and check the routes. Workers that were cut off return by themselves."
+          runbook: docs/runbook.md#shardcoordinatorworkersunreachable
+      - alert: ShardCoordinatorWorkerRequestsFailing
+        expr: sum by (job, cluster, namespace, cause) (rate(shard_coordinator_worker_errors_total{cause!~"invalid_key|not_found"}[5m])) / ignoring (cause) group_left sum by (job, cluster, namespace) (rate(shard_coordinator_worker_requests_total[5m])) > 0.01
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of keyed requests in {{ $labels.namespace }} fail in the middleware: {{ $labels.cause }}. `shardctl executor list -o wide` shows the workers."
+          runbook: docs/runbook.md#shardcoordinatorworkerrequestsfailing
+      - alert: ShardCoordinatorChangesUnsaved
+        expr: max by (job, cluster, namespace, executor) (shard_coordinator_worker_unsaved_seconds) >= 60
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.executor }} in {{ $labels.namespace }} has had an unsaved change for {{ $value | humanizeDuration }}. Repair its database. Do not restart it first, or the change is lost."
+          runbook: docs/runbook.md#shardcoordinatorchangesunsaved
+
   - name: shard-coordinator balance
     rules:
       - alert: ShardCoordinatorStartsFailing

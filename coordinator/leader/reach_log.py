@@ -5,7 +5,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.controller import Controller
-from coordinator.core.queries.traffic import broken_paths, describe_paths
+from coordinator.core.queries.traffic import describe_unreachable, unreachable_hosts
 from coordinator.core.state_machine import ClusterState
 
 log = logging.getLogger("coordinator.leader")
@@ -29,8 +29,11 @@ class ReachLog:
         logged, self._logged = self._logged, {}
         for name, namespace in state.namespaces.items():
             soft = self._controller.soft_state(namespace, now)
-            paths = broken_paths(namespace, soft)
-            text, cut = describe_paths(paths) if paths else "", frozenset(soft.cut_offs.workers)
+            hosts = unreachable_hosts(namespace, soft)
+            text, cut = (
+                describe_unreachable(hosts) if hosts else "",
+                frozenset(soft.cut_offs.workers),
+            )
             self._logged[name] = (text, cut)
             old_text, old_cut = logged.get(name, ("", frozenset()))
             if text and text != old_text:

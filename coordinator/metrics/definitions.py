@@ -168,6 +168,17 @@ LEADER_GAUGES: Final[Definitions] = {
     "executor_shards": ("Shards owned by the executor", _BY_EXECUTOR),
     "executor_heartbeat_age_seconds": ("Time since the executor's last heartbeat", _BY_EXECUTOR),
     "executor_loop_lag_seconds": ("Event loop lag, if the executor reports it", _BY_EXECUTOR),
+    "executor_cpu_cores": ("CPU use of the executor's process, if it reports it", _BY_EXECUTOR),
+    "worker_keys": ("Keys in a web worker's memory", _BY_EXECUTOR),
+    "worker_unsaved_seconds": ("Age of a web worker's oldest unsaved change", _BY_EXECUTOR),
+    "workers_cut_off": (
+        "Web workers that get no shards because of a network fault between workers",
+        _BY_NAMESPACE,
+    ),
+    "workers_unreachable": (
+        "Hosts that get no response from running workers on `host`; absent without a fault",
+        ("namespace", "host", "addresses", "from_hosts"),
+    ),
 }
 
 NODE_COUNTERS: Final[Definitions] = {
@@ -193,6 +204,16 @@ LEADER_COUNTERS: Final[Definitions] = {
     "claims": ("Shard claims made during recovery", ("namespace", "outcome")),
     "shards_unowned_seconds": ("Time without an owner, summed over all shards", _BY_NAMESPACE),
 }
+
+WORKER_COUNTERS: Final[Definitions] = {
+    "worker_requests": (
+        "Keyed requests that a web worker received, by whether they were `local` or `forwarded`",
+        (*_BY_EXECUTOR, "handled"),
+    ),
+    "worker_errors": ("Error responses that the middleware produced", (*_BY_EXECUTOR, "cause")),
+    "worker_wait_seconds": ("Time that requests spent waiting for a shard", _BY_EXECUTOR),
+}
+"""Each worker's own totals, so an election or a lost heartbeat does not change them."""
 
 NODE_HISTOGRAMS: Final[Definitions] = {
     "raft_commit_seconds": ("Time from a proposal on this node to its result", ()),
@@ -228,7 +249,11 @@ GAUGES: Final[Definitions] = {
     **NAMESPACE_GAUGES,
     **_with_suffix(LEADER_GAUGES, _LEADER_ONLY),
 }
-COUNTERS: Final[Definitions] = {**NODE_COUNTERS, **_with_suffix(LEADER_COUNTERS, _PER_TERM)}
+COUNTERS: Final[Definitions] = {
+    **NODE_COUNTERS,
+    **_with_suffix(LEADER_COUNTERS, _PER_TERM),
+    **_with_suffix(WORKER_COUNTERS, _LEADER_ONLY),
+}
 HISTOGRAMS: Final[Definitions] = {**NODE_HISTOGRAMS, **_with_suffix(LEADER_HISTOGRAMS, _PER_TERM)}
 OTHERS: Final[Definitions] = {"build_info": ("Software version of this node", ("version",))}
 METRICS: Final[Definitions] = {**GAUGES, **COUNTERS, **HISTOGRAMS, **OTHERS}

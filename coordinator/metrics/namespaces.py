@@ -15,7 +15,9 @@ from coordinator.core.planner import BlockedReason
 from coordinator.core.planner.whatif import executors_for_load
 from coordinator.core.queries.holds import HoldKind, list_holds
 from coordinator.core.queries.pools import pool_statuses, total_needed
+from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import ERROR_CAUSES
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import vacant_count
 from coordinator.metrics.definitions import MetricFamilies
@@ -24,7 +26,7 @@ NAMESPACES_MAX: Final = 100
 """Namespaces with their own series (about 80 each). Bounds the cardinality in Prometheus."""
 
 EXECUTORS_MAX: Final = 1_000
-"""Executors with their own series (4 each), across all namespaces."""
+"""Executors with their own series (5 each, or 22 for a web worker), across all namespaces."""
 
 
 def listed_namespaces(namespaces: Mapping[str, NamespaceState]) -> list[str]:
@@ -105,6 +107,7 @@ def add_soft_state(
     _add_balance(families, name, namespace, soft, fleet)
     _add_limits(families, name, namespace, soft, fleet)
     _add_leader_stats(families, name, soft, now)
+    _add_reachability(families, name, namespace, soft)
     return LeaderView(
         namespace,
         soft,
@@ -218,6 +221,31 @@ def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now:
     families.add_histogram("handoff_seconds", stats.handoffs, name)
 
 
+def _add_reachability(
+    families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState
+) -> None:
+    """Add the network faults between workers, with the labels that an alert's text needs."""
+    families.add("workers_cut_off", len(soft.cut_offs.workers.keys() & namespace.executors), name)
+    for one in unreachable_hosts(namespace, soft)[:NAMES_MAX]:
+        labels = (one.host, list_names(one.addresses), list_names(one.from_hosts))
+        families.add("workers_unreachable", len(one.from_hosts), name, *labels)
+
+
+def _add_traffic(families: MetricFamilies, view: LeaderView, executor: str) -> None:
+    traffic, labels = view.soft.traffic.of(executor), (view.namespace.info.name, executor)
+    if traffic is None:
+        return
+    requests = {"local": traffic.local, "forwarded": traffic.forwarded}
+    families.add_by_label("worker_requests", requests, *labels)
+    # With zeros, because a rate would miss the errors in a series' first sample.
+    errors = {cause: traffic.errors.get(cause, 0) for cause in ERROR_CAUSES}
+    families.add_by_label("worker_errors", errors, *labels)
+    families.add("worker_wait_seconds", traffic.wait_s, *labels)
+    if executor not in view.silent:
+        families.add("worker_keys", traffic.keys, *labels)
+        families.add("worker_unsaved_seconds", traffic.unsaved_s, *labels)
+
+
 def add_executors(families: MetricFamilies, view: LeaderView, listed: Iterable[str]) -> None:
     """Add per-executor series, skipping executors removed since `view` was computed."""
     name, fleet, soft = view.namespace.info.name, view.fleet, view.soft
@@ -229,12 +257,15 @@ def add_executors(families: MetricFamilies, view: LeaderView, listed: Iterable[s
         age_s = soft.leases.silent_for(executor, view.now)
         if age_s is not None:
             families.add("executor_heartbeat_age_seconds", age_s, name, executor)
+        _add_traffic(families, view, executor)
+        signals = soft.loads.process(executor)
+        if executor not in view.silent and signals is not None and signals.cpu_cores is not None:
+            families.add("executor_cpu_cores", signals.cpu_cores, name, executor)
         is_unmeasured = count > 0 and fleet.unmeasured[executor] == count
         if executor in view.silent or is_unmeasured:
             continue  # The load is unknown. A stale value or zero would mislead.
         load = fleet.loads[executor] / view.capacities[executor]
         families.add("executor_load", load, name, executor)
-        signals = soft.loads.process(executor)
         if signals is not None and signals.event_loop_lag_s is not None:
             lag_s = signals.event_loop_lag_s
             families.add("executor_loop_lag_seconds", lag_s, name, executor)

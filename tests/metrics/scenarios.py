@@ -201,6 +201,30 @@ SCENARIOS: Final = {
         constant={f"{P}drains{ORDERS_SELECTOR}": 1},
         labels=ORDERS_LABELS,
     ),
+    "WorkersUnreachable": Scenario(
+        fires_after_minutes=0,
+        constant={
+            f'{P}workers_unreachable{{namespace="orders",host="web-c",from_hosts="web-a",'
+            'addresses="10.0.0.3:7100"}': 1
+        },
+        labels=ORDERS_LABELS
+        | {"host": "web-c", "from_hosts": "web-a", "addresses": "10.0.0.3:7100"},
+    ),
+    "WorkerRequestsFailing": Scenario(
+        fires_after_minutes=6,
+        increase_per_minute={
+            f'{P}worker_requests_total{{namespace="orders",handled="local"}}': 40,
+            f'{P}worker_requests_total{{namespace="orders",handled="forwarded"}}': 50,
+            f'{P}worker_errors_total{{namespace="orders",cause="timeout"}}': 1,
+            f'{P}worker_errors_total{{namespace="orders",cause="invalid_key"}}': 30,
+        },
+        labels=ORDERS_LABELS | {"cause": "timeout"},
+    ),
+    "ChangesUnsaved": Scenario(
+        fires_after_minutes=1,
+        increase_per_minute={f'{P}worker_unsaved_seconds{{namespace="orders",executor="e1"}}': 60},
+        labels=ORDERS_LABELS | {"executor": "e1"},
+    ),
     "StartsFailing": Scenario(
         fires_after_minutes=5,
         constant={f'{P}hold{{namespace="orders",kind="starts_failing"}}': 1},

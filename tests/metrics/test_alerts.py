@@ -14,6 +14,7 @@ import pytest
 from coordinator.core.commands import Reason
 from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.holds import HoldKind
+from coordinator.core.tracking.heartbeat import ERROR_CAUSES
 from coordinator.metrics.definitions import PREFIX
 from tests.metrics.configs import ALERT_PREFIX, ALERTS_FILE, CONFIGS, RULES, RUNBOOK, served_names
 from tests.metrics.promtool import (
@@ -36,6 +37,7 @@ def test_referenced_label_values_exist() -> None:
     known = {
         "reason": {reason.value for reason in BlockedReason},
         "kind": set(HoldKind),
+        "cause": set(ERROR_CAUSES),
         "state": {"active"},
         "outcome": {"ok", *(reason.value for reason in Reason)},
         "job": {".*shard-coordinator"},
@@ -133,6 +135,29 @@ def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
             if step_minutes(scenario) == step
         ],
     }
+    assert_rule_tests_pass(tmp_path, suite)
+
+
+@needs_promtool
+def test_the_alert_for_a_firewall_names_hosts_and_ports_and_outlasts_an_election(tmp_path: Path):
+    labels = SCENARIOS["WorkersUnreachable"].labels
+    (series,) = SCENARIOS["WorkersUnreachable"].constant
+    summary = (
+        "Workers of orders on web-a cannot connect to web-c at 10.0.0.3:7100, although its workers"
+        " are running. Allow TCP to these addresses in the firewalls, and check the routes. Workers"
+        " that were cut off return by themselves."
+    )
+    alert = {
+        "exp_labels": labels | {"severity": "page"},
+        "exp_annotations": RULES["WorkersUnreachable"]["annotations"] | {"summary": summary},
+    }
+    checks = [
+        {"alertname": f"{ALERT_PREFIX}WorkersUnreachable", "eval_time": at, "exp_alerts": alerts}
+        for at, alerts in [("45s", [alert]), ("2m", [])]
+    ]
+    inputs = [{"series": series, "values": "1 1 stale"}]
+    test = {"interval": "15s", "input_series": inputs, "alert_rule_test": checks}
+    suite = {"rule_files": [str(ALERTS_FILE)], "evaluation_interval": "15s", "tests": [test]}
     assert_rule_tests_pass(tmp_path, suite)
 
 

@@ -8,7 +8,7 @@ import re
 
 from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, METRICS, PREFIX
 
-UNITS = {"seconds", "bytes", "ratio"}
+UNITS = {"seconds", "bytes", "ratio", "cores"}
 COUNTS = {
     "shards_waiting", "pool_executors_needed",
     "raft_term", "raft_members", "raft_peers_connected", "raft_commit_index", "raft_applied_index",
@@ -18,7 +18,7 @@ COUNTS = {
     "executors_silent", "executors_saturated", "executors_needed", "shards", "shards_unassigned",
     "shards_reserved", "shards_pinned", "shards_parked_for_poison", "shards_suspected_of_poison",
     "shards_double_owned", "shards_held_astray", "shards_unmeasured", "executor_shards",
-    "drains", "handoffs_open",
+    "drains", "handoffs_open", "worker_keys", "workers_cut_off", "workers_unreachable",
 }  # fmt: skip
 FLAGS = {
     "raft_is_leader", "raft_has_quorum", "raft_is_quarantined", "raft_disk_fault", "mass_failure",
@@ -56,5 +56,7 @@ def test_labels_are_a_fixed_set_without_shard_keys() -> None:
     assert labels == {
         "pool",
         "namespace", "executor", "state", "reason", "outcome", "rule", "route", "code",
-        "level", "version", "kind",
+        "level", "version", "kind", "handled", "cause",
+        # These are only on `workers_unreachable`, which has at most five series per namespace.
+        "host", "addresses", "from_hosts",
     }  # fmt: skip

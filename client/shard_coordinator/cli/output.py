@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, Final, Literal
 
 import msgspec
@@ -24,6 +25,7 @@ class Column:
     title: str
     cell: Callable[[Row], object]
     is_wide: bool = False  # shown with `-o wide` only
+    needs: str = ""  # shown only if some row has a value in this field
 
 
 def field_column(field: str, title: str = "", *, wide: bool = False) -> Column:
@@ -62,8 +64,16 @@ def _utilisation(row: Row) -> object:
 
 
 def _status(row: Row) -> object:
-    flags = [flag for flag in ("silent", "backed_off") if row.get(flag)]
+    flags = [flag for flag in ("silent", "backed_off", "cut_off") if row.get(flag)]
     return ",".join([row.get("status", ""), *flags])
+
+
+def _traffic_column(title: str, cell: Callable[[Row], object], *, wide: bool = False) -> Column:
+    return Column(title, lambda row: row.get("traffic") and cell(row["traffic"]), wide, "traffic")
+
+
+def _rate(field: str) -> Callable[[Row], object]:
+    return lambda row: None if row[field] is None else f"{row[field]:.1f}"
 
 
 def _mode(row: Row) -> object:
@@ -97,6 +107,13 @@ EXECUTORS: Final = TableLayout(
         field_column("load"),
         Column("USED", _utilisation),
         Column("HEARTBEAT", _seconds("heartbeat_age_s")),
+        _traffic_column("LOCAL/S", _rate("local_per_s")),
+        _traffic_column("FORWARDED/S", _rate("forwarded_per_s")),
+        _traffic_column("ERRORS/S", _rate("errors_per_s")),
+        _traffic_column("KEYS", itemgetter("keys")),
+        _traffic_column("UNSAVED", _seconds("unsaved_s")),
+        _traffic_column("WAITED", _seconds("wait_s"), wide=True),
+        _traffic_column("ERRORS", itemgetter("errors"), wide=True),
         field_column("zone", wide=True),
         field_column("pool", wide=True),
         field_column("memory", wide=True),
@@ -202,7 +219,10 @@ def format_list(body: bytes, layout: TableLayout, output: Format, *, has_header:
             return "\n".join(str(row.get(layout.name, "")) for row in rows)
         case _:
             columns = [
-                column for column in layout.columns if output == "wide" or not column.is_wide
+                column
+                for column in layout.columns
+                if (output == "wide" or not column.is_wide)
+                and (not column.needs or any(row.get(column.needs) for row in rows))
             ]
             titles = [[column.title for column in columns]] if has_header and rows else []
             cells = [[_format_value(column.cell(row)) for column in columns] for row in rows]

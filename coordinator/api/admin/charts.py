@@ -12,6 +12,7 @@ from coordinator.api.admin.balance_views import describe_blocked, hold_views, pa
 from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
 from coordinator.api.admin.pools import pool_views
 from coordinator.api.admin.route_table import RouteTable
+from coordinator.api.admin.traffic import traffic_view
 from coordinator.api.dispatch.context import AppContext, RequestContext, timestamp
 from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
@@ -197,6 +198,8 @@ def _build_columns(
             may_receive=member.is_open,
             saturated=soft.is_saturated(namespace, name),
             backed_off=backoffs.get(name),
+            cut_off=name in soft.cut_offs,
+            traffic=traffic_view(namespace, soft, name),
             has_capacity=soft.has_known_capacity(namespace, name),
             cells=cells,
             rest=len(shards.keys) - len(cells),

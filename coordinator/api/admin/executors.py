@@ -11,6 +11,7 @@ from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.admin.previews import preview_drain
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import action_fields, submit_command
+from coordinator.api.admin.traffic import traffic_view
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import BY_HOST, EXECUTOR, NS
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
@@ -191,6 +192,8 @@ def _executor_view(
         utilisation=stats.load / profile.capacity if stats and stats.has_capacity else None,
         silent=stats.is_silent if stats else None,
         backed_off=stats.backoff if stats else None,
+        cut_off=executor.id in soft.cut_offs if soft else None,
+        traffic=traffic_view(namespace, soft, executor.id) if soft else None,
         shards=len(owned),
         releasing=sum(s.state is ShardState.RELEASING for s in namespace.outgoing(executor.id)),
         waiting=oldest(work_of_executor(namespace, soft, executor, now)),

@@ -4,6 +4,7 @@ from msgspec import Struct
 
 from coordinator.api.schemas.balance import HoldView, PauseView
 from coordinator.api.schemas.data_plane import SchedulingStatus
+from coordinator.api.schemas.executors import TrafficView
 from coordinator.api.schemas.pools import PoolView
 from coordinator.core.model.policy import BalancerMode
 
@@ -30,6 +31,8 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     may_receive: bool  #: False if it is draining, cordoned, leaving or silent.
     saturated: bool  #: Whether it is at capacity, or has event loop lag or a lasting backlog.
     backed_off: str | None  #: Why it receives no shards for now: `failed_starts` or `crashes`.
+    cut_off: bool  #: Whether it gets no shards because of a network fault between workers.
+    traffic: TrafficView | None  #: Its requests, if it is a web worker.
     cells: list[Cell]
     """Its heaviest shards in descending order, as `[key, load, hold]`. The hold says why a shard
     cannot move: `pinned`, `in_flight`, `busy`, `cooldown`, `unmeasured`, or empty if it can."""

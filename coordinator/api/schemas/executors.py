@@ -53,6 +53,22 @@ class AwaitedWork(Struct, frozen=True, kw_only=True):
     left_s: float | None  #: Seconds until the executor interrupts it; null if it does not.
 
 
+class TrafficView(Struct, frozen=True, kw_only=True):
+    """A web worker's requests. Totals count from the start of its process."""
+
+    local: int  #: Keyed requests that it received and ran itself.
+    forwarded: int  #: Keyed requests that it received and passed on.
+    errors: dict[str, int]  #: The error responses that it produced, by cause.
+    wait_s: float  #: The time that requests spent waiting for a shard.
+    local_per_s: float | None  #: The rate in the last 10 to 20 s; null before the second report.
+    forwarded_per_s: float | None  #: Likewise.
+    errors_per_s: float | None  #: Likewise.
+    keys: int  #: Keys in memory.
+    unsaved_s: float  #: The age of its oldest unsaved change.
+    cannot_reach: list[str]  #: Hosts with running workers from which it gets no response.
+    unreachable_from: list[str]  #: Hosts with workers that get no response from it.
+
+
 class ExecutorView(Struct, frozen=True, kw_only=True):
     """An executor. Load and health fields are null while the cluster has no leader."""
 
@@ -73,6 +89,8 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     utilisation: float | None  #: Load divided by capacity; null if capacity is undeclared.
     silent: bool | None  #: Whether it has sent no heartbeat for half a lease.
     backed_off: str | None  #: Why it receives no shards for now: `failed_starts` or `crashes`.
+    cut_off: bool | None  #: Whether it gets no shards because of a network fault between workers.
+    traffic: TrafficView | None  #: Its requests, if it is a web worker.
     shards: int  #: Number of shards it owns.
     releasing: int  #: Number of shards it has been asked to stop.
     waiting: list[AwaitedWork]  #: The work that its moves and its drain wait for: the 10 oldest.

@@ -26,7 +26,7 @@ from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, StopReason
 from coordinator.core.queries.pools import pool_statuses
-from coordinator.core.queries.traffic import broken_paths, describe_paths, list_names
+from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.backoff import BackoffReason
@@ -224,10 +224,10 @@ def _failover(
 
 
 def _unreachable(namespace: NamespaceState, soft: SoftState) -> Iterator[NamespaceHold]:
-    paths = broken_paths(namespace, soft)
+    hosts = unreachable_hosts(namespace, soft)
     cut_off = list_names(soft.cut_offs.workers.keys() & namespace.executors.keys())
-    if paths:
-        message, reason = describe_paths(paths), "no_response"
+    if hosts:
+        message, reason = describe_unreachable(hosts), "no_response"
         if cut_off:
             message += f" Cut off, so that other workers take their shards: {cut_off}."
         if soft.cut_offs.is_too_wide:

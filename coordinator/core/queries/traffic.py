@@ -1,6 +1,6 @@
 """Describes the hosts whose workers cannot reach each other."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final
@@ -13,40 +13,42 @@ NAMES_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
-class BrokenPath:
-    """Workers on one host get no response from workers on another."""
+class UnreachableHost:
+    """A host with workers from which other workers get no response."""
 
-    from_host: str
-    to_host: str
-    addresses: frozenset[str]
+    host: str
+    addresses: set[str]
     """Where those workers listen, as `HOST:PORT`."""
+    from_hosts: set[str]
 
 
-def broken_paths(namespace: NamespaceState, soft: SoftState) -> list[BrokenPath]:
-    """The confirmed pairs, by host."""
-    records = namespace.executors
-    found: dict[tuple[str, str], set[str]] = {}
-    for reporter, target in soft.cut_offs.pairs:
-        if reporter in records and target in records:
-            to = records[target].profile
-            hosts = (records[reporter].profile.host or reporter, to.host or target)
-            address = to.address.rpartition("://")[2].partition("#")[0]
-            found.setdefault(hosts, set()).add(address or target)
-    return [BrokenPath(*hosts, frozenset(found[hosts])) for hosts in sorted(found)]
+def unreachable_hosts(namespace: NamespaceState, soft: SoftState) -> list[UnreachableHost]:
+    """The confirmed pairs, starting with the host that most others cannot reach."""
+    found: dict[str, UnreachableHost] = {}
+    for target, reporters in soft.cut_offs.reporters.items():
+        record, from_hosts = namespace.executors.get(target), hosts_of(namespace, reporters)
+        if record is not None and from_hosts:
+            host = record.profile.host or target
+            entry = found.setdefault(host, UnreachableHost(host, set(), set()))
+            address = record.profile.address.rpartition("://")[2].partition("#")[0]
+            entry.addresses.add(address or target)
+            entry.from_hosts.update(from_hosts)
+    return sorted(found.values(), key=lambda entry: (-len(entry.from_hosts), entry.host))
 
 
-def describe_paths(paths: Collection[BrokenPath]) -> str:
-    """Name the hosts and addresses, starting with the host that most others cannot reach."""
-    by_target: dict[str, list[BrokenPath]] = {}
-    for path in paths:
-        by_target.setdefault(path.to_host, []).append(path)
-    groups = sorted(by_target.values(), key=lambda group: (-len(group), group[0].to_host))
+def hosts_of(namespace: NamespaceState, executors: Iterable[str]) -> list[str]:
+    """The sorted hosts of the executors that are still registered."""
+    records = filter(None, map(namespace.executors.get, executors))
+    return sorted({record.profile.host or record.id for record in records})
+
+
+def describe_unreachable(hosts: list[UnreachableHost]) -> str:
+    """Name the first hosts and their addresses."""
     parts = [
-        f"{list_names([path.from_host for path in group])} cannot reach {group[0].to_host} at"
-        f" {list_names({address for path in group for address in path.addresses})}"
-        for group in groups[:NAMES_MAX]
+        f"{list_names(one.from_hosts)} cannot reach {one.host} at {list_names(one.addresses)}"
+        for one in hosts[:NAMES_MAX]
     ]
-    more = f"; {len(groups) - NAMES_MAX} more hosts are affected" if groups[NAMES_MAX:] else ""
+    more = f"; {len(hosts) - NAMES_MAX} more hosts are affected" if hosts[NAMES_MAX:] else ""
     return f"Workers on {'; '.join(parts)}{more}."
 
 

@@ -34,6 +34,10 @@ class CutOffTracker:
         self.workers = {c.target: CutOff(now) for c in namespace.cordons.values() if c.is_automatic}
         self.pairs: frozenset[Pair] = frozenset()
         """The confirmed pairs."""
+        self.targets: dict[str, list[str]] = {}
+        """By worker, those that it cannot reach."""
+        self.reporters: dict[str, list[str]] = {}
+        """By worker, those that cannot reach it."""
         self.grown_at = -inf
         """When a pair was last added."""
         self.waiting_since: float | None = None
@@ -48,9 +52,14 @@ class CutOffTracker:
 
     def record_pairs(self, pairs: frozenset[Pair], now: float) -> None:
         """Replace the confirmed pairs."""
+        if pairs == self.pairs:
+            return
         if not pairs <= self.pairs:
             self.grown_at = now
-        self.pairs = pairs
+        self.pairs, self.targets, self.reporters = pairs, {}, {}
+        for reporter, target in pairs:
+            self.targets.setdefault(reporter, []).append(target)
+            self.reporters.setdefault(target, []).append(reporter)
 
     def cut_off(self, names: Collection[str], now: float) -> None:
         """Add workers."""

@@ -83,7 +83,8 @@ function renderExecutor(executor, pool) {
   const process = executor.process ?? {};
   return [
     renderFields([
-      ["Status", executor.status + (executor.leaving ? ", leaving" : "") + (executor.evicted ? ", evicted" : "")],
+      ["Status", executor.status + (executor.leaving ? ", leaving" : "") + (executor.evicted ? ", evicted" : "") +
+        (executor.cut_off ? ", cut off from other workers" : "")],
       ["Host", executor.host],
       ["Zone", executor.zone],
       ["Pool", pool],
@@ -101,11 +102,25 @@ function renderExecutor(executor, pool) {
       ["CPU cores", process.cpu_cores === undefined ? null : formatNumber(process.cpu_cores)],
       ["Event loop lag", process.event_loop_lag_s == null ? null : formatDuration(process.event_loop_lag_s)],
       ["Backlog", process.backlog === undefined ? null : formatNumber(process.backlog)],
+      ...(executor.traffic ? trafficFields(executor.traffic) : []),
       ["Joined", formatTime(new Date(executor.joined_at))],
       ["Drain", executor.drain],
     ]),
     executor.waiting?.length ? renderSection("Waiting for", executor.waiting.map(formatPlacedWork)) : null,
   ].filter(Boolean);
+}
+
+function trafficFields(traffic) {
+  const errors = Object.entries(traffic.errors).filter(([, count]) => count > 0);
+  return [
+    ["Cannot reach", traffic.cannot_reach.join(", ")],
+    ["Unreachable from", traffic.unreachable_from.join(", ")],
+    ["Requests", `${formatInteger(traffic.local)} local, ${formatInteger(traffic.forwarded)} forwarded`],
+    ["Errors", errors.map(([cause, count]) => `${formatInteger(count)} ${humanize(cause)}`).join(", ") || "none"],
+    ["Waited for shards", formatDuration(traffic.wait_s)],
+    ["Keys in memory", formatInteger(traffic.keys)],
+    ["Oldest unsaved change", traffic.unsaved_s ? formatDuration(traffic.unsaved_s) : "none"],
+  ];
 }
 
 function renderSection(title, lines) {

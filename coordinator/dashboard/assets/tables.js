@@ -9,10 +9,11 @@ import { hasPools } from "./pools.js";
 
 const PAGE_SIZE = 25;
 const EVENTS_SHOWN = 40;
+const UNSAVED_S = 60; // as in the alert
 
 /** An executor's most serious health problem, or else its status. */
 export function displayStatus(executor) {
-  return ["silent", "backed_off", "saturated"].find((flag) => executor[flag]) ?? executor.status;
+  return ["silent", "cut_off", "backed_off", "saturated"].find((flag) => executor[flag]) ?? executor.status;
 }
 
 export class ExecutorsTable {
@@ -32,6 +33,8 @@ export class ExecutorsTable {
     this.highMark = placement.high_mark ?? 1;
     this.hasPools = hasPools(placement);
     this.hasMemory = placement.executors.some((executor) => executor.max_memory);
+    this.hasTraffic = placement.executors.some((executor) => executor.traffic);
+    for (const heading of document.querySelectorAll("[data-traffic]")) setVisible(heading, this.hasTraffic);
     setVisible(byId("executors-pool"), this.hasPools);
     setVisible(byId("executors-memory"), this.hasMemory);
     byId("executors-filter").placeholder = `name, ${this.hasPools ? "pool" : "host"} or status`;
@@ -46,7 +49,8 @@ export class ExecutorsTable {
   #draw() {
     const filter = byId("executors-filter").value.trim().toLowerCase();
     const matches = this.#rows.filter((row) =>
-      [row.executor, row.host, row.status, this.hasPools ? row.pool : ""].join("\n").toLowerCase().includes(filter));
+      [row.executor, row.host, row.status, humanize(displayStatus(row)), this.hasPools ? row.pool : ""]
+        .join("\n").toLowerCase().includes(filter));
     const pages = Math.max(1, Math.ceil(matches.length / PAGE_SIZE));
     this.#page = Math.max(0, Math.min(this.#page, pages - 1));
     const shown = matches.slice(this.#page * PAGE_SIZE, (this.#page + 1) * PAGE_SIZE);
@@ -61,7 +65,7 @@ export class ExecutorsTable {
   }
 
   #createRow() {
-    const row = blankRow("name", "", "", "", "meter", "number", "number", "number", "number");
+    const row = blankRow("name", "", "", "", "meter", ...Array(9).fill("number"));
     row.cells[0].append(el("button", {
       type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
     }));
@@ -72,7 +76,7 @@ export class ExecutorsTable {
 
   #updateRow(row, executor) {
     row.dataset.executor = executor.executor;
-    const [name, host, pool, status, utilisation, load, shards, memory, heartbeat] = row.cells;
+    const [name, host, pool, status, utilisation, load, shards, memory, heartbeat, ...traffic] = row.cells;
     setText(name.firstChild, executor.executor);
     setText(host, executor.host || "–");
     setVisible(pool, this.hasPools);
@@ -92,7 +96,19 @@ export class ExecutorsTable {
     setVisible(memory, this.hasMemory);
     showUse(memory, executor.memory, executor.max_memory);
     setText(heartbeat, formatDuration(executor.heartbeat_age_s));
+    for (const cell of traffic) setVisible(cell, this.hasTraffic);
+    showTraffic(traffic, executor.traffic);
   }
+}
+
+function showTraffic([local, forwarded, errors, keys, unsaved], traffic) {
+  setText(local, formatNumber(traffic?.local_per_s));
+  setText(forwarded, formatNumber(traffic?.forwarded_per_s));
+  setText(errors, formatNumber(traffic?.errors_per_s));
+  errors.classList.toggle("bad", traffic?.errors_per_s > 0);
+  setText(keys, traffic ? formatInteger(traffic.keys) : "–");
+  setText(unsaved, formatDuration(traffic?.unsaved_s || null));
+  unsaved.classList.toggle("bad", traffic?.unsaved_s >= UNSAVED_S);
 }
 
 function showUse(cell, used, ceiling) {
@@ -141,7 +157,7 @@ export class EventsTable {
 const EVENT_FILTERS = {
   all: () => true,
   moves: (event) => MOVES.has(event.kind),
-  actions: (event) => event.by !== "",
+  actions: (event) => event.by !== "" && event.by !== "coordinator",
   other: (event) => !MOVES.has(event.kind),
 };
 const MOVES = new Set(

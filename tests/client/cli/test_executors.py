@@ -9,10 +9,12 @@ creates a real executor there.
 
 import asyncio
 import json
+import time
 
 import pytest
 
 from shard_coordinator import errors
+from shard_coordinator.traffic import Traffic
 from tests.client.cli.running import shardctl_at
 from tests.client.scripted import ok, problem, scripted_server
 from tests.waiting import until
@@ -91,3 +93,38 @@ async def test_a_cordon_succeeds_even_if_the_executors_cannot_be_listed():
         result = await shardctl_at(node.url, "-n jobs executor cordon --host h1")
     assert result.status == 0
     assert "could not list the executors on host 'h1'" in result.err
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lease_ttl_s", [30.0])
+async def test_web_workers_and_their_faults_are_shown(shardctl, new_executor):
+    began_at = time.monotonic()
+
+    def blocked():
+        ages = {"w2": time.monotonic() - began_at}
+        return Traffic(errors={"timeout": 3}, keys=12, unsaved_s=75.0, unreachable=ages)
+
+    async def rows_once_cut_off():
+        rows = (await shardctl("executor list")).rows
+        return rows if rows[-1][1] == "cordoned,cut_off" else None
+
+    async with new_executor("plain"):
+        assert "KEYS" not in (await shardctl("executor list -o wide")).out
+        async with (
+            new_executor("w1", host="h1", traffic=blocked),
+            new_executor("w2", host="h2", address="wss://10.0.0.2:7100#key", traffic=Traffic),
+        ):
+            titles, plain, w1, _ = await until(rows_once_cut_off, 60)
+            assert titles[-5:] == ["LOCAL/S", "FORWARDED/S", "ERRORS/S", "KEYS", "UNSAVED"]
+            assert plain[-5:] == ["-"] * 5
+            assert w1[-5:] == ["0.0", "0.0", "0.0", "12", "75.0s"]
+            assert "timeout=3" in (await shardctl("executor list -o wide")).out
+            for host in ("h1", "h2"):
+                result = await shardctl(f"executor list --host {host}")
+                assert "workers on h1 cannot reach h2" in result.err
+            assert ["traffic.unreachable_from", "h1"] in (await shardctl("executor show w2")).rows
+            assert "cordon" not in (await shardctl("events list --orders")).out
+            check = await shardctl("cluster check")
+            assert check.status == 1
+            assert "Workers on h1 cannot reach h2 at 10.0.0.2:7100." in check.out
+            assert "unsaved for up to 75 s on w1" in check.out

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.traffic import Traffic
+from tests.api.scraping import Metrics
 from tests.client.callback_log import noop
 
 BALANCING = {"balancer": {"mode": "on"}}
@@ -70,3 +71,31 @@ async def test_an_operators_cordon_replaces_the_leaders_and_outlasts_the_fault()
         await cluster.until(lambda: not c.is_cut_off, within_s=25)
         await asyncio.sleep(5)
         assert (await operator.executor(cluster.namespace, "c")).cordon.reason == "repairs"
+
+
+async def scrape(cluster):
+    url = f"{cluster.url}/metrics"
+    response = await cluster.transport().request("GET", url, headers={}, body=None, timeout_s=5)
+    return Metrics(response.body.decode())
+
+
+async def test_metrics_name_the_fault_and_keep_the_totals_through_an_election_and_a_rejoin():
+    async with cluster_with_c_cut_off() as (cluster, _, blocked):
+        namespace = {"namespace": cluster.namespace}
+        fault = {"host": "web-c", "addresses": "10.0.0.3:7100", "from_hosts": "web-a, web-b"}
+        metrics = await scrape(cluster)
+        assert metrics.value("workers_unreachable", **namespace, **fault) == 2
+        assert metrics.value("workers_cut_off", **namespace) == 1
+        blocked.clear()
+        await cluster.elect()
+        await cluster.expire("a")
+        cluster.heal("a")
+        await asyncio.sleep(30)
+        metrics, a = await scrape(cluster), namespace | {"executor": "a"}
+        assert metrics.samples("workers_unreachable") == []
+        assert metrics.value("worker_requests_total", **a, handled="local") == 7
+        for cause, count in [("timeout", 1), ("other", 5), ("store", 0), ("x", None)]:
+            assert metrics.value("worker_errors_total", **a, cause=cause) == count
+        assert metrics.value("executor_cpu_cores", **a) is not None
+        series = [sample for sample in metrics.samples() if sample.labels.get("executor") == "a"]
+        assert len(series) == 20  # without load and lag, because its shards are not measured

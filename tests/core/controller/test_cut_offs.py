@@ -14,9 +14,13 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.types import ExecutorStatus, TargetKind
 from coordinator.core.rules import admin
+from coordinator.core.tracking.loads.tracker import ProcessSignals
+from coordinator.core.tracking.traffic import TrafficTracker
 from tests.core import command_builders as cmd
+from tests.core.builders import namespace_of, state_with
 from tests.core.controller.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
+from tests.core.heartbeats import build_heartbeat
 from tests.core.simulated_executor import NO_TRAFFIC, SimExecutor
 
 A, B, C = ["a0", "a1"], ["b0", "b1"], ["c0", "c1"]
@@ -151,6 +155,31 @@ def test_a_worker_that_rarely_runs_is_not_cut_off():
         world.run_for(seconds=4).heal_partition("c0")
         world.tick()
     assert not ever_cordoned(world)
+
+
+@pytest.mark.parametrize(
+    ("heartbeats", "is_confirmed"),
+    [
+        ([(1, 0), (3, 0), (5, 0)], True),
+        ([(1, 0)], False),
+        ([(1, 0), (3, 1.5), (5, 0)], False),
+        ([(1.9, 0), (2.1, 0)], False),
+    ],
+    ids=["running", "heard_once", "lagging", "no_time_to_respond"],
+)
+def test_a_report_counts_only_while_its_target_is_running(heartbeats, is_confirmed):
+    """`heartbeats` has the time and event loop lag of the target's heartbeats."""
+    namespace, tracker = namespace_of(state_with(executors=2, shards=1)), TrafficTracker()
+    beats = [
+        build_heartbeat("e2", received_at=at, traffic=NO_TRAFFIC, process=ProcessSignals(0, lag, 0))
+        for at, lag in [(-1, 0), *heartbeats]
+    ]
+    for at in (0, 2, 3.5):
+        traffic = NO_TRAFFIC._replace(unreachable={"e2": at + 2.5})
+        beats.append(build_heartbeat("e1", received_at=at, traffic=traffic))
+    for heartbeat in sorted(beats, key=lambda one: one.received_at):
+        tracker.record(namespace, heartbeat)
+    assert tracker.pairs({"e1", "e2"}) == {("e1", "e2"): is_confirmed}
 
 
 def test_a_frozen_worker_gets_no_others_cut_off():

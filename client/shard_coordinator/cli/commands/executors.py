@@ -12,7 +12,7 @@ from shard_coordinator.cli.session import Session, command, print_status
 from shard_coordinator.cli.targets import Target, warn_if_no_executors
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_undrained
-from shard_coordinator.views import DrainView
+from shard_coordinator.views import DrainView, ExecutorView
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -80,6 +80,23 @@ async def list_(session: Session, host: str | None, status: str | None) -> None:
             f"{returning.executor} is restarting: "
             f"{returning.shards} shards are reserved for {returning.window_s:g} s"
         )
+    _warn_of_unreachable_hosts(page.executors)
+
+
+def _warn_of_unreachable_hosts(executors: list[ExecutorView]) -> None:
+    sources: dict[str, set[str]] = {}
+    for view in executors:
+        if view.traffic is not None:
+            host = view.host or view.executor
+            sources.setdefault(host, set()).update(view.traffic.unreachable_from)
+            for other in view.traffic.cannot_reach:
+                sources.setdefault(other, set()).add(host)
+    for host, others in sorted(sources.items()):
+        if others:
+            print_status(
+                f"warning: workers on {', '.join(sorted(others))} cannot reach {host};"
+                " `shardctl cluster check` names the ports"
+            )
 
 
 @command(executor, "show", can_watch=True)
