@@ -19,7 +19,7 @@ def write_examples(page, folder):
 
 
 def read_saved_counts(folder):
-    """Return the request count of each key, as the README's example saved it in SQLite."""
+    """Return the request count of each key, as `app.py` of docs/web.md saved it in SQLite."""
     with contextlib.closing(sqlite3.connect(folder / "counts.db")) as database:
         rows = database.execute("SELECT state_key, value FROM shard_state")
         return {key: json.loads(value)["count"] for key, value in rows}

@@ -1,4 +1,4 @@
-"""The examples of docs/web.md for Django and Flask, and the README's, under real web servers.
+"""The examples of docs/web.md for FastAPI, Django and Flask, under real web servers.
 
 Each example counts requests per key. `/count/KEY` returns the count and, as "worker", the PID of
 the worker process. The Flask example ships with the kit, and has `/counters/KEY` instead.
@@ -97,8 +97,8 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
 
 
 @pytest.mark.usefixtures("dev_node")
-async def test_the_readme_example_survives_a_crash(servers: Servers, http):
-    write_examples("README.md", servers.folder)
+async def test_the_first_service_survives_a_crash(servers: Servers, http):
+    write_examples("docs/web.md", servers.folder)
     await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
 
     async def increment():

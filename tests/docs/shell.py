@@ -18,12 +18,11 @@ from tests.waiting import until
 WAIT_S = 60
 END = "-- exit status"
 # A reader repeats these commands until the cluster has caught up.
-REPEATABLE = re.compile(r"shardctl \w+ (list|status)")
+REPEATABLE = re.compile(r"shardctl \w+ (list|status)|curl .*/owner$")
 VOLATILE = (
     (r"\b\d{16}\b", "EPOCH"),
-    (r"[0-9a-f]{32}:\d+", "CURSOR"),
     (r"d-[0-9a-f]{12}", "DRAIN"),
-    (r'"host":"[^"]*"', "HOST"),
+    (r'("address":"[^"]*",).*', r"\1"),  # the README omits the rest of a lookup
     (r"^n\d +(leader|follower) +\S+ +yes .*", r"NODE \1"),
     (r"^\w ships tea", "CONSUMER ships tea"),
     (r"\s+", " "),

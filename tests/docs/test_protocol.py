@@ -18,6 +18,7 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatRequest,
     HeartbeatResponse,
     RoutingResponse,
+    TrafficReport,
 )
 from shard_coordinator import shard_for
 from tests.docs.pages import ROOT
@@ -76,6 +77,7 @@ def test_json_examples_match_their_schemas():
         AcksRequest,
         AcksRequest,
         HeartbeatRequest,
+        TrafficReport,
         RoutingResponse,
     )
     for example, schema in zip(examples, schemas, strict=True):

@@ -1,6 +1,6 @@
-"""Runs the README's example, and the manual's test of it, with the programs in one `bin` folder.
+"""Runs the README's web example and the web guide's test, with the programs in one `bin` folder.
 
-The example is a counter behind the ASGI middleware. Its four code blocks install the package,
+The example is a whiteboard behind the ASGI middleware. Its four code blocks install the package,
 define the application, run the server and try it with two requests.
 
 The entry point is `check_example`. `tests/test_readme.py` passes it the `bin` folder of the
@@ -24,8 +24,7 @@ from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 WAIT_S = 90
-ACME_SHARD = "63"  # of 256
-_EXAMPLE = (ROOT / "README.md").read_text().partition("## Example")[2].partition("\n## ")[0]
+_EXAMPLE = (ROOT / "README.md").read_text().partition("## Shard a web service")[2]
 INSTALL_COMMAND, APP_SOURCE, SERVER_COMMAND, TRY_COMMANDS = re.findall(
     r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL
 )[:4]
@@ -99,31 +98,34 @@ class Terminal:
 
 def check_example(bin_dir: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "app.py").write_text(APP_SOURCE)
+        Path(folder, "boards.py").write_text(APP_SOURCE)
         terminal = Terminal(folder, bin_dir)
-        _check_one_worker_counts_and_ctrl_c_saves(terminal)
+        _check_one_worker_answers_and_ctrl_c_saves(terminal)
         _check_the_manuals_test_passes(terminal)
 
 
-def _check_one_worker_counts_and_ctrl_c_saves(terminal: Terminal) -> None:
+def _check_one_worker_answers_and_ctrl_c_saves(terminal: Terminal) -> None:
     with terminal.running_server() as server:
-        # The commands request the counter "acme" twice, and then run shardctl.
+        # The commands put two shapes on the board "plan", and then run shardctl.
         result = terminal.run(TRY_COMMANDS)
         assert result.returncode == 0, result.stderr
-        first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
-        assert first["count"] == 1
-        assert second == first | {"count": 2}  # the same name and worker
+        first, second = map(json.loads, re.findall(r'{"shapes".*?}', result.stdout))
+        assert first["shapes"] == 1
+        assert second == first | {"shapes": 2}  # the same worker
         _, _, shardctl_output = result.stdout.rpartition("}")
-        assert f"\n{ACME_SHARD} " in shardctl_output
+        assert "\nplan " in shardctl_output
         os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
         assert server.wait(WAIT_S) == 0
-    with contextlib.closing(sqlite3.connect(terminal.folder / "counts.db")) as database:
+    with contextlib.closing(sqlite3.connect(terminal.folder / "boards.db")) as database:
         rows = database.execute("SELECT state_key, value FROM shard_state").fetchall()
-        assert rows == [("acme", '{"count":2}')]
+        assert rows == [("plan", '{"circle":{"x":1,"y":2},"square":{"x":3,"y":4}}')]
 
 
 def _check_the_manuals_test_passes(terminal: Terminal) -> None:
-    _, _, section = (ROOT / "docs/web.md").read_text().partition("## Test")
+    guide = (ROOT / "docs/web.md").read_text()
+    app_source = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
+    (terminal.folder / "app.py").write_text(app_source)
+    _, _, section = guide.partition("## Test")
     test_source = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     (terminal.folder / "test_app.py").write_text(test_source)
     result = terminal.run("pytest test_app.py")
