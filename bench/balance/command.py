@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.balance import replay, snapshots, solver
+from bench.balance import replay, snapshots, solver, spread
 from bench.cli import Result, make_parser, print_result
 from shard_coordinator.errors import BadFile
 from tests.rig.load_snapshots import Snapshot, read_snapshot, read_snapshots_in
@@ -43,9 +43,14 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--solver-seconds", type=int, default=2, help="per case; 0 compares with a lower bound"
     )
+    parser.add_argument(
+        "--spread", action="store_true", help="only count how often the spread is near the solver's"
+    )
     args = parser.parse_args(argv)
     if args.solver_seconds < 0:
         parser.error("--solver-seconds must not be negative")
+    if args.spread and not args.solver_seconds:
+        parser.error("--spread needs the solver: --solver-seconds must be above 0")
     if args.solver_seconds and not solver.is_installed():
         parser.error("OR-tools is missing: pip install '.[bench]', or pass --solver-seconds 0")
     try:
@@ -54,6 +59,8 @@ def main(argv: Sequence[str]) -> int:
         parser.error(str(error))
     if not load_snapshots:
         parser.error(f"{args.data} has no CSV file with the columns key,load and a load above 0")
+    if args.spread:
+        return print_result(spread.compare(load_snapshots, args.solver_seconds), as_json=args.json)
     tables = {"balance": snapshots.compare(load_snapshots, args.solver_seconds)}
     if not args.data:
         tables["replay"] = replay.compare(replay.read_flights())

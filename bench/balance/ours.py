@@ -5,7 +5,7 @@ applies the planned moves to the placement at once.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 from typing import Final, Self
 
@@ -18,6 +18,8 @@ from coordinator.core.planner import (
     ShardHold,
     ShardLoads,
     StopReason,
+    WaterMarks,
+    find_shedding,
     plan_pass,
 )
 
@@ -39,6 +41,8 @@ class OurPlanner:
     """Once it has started, it continues down to gaps of this size."""
     quiet_mark: float | None = None
     """If set, an executor keeps its shards while its absolute load is at most this."""
+    marks: WaterMarks | None = None
+    """If set, two absolute loads between which an executor sheds load."""
     is_unfinished: bool = False
     """Whether the last pass used up its budget. The next then continues down to `stop_gap`."""
 
@@ -62,9 +66,13 @@ class OurPlanner:
             stop_gap=self.stop_gap,
             budget=max(2, ceil(len(placement.owner_by_key) / 100)),  # a swap takes two moves
             quiet_mark=self.quiet_mark,
+            marks=self.marks,
         )
         executors = [PlanExecutor(name) for name in shards_by_executor]
         plan = plan_pass(executors, holdings, options)
+        if self.marks is not None:
+            shedding = find_shedding(executors, holdings, self.marks)
+            self.marks = replace(self.marks, shedding=shedding)
         self.is_unfinished = plan.stop is StopReason.BUDGET
         for move in plan.moves:
             placement.move(move.key, executor_number(move.target))

@@ -7,6 +7,7 @@ a method can find a shard of a given load by bisection.
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Collection, Iterator, Mapping
 from math import fsum
+from statistics import pstdev
 from typing import NamedTuple, Self
 
 from coordinator.core.planner import best_possible, hash_place
@@ -43,6 +44,20 @@ class Placement:
             key: executor_number(name) for key, name in hash_place(load_by_key, names).items()
         }
         return cls(load_by_key, owner_by_key, executor_count)
+
+    @classmethod
+    def heaviest_first(cls, load_by_key: Mapping[str, float], executor_count: int) -> Self:
+        """Place the shards from the heaviest to the lightest, each on the coldest executor."""
+        loads, owner_by_key = [0.0] * executor_count, {}
+        for key in sorted(load_by_key, key=lambda key: (-load_by_key[key], key)):
+            owner_by_key[key] = loads.index(min(loads))
+            loads[owner_by_key[key]] += load_by_key[key]
+        return cls(load_by_key, owner_by_key, executor_count)
+
+    @property
+    def spread(self) -> float:
+        """The standard deviation of the executors' loads, divided by their mean."""
+        return pstdev(self.executor_loads) / self.mean_load
 
     @property
     def mean_load(self) -> float:

@@ -1,7 +1,8 @@
 """Compares balancing methods on changing loads: eight weeks of hourly flights on ten executors.
 
 A shard is one carrier's route, and its load is its departures per hour. The methods are static
-hashing, the balancing rules that Uber and Mergify published, and our planner.
+hashing, the balancing rules that Uber and Mergify published, and our planner, by default and with
+two water marks.
 
 Every method starts from a hashed placement, and may move a few shards once per hour from the second
 day on. All plan with past loads only, smoothed by the leader's own `LoadTracker`.
@@ -18,6 +19,7 @@ from typing import Final, NamedTuple
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule
 from bench.balance.ours import OurPlanner
 from bench.balance.placement import Placement, executor_name, hottest_load_bound
+from coordinator.core.planner import WaterMarks
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.demo.workload import SERIES as FLIGHTS_FILE
 from shard_coordinator.transfer.sheet import read_sheet
@@ -96,9 +98,19 @@ def _excess(owner_by_key: Mapping[str, int], loads: Mapping[str, float]) -> floa
     return hottest_load / hottest_load_bound(loads, EXECUTOR_COUNT) - 1.0
 
 
+def fixed_marks(hourly_loads: HourlyLoads) -> WaterMarks:
+    """Return the marks of `MergifyRule` as multiples of the whole replay's mean executor load.
+
+    That rule follows the mean from hour to hour. A policy's marks are fixed loads.
+    """
+    mean = fmean(sum(loads.values()) for loads in hourly_loads) / EXECUTOR_COUNT
+    rule = MergifyRule()
+    return WaterMarks(high=rule.high_mark * mean, low=rule.low_mark * mean)
+
+
 def compare(hourly_loads: HourlyLoads) -> Table:
     """Return a row per smoothing horizon, with each method's mean excess and number of moves."""
-    lines = []
+    lines, marks = [], fixed_marks(hourly_loads)
     for horizon_h in SMOOTHING_HORIZONS_H:
         scores = [
             replay(hourly_loads, Hashing(), horizon_h, cooldown_h=0),
@@ -107,8 +119,10 @@ def compare(hourly_loads: HourlyLoads) -> Table:
             replay(hourly_loads, MergifyRule(), horizon_h, cooldown_h=0),
             # The coordinator's default cooldown is a quarter of the horizon.
             replay(hourly_loads, OurPlanner(), horizon_h, cooldown_h=horizon_h / 4),
+            replay(hourly_loads, OurPlanner(marks=marks), horizon_h, cooldown_h=horizon_h / 4),
         ]
         cells = [f"{100 * score.mean_excess:.1f} % ({score.move_count})" for score in scores]
         lines.append([f"Smoothed over {horizon_h} h", *cells])
     heading = "Excess over the lower bound (number of moves)"
-    return Table(head=[heading, "Hashing", "Uber rule", "Mergify rule", "Ours"], lines=lines)
+    methods = ["Hashing", "Uber rule", "Mergify rule", "Ours", "Ours, two marks"]
+    return Table(head=[heading, *methods], lines=lines)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.balance import command
+from bench.balance import command, solver
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_until_stable
 from bench.balance.ours import OurPlanner
 from bench.balance.placement import Placement, hottest_load_bound
@@ -86,6 +86,15 @@ def test_the_command_compares_the_methods_on_a_users_own_files(tmp_path, capsys)
     # Each cell is the hottest executor's load divided by the mean, so 1 is a perfect balance.
     assert float(row["Bound"]) == 1.0
     assert float(row["Hashing"]) > float(row["Ours, tight"]) >= 1.0
+
+
+@pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
+def test_the_command_counts_the_snapshots_with_a_spread_near_the_solvers(tmp_path, capsys):
+    (tmp_path / "equal.csv").write_text("key,load\n" + "".join(f"s{n},1\n" for n in range(12)))
+    assert command.main(["--data", str(tmp_path), "--spread", "--json"]) == 0
+    table = json.loads(capsys.readouterr().out)["tables"]["spread"]
+    row = dict(zip(table["head"], table["lines"][0], strict=True))
+    assert (row["Hashing"], row["Ours"]) == ("0", "1")
 
 
 @pytest.mark.parametrize(

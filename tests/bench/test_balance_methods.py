@@ -16,6 +16,7 @@ from bench.balance import solver
 from bench.balance.methods import MergifyRule, UberRule, run_until_stable
 from bench.balance.ours import OurPlanner
 from bench.balance.placement import Placement
+from coordinator.core.planner import WaterMarks
 
 
 def placement_of(**shard_loads: list[float]) -> Placement:
@@ -104,6 +105,12 @@ def test_a_pass_of_our_planner_that_runs_out_of_moves_is_marked_unfinished() -> 
     assert planner.is_unfinished
 
 
+def test_our_planner_with_marks_remembers_between_passes_who_is_shedding() -> None:
+    placement = placement_of(a=[1.0] * 20, b=[])
+    run_until_stable(OurPlanner(marks=WaterMarks(high=19, low=13)), placement)
+    assert placement.executor_loads == [13, 7]
+
+
 def test_a_method_that_never_converges_is_an_error() -> None:
     class MovesBackAndForth:
         def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
@@ -119,3 +126,12 @@ def test_a_method_that_never_converges_is_an_error() -> None:
 def test_the_solver_finds_the_best_placement_of_a_few_shards() -> None:
     best = solver.improve(placement_of(a=[3, 3, 2, 2, 2], b=[]), seconds=1)
     assert best.hottest_load == 6  # 3 + 3 and 2 + 2 + 2
+
+
+@pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
+def test_the_solver_lowers_the_spread_even_if_one_shard_fixes_the_highest_load() -> None:
+    greedy = Placement.heaviest_first(placement_of(a=[9, 3, 3, 2, 2, 2]).load_by_key, 3)
+    assert sorted(greedy.executor_loads) == [5, 7, 9]
+    best = solver.lower_spread(greedy, seconds=1)
+    assert sorted(best.executor_loads) == [6, 6, 9]
+    assert best.spread == pytest.approx(2**0.5 / 7)
