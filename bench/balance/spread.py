@@ -72,7 +72,7 @@ def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Result:
         medians.append(median(case.solver for case in cases))
         lines.append([f"{fleet}: median spread", *(f"{value:.4f}" for value in medians)])
         notes.append(
-            f"{fleet}: {sum(case.bound > 0.0 for case in cases)} snapshots have a dominant shard,"
+            f"{fleet}: a shard dominates in {sum(case.bound > 0.0 for case in cases)},"
             f" and the solver is at most {max(case.solver - case.bound for case in cases):.4f}"
             " above a lower bound."
         )
