@@ -108,6 +108,7 @@ nav:
       - views: client/shard_coordinator/views.py
   - Change the code:
       - docs/contributing.md
+      - docs/releasing.md
       - Design:
           - docs/design/overview.md
           - docs/design/ownership.md

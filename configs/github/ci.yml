@@ -1,0 +1,30 @@
+# Runs all checks on GitHub Actions. To turn it on, copy this file to .github/workflows/ci.yml.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  checks:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # .ci/run needs Debian and root. The partition tests create network namespaces, which needs
+    # --privileged. --init reaps the processes that the crash tests leave without a parent.
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the compatibility tests unpack earlier releases from the history
+          persist-credentials: false
+      - name: Let root use the checkout, which belongs to the runner's user
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install npm, which fetches the accessibility checker and Mermaid
+        run: apt-get -qq update && apt-get -qq install --yes --no-install-recommends npm
+      - run: .ci/run
