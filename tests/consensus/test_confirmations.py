@@ -8,11 +8,18 @@ its round. Those callbacks may use `NOTIFY_BUDGET_S` per *turn*, one iteration o
 import asyncio
 import time
 from collections import Counter, defaultdict
+from unittest.mock import Mock
 
 import pytest
 
-from coordinator.consensus import ConsensusError, NotLeader, OutcomeUnknown, ProbeTimeout
-from coordinator.consensus.raft.confirmations import NOTIFY_BUDGET_S
+from coordinator.consensus import (
+    ConsensusError,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    ProbeTimeout,
+)
+from coordinator.consensus.raft.confirmations import NOTIFY_BUDGET_S, Confirmations
 from tests.consensus.cluster import ListMachine, running_cluster
 from tests.waiting import until
 
@@ -42,7 +49,8 @@ async def test_many_callers_share_few_probes_and_all_get_the_term():
         assert probe_round_count(leader) <= 3
 
 
-async def test_slow_confirmation_callbacks_do_not_block_the_loop():
+async def test_slow_confirmation_callbacks_do_not_block_the_loop(monkeypatch):
+    monkeypatch.setattr(f"{Confirmations.__module__}.LATE_S", 60.0)  # even on a busy machine
     async with running_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         callback_turns: list[int] = []
@@ -124,3 +132,72 @@ async def test_stopping_fails_undelivered_confirmations():
         await cluster.stop_node(leader.config.name)
         assert len(results) == 40
         assert isinstance(results[-1], OutcomeUnknown)
+
+
+class Backlog:
+    """Confirmed requests that wait for delivery, on a clock that only work advances."""
+
+    def __init__(self, callback_s: float) -> None:
+        self.raft = Mock(now=0.0)
+        self.raft.confirm.side_effect = lambda complete, _by_s: complete(1)
+        self.raft.probe.due_s.return_value = None
+        self.confirmations = Confirmations(self.raft, lambda: self.raft.now, lambda: None)
+        self.results: list[tuple[str, int | ConsensusError]] = []
+        self._callback_s = callback_s
+
+    def add(self, name: str, count: int) -> None:
+        def on_confirmed(result: int | ConsensusError) -> None:
+            self.results.append((name, result))
+            self.raft.now += self._callback_s
+
+        for _ in range(count):
+            self.confirmations.request(on_confirmed, timeout_s=2.0, patience_s=0.0)
+        self.confirmations.notify(since=-1.0)  # after a slow step, so delivery is deferred
+
+    async def turn(self, other_work_s: float) -> int:
+        """Run one loop iteration, and return the number of callbacks in it."""
+        before = len(self.results)
+        self.raft.now += other_work_s
+        await asyncio.sleep(0)
+        return len(self.results) - before
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "other_work_s", "callbacks"),
+    [
+        pytest.param(0.0, 0.005, 1, id="in time: 2 ms"),
+        pytest.param(0.5, 0.005, 12, id="late: nine times the other work"),
+        pytest.param(0.5, 0.3, 26, id="late: at most 0.1 s"),
+        pytest.param(0.5, 0.0, 1, id="late, without other work: 2 ms"),
+    ],
+)
+async def test_late_callbacks_get_most_of_the_loops_time(waited_s, other_work_s, callbacks):
+    backlog = Backlog(callback_s=0.0039)
+    backlog.add("heartbeat", 100)
+    await backlog.turn(waited_s)
+    assert await backlog.turn(other_work_s) == callbacks
+
+
+@pytest.mark.parametrize(("waited_s", "first"), [(1.0, "old"), (2.5, "retry")])
+async def test_a_retry_goes_before_requests_that_clients_have_given_up(waited_s, first):
+    backlog = Backlog(callback_s=0.003)
+    backlog.add("old", 100)
+    backlog.raft.now += waited_s
+    backlog.add("retry", 1)
+    while await backlog.turn(0.001):
+        pass
+    assert backlog.results[0] == (first, 1)
+    assert len(backlog.results) == 101
+
+
+async def test_a_result_does_not_stay_queued_for_ever():
+    backlog = Backlog(callback_s=0.0)
+    backlog.add("old", 1)
+    backlog.raft.now += 9.0
+    backlog.add("new", 1)
+    backlog.confirmations.expire(backlog.raft.now + 1.0)
+    await backlog.turn(0.0)
+    assert [(name, type(result)) for name, result in backlog.results] == [
+        ("old", Overloaded),
+        ("new", int),
+    ]

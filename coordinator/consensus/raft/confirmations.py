@@ -30,6 +30,23 @@ NOTIFY_BUDGET_S: Final = 0.002
 Without it, 15 heartbeats with 1,000 loads each blocked the loop for 50 ms.
 """
 
+LATE_S: Final = 0.2
+LATE_BUDGET_RATIO: Final = 9.0
+LATE_BUDGET_MAX_S: Final = 0.1
+"""Once a result has waited `LATE_S`, callbacks may take this many times as long as the rest of the
+loop iteration did, up to a limit that causes no election.
+
+The callbacks renew leases. With a fixed budget, bulk work that runs in every iteration would leave
+them too little of the loop's time, and every executor would lose its lease.
+"""
+
+NEWEST_FIRST_S: Final = 2.0
+"""Once a result has waited this long, the newest are delivered first. Executors are about to give
+up on the oldest, and in arrival order each retry would be just as late."""
+
+QUEUED_MAX_S: Final = 10.0
+"""A result that has waited this long becomes an error, which frees its request."""
+
 ConfirmationCallback = Callable[[int | ConsensusError], None]
 """Called once with the confirmed term or an error."""
 
@@ -77,7 +94,8 @@ class Confirmations:
         self._round_timer: asyncio.TimerHandle | None = None
         self._round_due_s = 0.0
         self._waiting: dict[Confirmation, None] = {}
-        self._completed: deque[tuple[Confirmation, int | None]] = deque()
+        self._completed: deque[tuple[Confirmation, int | None, float]] = deque()
+        """Each undelivered confirmation, with its term and the time of its completion."""
         self._deferred: asyncio.Handle | None = None
         """Set while callbacks are deferred to the next loop iteration."""
 
@@ -122,7 +140,7 @@ class Confirmations:
     def complete(self, confirmation: Confirmation, term: int | None) -> None:
         """Queue a result for delivery after the step."""
         confirmation.deadline_s = inf  # confirmed in time, even if delivery is delayed
-        self._completed.append((confirmation, term))
+        self._completed.append((confirmation, term, self._raft.now))
 
     def notify(self, since: float) -> None:
         """Deliver queued results after the step that started at `since`.
@@ -131,28 +149,38 @@ class Confirmations:
         next loop iteration.
         """
         if self._deferred is None:
-            if self._monotonic() < since + NOTIFY_BUDGET_S:
-                self._deliver_batch(since)
+            if (now := self._monotonic()) < since + NOTIFY_BUDGET_S:
+                self._deliver_batch(since + NOTIFY_BUDGET_S)
             else:
-                self._defer_delivery()
+                self._defer_delivery(now)
         self._schedule_round()
 
-    def _defer_delivery(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._deferred = loop.call_soon(lambda: self._deliver_batch(self._monotonic()))
+    def _defer_delivery(self, now: float) -> None:
+        self._deferred = asyncio.get_running_loop().call_soon(self._resume_delivery, now)
 
-    def _deliver_batch(self, since: float) -> None:
+    def _resume_delivery(self, deferred_at: float) -> None:
         self._deferred = None
-        while self._completed:
-            confirmation, term = self._completed.popleft()
+        now, budget_s = self._monotonic(), NOTIFY_BUDGET_S
+        if self._completed and now - self._completed[0][2] >= LATE_S:
+            share_s = LATE_BUDGET_RATIO * (now - deferred_at)
+            budget_s = max(budget_s, min(share_s, LATE_BUDGET_MAX_S))
+        self._deliver_batch(now + budget_s)
+
+    def _deliver_batch(self, until: float) -> None:
+        completed = self._completed
+        is_overloaded = bool(completed) and until - completed[0][2] >= NEWEST_FIRST_S
+        while completed:
+            confirmation, term, _ = completed.pop() if is_overloaded else completed.popleft()
             self._deliver(confirmation, NotLeader(self._raft.leader) if term is None else term)
-            if self._monotonic() >= since + NOTIFY_BUDGET_S:
+            if (now := self._monotonic()) >= until:
                 # Defer even if the queue is empty: later steps in this iteration may refill it.
-                self._defer_delivery()
+                self._defer_delivery(now)
                 return
 
     def expire(self, now: float) -> None:
-        """Fail overdue confirmations with ProbeTimeout."""
+        """Fail overdue probes with ProbeTimeout, and results queued too long with Overloaded."""
+        while self._completed and now - self._completed[0][2] >= QUEUED_MAX_S:
+            self._deliver(self._completed.popleft()[0], Overloaded("the leader is too busy"))
         late = [confirmation for confirmation in self._waiting if confirmation.deadline_s <= now]
         for confirmation in late:
             self._deliver(

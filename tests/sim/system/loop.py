@@ -11,6 +11,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextvars import Context
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from tests.sim.disk import PowerCut
@@ -43,10 +44,12 @@ class Machine:
         """The seconds that its monotonic clock advances per second of simulation time."""
         self.offset_s = offset_s
         """What its monotonic clock shows at simulation time 0."""
+        self.busy_until_s = 0.0
+        """The simulation time that slow work has reached. The clock shows no earlier one."""
 
     def monotonic(self) -> float:
         """Read this machine's clock without advancing time."""
-        return self.offset_s + self.rate * self.world.now
+        return self.offset_s + self.rate * max(self.world.now, self.busy_until_s)
 
     def to_simulation_s(self, local_s: float) -> float:
         """Convert a time on this machine's clock to simulation time."""
@@ -109,8 +112,15 @@ class Process:
             return
         if self.is_paused:
             self._waiting.append(_DeferredCall(is_io, call, args))
+        elif self.machine.busy_until_s > self.world.now:
+            again = partial(self.receive, call, *args, is_io=is_io)
+            self.world.call_at(self.machine.busy_until_s, again)
         else:
             self.loop.run(call, *args)
+
+    def spend(self, seconds: float) -> None:
+        """Make the running callback take time. Events wait until its loop iteration has ended."""
+        self.machine.busy_until_s = max(self.machine.busy_until_s, self.world.now) + seconds
 
     def pause(self) -> None:
         """Pause the process once the current callback returns."""
@@ -183,7 +193,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Schedule a loop iteration if there is work."""
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
-            self._world.call_at(self._world.now, self._process.receive, self._run_iteration)
+            # As in a real loop, the events that arrived during slow work come first.
+            due_s = max(self._world.now, self._machine.busy_until_s + TIMER_LATE_S)
+            self._world.call_at(due_s, self._process.receive, self._run_iteration)
 
     def _run_iteration(self) -> None:
         self._is_scheduled = False
@@ -214,7 +226,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             self._schedule(handle)  # the machine was suspended after the timer was set
             return
         self._ready.append(handle)
-        self._run_iteration()
+        if not (self._is_scheduled and self._machine.busy_until_s):  # slow iterations share timers
+            self._run_iteration()
 
     # The event loop interface.
 
