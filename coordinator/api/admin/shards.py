@@ -1,9 +1,12 @@
 """Routes that list and show shards. Unlike an owner lookup, they never create a shard."""
 
+import asyncio
 import base64
+from collections.abc import AsyncIterator, Iterable
 from functools import partial
-from heapq import nsmallest
-from typing import Any, Final
+from heapq import merge, nsmallest
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -29,6 +32,7 @@ from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.status import shard_stats
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.table import PARTS
 from coordinator.core.tracking.soft_state import SoftState
 
 routes: Final = RouteTable()
@@ -36,6 +40,8 @@ NO_SHARD: Final = ("shard_not_found",)
 PAGE_DEFAULT: Final = 100
 # Shards per page. Building a full page blocks the event loop for a few milliseconds.
 PAGE_MAX: Final = 1000
+# Shards searched per loop iteration. A million at once take 0.6 s, which causes an election.
+SCAN_SHARDS: Final = 5_000
 PAGE_PATTERN: Final = r"[A-Za-z0-9_-]{0,344}"  # Fits the longest key in base64.
 CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
 
@@ -55,30 +61,84 @@ CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
 )
 async def list_shards(ctx: RequestContext[None]) -> web.Response:
     """List shards."""
-    namespace, soft = ctx.namespace, soft_state_if_leader(ctx)
     limit = int(ctx.query.get("limit", PAGE_DEFAULT))
     by_load = ctx.query.get("sort") == "load"
     position = _decode_page_token(ctx.query.get("page", ""), by_load=by_load)
-    executor, state = ctx.query.get("executor"), ctx.query.get("state")
-    keys = namespace.shards if executor is None else namespace.owned(executor)
-    matching = [shard for key in keys if state in (None, (shard := namespace.shards[key]).state)]
     if by_load:
-        start = int(position or "0")
-        page = nsmallest(start + limit, matching, key=partial(_load_order, soft))[start:]
-        next_position = str(start + limit) if start + limit < len(matching) else None
+        keys, total, next_position = await _page_by_load(ctx, int(position or "0"), limit)
     else:
-        width = len(str(namespace.info.shard_count))  # padding sorts fixed shards by number
-        after = position and position.zfill(width)
-        remaining = [shard for shard in matching if shard.key.zfill(width) > after]
-        page = nsmallest(limit, remaining, key=lambda shard: shard.key.zfill(width))
-        next_position = page[-1].key if len(remaining) > limit else None
-    now = ctx.app.clock.monotonic()
+        keys, total, next_position = await _page_by_key(ctx, position, limit)
+    namespace, soft, now = ctx.namespace, soft_state_if_leader(ctx), ctx.app.clock.monotonic()
+    page = _matching(ctx, map(namespace.shards.get, keys))  # they may have changed since the scan
     response = ShardsResponse(
         shards=[_shard_view(namespace, soft, shard, now) for shard in page],
-        total=len(matching),
+        total=total,
         next_page=None if next_position is None else _encode_page_token(next_position),
     )
     return ctx.respond_read(response, namespace)
+
+
+class _Page(NamedTuple):
+    keys: list[str]
+    total: int
+    next_position: str | None
+
+
+async def _page_by_key(ctx: RequestContext[None], position: str, limit: int) -> _Page:
+    width = len(str(ctx.namespace.info.shard_count))  # padding sorts fixed shards by number
+    after = position and position.zfill(width)
+    keys: list[str] = []
+    total = remaining = 0
+    async for shards in _scan(ctx):
+        later = [shard.key for shard in shards if shard.key.zfill(width) > after]
+        keys = nsmallest(limit, keys + later, key=lambda key: key.zfill(width))
+        total, remaining = total + len(shards), remaining + len(later)
+    return _Page(keys, total, keys[-1] if remaining > limit else None)
+
+
+async def _page_by_load(ctx: RequestContext[None], start: int, limit: int) -> _Page:
+    runs, total, end = [], 0, start + limit
+    async for shards in _scan(ctx):
+        runs.append(nsmallest(end, map(partial(_load_order, soft_state_if_leader(ctx)), shards)))
+        total += len(shards)
+    keys = []
+    for number, (_, key) in enumerate(islice(merge(*runs), end)):
+        if number >= start:
+            keys.append(key)
+        elif (number + 1) % SCAN_SHARDS == 0:
+            await asyncio.sleep(0)
+    return _Page(keys, total, str(end) if end < total else None)
+
+
+async def _scan(ctx: RequestContext[None]) -> AsyncIterator[list[Shard]]:
+    """Yield the shards that match the filters, one slice per loop iteration."""
+    executor = ctx.query.get("executor")
+    if executor is not None:
+        keys = list(ctx.namespace.owned(executor))
+        for start in range(0, len(keys), SCAN_SHARDS):
+            if start:
+                await asyncio.sleep(0)
+            yield _matching(ctx, map(ctx.namespace.shards.get, keys[start : start + SCAN_SHARDS]))
+        return
+    shards: list[Shard] = []
+    for part in range(PARTS):
+        if len(shards) > SCAN_SHARDS:
+            yield _matching(ctx, shards)
+            shards = []
+            await asyncio.sleep(0)
+        shards += ctx.namespace.shards.parts[part].values()  # a snapshot may replace the namespace
+    yield _matching(ctx, shards)
+
+
+def _matching(ctx: RequestContext[None], shards: Iterable[Shard | None]) -> list[Shard]:
+    executor, state = ctx.query.get("executor"), ctx.query.get("state")
+    return [
+        shard
+        for shard in shards
+        if shard is not None
+        and (state is None or shard.state == state)
+        and (executor is None or shard.executor == executor)
+    ]
 
 
 @routes.read(

@@ -7,8 +7,12 @@ shard is `releasing` until its owner acknowledges that it has stopped, and statu
 action is accepted but not finished.
 """
 
+import asyncio
+from collections import Counter
+
 import pytest
 
+from coordinator.api.admin import shards as shard_routes
 from tests.api.client import ApiClient
 from tests.api.namespaces import build_shard_report, create_namespace_with_e1_and_e2
 from tests.waiting import until
@@ -55,6 +59,36 @@ async def test_shards_are_paged_heaviest_first(api: ApiClient):
     rest = (await api.get(f"{ns_path}/shards?sort=load&limit=2&page={first['next_page']}")).body
     assert [shard["key"] for shard in rest["shards"]] == ["a", "unmeasured"]
     assert rest["next_page"] is None
+
+
+@pytest.mark.parametrize("query", ["sort=key", "sort=load", "executor=e1", "state=owned"])
+async def test_a_large_listing_does_not_block_the_loop(api: ApiClient, monkeypatch, query):
+    keys = [f"k{number:03}" for number in range(120)]
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=keys)
+    turn, scanned_by_turn, matching = 0, Counter(), shard_routes._matching
+
+    def count_scanned(ctx, shards):
+        found = matching(ctx, shards)
+        scanned_by_turn[turn] += len(found)
+        return found
+
+    async def read_all_pages():
+        seen, page = [], ""
+        while page is not None:
+            body = (await api.get(f"{ns_path}/shards?limit=25&{query}&page={page}")).body
+            assert body["total"] == len(keys)
+            seen += [shard["key"] for shard in body["shards"]]
+            page = body["next_page"]
+        return seen
+
+    monkeypatch.setattr(shard_routes, "SCAN_SHARDS", 10)
+    monkeypatch.setattr(shard_routes, "_matching", count_scanned)
+    reading = asyncio.create_task(read_all_pages())
+    while not reading.done():
+        await asyncio.sleep(0)
+        turn += 1
+    assert await reading == keys
+    assert max(scanned_by_turn.values()) < 50  # a slice and a page
 
 
 async def test_shards_filter_by_owner_and_state(api: ApiClient):
