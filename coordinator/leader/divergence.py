@@ -1,7 +1,15 @@
-"""Compares this node's state with its peers', and takes the node out of service if it is outvoted.
+"""Checks that all nodes have the same state, which a bug or a damaged disk could change.
 
-The leader starts a round with a log entry that changes nothing. Every node hashes its state as of
-that entry, and fetches the reports that its peers have, so that one broken link hides no report.
+The check runs in rounds:
+
+1. The leader commits a marker, a log entry that changes nothing.
+2. When a node applies the marker, it computes a hash of its state. Its *report* holds that hash.
+3. Each node fetches from its peers all the reports that they have, including those of other nodes.
+   A report thus reaches every node even if one link is broken.
+
+A node whose hash differs from that of a majority is *outvoted*. It gives up leadership and stops
+serving its own state. If it may have given wrong owners to clients, the leader starts a recovery,
+in which executors report the shards that they really run.
 """
 
 import asyncio
@@ -26,15 +34,16 @@ from coordinator.store.store import ReplicatedStore, StateMachine, digest_marker
 log = logging.getLogger("coordinator.replica")
 
 SERVICE: Final = f"digests/{__version__}"
-"""Other versions refuse this stream, so states are only compared under the same encoding."""
+"""The name under which peers fetch reports. It includes the version, because two versions may
+compute different hashes for the same state."""
 INTERVAL_S = 600.0
-"""The time between rounds while all is well."""
+"""The time between rounds while all nodes agree."""
 RETRY_S = 15.0
 """The time between rounds while a node differs or has missed the last round."""
 RETRY_FACTOR: Final = 5
-"""A retry also waits this multiple of the time that hashing took."""
+"""Rounds are also at least this many times as far apart as the last hashing took."""
 POLL_S = 2.0
-"""The interval of fetching reports."""
+"""How often a node fetches the reports of its peers."""
 FETCH_TIMEOUT_S: Final = 2.0
 SLICE_S: Final = 0.002
 PAUSE_S: Final = 0.02
@@ -61,7 +70,7 @@ class _Sender(asyncio.Protocol):
 
 
 class DivergenceCheck:
-    """One node's part in the rounds. It maintains `ReplicatedStore.comparison`."""
+    """Runs the check on one node, and stores the result in `ReplicatedStore.comparison`."""
 
     def __init__(
         self, machine: StateMachine, store: ReplicatedStore, leader: LeaderLoop, clock: Clock
@@ -101,7 +110,8 @@ class DivergenceCheck:
 
     def _begin_round(self, round_id: str) -> None:
         now = self._clock.monotonic()
-        # A backlog can have thousands of markers. The leader repeats a round that was missed.
+        # A node that is catching up may apply thousands of old markers in a row, so it skips
+        # most of them. If it skips the current one, the leader starts another round.
         if self._polling is None or now - self._began_at < POLL_S / 2:
             return
         if self._hashing is not None:
@@ -156,7 +166,8 @@ class DivergenceCheck:
         if self._logged_round != self._comparison.round:
             self._logged_round = self._comparison.round
             log.error("state_diverged round=%s peers=%s", self._logged_round, ",".join(peers))
-            # An emptied node must not replay the entries that may have caused the difference.
+            # The repair is to restart a node with an empty disk. It must then get a snapshot,
+            # because replaying the log could cause the same difference again.
             self._consensus.take_snapshot()
 
     async def _lead(self, answers: dict[str, _Reports]) -> None:

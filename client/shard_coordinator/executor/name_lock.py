@@ -1,14 +1,21 @@
-"""A file lock that proves that the previous process with this executor name is dead.
+"""A file lock with which a restarted executor proves that its previous process is dead.
 
-The kernel releases the lock however a process ends. A process that acquires it therefore knows that
-the incarnation recorded in the file is dead. This relies on three rules:
+Without that proof, the new process gets its shards only when the old lease has expired.
 
-- Only the holder writes, and only its own acknowledged incarnation. An unacknowledged one owns
-  nothing, and a crash before the write leaves the previous record valid.
-- Child processes do not keep the lock, so it proves nothing about work that they still do.
-- An executor that exits with shards still running keeps the lock until its process ends.
+Each executor name has one file. The running process locks the file and writes the ID of its
+incarnation into it. The kernel releases the lock when the process ends, however it ends. The next
+process that gets the lock therefore knows that the incarnation named in the file is dead.
 
-`MachineLock` is for a folder that nobody has vouched for, and lets siblings use the proof too.
+Three rules apply:
+
+- Only the process that holds the lock writes to the file, and only after the coordinator has
+  acknowledged its incarnation. Before that it owns no shards. If it crashes earlier, the file still
+  names the previous incarnation, which is the one that the coordinator is waiting for.
+- Child processes do not inherit the lock. They may still be working when the lock is free.
+- An executor that closes while some of its shards still run keeps the lock until its process ends.
+
+`NameLock` trusts that its folder is on a local disk and is never copied. `MachineLock` does not
+need that. It also lets an executor detect the crashes of other executors on the same machine.
 """
 
 import contextlib
@@ -44,7 +51,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class NameLock:
-    """The lock file of one executor name. No method waits for the lock."""
+    """The lock file of one executor name. If another process has the lock, no method waits."""
 
     def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
         self._path: Final = Path(expand_home(folder)) / _FILE_NAME.format(
@@ -63,8 +70,9 @@ class NameLock:
         return self._file is not None
 
     def take(self) -> bool:
-        """Try to acquire the lock and read `predecessor`. Return whether the lock is held.
+        """Try to acquire the lock, and return whether this process holds it.
 
+        On success, `predecessor` is the dead incarnation that the file names, if any.
         Raises OSError if the folder or file is unusable.
         """
         if self._file is not None:
@@ -98,7 +106,7 @@ class NameLock:
             _log.warning("name_lock_not_taken path=%s error=%s", self._path, error)
 
     def write(self, incarnation: str) -> None:
-        """Record an acknowledged incarnation, acquiring the lock first if necessary.
+        """Write an acknowledged incarnation to the file, acquiring the lock first if necessary.
 
         Errors are only logged: at worst, the next process waits for the lease to expire.
         """
@@ -134,10 +142,12 @@ class NameLock:
 
 
 class MachineLock(NameLock):
-    """A lock whose record is valid only in the same file, under the same running kernel.
+    """A `NameLock` that is safe even if its folder is copied or shared between machines.
 
-    A copy of the file is unlocked although the process lives. So is the file itself when another
-    kernel sees it through a mount that does not share locks.
+    A copy of the file is not locked, although the process that it names is alive. The file can also
+    look unlocked from another machine, if the network file system does not share locks. To detect
+    both cases, the checksum in the file covers the file's inode and the kernel's boot ID. A reader
+    ignores the file if the checksum does not match.
     """
 
     def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
@@ -160,20 +170,23 @@ class MachineLock(NameLock):
         super().write(incarnation)
 
     def close(self) -> None:
-        """Release the lock, and those of earlier files."""
+        """Release the lock, and the locks on files that were deleted or replaced."""
         super().close()
         while self._replaced:
             self._file, self._identity = self._replaced.pop()
             super().close()
 
     def erase(self) -> None:
-        """Remove the record of an incarnation that has deregistered."""
+        """Empty the file after a clean exit, so that no other executor reports a crash."""
         if self._file is not None and _identity(self._file) == self._identity:
             with contextlib.suppress(OSError):
                 os.ftruncate(self._file, 0)
 
     def exited_siblings(self) -> dict[str, str]:
-        """Return dead incarnations by name, for the names that differ in their final number."""
+        """Return the name and incarnation of each sibling whose process has died.
+
+        Siblings are executors whose names differ only in the final number, such as web-0 and web-1.
+        """
         exited: dict[str, str] = {}
         with contextlib.suppress(OSError):
             for path in sorted(os.listdir(self._path.parent)):  # noqa: PTH208 - much faster
@@ -182,7 +195,10 @@ class MachineLock(NameLock):
         return {name: incarnation for name, incarnation in exited.items() if incarnation}
 
     def _probe(self, path: Path) -> str:
-        """Read a record under a shared lock, which no holder can have at the same time."""
+        """Return the incarnation in another executor's file if its process is dead, or else "".
+
+        A live process holds an exclusive lock, so taking a shared lock succeeds only after its end.
+        """
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             file = _open(path, os.O_RDONLY)
             stack.callback(os.close, file)

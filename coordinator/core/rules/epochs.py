@@ -1,4 +1,12 @@
-"""Rules that raise the epoch counter and the epochs of running shards."""
+"""Rules that make epochs higher, for when an application has already seen higher ones.
+
+Each time a shard gets an owner, it gets a new epoch from one cluster-wide counter. A fenced store
+rejects writes whose epoch is lower than one it has seen. After a move to another cluster, the
+counter can be behind what the store has seen, and the store would reject every owner.
+
+The repair has two steps. `RaiseEpochFloor` moves the counter above a given number, the *floor*.
+`ReissueEpochs` then gives new epochs to the shards that are already running.
+"""
 
 from coordinator.core.commands import (
     Applied,
@@ -15,12 +23,16 @@ from coordinator.core.state.transaction import Transaction
 
 
 def check_floor(command: RaiseEpochFloor, next_epoch: int) -> Outcome:
-    """Validate a floor. `created` tells whether it raises the counter."""
+    """Check a new floor, and refuse one that is implausibly high.
+
+    The outcome's `created` is false if the counter is already above the floor.
+    """
     ceiling = epoch_ceiling(command.at_ms)
     if command.above < next_epoch:
         return Applied()
     if command.above > ceiling:
-        # A mistyped floor could never be undone, and claims to its epochs would be refused.
+        # The counter never goes back, so a mistyped floor could not be undone. After a loss of
+        # state, the cluster would also refuse executors that report such high epochs.
         return Refused(
             Reason.INVALID,
             f"epoch {command.above} is more than a day ahead of the leader's clock (the limit is"
@@ -30,7 +42,7 @@ def check_floor(command: RaiseEpochFloor, next_epoch: int) -> Outcome:
 
 
 def record_floor(txn: Transaction, command: RaiseEpochFloor) -> None:
-    """Add a raised floor to a namespace's events."""
+    """Record in a namespace's event log that the floor was raised."""
     txn.emit(
         EventKind.EPOCH_FLOOR_RAISED,
         command.at_ms,
@@ -41,9 +53,11 @@ def record_floor(txn: Transaction, command: RaiseEpochFloor) -> None:
 
 
 def reissue(txn: Transaction, command: ReissueEpochs) -> Outcome:
-    """Grant shards to their owners again, which cancels a warm-up on another executor.
+    """Give a new epoch to each listed shard whose epoch is not above `command.above`.
 
-    A shard that is being released is skipped: it gets a new epoch before it runs again.
+    The shard keeps its owner. If another executor was preparing to take it over, that handoff is
+    cancelled. A shard that its owner is releasing is skipped, because it gets a new epoch anyway
+    when it is next assigned.
     """
     for shard in filter(None, map(txn.shard, command.keys)):
         is_low = shard.epoch <= command.above < txn.next_epoch

@@ -1,7 +1,12 @@
-"""Times the first arrival of an executor, which may be long after its namespace was created.
+"""Makes the first executor of an empty namespace wait if it may come from another cluster.
 
-A standby cluster exists while another cluster still renews leases. Those end one lease after the
-first executor has been sent here. A new namespace to which only new processes come does not wait.
+An operator can move an application to a standby cluster, whose namespace was created or restored
+long before. The old cluster may still have granted leases to executors that have not moved yet. If
+the standby assigned shards at once, a shard could run in both clusters.
+
+The standby therefore waits for one lease, counted from when the first executor contacts it. It does
+so only if that executor reports an earlier lease, or if the namespace was restored from a backup.
+New processes that join a new namespace do not wait.
 """
 
 from math import inf
@@ -12,19 +17,20 @@ from coordinator.core.tracking.heartbeat import Heartbeat
 
 
 class FirstArrival:
-    """When the first executor came to a namespace that had none."""
+    """Remembers when the first executor contacted a namespace that had no executors."""
 
     def __init__(self, namespace: NamespaceState) -> None:
         self.joined_at: float | None = None
-        """When this leader saw the first executor after a time without any."""
+        """When this leader last saw the namespace go from no executors to at least one."""
         self.needs_floor = False
-        """Whether executors are coming from a cluster that may have issued higher epochs."""
+        """Whether the leader must raise its epoch counter, because the executors come from a
+        cluster that may have issued higher epochs."""
         self._is_awaited = not namespace.executors
         self._turned_away_at = -inf
         self._lease_s = 0.0
 
     def observe(self, namespace: NamespaceState, now: float) -> None:
-        """Follow the executors of a namespace."""
+        """Note whether the namespace has executors now, and when the first of them joined."""
         if namespace.executors:
             self._turned_away_at, self._lease_s = -inf, 0.0
             if self._is_awaited:
@@ -32,15 +38,17 @@ class FirstArrival:
         self._is_awaited = not namespace.executors
 
     def earlier_lease(self, namespace: NamespaceState, heartbeat: Heartbeat) -> tuple[float, float]:
-        """The latest start and the length of another cluster's leases; -inf if it granted none.
+        """Return the start and length of the last lease that another cluster may have granted.
 
-        This covers an executor that comes after the claim window has closed without any.
+        The caller refuses joins until that lease has ended. The start is -inf if there is no reason
+        to wait. That includes the time of the claim window, which does its own waiting.
         """
         if namespace.executors or namespace.info.window is not None:
             return -inf, 0.0
         is_survivor = not heartbeat.joining and heartbeat.lease_s > 0.0
         if is_survivor or (not namespace.closed and was_restored(namespace)):
-            # If none joined after an earlier wait, that was not the move to this cluster.
+            # If no executor joined after an earlier wait, the application did not move then.
+            # The old cluster may have renewed leases since, so the wait starts again.
             if heartbeat.received_at > self._turned_away_at + 2.0 * self._lease_s:
                 self._turned_away_at, self.needs_floor = heartbeat.received_at, True
             self._lease_s = max(self._lease_s, heartbeat.lease_s, namespace.info.lease_bound_s)
@@ -48,5 +56,8 @@ class FirstArrival:
 
 
 def was_restored(namespace: NamespaceState) -> bool:
-    """Whether the retained events include a restore. Without executors, few events displace it."""
+    """Whether the namespace was restored from a backup, according to its event log.
+
+    The log drops old events. A namespace without executors has few new ones, so the event stays.
+    """
     return any(event.kind is EventKind.RESTORE_ENDED for event in namespace.events.kept())
