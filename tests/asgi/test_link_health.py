@@ -130,6 +130,31 @@ async def test_requests_to_a_silent_worker_end_when_their_key_moves(workers, fir
     assert await held == "b"
 
 
+async def test_a_ping_of_the_owner_does_not_end_its_silence(workers, firewall):
+    """An owner pings a link on which nothing arrives, and a one-way block lets that through."""
+    link = workers["b"].link_to_owner("x")
+    firewall.block()
+    await until(lambda: link.is_silent)
+    (wire,) = workers["b"].peers.wires.values()
+    wire.data_received(bytes(4))
+    workers["b"]._health.tick(workers["b"].name, is_member=True, is_cut_off=False)
+    assert link.is_silent
+    assert unreachable_from_b(workers) == [executor_name("a")]
+
+
+async def test_a_worker_that_is_cut_off_fails_requests_instead_of_holding_them(
+    workers, firewall, monkeypatch, caplog
+):
+    link = workers["b"].link_to_owner("x")
+    firewall.block()
+    sent = asyncio.create_task(workers.get("/k/x", via="b"))
+    await until(lambda: link.is_silent)
+    monkeypatch.setattr(type(workers["b"]), "is_cut_off", True)
+    assert (await sent).status == 502
+    assert "this worker is cut off" in caplog.text
+    assert link.is_open  # it has not timed out
+
+
 async def test_workers_of_other_machines_are_checked_without_requests(
     workers: WebWorkers, monkeypatch, caplog
 ):

@@ -58,11 +58,13 @@ class PeerHealth:
             if (failure := failures.get(row.address)) and now - failure.since >= _SILENT_S
         }
 
-    def tick(self, own_name: str, *, is_member: bool) -> None:
+    def tick(self, own_name: str, *, is_member: bool, is_cut_off: bool) -> None:
         """Check the open links, and once a second try the missing ones."""
         for address, wire in list(self._peers.wires.items()):
             if (link := wire.link) is not None and link.is_open:
                 self._check(address, wire, link, own_name)
+                if link.is_silent:
+                    self._end_futile_requests(address, link, is_cut_off=is_cut_off)
         self._ticks += 1
         if is_member and self._ticks % _TICKS_PER_PROBE == 0:
             names = {row.address: name for name, row in self._router.executors().items()}
@@ -82,19 +84,20 @@ class PeerHealth:
             self._peers.note_response(address)
             return
         self._peers.failures.setdefault(address, Failure(lease_now_s() - _SILENT_S, _NO_RESPONSE))
-        self._end_requests_of_moved_keys(address, link)
         if address not in self._probes and wire.tls is not None:
             probe = asyncio.create_task(self._replace_if_dropped(address, wire, own_name))
             probe.add_done_callback(lambda _: self._probes.pop(address))
             self._probes[address] = probe
 
-    def _end_requests_of_moved_keys(self, address: str, link: Link) -> None:
+    def _end_futile_requests(self, address: str, link: Link, *, is_cut_off: bool) -> None:
         is_listed = any(row.address == address for row in self._router.executors().values())
         for channel in list(link.channels.values()):
             owner = self._router.owner(channel.key)
             is_there = owner is not None and owner.address == address
             if not (is_listed if channel.key in {NEW, EXISTING} else is_there):
                 channel.close(Kind.ABORT, "the owner does not respond, and has lost the shard")
+            elif is_cut_off:  # the shard will stay there
+                channel.close(Kind.ABORT, "the owner does not respond, and this worker is cut off")
 
     async def _replace_if_dropped(self, address: str, wire: Wire, own_name: str) -> None:
         is_reachable = await self._peers.probe(address, own_name)

@@ -14,6 +14,7 @@ from shard_coordinator._support.forks import close_in_children
 from shard_coordinator.asgi.link import EMPTY_BATCH, Link, OnOpen
 
 _HANDSHAKE_BYTES_MAX: Final = 4096
+_PING: Final = bytes(4)  # the length of an empty message
 # Checks are counted, not timed, so that a pause of this process does not end its links. The other
 # worker may be silent for longer than the default lease.
 _CHECK_INTERVAL_S: Final = 5.0
@@ -37,7 +38,7 @@ class Wire(asyncio.Protocol):
         self.link: Link | None = None
         self._buffer = bytearray()
         self._silent_checks = 0
-        self.quiet_ticks = 0  # `health` counts them, and any data resets them
+        self.quiet_ticks = 0  # `health` counts them, and any response resets them
         self._responded_at = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
@@ -62,7 +63,9 @@ class Wire(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete message on."""
-        self._silent_checks = self.quiet_ticks = 0
+        self._silent_checks = 0
+        if data != _PING:  # the other worker also pings if nothing from here reaches it
+            self.quiet_ticks = 0
         if self.link and not self._buffer and len(data) - 4 == int.from_bytes(data[:4]) > 0:
             self._receive(self.link, data[4:])  # the usual case
             return

@@ -163,6 +163,11 @@ class Worker:
         return self._lease_state is LeaseState.CONNECTED
 
     @property
+    def is_cut_off(self) -> bool:
+        """Whether the coordinator blames this worker for links that fail."""
+        return self.executor is not None and self.executor.is_cut_off
+
+    @property
     def _lease_state(self) -> LeaseState:
         return self.executor.lease_state if self.executor and self._is_member else LeaseState.LOST
 
@@ -173,7 +178,7 @@ class Worker:
             return False
         if self._lease_state in _WITHOUT_LEASE:
             return not self._is_worse_off
-        return not self.executor.is_cut_off
+        return not self.is_cut_off
 
     async def started(self) -> None:
         """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
@@ -262,7 +267,7 @@ class Worker:
         while True:
             await asyncio.sleep(TICK_S)
             self._ticks_without_lease = 0 if self.is_connected else self._ticks_without_lease + 1
-            self._health.tick(self.name, is_member=self._is_member)
+            self._health.tick(self.name, is_member=self._is_member, is_cut_off=self.is_cut_off)
             self.shards.observe_threads()
             has_timeout = self.executor is None or self.executor.idle_timeout_s is not None
             if not has_timeout and not self._settings.has_bounded_keys:
