@@ -72,6 +72,7 @@ nav:
       - docs/protocol.md
   - Run a cluster:
       - docs/deployment.md
+      - docs/web-deployment.md
       - docs/security.md
       - docs/backup.md
       - docs/upgrade.md

@@ -69,7 +69,8 @@ class Kubernetes:
         await self.run("until kubectl get --raw /readyz; do sleep 1; done")
         await self._start_program(
             f"""kube-controller-manager --kubeconfig={folder}/kubeconfig --secure-port=0
-            --leader-elect=false --controllers=statefulset,serviceaccount,pvc-protection"""
+            --leader-elect=false
+            --controllers=statefulset,deployment,replicaset,serviceaccount,pvc-protection"""
         )
 
     async def _start_program(self, command):

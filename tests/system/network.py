@@ -20,10 +20,11 @@ import contextlib
 import functools
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,7 @@ TOOLS = {"ip": "iproute2", "iptables": "iptables", "unshare": "util-linux", "nse
 DELAYING_SWITCH = Path(__file__).with_name("delaying_switch.py")
 SUBNETS = 200
 """The number of subnets 10.213.x.0/24, of which each concurrent test takes one."""
+_ENGINE, _CONTAINER = "10.214.0.1", "10.214.0.2"  # the ends of a container's link to its host
 
 
 @functools.cache
@@ -109,6 +111,11 @@ class Network:
         """A node's address."""
         return f"10.213.{self._subnet}.{self.names.index(name) + 1}"
 
+    @property
+    def root_address(self) -> str:
+        """The address at which the namespaces reach the test process."""
+        return f"10.213.{self._subnet}.254"
+
     async def open(self) -> None:
         """Create the namespaces and connect them to the switch."""
         self._subnet = _free_subnet()
@@ -118,9 +125,7 @@ class Network:
         # Connect the root namespace, and then each named one, to the hub with a veth pair.
         _run_in_root("ip", "link", "add", "name", self._root_interface, "type", "veth",
                      "peer", "name", "outside", "netns", str(hub))  # fmt: skip
-        _run_in_root(
-            "ip", "addr", "add", f"10.213.{self._subnet}.254/24", "dev", self._root_interface
-        )
+        _run_in_root("ip", "addr", "add", f"{self.root_address}/24", "dev", self._root_interface)
         _run_in_root("ip", "link", "set", self._root_interface, "up")
         for name in self.names:
             self._run_in("hub", "ip", "link", "add", "name", f"to-{name}", "type", "veth",
@@ -161,8 +166,48 @@ class Network:
         """Return the prefix that runs a command in a namespace without changing its PID."""
         return [_tool_path("nsenter"), f"--net=/proc/{self._pids[name]}/ns/net"]
 
-    def _run_in(self, name: str, tool: str, *args: str) -> None:
-        _run_argv([*self.command_prefix(name), _tool_path(tool), *args])
+    def _run_in(self, name: str, tool: str, *args: str) -> str:
+        return _run_argv([*self.command_prefix(name), _tool_path(tool), *args])
+
+    def _iptables(self, name: str, rule: str) -> None:
+        self._run_in(name, "iptables", *rule.split())
+
+    def allow_only(self, name: str, sources: Mapping[str, Sequence[str]]) -> None:
+        """Accept connections only to these ports ("80", "80-89"), each from its addresses."""
+        # This table is separate from that of the faults, so `heal` keeps the rules.
+        rule = "-t mangle -A INPUT -i eth0 -p tcp --syn"
+        for ports, addresses in sources.items():
+            match = f"--dport {ports.replace('-', ':')} -s {','.join(addresses)}"
+            self._iptables(name, f"{rule} {match} -j ACCEPT")
+        self._iptables(name, f"{rule} -j DROP")
+
+    async def add_container(self, host: str, published: Mapping[int, int]) -> str:
+        """Create a namespace behind the host's NAT, as a container engine does. Return its name.
+
+        `published` maps ports of the host to its own. All containers have the same address.
+        """
+        name = f"{host}-container"
+        self._pids[name] = await self._create_namespace(name)
+        self._run_in(host, "ip", "link", "add", "name", "engine", "type", "veth",
+                     "peer", "name", "eth0", "netns", str(self._pids[name]))  # fmt: skip
+        for where, device, address in ((host, "engine", _ENGINE), (name, "eth0", _CONTAINER)):
+            self._run_in(where, "ip", "addr", "add", f"{address}/24", "dev", device)
+            self._run_in(where, "ip", "link", "set", device, "up")
+        self._run_in(name, "ip", "link", "set", "lo", "up")
+        self._run_in(name, "ip", "route", "add", "default", "via", _ENGINE)
+        self._run_in(host, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+        self._iptables(host, f"-t nat -A POSTROUTING -s {_CONTAINER} -j MASQUERADE")
+        for outer, inner in published.items():
+            match = f"-i eth0 -p tcp --dport {outer}"
+            self._iptables(host, f"-t nat -A PREROUTING {match} -j DNAT --to {_CONTAINER}:{inner}")
+        return name
+
+    async def remove_container(self, host: str) -> None:
+        """Undo `add_container`, if it was called."""
+        if self._pids.pop(f"{host}-container", None):
+            self._iptables(host, "-t nat -F")
+            self._run_in(host, "ip", "link", "del", "engine")
+            await self._processes.kill(f"namespace-{host}-container")
 
     # Faults.
 
@@ -176,10 +221,30 @@ class Network:
             self.partition_one_way(first, other)
             self.partition_one_way(other, first)
 
+    def block_ports(self, source: str, target: str, ports: str) -> None:
+        """Drop what `source` sends to these ports ("80", "80-89") of `target`."""
+        match = f"-s {self.address(source)} -p tcp --dport {ports.replace('-', ':')}"
+        self._iptables(target, f"-A INPUT {match} -j DROP")
+
+    def forget_connections(self, source: str, target: str, port: int) -> int:
+        """Drop the packets of the open connections to a port, but not of new ones. Count them."""
+        here, there = self.address(source), self.address(target)
+        rows = self._run_in(source, "ss", "-Htn", "state", "established", "dst", f"{there}:{port}")
+        source_ports = re.findall(rf"{re.escape(here)}:(\d+)", rows)
+        for source_port in source_ports:
+            self._iptables(target, f"-A INPUT -s {here} -p tcp --sport {source_port} -j DROP")
+            self._iptables(source, f"-A INPUT -s {there} -p tcp --dport {source_port} -j DROP")
+        return len(source_ports)
+
+    def unplug(self, name: str) -> None:
+        """Drop all packets to and from a namespace, so that nothing learns of a crash in it."""
+        self._iptables(name, "-A INPUT -j DROP")
+        self._iptables(name, "-A OUTPUT -j DROP")
+
     def heal(self) -> None:
         """Remove all partitions."""
         for name in self.names:
-            self._run_in(name, "iptables", "-F", "INPUT")
+            self._iptables(name, "-F")
 
     def add_delay_and_loss(self, delay_s: float, jitter_s: float, loss: float) -> None:
         """Drop packets between nodes or delay them by `delay_s` ± `jitter_s`, which can reorder."""

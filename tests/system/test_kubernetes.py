@@ -14,9 +14,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from shard_coordinator import Operator, errors
+from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 from tests.dns import StubDns
 from tests.rig.processes import Processes
-from tests.system.doc_scripts import documented_script
+from tests.system.doc_scripts import DOCS, documented_script
 from tests.system.kubernetes import PODS, Kubernetes, volume_files
 from tests.waiting import until
 
@@ -82,6 +83,7 @@ async def test_the_generated_manifests_run_a_cluster_that_recovers_from_two_lost
     async with Operator(urls, tls=tls, token=router_files["router.token"].strip()) as as_router:
         with pytest.raises(errors.Forbidden):
             await as_router.delete_namespace("jobs")
+    await check_the_web_service_is_admitted(kube)
     await check_recovery_from_the_first_pod(kube, urls, tls)
     await check_only_changed_settings_restart_pods(kube, installed)
 
@@ -94,6 +96,38 @@ async def check_every_node_serves_the_operator(kube: Kubernetes, urls, tls):
             status = await operator.cluster()
             assert [node.api for node in status.nodes] == urls
             assert status.config_faults == []
+
+
+async def check_the_web_service_is_admitted(kube: Kubernetes):
+    """The Deployment of docs/web-deployment.md gets its pods, and all that they refer to exists."""
+    steps = documented_script("web-deployment.md", "In Kubernetes", containing="apply")
+    await kube.run(f"cd {DOCS.parent}\n{steps}", DATABASE_URL="postgresql://db.example/counts")
+    condition = "--for=jsonpath={.status.replicas}=3 --timeout=100s"
+    await kube.run(f"kubectl -n shards wait deployment/counts {condition}")
+    objects = await kube.get_objects("pods,configmaps,secrets")
+    spec = next(
+        item["spec"] for (kind, name), item in objects.items() if kind == "Pod" and name not in PODS
+    )
+    (container,) = spec["containers"]
+    pre_stop_s = container["lifecycle"]["preStop"]["sleep"]["seconds"]
+    assert spec["terminationGracePeriodSeconds"] >= pre_stop_s + LEAVE_TIMEOUT_S + 5
+    assert container["readinessProbe"]["httpGet"]["path"] == "/ready"
+
+    inherited = set()
+    for source in container["envFrom"]:
+        ((kind, reference),) = source.items()
+        kind = {"configMapRef": "ConfigMap", "secretRef": "Secret"}[kind]
+        inherited |= objects[kind, reference["name"]]["data"].keys()
+    assert inherited == {"SHARDCTL_ENDPOINTS", "DATABASE_URL"}
+
+    mount, volume = container["volumeMounts"][0], spec["volumes"][0]
+    files = []
+    for source in volume["projected"]["sources"]:
+        data = objects["Secret", source["secret"]["name"]]["data"]
+        items = source["secret"].get("items") or [{"key": key, "path": key} for key in data]
+        files += [f"{mount['mountPath']}/{item['path']}" for item in items if item["key"] in data]
+    needed = [one["value"] for one in container["env"] if one["name"].endswith("_FILE")]
+    assert sorted(files) == sorted(needed)
 
 
 async def check_recovery_from_the_first_pod(kube: Kubernetes, urls, tls):

@@ -97,15 +97,19 @@ def running_server(folder, command, connect, stop_signal=signal.SIGKILL):
 
 
 @contextlib.contextmanager
-def postgresql():
-    """Run a server with the database `fence`, and yield the arguments to connect with."""
+def postgresql(host=HOST):
+    """Run a server with the database `fence`, and yield the arguments to connect with.
+
+    `host` can be this machine's address in a test's private network.
+    """
     initdb, server = find_program("initdb", "postgresql"), find_program("postgres", "postgresql")
     with folder_and_port(setup=PASSWORD) as (folder, port):
         options = f"-D data -U {USER} -A password --pwfile=setup -E UTF8 --no-locale --no-sync"
         run_initializer(folder, [initdb, *options.split()])
-        login = {"host": HOST, "port": port, "user": USER, "password": PASSWORD}
+        (folder / "data/pg_hba.conf").write_text("host all all samenet password\n")
+        login = {"host": host, "port": port, "user": USER, "password": PASSWORD}
         # -F turns fsync off, and the empty -k turns the Unix socket off.
-        command = [server, "-D", "data", "-F", "-h", HOST, "-p", str(port), "-k", ""]
+        command = [server, "-D", "data", "-F", "-h", host, "-p", str(port), "-k", ""]
 
         def connect():
             return psycopg.connect(**login, dbname="postgres", autocommit=True)

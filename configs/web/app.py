@@ -1,0 +1,39 @@
+"""A counter per name. docs/web-deployment.md runs it on three hosts."""
+
+# ruff: noqa: INP001 - it is copied to the hosts, and is no part of a package
+
+import os
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+from shard_coordinator import SqlStore
+from shard_coordinator.asgi import ShardMiddleware
+
+
+async def count(request: Request) -> JSONResponse:
+    """Add one, and respond when the database has the new count."""
+    counter = request.state.shard_state
+    counter["count"] += 1
+    response = JSONResponse(counter)
+    await request.state.stored.save()
+    return response
+
+
+async def login(_request: Request) -> JSONResponse:
+    """Has no key, so it runs in the worker that received it."""
+    return JSONResponse({"user": "guest"})
+
+
+routes = [Route("/count/{name}", count, methods=["POST"]), Route("/login", login)]
+app = ShardMiddleware(
+    Starlette(routes=routes),
+    namespace="counts",
+    key="/count/{name}",
+    shard_count=256,
+    state=SqlStore(os.environ["DATABASE_URL"], default={"count": 0}),
+    ready_path="/ready",
+    host=os.environ.get("MACHINE_NAME"),  # for containers, whose hostname is not the machine's
+)
