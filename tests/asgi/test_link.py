@@ -19,6 +19,7 @@ import pytest
 import uvloop
 
 from shard_coordinator.asgi import peers, wire
+from shard_coordinator.asgi.forwarding import forward
 from shard_coordinator.asgi.identity import Credentials
 from shard_coordinator.asgi.link import Kind, Link
 from shard_coordinator.asgi.old_link import run_old_link
@@ -58,6 +59,52 @@ async def test_the_frames_of_one_loop_iteration_share_a_batch():
     link.open("c")
     await asyncio.sleep(0)
     assert batches == [["a", "b"], ["c"]]
+
+
+START = {"type": "http.response.start", "status": 200, "headers": [(b"x-tag", b"1")]}
+
+
+def body_message(body, **fields):
+    return {"type": "http.response.body", "body": body, **fields}
+
+
+@pytest.mark.parametrize(
+    ("messages", "kinds"),
+    [
+        ([START, body_message(b"small")], [Kind.RESPONSE]),
+        ([START, "pause", body_message(b"late")], [Kind.MESSAGE] * 2 + [Kind.END]),
+        (
+            [START, body_message(b"a", more_body=True), body_message(b"b")],
+            [Kind.MESSAGE] * 3 + [Kind.END],
+        ),
+        (
+            [START | {"trailers": True}, body_message(b"a"), {"type": "http.response.trailers"}],
+            [Kind.MESSAGE] * 3 + [Kind.END],
+        ),
+    ],
+    ids=["whole", "late body", "streamed", "trailers"],
+)
+async def test_only_a_whole_small_response_takes_one_frame(messages, kinds):
+    async def respond(channel):
+        for message in messages:
+            await (asyncio.sleep(0) if message == "pause" else channel.send(message))
+        channel.close(Kind.END)
+
+    def send_to_caller(batch):
+        sent.extend(kind for _, kind, _ in msgspec.msgpack.decode(batch))
+        caller.receive(batch)
+
+    async def record(message):
+        received.append(message)
+
+    sent, received = [], []
+    async with asyncio.TaskGroup() as tasks:
+        owner = Link(send_to_caller, lambda channel, _: tasks.create_task(respond(channel)))
+        caller = Link(owner.receive)
+        await forward(caller, "x", {"type": "http"}, None, record, first=None)
+    assert sent == kinds
+    assert received == [message for message in messages if message != "pause"]
+    assert caller.channels == owner.channels == {}
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 7, 10_000])

@@ -73,8 +73,7 @@ class Delivery:
         first = await receive() if has_small_body(scope) else None
 
         def relay(link: Link, key: str) -> Awaitable[None]:
-            handler = functools.partial(forward, link, key, portable, receive, first=first)
-            return worker.relays.track(scope, send, handler)
+            return forward(link, key, portable, receive, send, first=first, relays=worker.relays)
 
         try:
             # Most requests need none of the lookups, retries and deadlines of `_retry`.

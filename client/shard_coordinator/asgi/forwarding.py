@@ -1,10 +1,11 @@
 """Both ends of a forwarded request."""
 
 import asyncio
+import functools
 from typing import Any, Final
 
 from shard_coordinator.asgi.daphne import break_off
-from shard_coordinator.asgi.exchange import LONG_POLL
+from shard_coordinator.asgi.exchange import LONG_POLL, OpenRequests
 from shard_coordinator.asgi.link import Channel, Kind, Link
 from shard_coordinator.asgi.messages import (
     SERVICE_RESTART,
@@ -77,15 +78,45 @@ def has_small_body(scope: Scope) -> bool:
 
 
 async def forward(
-    link: Link, key: str, scope: Scope, receive: Receive, send: Send, *, first: Message | None
+    link: Link,
+    key: str,
+    scope: Scope,
+    receive: Receive,
+    send: Send,
+    *,
+    first: Message | None,
+    relays: OpenRequests | None = None,
 ) -> None:
-    """Relay a request, given its `portable_scope`. `first` was already read from the client.
+    """Send a request to its owner, and pass the response to the client.
+
+    `scope` is a `portable_scope`, and `first` was already read from the client. `relays` gets the
+    requests that this worker's exit may have to end.
 
     Raises `Misdirected` only if the application never saw the request. Nothing has then been read
     or sent, so the request can be retried.
     """
     channel = link.open((key, scope, first))
     channel.key = key
+    try:
+        is_plain = scope["type"] == "http" and LONG_POLL not in scope
+        if is_plain and (response := await channel.whole_response()) is not None:
+            await _send_whole(send, *response)
+        elif relays is None:
+            await _relay(channel, scope, receive, send)
+        else:
+            await relays.track(scope, send, functools.partial(_relay, channel, scope, receive))
+    finally:
+        channel.close(Kind.ABORT)
+
+
+async def _send_whole(send: Send, start: Message, body: bytes) -> None:
+    start["headers"] = list(map(tuple, start.get("headers") or ()))
+    await send(start)
+    await send({"type": "http.response.body", "body": body})
+
+
+async def _relay(channel: Channel, scope: Scope, receive: Receive, send: Send) -> None:
+    """Pass messages in both directions until the channel closes."""
     upload: asyncio.Task[Exception | None] | None = None
     sent = Progress()
     try:
@@ -113,11 +144,16 @@ async def forward(
         channel.close(Kind.ABORT)
         if upload is not None:
             upload.cancel()
-    if kind is Kind.END or sent.is_complete:  # the owner logs a failure of its background tasks
-        return
+    if kind is Kind.RESPONSE:
+        await _send_whole(send, *payload)
+    elif kind is not Kind.END and not sent.is_complete:  # the owner logs a failed background task
+        _raise_error_of(upload)
+        await _report_failure(kind, payload, sent, scope, send)
+
+
+def _raise_error_of(upload: asyncio.Task[Exception | None] | None) -> None:
     if upload is not None and upload.done() and (error := upload.result()) is not None:
         raise error
-    await _report_failure(kind, payload, sent, scope, send)
 
 
 async def _report_failure(

@@ -33,11 +33,14 @@ class Kind(enum.IntEnum):
     REJECT = 6  # the application never saw the request
     FAIL = 7  # the application raised an exception; the payload is a text or describes it
     ABORT = 8  # the other side is gone
+    RESPONSE = 9  # the start and the whole body of an HTTP response; not on the old link
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=to_builtin).encode
 _decode: Final = msgspec.msgpack.Decoder(list[tuple[int, Kind, Any]]).decode
 EMPTY_BATCH: Final = _encode([])
+
+_Frame = list[Any]  # `[channel, kind, payload]`, with the payload already encoded
 
 OnOpen = Callable[["Channel", Any], None]
 """Receives each channel that the other worker opens, and its request."""
@@ -46,19 +49,26 @@ OnOpen = Callable[["Channel", Any], None]
 class Channel:
     """One side of a forwarded request."""
 
-    __slots__ = ("_consumed", "_frames", "_link", "_number", "_waiters", "_window", "key", "last")
+    key = ""
+    """The request's shard, on the forwarding side."""
+    last: tuple[Kind, Any] | None = None
+    """The frame that closed the channel."""
+    _window = WINDOW_BYTES
+    _consumed = 0
+    _start: _Frame | None = None  # the frame of `http.response.start`, until the next message
 
     def __init__(self, link: "Link", number: int) -> None:
-        self.key = ""
-        """The request's shard, on the forwarding side."""
         self._link: Final = link
         self._number: Final = number
         self._frames: Final[deque[tuple[Kind, Any]]] = deque()
         self._waiters: Final[list[asyncio.Future[None]]] = []
-        self._window = WINDOW_BYTES
-        self._consumed = 0
-        self.last: tuple[Kind, Any] | None = None
-        """The frame that closed the channel."""
+
+    async def whole_response(self) -> tuple[Message, bytes] | None:
+        """Wait for the first frame. Return its start and body if it is a `RESPONSE`."""
+        if not self._frames and self.last is None:
+            await self._changed()
+        last = self.last
+        return last[1] if last is not None and last[0] is Kind.RESPONSE else None
 
     async def get(self) -> tuple[Kind, Any]:
         """Return the next frame. The closing frame is returned repeatedly."""
@@ -76,20 +86,36 @@ class Channel:
 
     async def send(self, message: Message) -> None:
         """Send an ASGI message once there is room. Raises OSError if the channel is closed."""
+        start, self._start = self._start, None
+        if start is not None and self._complete(start, message):
+            return
         size = _size(message)
         if size > WINDOW_BYTES + _MESSAGE_BYTES and "body" in message:
             body = memoryview(message["body"])
-            for start in range(0, len(body), WINDOW_BYTES):
-                end = start + WINDOW_BYTES
+            for offset in range(0, len(body), WINDOW_BYTES):
+                end = offset + WINDOW_BYTES
                 has_more = end < len(body) or message.get("more_body", False)
-                await self.send({**message, "body": body[start:end], "more_body": has_more})
+                await self.send({**message, "body": body[offset:end], "more_body": has_more})
             return
         while self._window <= 0 and self.last is None:
             await self._changed()
         if self.last is not None:
             raise ConnectionResetError("the forwarded request was closed")
         self._window -= size
-        self._link.write(self._number, Kind.MESSAGE, message)
+        frame = self._link.write(self._number, Kind.MESSAGE, message)
+        if message["type"] == "http.response.start" and not message.get("trailers"):
+            self._start = frame
+
+    def _complete(self, start: _Frame, message: Message) -> bool:
+        """Put a whole, small body into the frame of its response's start, if that is unsent."""
+        body = message.get("body", b"")
+        is_whole = message["type"] == "http.response.body" and not message.get("more_body")
+        is_small = type(body) is bytes and len(body) <= WINDOW_BYTES
+        if not (is_whole and is_small and self.last is None and self._link.can_change(start)):
+            return False
+        start[1:] = Kind.RESPONSE, (start[2], body)
+        self.deliver(Kind.RESPONSE, None)
+        return True
 
     def request_messages(self) -> None:
         """Ask the forwarding worker to start reading from its client."""
@@ -139,7 +165,7 @@ class Link:
         self.has_got_goodbye = False
         self._send_batch: Final = send_batch
         self._on_open: Final = on_open
-        self._unsent: list[msgspec.Raw] = []
+        self._unsent: list[_Frame] = []
         self._opened = 0
 
     def open(self, request: object) -> Channel:
@@ -149,11 +175,17 @@ class Link:
         channel = self.channels[self._opened] = Channel(self, self._opened)
         return channel
 
-    def write(self, number: int, kind: Kind, payload: object) -> None:
+    def write(self, number: int, kind: Kind, payload: object) -> _Frame:
         """Queue a frame. The frames of one event loop iteration are sent together."""
-        self._unsent.append(msgspec.Raw(_encode((number, kind, payload))))
-        if len(self._unsent) == 1:
+        frame = [number, kind, msgspec.Raw(_encode(payload))]
+        if not self._unsent:
             self.loop.call_soon(self.flush)
+        self._unsent.append(frame)
+        return frame
+
+    def can_change(self, frame: _Frame) -> bool:
+        """Whether the frame may still become a `RESPONSE`, because it is the last one queued."""
+        return bool(self._unsent) and self._unsent[-1] is frame
 
     def flush(self) -> None:
         """Send the queued frames."""

@@ -33,6 +33,10 @@ class WebSocketLink(Link):
         self._batches: Final = asyncio.Queue[bytes]()  # bounded by the windows of the channels
         super().__init__(self._batches.put_nowait, on_open)
 
+    def can_change(self, frame: object) -> bool:  # noqa: ARG002 - overrides
+        """Return False, because older workers do not know a `RESPONSE`."""
+        return False
+
     async def run(self) -> None:
         """Exchange batches until the connection ends."""
         writer = asyncio.create_task(self._write_batches())
