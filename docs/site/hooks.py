@@ -24,6 +24,8 @@ IMAGES: Final = {".png", ".svg", ".gif", ".jpg"}
 LINK: Final = re.compile(r"\]\(([\w./-]+)[#)]")
 FENCE_LABEL: Final = re.compile(r"^( *```\w+) .+$", re.MULTILINE)
 """Tests find an example by the word after its language."""
+TABLE_ROW: Final = re.compile(r"^\|.+", re.MULTILINE)
+CODE: Final = re.compile(r"`.+?`")
 CODE_OR_BRACKETS: Final = re.compile(r"(`+).+?\1|\] \[", re.DOTALL)
 """Outside code, `[a] [b]` would be a link."""
 
@@ -68,6 +70,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, **_: object) -> str:
     """Rewrite what GitHub accepts and Python-Markdown reads differently."""
     markdown = FENCE_LABEL.sub(r"\1", markdown)
+    markdown = TABLE_ROW.sub(lambda row: CODE.sub(_unescape_pipes, row[0]), markdown)
     return CODE_OR_BRACKETS.sub(lambda match: match[0] if match[1] else r"] \[", markdown)
 
 
@@ -77,6 +80,10 @@ def on_page_content(html: str, page: Page, **_: object) -> str:
     if diagram in html and MERMAID.exists():
         return f'{html}<script src="{get_relative_url(MERMAID_URI, page.url)}"></script>'
     return html.replace(diagram, "<pre>")
+
+
+def _unescape_pipes(code: re.Match[str]) -> str:
+    return code[0].replace(r"\|", "|")
 
 
 def _uri(path: Path) -> str:
@@ -93,7 +100,8 @@ def _listed_pages(nav: object) -> Iterator[str]:
 
 def _reference(module: Path) -> str:
     parts = module.relative_to(ROOT / "client").with_suffix("").parts
-    return "::: " + ".".join(parts).removesuffix(".__init__")
+    name = ".".join(parts).removesuffix(".__init__")
+    return f"---\nsearch: {{boost: 0.3}}\n---\n::: {name}"  # a search lists the guides first
 
 
 def _source(path: Path) -> str:

@@ -103,6 +103,8 @@ nav:
       - asgi: client/shard_coordinator/asgi/__init__.py
       - stored: client/shard_coordinator/stored/__init__.py
       - fencing: client/shard_coordinator/fencing/__init__.py
+      - fencing.keyvalue: client/shard_coordinator/fencing/keyvalue.py
+      - fencing.objects: client/shard_coordinator/fencing/objects.py
       - blocking: client/shard_coordinator/blocking.py
       - testing: client/shard_coordinator/testing/__init__.py
       - errors: client/shard_coordinator/errors.py
