@@ -28,7 +28,9 @@ NO_TELEMETRY = {
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_HUB_OFFLINE": "1",
     "LANGSMITH_TRACING": "false",
+    "MARIMO_SKIP_UPDATE_CHECK": "1",
     "OTEL_SDK_DISABLED": "true",
+    "STREAMLIT_BROWSER_GATHER_USAGE_STATS": "false",
 }
 """Environment variables that keep the recipes' frameworks from contacting the internet."""
 
@@ -54,8 +56,11 @@ class RecipeService:
         # A recipe must add at least one line, and may add at most three.
         assert 0 < sum(line.endswith(ADDED) for line in lines) <= 3
         selected = [line for line in lines if has_middleware or not line.endswith(ADDED)]
-        (self.servers.folder / "service.py").write_text("\n".join([*selected, extra_source]))
-        await asyncio.gather(*(self.add_worker(f"w{number}") for number in range(3)))
+        await self.run_source("\n".join([*selected, extra_source]), worker_count=3)
+
+    async def run_source(self, source, worker_count):
+        (self.servers.folder / "service.py").write_text(source)
+        await asyncio.gather(*(self.add_worker(f"w{number}") for number in range(worker_count)))
 
     async def add_worker(self, name="w3"):
         port = free_port()
