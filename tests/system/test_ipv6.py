@@ -150,3 +150,19 @@ async def test_check_reports_addresses_with_which_no_cluster_can_form(machines: 
     config.write_text(written.replace("raft_bind", "# raft_bind"))
     checked = await machines.run("n1", *NODE, "--check")
     assert "warning: node.peers: n1.test is a loopback address here" in checked.stderr
+
+
+def test_a_worker_registers_its_lasting_address_instead_of_a_temporary_one():
+    script = f"""
+        PATH=$PATH:/usr/sbin:/sbin
+        ip link add name eth0 type veth peer name other
+        echo 2 > /proc/sys/net/ipv6/conf/eth0/use_tempaddr
+        echo 0 > /proc/sys/net/ipv6/conf/eth0/accept_dad
+        ip link set eth0 up && ip link set other up
+        ip address add fd00::1/64 dev eth0 mngtmpaddr nodad
+        until ip route get fd00::2 | grep src | grep -qv 'src fd00::1 '; do sleep 0.1; done
+        {sys.executable} -c 'from shard_coordinator.asgi.identity import local_ip
+print(local_ip(["http://[fd00::2]:7070"]))'
+    """
+    command = ["unshare", "--net", "sh", "-ec", script]
+    assert subprocess.check_output(command, text=True, timeout=60).strip() == "fd00::1"

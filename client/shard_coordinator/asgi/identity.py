@@ -10,6 +10,7 @@ import os
 import socket
 import ssl
 import stat
+import sys
 import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -27,6 +28,8 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator.transport import is_in_process
 
 _WORKERS_MAX: Final = 4096
+# IPV6_ADDR_PREFERENCES and IPV6_PREFER_SRC_PUBLIC. A temporary address would expire in a few days.
+_PREFER_LASTING_ADDRESS: Final = 72, 2
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `private_folder` checks its folder there
 
 
@@ -130,6 +133,9 @@ def _source_ip(host: str | None) -> str:
     found = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)
     for family, kind, _, _, target in sorted(found, key=lambda entry: entry[0]):  # IPv4 first
         with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+            if family == socket.AF_INET6 and sys.platform == "linux":
+                with contextlib.suppress(OSError):  # a sandbox may not know the option
+                    probe.setsockopt(socket.IPPROTO_IPV6, *_PREFER_LASTING_ADDRESS)
             probe.connect(target)
             return str(probe.getsockname()[0])
     raise OSError("the network is unreachable")
