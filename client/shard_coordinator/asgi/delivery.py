@@ -256,7 +256,10 @@ def _owner_address(worker: Worker, key: str | SessionId) -> str:
 
 def _is_futile(worker: Worker, key: str | SessionId) -> bool:
     """Whether waiting cannot help, because the shard can get no other owner."""
-    if worker.peers.is_silent(_owner_address(worker, key)):
+    address = _owner_address(worker, key)
+    if worker.is_cut_off and address in worker.peers.failures:
+        return True  # the client's next attempt will reach a worker that is ready
+    if worker.peers.is_silent(address):
         return False  # its owner may only be busy
     # A successor may be waiting for this process to exit, as with `--reload`.
     return worker.is_in_outage or worker.has_no_successor
