@@ -72,7 +72,7 @@ def sharded_counter() -> FastAPI:
 
 
 def stored_counter() -> FastAPI:
-    """The README's counter, in a SQLite file of its own."""
+    """The web guide's counter, in a SQLite file of its own."""
     app = stored_app(default={"count": 0})
 
     @app.post("/count/{name}", response_model=None)

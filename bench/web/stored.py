@@ -1,4 +1,4 @@
-"""Measures the README's counter, which uses `SqlStore` on SQLite, when every key is new.
+"""Measures the web guide's counter, which uses `SqlStore` on SQLite, when every key is new.
 
 It runs under uvicorn with two workers, 256 shards and a local node (`local://`).
 
@@ -102,7 +102,7 @@ async def measure(folder: Path, rounds: int, new_keys: int, many_keys: int) -> R
         await measure_new_keys(launcher, rounds, new_keys, samples)
         print_progress("many keys")
         await measure_many_keys(launcher, many_keys, samples)
-    return Result({"stored": samples.to_table(heading="The README's counter")})
+    return Result({"stored": samples.to_table(heading="The web guide's counter")})
 
 
 def main(argv: Sequence[str]) -> int:

@@ -88,12 +88,14 @@ nav:
       - docs/metrics.md
       - docs/reference/limits.md
       - docs/reference/kit.md
+      - docs/reference/middleware.md
       - docs/reference/stored.md
       - docs/reference/fencing.md
       - docs/reference/local.md
       - docs/reference/cluster.md
       - docs/reference/backup.md
       - docs/reference/operations.md
+      - docs/reference/balancing.md
       - docs/reference/placement.md
       - docs/benchmarks.md
       - CHANGELOG.md
