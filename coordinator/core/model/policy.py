@@ -128,7 +128,7 @@ class BalancerPolicy:
     )
     smoothing_horizon_s: float = _setting(
         3600.0,
-        "Loads are averaged over this period, which should cover one cycle of your load. Above one "
+        "Loads are averaged over this period. Cover at least one cycle of your load. Above one "
         "hour, a hot executor triggers urgent moves only if it is saturated.",
         ge=0.1,
         le=30 * _DAY_S,
