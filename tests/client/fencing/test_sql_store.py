@@ -21,6 +21,7 @@ from tests.client.fencing.databases import run_on_databases
 
 on_all_databases = run_on_databases("sqlite", "postgresql", "mariadb")
 EPOCH = 2**52
+TIMEOUT_S = 120  # the default is too short for a thousand loads on a very busy machine
 
 
 @pytest.fixture
@@ -44,7 +45,8 @@ def shard_at(epoch, key="0", namespace="n"):
 @contextlib.asynccontextmanager
 async def owner(url, epoch, shard="0", namespace="n"):
     """Yield a function that adds to a key's counter, and returns the count once it is saved."""
-    store, handle = SqlStore(url, default={"count": 0}), shard_at(epoch, shard, namespace)
+    store = SqlStore(url, default={"count": 0}, timeout_s=TIMEOUT_S)
+    handle = shard_at(epoch, shard, namespace)
 
     async def add(key, amount=1):
         async with store.use(handle, key) as counter:
@@ -83,7 +85,7 @@ async def test_many_keys_and_odd_ones_come_back_unchanged(url):
             return before
 
     for epoch, count, expected in ((0, 7, [{}] * len(keys)), (10, 3, list(values.values()))):
-        store = SqlStore(url)  # the second has another shard count
+        store = SqlStore(url, timeout_s=TIMEOUT_S)  # the second has another shard count
         shards = [shard_at(epoch + number, str(number)) for number in range(count)]
         async with contextlib.AsyncExitStack() as stack:
             for shard in shards:
