@@ -10,6 +10,7 @@ certificates. `node.reload()` reads the certificate and the tokens again.
 """
 
 import asyncio
+import itertools
 import logging
 import shutil
 import socket
@@ -24,7 +25,7 @@ import pytest
 import uvloop
 
 from coordinator.api import read_tls
-from coordinator.api.server import throttle
+from coordinator.api.server import listener, throttle
 from coordinator.api.server.throttle import HANDSHAKES_MAX
 from coordinator.node import Node, StartError
 from shard_coordinator import Operator, errors
@@ -215,13 +216,15 @@ def test_failed_handshakes_throttle_the_address(
             for _ in range(5):
                 assert b"HTTP" not in await send_and_read_until_closed(node, LIVEZ_REQUEST)
             context = client_context(folder)
-            tasks = [
-                asyncio.ensure_future(asyncio.open_connection("localhost", port, ssl=context))
-                for _ in range(4)
-            ]
             # New connections of the address are now queued (`held_back`), and admitted at 20 per
-            # second.
-            await until(lambda: node._listener.held_back >= 2)
+            # second. The queue's clock stands still until that has been seen.
+            with monkeypatch.context() as patch:
+                patch.setattr(listener, "_now", itertools.repeat(listener._now()).__next__)
+                tasks = [
+                    asyncio.ensure_future(asyncio.open_connection("localhost", port, ssl=context))
+                    for _ in range(4)
+                ]
+                await until(lambda: node._listener.held_back >= 3)
             for _, writer in await asyncio.gather(*tasks):  # no queued data is lost
                 writer.close()
             await until(lambda: node._listener.count == 0)
