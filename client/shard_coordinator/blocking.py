@@ -440,6 +440,16 @@ class Executor(_Facade[shard_coordinator.Executor]):
         """The status reported by the coordinator: active, cordoned, draining or drained."""
         return self._checked_inner.status
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the coordinator moves its shards away, because others cannot reach it."""
+        return self._checked_inner.is_cut_off
+
+    @property
+    def continues_on_lease_loss(self) -> bool:
+        """Whether the namespace's `on_lease_loss` is `continue`."""
+        return self._checked_inner.continues_on_lease_loss
+
     def owned(self, key: Key) -> shard_coordinator.Shard | None:
         """Return the shard's handle if it has started, may act and is not about to be retired."""
         return self._checked_inner.owned(key)

@@ -82,8 +82,8 @@ class ThreadCpu:
         """Await a coroutine, and charge each of its steps to the shard.
 
         A step is charged its duration. A long one may have been blocked, so it is checked against
-        the thread's CPU clock. That clock is then also read before the shard's next steps, until
-        `take`, which makes the check exact.
+        the thread's CPU clock. All of the shard's steps are then measured on that clock, until
+        `take`.
         """
         loop = asyncio.get_running_loop()
         if type(factory := loop.get_task_factory()) is not _TaskFactory:
@@ -95,7 +95,8 @@ class ThreadCpu:
             outer_account, thread.account = thread.account, account
             outer = None if outer_account is None else self._switch(None)  # pauses a `call`
             charged_s, began_at = thread.charged_s, time.perf_counter()
-            if began_at - thread.read_at > _READ_EVERY_S or name in self._with_long_steps:
+            is_exact = name in self._with_long_steps
+            if is_exact or began_at - thread.read_at > _READ_EVERY_S:
                 thread.limit(0.0, began_at)
             try:
                 awaited = step(value)
@@ -104,7 +105,7 @@ class ThreadCpu:
             finally:
                 now = time.perf_counter()
                 step_s = now - began_at - (thread.charged_s - charged_s)  # without nested work
-                if step_s > _SHORT_STEP_S:
+                if is_exact or step_s > _SHORT_STEP_S:
                     if len(self._with_long_steps) < self._names_max:
                         self._with_long_steps.add(name)
                     step_s = thread.limit(step_s, now)

@@ -89,7 +89,8 @@ def test_child_tasks_are_charged_to_their_shard_and_other_tasks_are_not(run):
 
 async def test_rare_heavy_work_is_not_missed_and_blocking_is_not_charged():
     async def use(cpu_s, blocks_s=0.0):
-        time.sleep(blocks_s)  # noqa: ASYNC251
+        if blocks_s:
+            time.sleep(blocks_s)  # noqa: ASYNC251
         return burn_cpu(cpu_s)
 
     recorder, frequent = LoadRecorder(), 0.0
