@@ -19,4 +19,4 @@ scrape_configs:
     # authorization: { credentials_file: /etc/shard-coordinator/metrics.token }
     # If the API uses TLS:
     # scheme: https
-    # tls_config: { ca_file: /etc/shard-coordinator/ca.pem }
+    # tls_config: { ca_file: /etc/shard-coordinator/api-ca.pem }

@@ -6,12 +6,14 @@ OUTAGE_S for a longer outage.
 """
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import math
 import os
 import time
 
+import aiohttp
 import pytest
 import pytest_asyncio
 
@@ -206,21 +208,43 @@ async def test_a_blocked_worker_does_not_take_its_sibling_along(site: Site, reco
 
 
 @slow
+async def test_an_alert_names_the_blocked_port_of_an_idle_service(site: Site, record):
+    await site.arrange()
+    url = await site.start_prometheus()
+
+    async def summaries():
+        with contextlib.suppress(aiohttp.ClientError):  # it is starting
+            async with site.http.get(f"{url}/api/v1/alerts") as response:
+                alerts = (await response.json())["data"]["alerts"]
+                return [one["annotations"]["summary"] for one in alerts if one["state"] == "firing"]
+
+    try:
+        block(site, HOSTS, ["web2"], "7100")
+        blocked_at = time.monotonic()
+        firing = await eventually(summaries)
+        record("alerted_s", time.monotonic() - blocked_at)
+    finally:
+        await site.servers.processes.kill("prometheus")
+    for summary in firing:
+        assert f"cannot connect to web2 at {site.network.address('web2')}:7100," in summary
+
+
+@slow
 async def test_a_failure_between_all_hosts_causes_no_storm_of_moves(site: Site, record):
     async def epochs():
         return {one.key: one.epoch async for one in site.operator.shards(NAMESPACE)}
 
     await site.arrange()
+    # Balancing may still be refilling the workers of an earlier test.
+    await site.operator.change_policy(NAMESPACE, {"balancer": {"mode": "off"}})
     async with running_traffic(site) as traffic:
         before = await epochs()
         block(site, HOSTS, HOSTS)
         await eventually(lambda: warnings(site))
-        await asyncio.sleep(20)
-        settled = await epochs()
-        await asyncio.sleep(20)
-        assert await epochs() == settled
-        record("moved", sum(settled[key] != epoch for key, epoch in before.items()))
-        assert await site.balanced_hosts()
+        await asyncio.sleep(30)  # past the timeouts of the links
+        assert await epochs() == before
+        assert not await cut_off_workers(site)
+        assert await site.balanced_hosts() == set(HOSTS)
         site.network.heal()
         record("recovered_s", await traffic.recovery(time.monotonic()))
         await check_repair(site, traffic, record)

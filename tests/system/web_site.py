@@ -27,6 +27,7 @@ import yaml
 from shard_coordinator import Operator, errors
 from tests.client.fencing.servers import find_program, postgresql
 from tests.dns import StubDns
+from tests.ports import free_port
 from tests.rig.web_servers import Servers, run_servers
 from tests.system.doc_scripts import DOCS, documented_script
 from tests.system.network import Network
@@ -121,7 +122,7 @@ class Site:
         addresses = {
             group: [self.network.address(name) for name in names]
             for group, names in machines.items()
-        } | dict.fromkeys(("clients", "operators"), (self.network.root_address,))
+        } | dict.fromkeys(("clients", "operators", "prometheus"), (self.network.root_address,))
         row = r"^\| ([\d-]+) \| ([\w ]+) \| ([\w ,]+) \|"
         rows = re.findall(row, (DOCS / PAGE).read_text().lower(), re.MULTILINE)
         for group, names in machines.items():
@@ -140,7 +141,7 @@ class Site:
     async def _install_host(self, host):
         steps = re.findall(r"^install .*\n", page_script("Start the web hosts"), re.MULTILINE)
         script = self._relocated(host, "".join(steps).replace(" -g counts", ""))
-        await self.run(f"HOME=$PWD; cd {DOCS.parent}\n{script}")
+        await self.run(f"HOME=$PWD; cd $CHECKOUT\n{script}")
         settings = self.folder / host / "etc/counts/counts.env"
         text = self._relocated(host, settings.read_text())
         settings.write_text(re.sub("postgresql://.*", self._database_url, text))
@@ -178,6 +179,17 @@ class Site:
     async def start_node(self, node):
         config = self.folder / f"cluster/{node}/node.toml"
         await self._start(node, node, [str(BIN / "shard-coordinator"), "--config", str(config)])
+
+    async def start_prometheus(self):
+        """Run it on the operator's machine, and return its URL."""
+        await self.run(page_script("Monitor"))
+        address, folder = f"127.0.0.1:{free_port()}", self.folder / "monitoring"
+        options = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"]
+        argv = [find_program("prometheus", "prometheus"), f"--web.listen-address={address}"]
+        await self.servers.processes.start(
+            "prometheus", [*self._as_machine("operator"), *argv, *options]
+        )
+        return f"http://{address}"
 
     async def _start_uvicorn(self, host, argv, variables, *, namespace=None, hostname=None):
         variables = variables | {"TMPDIR": self.folder / host}
@@ -252,6 +264,7 @@ class Site:
         variables = {
             "PATH": f"{BIN}:{os.environ['PATH']}",
             "CURL_CA_BUNDLE": f"{self.folder}/lb/etc/haproxy/proxy.pem",
+            "CHECKOUT": str(DOCS.parent),
             "no_proxy": "*",
         }
         process = await asyncio.create_subprocess_exec(
@@ -332,7 +345,8 @@ class Site:
         """Undo what a test did, and run these servers, by default the page's on every host."""
         servers = servers or dict.fromkeys(HOSTS, Server())
         await self.repair()
-        await self.operator.change_policy(NAMESPACE, {"on_lease_loss": "stop"})
+        defaults = {"on_lease_loss": "stop", "balancer": {"mode": "on"}}
+        await self.operator.change_policy(NAMESPACE, defaults)
         outdated = [host for host, server in self.running.items() if servers.get(host) != server]
         await asyncio.gather(*map(self.stop_host, outdated))
         for host in servers.keys() - self.running.keys():
