@@ -46,10 +46,11 @@ def schema(database: Database, name: str) -> str:
     """Return the statement that creates the table."""
     require_table_name(name)
     is_mysql = database.kind == "mysql"
+    # The value is last, because SQLite reads all of it to reach a later column.
     return (
         f"CREATE TABLE IF NOT EXISTS {name} (namespace VARCHAR(63) NOT NULL,"
-        f" state_key VARCHAR(256) NOT NULL, value {'LONGTEXT' if is_mysql else 'TEXT'} NOT NULL,"
-        " version BIGINT NOT NULL, epoch BIGINT NOT NULL, PRIMARY KEY (namespace, state_key))"
+        " state_key VARCHAR(256) NOT NULL, version BIGINT NOT NULL, epoch BIGINT NOT NULL,"
+        f" value {'LONGTEXT' if is_mysql else 'TEXT'} NOT NULL, PRIMARY KEY (namespace, state_key))"
         f" {MYSQL_TABLE_OPTIONS if is_mysql else ''}"
     )
 

@@ -59,7 +59,7 @@ async def owner(url, epoch, shard="0", namespace="n"):
 
 
 def rows(db):
-    return sorted(db.execute("SELECT * FROM shard_state"))
+    return sorted(db.execute("SELECT namespace, state_key, value, version, epoch FROM shard_state"))
 
 
 @on_all_databases
