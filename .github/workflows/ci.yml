@@ -1,4 +1,4 @@
-# Runs all checks on GitHub Actions. To turn it on, copy this file to .github/workflows/ci.yml.
+# Runs all checks on GitHub Actions.
 name: CI
 
 on:
