@@ -6,7 +6,9 @@ argument is the wrapped application, which checking the options does not need.
 """
 
 import asyncio
+import contextlib
 import inspect
+import socket
 
 import pytest
 from fastapi import FastAPI
@@ -16,6 +18,7 @@ from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.asgi.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.connection import Access
+from tests.client.transports import url_without_server
 
 
 @pytest.mark.parametrize(
@@ -35,6 +38,7 @@ from shard_coordinator.connection import Access
         {"advertise_host": "::"},
         {"advertise_port": 7400},  # without a `peer_port`
         {"owner_header": "x owner"},
+        {"owner_header": "content-length"},
         {"sate": None},  # misspelled
     ],
 )
@@ -70,6 +74,22 @@ async def test_a_wrong_option_fails_the_startup_of_fastapi():
     message = sent.get_nowait()
     assert message["type"] == "lifespan.startup.failed"
     assert "one placeholder" in message["message"]
+
+
+async def test_a_port_that_is_taken_fails_the_startup_and_names_the_option():
+    async def receive():
+        return {"type": "lifespan.startup"}
+
+    app, sent = FastAPI(), asyncio.Queue()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        options = {"endpoints": url_without_server(), "peer_port": port}
+        app.add_middleware(ShardMiddleware, namespace="n", key="/{k}", **options)
+        with contextlib.suppress(OSError):
+            await app({"type": "lifespan"}, receive, sent.put)
+    message = sent.get_nowait()["message"]
+    assert f"cannot open its private port {port} on 127.0.0.1" in message
+    assert "SHARDCTL_PEER_PORT" in message
 
 
 def test_the_executor_accepts_every_option_that_is_passed_on():

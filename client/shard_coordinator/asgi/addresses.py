@@ -67,7 +67,7 @@ def _host(text: str, name: str, *, allows_any: bool) -> str | None:
     if is_any and not allows_any:
         raise ValueError(
             f"{name} must be an address that others can reach, not {text}; to listen on all"
-            " addresses, give such an address as `advertise_host` or SHARDCTL_ADVERTISE_HOST"
+            f" addresses, set `peer_host` to {text} and `advertise_host` to this machine's address"
         )
     return host
 

@@ -85,7 +85,7 @@ class ShardMiddleware:
         ready_path: A path at which to answer readiness checks.
         endpoints: The coordinator's nodes. See `Access` for the default.
         owner_header: A response header in which to name the executor that ran the request, so
-            that a proxy can learn where each key lives.
+            that a proxy can learn where each key lives. Its name must contain "owner".
         name: Replaces the hostname in the executor names, `HOSTNAME-0`, `HOSTNAME-1` and so on.
             Defaults to `SHARDCTL_WORKER_NAME`.
         peer_host: The local address of the private port, on which other workers connect. Defaults
@@ -341,8 +341,12 @@ def _check_options(shard_count: int | None, others: ExecutorOptions) -> None:
 def _check_owner_header(header: object, key: object) -> None:
     if header is None:
         return
-    if not isinstance(header, str) or not re.fullmatch(r"[\w-]+", header, re.ASCII):
-        raise ValueError(f"owner_header must be a name such as 'x-shard-owner', got {header!r}")
+    # Without "owner" in its name, it could be a header that has another meaning.
+    if not isinstance(header, str) or not re.fullmatch(r"(?ai)[\w-]*owner[\w-]*", header):
+        raise ValueError(
+            "owner_header must be a header name that contains 'owner', such as 'x-shard-owner',"
+            f" got {header!r}"
+        )
     if isinstance(key, Sticky):
         raise TypeError("owner_header is for shards; a Sticky id already names its worker")
 

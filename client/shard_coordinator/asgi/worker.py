@@ -312,10 +312,7 @@ class Worker:
                 await node.start(_LOCAL_START_S, self._settings.namespace)
             await self._resources.enter_async_context(self.router)
             self._resources.push_async_callback(self.sessions.close)
-            port, advertise_port = self._settings.address.ports(self._number.value)
-            advertise_host = self._settings.address.advertise_host
-            host = await self._find_host()
-            address = await server.listen(host, port, advertise_host, advertise_port)
+            address = await self._listen(server)
             if self._settings.has_sessions:
                 self.sessions.address = address
             await self._stay_joined(address)
@@ -331,6 +328,18 @@ class Worker:
                 signal.raise_signal(signal.SIGTERM)
         finally:
             await server.close()
+
+    async def _listen(self, server: PeerServer) -> str:
+        address, host = self._settings.address, await self._find_host()
+        port, advertise_port = address.ports(self._number.value)
+        try:
+            return await server.listen(host, port, address.advertise_host, advertise_port)
+        except OSError as error:
+            raise OSError(
+                f"worker {self.name} cannot open its private port {port} on {host} ({error}); check"
+                " `peer_host` and `peer_port`, or SHARDCTL_PEER_HOST and SHARDCTL_PEER_PORT. Each"
+                " further worker of a machine takes the next higher port"
+            ) from error
 
     async def _find_host(self) -> str:
         if self._settings.address.peer_host:
