@@ -64,7 +64,9 @@ async def test_shards_are_paged_heaviest_first(api: ApiClient):
 @pytest.mark.parametrize("query", ["sort=key", "sort=load", "executor=e1", "state=owned"])
 async def test_a_large_listing_does_not_block_the_loop(api: ApiClient, monkeypatch, query):
     keys = [f"k{number:03}" for number in range(120)]
-    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=keys)
+    ns_path = await api.create_namespace(lease_ttl_s=300)  # e1 sends no further heartbeat
+    await api.join(ns_path, "e1")
+    await asyncio.gather(*(api.look_up_owner(ns_path, key) for key in keys))
     turn, scanned_by_turn, matching = 0, Counter(), shard_routes._matching
 
     def count_scanned(ctx, shards):
