@@ -221,7 +221,7 @@ groups:
         expr: max by (job, cluster, namespace, host, addresses, from_hosts) (max_over_time(shard_coordinator_workers_unreachable[1m])) > 0
         labels: { severity: page }
         annotations:
-          summary: "Workers of {{ $labels.namespace }} on {{ $labels.from_hosts }} cannot connect to {{ $labels.host }} at {{ $labels.addresses }}, although its workers are running. Allow TCP to these addresses in the firewalls, and check the routes. Workers that were cut off return by themselves."
+          summary: "Workers of {{ $labels.namespace }} on {{ $labels.from_hosts }} cannot connect to {{ $labels.host }} at {{ $labels.addresses }}, although its workers are running. Allow TCP to these addresses in the firewalls at both ends, inbound and outbound, and check the routes. Workers that were cut off return by themselves."
           runbook: docs/runbook.md#shardcoordinatorworkersunreachable
       - alert: ShardCoordinatorWorkerRequestsFailing
         expr: sum by (job, cluster, namespace, cause) (rate(shard_coordinator_worker_errors_total{cause!~"invalid_key|not_found"}[5m])) / ignoring (cause) group_left sum by (job, cluster, namespace) (rate(shard_coordinator_worker_requests_total[5m])) > 0.01

@@ -144,7 +144,8 @@ def test_the_alert_for_a_firewall_names_hosts_and_ports_and_outlasts_an_election
     (series,) = SCENARIOS["WorkersUnreachable"].constant
     summary = (
         "Workers of orders on web-a cannot connect to web-c at 10.0.0.3:7100, although its workers"
-        " are running. Allow TCP to these addresses in the firewalls, and check the routes. Workers"
+        " are running. Allow TCP to these addresses in the firewalls at both ends, inbound and"
+        " outbound, and check the routes. Workers"
         " that were cut off return by themselves."
     )
     alert = {

@@ -88,8 +88,8 @@ _REMEDIES: Final = {
     " To continue without the rest of the backup, run `{ctl} backup abandon`.",
     "not_joined": "Start those executors, or import again with `--join-timeout 1s`.",
     "join_refused": "Remove that cause, or start fewer executors. Refused executors retry.",
-    "no_response": "Allow TCP connections to these addresses from the other hosts: check firewalls"
-    " and routes. Workers return by themselves after the repair.",
+    "no_response": "Allow these TCP connections: check the firewalls at both ends, and the routes."
+    " Workers return by themselves after the repair.",
     "too_wide": "Allow TCP connections between all workers: check firewalls, routes and the"
     " addresses that the workers advertise.",
     "returning": "No action is needed.",
