@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 from typing import Final
+from urllib.parse import urlsplit
 
 from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
@@ -105,7 +106,7 @@ class PeerHealth:
         if is_reachable and wire.quiet_ticks >= _TICKS_UNTIL_SILENT:
             _log.warning(
                 "peer_link_replaced address=%s hint=%s",
-                _host_and_port(address),
+                urlsplit(address).netloc,
                 "a new connection works, so a firewall or NAT has probably dropped the old one",
             )
             self._peers.failures.pop(address, None)
@@ -138,14 +139,10 @@ class PeerHealth:
                 _log.warning(
                     "peer_unreachable executor=%s address=%s error=%s",
                     names[address],
-                    _host_and_port(address),
+                    urlsplit(address).netloc,
                     failure.reason,
                 )
             # Only a whole table drops departed workers. Each interval doubles the last one.
             if now - failure.since >= max(_REFRESH_S, 2 * (self._refreshed_at - failure.since)):
                 self._refreshed_at = now
                 self._router.refresh()
-
-
-def _host_and_port(address: str) -> str:
-    return address.partition("#")[0].removeprefix("wss://")

@@ -159,13 +159,14 @@ class WorkWaits:
     async def finish(self, shard: Shard, clock: Callable[[], float], *, is_overdue: bool) -> bool:
         """End the connections and any remaining work of a shard whose stop has begun.
 
-        Work remains if it is out of time, or if the lease is ending. Returns whether all ended.
+        Work remains if it is out of time, or if the lease is ending. `is_overdue` says that the
+        coordinator has stopped renewing the lease because of this stop. Returns whether all ended.
         """
         activity = shard.activity
         activity.set_wanted(is_wanted=True)
         if (wait := self._waits.pop(shard, None)) is None:
             return True
-        began_at, overdue_at = clock(), math.inf
+        began_at, interrupted_at = clock(), math.inf
         wait.required_at = min(wait.required_at, began_at)
         save_s = max(_SAVE_S, _OVERDUE_SAVE_SHARE * shard.lease_left_s if is_overdue else 0.0)
         while uses := [use for use in activity.requests() if isinstance(use, Use)]:
@@ -175,8 +176,8 @@ class WorkWaits:
                 for use in uses
             )
             if now >= ends_at or shard.lease_left_s <= save_s:
-                overdue_at = min(overdue_at, now)
-            if now - overdue_at >= CLEANUP_S:
+                interrupted_at = min(interrupted_at, now)
+            if now - interrupted_at >= CLEANUP_S:
                 # Waiting longer would lose the changes of all the work that has ended.
                 _log.error("shard_stops_while_in_use shard=%r uses=%d", shard.key, len(uses))
                 for use in uses:
@@ -185,7 +186,7 @@ class WorkWaits:
             for use in uses:
                 if use not in work:
                     use.disconnect(now)
-            if now >= overdue_at:
+            if now >= interrupted_at:
                 self._interrupt(uses)
             await activity.wait_until_unused(_POLL_S)
         return True
