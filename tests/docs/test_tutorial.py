@@ -98,7 +98,8 @@ async def test_the_queue_consumer_keeps_the_order_through_a_drain_and_a_crash(
     # This lease outlasts the test, so only the lock file can end it after the crash.
     await shell.run("shardctl namespace update orders --set lease_ttl_s=600")
     await until(lambda: shipments(shell), WAIT_S)
-    await shell.run("shardctl -n orders executor drain a --reason test --wait")
+    drain, undrain = re.findall(r"`(shardctl -n orders executor .*?)`", QUEUE_GUIDE)
+    await shell.run(drain)
     before_crash = shipments(shell)
     assert len(set(before_crash)) == len(before_crash) < 2 * len(customers)
 
@@ -108,3 +109,5 @@ async def test_the_queue_consumer_keeps_the_order_through_a_drain_and_a_crash(
     assert len(handled) <= 2 * len(customers) + 8  # at most one repeat per partition
     assert all(handled.index(("first", c)) < handled.index(("second", c)) for c in customers)
     assert "Traceback" not in "".join(shell.lines())
+    await shell.run(undrain)
+    await shell.run("shardctl executor list -n orders --status active -o name", ["a", "b"])
