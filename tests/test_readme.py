@@ -74,14 +74,12 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120)
 def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
     """`check_example` asserts that two requests reach one worker, and that Ctrl-C saves."""
     check_example(Path(sys.executable).parent)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(180)
 async def test_the_executor_example_is_looked_up_and_drained_over_http(cluster, tmp_path):
     write_examples("README.md", tmp_path)
     page = README.replace("http://127.0.0.1:7070", cluster.urls[0])

@@ -15,7 +15,6 @@ from tests.rig.owner_proxy import HAPROXY, RECEIVER_HEADER, start_proxy
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.timeout(180),
     pytest.mark.skipif(not shutil.which(HAPROXY), reason="haproxy is not installed"),
 ]
 

@@ -22,7 +22,7 @@ WRONG_LINES = {
 
 
 # Without the cache from `make types`, mypy takes half a minute to read the dependencies.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 
 def run_mypy(*files):

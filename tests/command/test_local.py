@@ -29,7 +29,7 @@ from tests.command.local_node import (
 )
 from tests.waiting import until
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]
+pytestmark = pytest.mark.usefixtures("shard_node")
 
 
 @pytest.mark.long

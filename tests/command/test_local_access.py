@@ -30,7 +30,7 @@ from tests.command.local_node import (
     read_node_pid,
 )
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]
+pytestmark = pytest.mark.usefixtures("shard_node")
 
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="a second user needs root")

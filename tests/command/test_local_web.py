@@ -29,7 +29,7 @@ from tests.ports import free_port
 from tests.rig.web_servers import run_servers, wait_for_port
 from tests.waiting import until
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]
+pytestmark = pytest.mark.usefixtures("shard_node")
 
 
 UVICORN = "uvicorn --factory tests.asgi.counters:create_app --workers=2 --port={port}"

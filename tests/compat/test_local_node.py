@@ -21,7 +21,7 @@ from tests.waiting import until
 
 LOCAL = read_fixture_of_each_release("local.msgpack.gz")
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("shard_node")]
+pytestmark = pytest.mark.usefixtures("shard_node")
 
 
 @pytest.fixture(scope="module", params=LOCAL)

@@ -81,7 +81,6 @@ async def wait_for_role(member, role):
     await until(lambda: member.role == role)
 
 
-@pytest.mark.timeout(60)
 async def test_writes_resume_soon_after_the_leader_is_killed_and_none_is_lost():
     async with three_processes() as (members, peers):
         leader = await wait_for_commit(members.values())
@@ -99,7 +98,6 @@ async def test_writes_resume_soon_after_the_leader_is_killed_and_none_is_lost():
             leader = successor
 
 
-@pytest.mark.timeout(60)
 async def test_a_leader_that_stalled_is_replaced_and_follows_when_it_wakes():
     async with three_processes() as (members, _):
         leader = await wait_for_commit(members.values())

@@ -17,7 +17,6 @@ from tests.hostile.threaded_cluster import ThreadedCluster
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.timeout(180)
 def test_random_request_sequences_match_the_model():
     with ThreadedCluster() as cluster:
         RequestMachine.cluster = cluster

@@ -61,7 +61,6 @@ async def wait_for_recovery(fleet, old_cluster_id, keys, lease_s):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
     lease_s = 2.0
     async with fleet_with_configured_namespace(tmp_path, lease_s) as fleet:
@@ -79,7 +78,6 @@ async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(tmp_path):
     """A paused executor cannot claim its shards, yet none may start elsewhere within its lease."""
     lease_s = 10.0

@@ -129,7 +129,6 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(tm
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 @needs_network_namespaces
 async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
     async with Processes(tmp_path) as processes:

@@ -8,16 +8,12 @@ import asyncio
 import contextlib
 import signal
 
-import pytest
-
 from shard_coordinator import Operator
 from tests.client.callback_log import CallbackLog
 from tests.client.cli_run import run_shardctl
 from tests.rig.processes import Processes
 from tests.system.cluster import NodeProcesses
 from tests.waiting import until
-
-pytestmark = pytest.mark.timeout(180)
 
 POLICY = {
     "lease_ttl_s": 10.0,

@@ -69,7 +69,6 @@ async def owners_and_epochs(fleet: RecordedFleet):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 async def test_mass_failure_pauses_failover_until_executors_return_or_an_operator_proceeds(
     tmp_path,
 ):

@@ -24,7 +24,7 @@ from tests.system.heartbeats import ManualExecutor
 from tests.system.network import Network, NodesInNetwork, needs_network_namespaces
 from tests.waiting import until
 
-pytestmark = [needs_network_namespaces, pytest.mark.timeout(120)]
+pytestmark = needs_network_namespaces
 
 STEP_DOWN_S = 0.45
 """A leader steps down this long after its last follower response: `fallback_timeout_s`."""

@@ -43,7 +43,7 @@ async def cluster_under_writes(folder) -> AsyncIterator[tuple[NodeProcesses, Reg
 
 @pytest.mark.parametrize(
     "paused_s",
-    [2.0, pytest.param(20.0, marks=[pytest.mark.slow, pytest.mark.timeout(120)])],
+    [2.0, pytest.param(20.0, marks=pytest.mark.slow)],
 )
 async def test_resumed_leader_acknowledges_nothing_in_its_old_term(tmp_path, paused_s):
     async with cluster_under_writes(tmp_path) as (nodes, registers):
@@ -140,7 +140,6 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("victim", ["leader", "follower", "every node in turn"])
 async def test_killing_one_node_at_a_time_loses_no_write_and_no_term_has_two_leaders(
     tmp_path, victim

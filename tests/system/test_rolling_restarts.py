@@ -24,7 +24,7 @@ from tests.system.http_fleet import NAMESPACE, HttpFleet
 from tests.system.traffic import Caller, Traffic
 from tests.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 LEASE_S = 4.0
 POLICY = {

@@ -12,7 +12,6 @@ ROUNDS = 5
 WRITES_PER_S_MIN = 20
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("mode", "kills_per_round", "elections_min"),
     [

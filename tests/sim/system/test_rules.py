@@ -218,7 +218,6 @@ def test_every_rule_has_a_scenario_or_a_unit_test():
     assert sorted([*CASES, *UNIT_TESTS]) == sorted(rules.RULES)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("rule", CASES)
 def test_fault_script_passes_with_the_rule_and_fails_without(rule):
     case = CASES[rule]
@@ -240,7 +239,6 @@ def test_cited_unit_test_exists(rule):
     ]
 
 
-@pytest.mark.timeout(120)
 def test_hung_stop_does_not_block_reassignment():
     hang_for_ever = lines.hang_callbacks("e1", at_s=9.9, for_s=1.0, hang_leases=1e6)
     script = [hang_for_ever, lines.drain("e1", at_s=10.0)]

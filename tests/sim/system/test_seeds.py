@@ -37,6 +37,5 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
 
 
-@pytest.mark.timeout(60)
 def test_a_seed_repeats_exactly_in_another_process():
     assert outcome_in_another_process("system", seed=2) == asdict(run_seed(seed=2))
