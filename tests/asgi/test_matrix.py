@@ -356,12 +356,12 @@ class Difference(NamedTuple):
 
 DIFFERENCES = [
     Difference(
-        "Connections that clients reopen",
+        "WebSockets, and event streams opened with GET",
         {Result.RECONNECT},
         lambda case: case.kind in {"WebSocket", "GET event stream"},
     ),
     Difference(
-        "Work that outlasts the limit",
+        "Requests that run past the time limit",
         {Result.ERROR, Result.LOST},
         lambda case: case[:2] == ("move past the limit", "keyed") and case.kind != "plain",
     ),
@@ -418,6 +418,6 @@ async def test_clients_are_no_worse_off_than_without_the_middleware(
 
 
 def test_the_manual_lists_the_same_differences():
-    section = (ROOT / "docs/web.md").read_text().partition("\n| Worse than without it |")[2]
+    section = (ROOT / "docs/web.md").read_text().partition("\n| Worse with the middleware |")[2]
     rows = section.partition("\n\n")[0].splitlines()[2:]
     assert [row.split("|")[1].strip() for row in rows] == [one.name for one in DIFFERENCES]
