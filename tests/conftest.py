@@ -1,5 +1,6 @@
 """Pytest options, Hypothesis settings and fixtures that apply to the whole test suite."""
 
+import gc
 import logging
 import signal
 from collections.abc import Generator, Iterator
@@ -43,6 +44,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         selected = items[number % count :: count]
         config.hook.pytest_deselected(items=list(set(items).difference(selected)))
         items[:] = selected
+
+
+def pytest_collection_finish() -> None:
+    """Hide the imported modules and the collected tests from the garbage collector.
+
+    Scanning them takes half a second of CPU. On a busy machine, that pause is long enough for the
+    connections of a test to time out.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -55,7 +55,7 @@ async def three_nodes() -> AsyncIterator[InProcessCluster]:
 
 @session_loop_fixture()
 async def operator(cluster: InProcessCluster) -> AsyncIterator[Operator]:
-    async with Operator(cluster.endpoints) as client:
+    async with Operator(cluster.endpoints, timeout_s=60) as client:  # for a busy machine
         yield client
 
 

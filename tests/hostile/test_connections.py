@@ -194,7 +194,6 @@ def _manual_collection():
     gc.disable()
     gc.freeze()
     yield
-    gc.unfreeze()
     gc.enable()
 
 

@@ -106,9 +106,9 @@ async def example_fleet(cluster, operator):
     async with contextlib.AsyncExitStack() as stack:
         for number, name in enumerate(EXECUTORS, start=1):
             await stack.enter_async_context(example_executor(cluster, name, number, is_set_up))
-        await asyncio.gather(
-            *(move_until_owned_by(operator, key, OWNER_BY_KEY[key]) for key in KEYS)
-        )
+        # One at a time: if a pause failed many requests at once, not all of them would be retried.
+        for key, owner in OWNER_BY_KEY.items():
+            await move_until_owned_by(operator, key, owner)
         is_set_up.set()
         await until(lambda: has_expected_loads(operator))
         yield
