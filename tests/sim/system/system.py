@@ -264,16 +264,18 @@ class Scenario:
 
     def run(self) -> Outcome:
         """Run the faults and wait for convergence, stopping at the first violation."""
-        terms = 0
         try:
             with (
                 _intercept_logged_errors(self._record_error),
                 patch.dict(FIRST_DELAY_S, PARK_RETRY_S),
             ):
                 self._run()
-            terms = self.convergence.highest_term()
+            # Taken before the clean-up, which also runs the pending callbacks of killed processes.
+            return self._outcome()
         finally:
             self._clean_up()
+
+    def _outcome(self) -> Outcome:
         injector = self.injector
         return Outcome(
             seed=self.seed,
@@ -288,7 +290,7 @@ class Scenario:
             comparisons=self.replicas.comparisons,
             saves=self.counters.saves,
             awaited_jobs=self.jobs.awaited,
-            terms=terms,
+            terms=self.convergence.highest_term(),
             member_changes=injector.member_changes.finished,
             settled_s=round(self.settled_s, 3),
             digest=self.checker.digest,

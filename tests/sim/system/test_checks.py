@@ -66,6 +66,21 @@ def test_a_replica_that_differs_is_detected_during_the_run():
     assert "differ at index" in scenario.run().violation
 
 
+def test_a_callback_of_a_killed_node_is_no_violation_when_the_clean_up_runs_it():
+    # After a power cut, such a callback applies an entry that the node never stored.
+    scenario = scripted_scenario([], has_disks=True, faults_s=5.0)
+    host = scenario.nodes["n1"]
+
+    def kill_with_a_pending_callback(_node):
+        asyncio.get_running_loop().call_soon(scenario.checker.fail, "the callback ran")
+        host.kill()
+
+    scenario.world.call_at(5.0, host.submit, kill_with_a_pending_callback)
+    scenario.world.call_at(5.5, host.boot)
+    assert scenario.run().violation is None
+    assert "the callback ran" in scenario.checker.violation
+
+
 def test_a_recovery_without_a_recorded_loss_is_detected(monkeypatch):
     # All nodes lose their state, but the checker does not know, so the recovery looks needless.
     monkeypatch.setattr(ReplicaChecker, "record_loss", lambda _checker: None)
