@@ -5,12 +5,14 @@
 settings, certificates and tokens.
 """
 
+import asyncio
 import grp
 import os
 import pwd
 import re
 import shlex
 import shutil
+import signal
 import ssl
 import subprocess
 import sys
@@ -27,6 +29,7 @@ from tests.ports import free_port_pair, free_ports
 from tests.rig.processes import Processes
 from tests.system.cluster import three_running_nodes
 from tests.system.doc_scripts import documented_script, run_script
+from tests.system.recorded_fleet import running_fleet
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -54,6 +57,63 @@ async def test_documented_backup_restores_namespaces_drains_and_parked_shards(
         orders, mail = await operator.export_shards("orders"), await operator.export_shards("mail")
         assert [shard.parked for shard in orders] == [None, "it crashes", None]
         assert [shard.parked for shard in mail] == [None, None, None]
+
+
+async def test_documented_restart_loop_stops_no_shard(tmp_path):
+    loop = documented_script("deployment.md", "Restart", containing="systemctl restart")
+    # This `ssh` writes its command to a file, and returns when the test has deleted the file.
+    ssh = 'ssh() { echo "$*" > "$1.ssh"; while [ -e "$1.ssh" ]; do sleep 0.1; done; }\n'
+    # Each node's URL is in an environment variable with the node's name.
+    script = ssh + loop.replace("https://$node.example:7070", "${!node}")
+    async with running_fleet(
+        tmp_path, executors=3, shards=30, has_routers=False, has_journal=True
+    ) as fleet:
+        nodes = fleet.nodes
+        await fleet.operator.change_policy(fleet.namespace, {"lease_ttl_s": 20.0})
+        executors_and_start_times = fleet.running_shards()
+        assert len(executors_and_start_times) == 30
+
+        async def restart_on_request():
+            for name in nodes.names:
+                request = tmp_path / f"{name}.ssh"
+                await until(request.exists, within_s=120.0)
+                assert await nodes.terminate(name) == 0
+                await nodes.start(name)
+                assert request.read_text() == f"{name} systemctl restart shard-coordinator\n"
+                request.unlink()
+
+        environ = nodes.api_urls | {"SHARDCTL_ENDPOINTS": ",".join(nodes.urls)}
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(restart_on_request())
+            await run_script(script, tmp_path, **environ)
+        assert fleet.running_shards() == executors_and_start_times
+
+
+async def test_documented_forced_cluster_keeps_the_survivors_namespaces(tmp_path):
+    script = documented_script("deployment.md", "Recover from failures", containing="--force-new")
+    # The test itself stops the node and chooses its settings file. The options are the guide's.
+    _, _, options = script.partition("--config /etc/shard-coordinator/node.toml")
+    async with three_running_nodes(tmp_path, has_journal=True) as nodes:
+        await nodes.create_namespace_with_retries("kept")
+        await until(nodes.replicas_are_equal, within_s=60.0)
+        former_id = await nodes.cluster_id_of("n1")
+        await nodes.kill_all()
+        await nodes.start("n1", *options.replace("CLUSTER_ID", former_id).split())
+        for name in ("n2", "n3"):
+            shutil.rmtree(nodes.journal_dir(name))
+            await nodes.start(name)
+        wait = "until shardctl cluster check; do sleep 1; done"
+        await run_script(wait, tmp_path, SHARDCTL_ENDPOINTS=",".join(nodes.urls))
+
+        # The guide ends with Ctrl-C, and a start without the option.
+        nodes.send_signal("n1", signal.SIGINT)
+        await nodes.wait_for_log("n1", "node_stopped")
+        await nodes.kill("n1")
+        await nodes.start("n1")
+        await nodes.wait_until_ready(nodes.names)
+        for name in nodes.names:
+            assert "kept" in await nodes.namespaces_on(name)
+        assert await nodes.cluster_id_of("n1") != former_id
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
