@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator import Operator, errors
+from shard_coordinator.transfer.backup_file import read_backup
 from shard_coordinator.transfer.records import ShardRecord
 from tests.sim.faults import Event
 from tests.sim.system.config import SimConfig
@@ -73,6 +74,7 @@ class OperatorActions:
         self._pinned_or_parked: dict[str, None] = {}
         """A set of keys. A dictionary keeps their order, and so the run deterministic."""
         self._has_restored = False
+        self._restored_parks: set[str] = set()
 
     def action_for(self, event: Event) -> Action:
         """Return the action for a script line.
@@ -146,12 +148,21 @@ class OperatorActions:
     async def _restore(self, operator: Operator) -> None:
         if self._backup.exists():
             self._has_restored = True
+            backup, _ = read_backup(self._backup)
+            shards = (shard for records in backup.records() for shard in records.shards)
+            self._restored_parks.update(shard.key for shard in shards if shard.parked is not None)
             await operator.restore_backup(self._backup)
 
     async def _finish_restore(self, operator: Operator) -> None:
         """Repeat the restore, as the manual asks after an interruption."""
         if self._has_restored:
             await self._restore(operator)
+
+    async def _unpark_restored(self, operator: Operator) -> None:
+        """A restore turns automatic parks into operator parks, which the leader never retries."""
+        for key in sorted(self._restored_parks.difference(self._pinned_or_parked)):
+            with contextlib.suppress(errors.Refused):
+                await operator.undrain_shard(NAMESPACE, key)
 
     def revert_steps(self, executors: Sequence[str]) -> list[list[Action]]:
         """Return the steps that revert every action. The actions of one step run concurrently."""
@@ -161,4 +172,8 @@ class OperatorActions:
             removals += [_call("undrain_host", name), _call("uncordon_host", name)]
         for key in self._pinned_or_parked:
             removals += [_call("unpin_shard", key), _call("undrain_shard", key)]
-        return [[self._finish_restore], removals, [_call("change_policy", self._config.policy)]]
+        return [
+            [self._finish_restore],
+            [*removals, self._unpark_restored],
+            [_call("change_policy", self._config.policy)],
+        ]

@@ -60,6 +60,14 @@ def halve_lease(*, at_s):
     return _line("lease", UNUSED, UNUSED, at_s=at_s, fraction=0.0)
 
 
+def save_backup(*, at_s):
+    return _line("backup", UNUSED, UNUSED, at_s=at_s)
+
+
+def restore_backup(*, at_s):
+    return _line("restore", UNUSED, UNUSED, at_s=at_s)
+
+
 def add_or_remove_member(node, *, at_s):
     return _line("toggle_membership", node, at_s=at_s)
 

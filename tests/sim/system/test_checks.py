@@ -11,14 +11,16 @@ have lost state.
 
 import asyncio
 from math import inf
+from operator import methodcaller
 
 import pytest
 
 from coordinator.consensus import ConsensusNode
 from shard_coordinator.executor.runner import ShardRunner
 from tests.sim.system import lines
+from tests.sim.system.programs import NAMESPACE
 from tests.sim.system.replicas import ReplicaChecker
-from tests.sim.system.scripted import scripted_scenario
+from tests.sim.system.scripted import scripted_scenario, shard_stop_times
 
 pytestmark = pytest.mark.long
 
@@ -79,6 +81,16 @@ def test_a_callback_of_a_killed_node_is_no_violation_when_the_clean_up_runs_it()
     scenario.world.call_at(5.5, host.boot)
     assert scenario.run().violation is None
     assert "the callback ran" in scenario.checker.violation
+
+
+def test_the_operator_reverts_a_park_that_only_its_restore_has_made():
+    # No line of the script parks the shard. In a seed, the leader does that to a poison shard.
+    scenario = scripted_scenario([lines.save_backup(at_s=6.0), lines.restore_backup(at_s=8.0)])
+    submit = scenario.operator.submit
+    scenario.world.call_at(5.0, submit, methodcaller("drain_shard", NAMESPACE, "1", reason="test"))
+    scenario.world.call_at(7.0, submit, methodcaller("undrain_shard", NAMESPACE, "1"))
+    assert scenario.run().violation is None
+    assert len(shard_stop_times(scenario, since_s=8.0, until_s=9.0)) == 1
 
 
 def test_a_recovery_without_a_recorded_loss_is_detected(monkeypatch):
