@@ -68,6 +68,17 @@ class Work(Struct, frozen=True, omit_defaults=True):
     left_s: float | UnsetType = UNSET  # until the executor stops waiting
 
 
+class Failures(Struct, frozen=True, omit_defaults=True):
+    """The consecutive failures of a held shard's task, which the executor restarts."""
+
+    count: int
+    for_s: float  # since the first of them
+    ran_s: float = 0.0  # how long the last failed attempt ran
+    running_s: float = 0.0  # how long the current attempt has run; 0 between attempts
+    error: str = ""  # if omitted, the leader keeps the one that it has
+    fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
+
+
 class Heartbeat(Struct, frozen=True, omit_defaults=True):
     """The request that renews a lease and reports the executor's shards."""
 
@@ -98,6 +109,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     other_work: Work | UnsetType = UNSET  # work without a shard, for which a drain waits
     interrupted: int = 0  # requests and jobs, since the last successful heartbeat
     traffic: Traffic | UnsetType = UNSET
+    failing: dict[str, Failures] | UnsetType = UNSET  # by key in `shards`, and sent only with it
 
 
 class EpochRef(Struct, frozen=True):
@@ -107,24 +119,26 @@ class EpochRef(Struct, frozen=True):
     epoch: int
 
 
-class FailedStart(Struct, frozen=True):
+class FailedStart(Struct, frozen=True, omit_defaults=True):
     """A failed start and its error message."""
 
     key: str
     epoch: int
     error: str
+    fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
 
 
 StopFailure = Literal["error", "crashed", "late", "unfinished"]
 
 
-class FailedStop(Struct, frozen=True):
+class FailedStop(Struct, frozen=True, omit_defaults=True):
     """A shard whose state may not have been saved."""
 
     key: str
     epoch: int
     cause: StopFailure
     error: str = ""
+    fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
 
 
 class Acks(Struct, frozen=True, omit_defaults=True):
@@ -162,6 +176,8 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_waiting: bool = False  # older nodes reject the heartbeat's fields from `busy` on
     accepts_traffic: bool = False  # older nodes reject `Heartbeat.traffic`
     is_cut_off: bool = False  # other executors cannot reach this one, or it cannot reach them
+    accepts_failing: bool = False  # older nodes reject `Heartbeat.failing` and `fence_epoch`
+    give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
 
 
 class Assignment(Struct, frozen=True):

@@ -46,6 +46,18 @@ class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omi
     left_s: Measurement | None = None  #: Seconds until the executor interrupts it, if it does.
 
 
+class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The consecutive failures of a held shard's task, which the executor restarts."""
+
+    count: Annotated[int, Meta(ge=1, le=EPOCH_MAX)]  #: Number of failures.
+    for_s: Measurement  #: Seconds since the first of them.
+    ran_s: Measurement = 0.0  #: How long the last failed attempt ran.
+    running_s: Measurement = 0.0  #: How long the current attempt has run; 0 between attempts.
+    error: str = ""
+    """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
+    fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
+
+
 class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     """An executor's requests. The counts and `wait_s` are totals since its process started."""
 
@@ -112,10 +124,21 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     traffic: TrafficReport | None = None
     """The requests of an executor that forwards to others. Send it only after a response with
     `accepts_traffic`: older nodes reject the field."""
+    failing: dict[str, TaskFailures] | None = None
+    """By key in `shards`, the tasks that failed and have not run for two minutes since. An executor
+    that restarts tasks sends it with every `shards`, even if it is empty. Send it only after a
+    response with `accepts_failing`: older nodes reject the field."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
     assigns unclaimed shards, because an unreachable executor may have the same lease."""
+
+
+class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Identifies an assignment."""
+
+    key: ShardKey  #: Shard key.
+    epoch: Epoch  #: The epoch from the assignment.
 
 
 class HeartbeatResponse(Struct, frozen=True, kw_only=True):
@@ -134,6 +157,11 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """Heartbeats may include `busy`, `waiting`, `other_work` and `interrupted`. Older nodes omit
     this."""
     accepts_traffic: bool = True  #: Heartbeats may include `traffic`. Older nodes omit this.
+    accepts_failing: bool = True
+    """Heartbeats may include `failing`, and acknowledgements `fence_epoch`. Older nodes omit
+    this."""
+    give_up: list[ClaimRecord] | UnsetType = UNSET
+    """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
     is_cut_off: bool | UnsetType = UNSET
     """True if the executor's shards move away because it and other executors cannot reach each
     other. It should then fail its readiness check. Otherwise omitted."""
@@ -169,19 +197,14 @@ class AssignmentsResponse(Struct, frozen=True, kw_only=True):
     removed: list[str] | UnsetType = UNSET  #: Only in a delta: the keys to remove from the set.
 
 
-class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """An acknowledged assignment."""
-
-    key: ShardKey  #: Shard key.
-    epoch: Epoch  #: The epoch from the assignment.
-
-
 class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """An assignment that could not be started or prepared."""
 
     key: ShardKey  #: Shard key.
     epoch: Epoch  #: The epoch from the assignment.
     error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
+    fence_epoch: Epoch = 0
+    """The epoch in the store, if its fence rejected a write. It needs `accepts_failing`."""
 
 
 class FailedStopRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -191,6 +214,8 @@ class FailedStopRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True
     epoch: Epoch  #: The epoch under which it ran.
     cause: StopFailure  #: What went wrong.
     error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
+    fence_epoch: Epoch = 0
+    """The epoch in the store, if its fence rejected a write. It needs `accepts_failing`."""
 
 
 class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
