@@ -22,6 +22,9 @@ class Traffic(Struct, frozen=True, omit_defaults=True):
         keys: Keys in memory.
         unsaved_s: The age of the oldest unsaved change.
         unreachable: By executor name, for how many seconds the worker has had no response from it.
+        store_worked_s: The seconds since a call to its store last succeeded; None if none has.
+        store_failing_s: For how many seconds it has been unable to use its store; None if it can.
+        store_error: The store's last error, for operators.
 
     """
 
@@ -32,6 +35,14 @@ class Traffic(Struct, frozen=True, omit_defaults=True):
     keys: int = 0
     unsaved_s: float = 0.0
     unreachable: dict[str, float] = {}
+    store_worked_s: float | None = None
+    store_failing_s: float | None = None
+    store_error: str = ""
+
+
+def without_store(traffic: Traffic) -> Traffic:
+    """Remove the fields that nodes reject unless they respond with `accepts_store`."""
+    return replace(traffic, store_worked_s=None, store_failing_s=None, store_error="")
 
 
 def bounded(traffic: Traffic) -> Traffic:
