@@ -14,11 +14,7 @@ import msgspec
 
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward
 from shard_coordinator.asgi.link import WINDOW_BYTES, Kind
-
-try:
-    from shard_coordinator.asgi.old_link import WebSocketLink as Link
-except ImportError:  # under a release before 0.4.0
-    from shard_coordinator.asgi.link import Link
+from shard_coordinator.asgi.old_link import WebSocketLink as Link
 
 SHARD_KEY = "zürich"
 SCOPE = {

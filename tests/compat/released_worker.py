@@ -3,16 +3,18 @@
 A *web worker* is a uvicorn process whose `ShardMiddleware` joins as an executor.
 `released_programs.py` starts this one beside workers of the current code, to test that both
 versions work together. The arguments are `PORT KEY NAMESPACE ENDPOINT...`, where KEY is a path
-pattern or "sticky".
+pattern or "sticky". With `RELEASED_LINK=tls`, it links to the others as if on another machine.
 """
 
 import asyncio
+import os
 import sys
 
 import uvicorn
 from fastapi import Request, Response
 
 from shard_coordinator import asgi
+from shard_coordinator.asgi import peers
 from tests.asgi.service import build_app
 
 
@@ -30,6 +32,8 @@ async def session(request: Request, response: Response):
 
 if __name__ == "__main__":
     port, key, namespace, *endpoints = sys.argv[1:]
+    if os.environ.get("RELEASED_LINK") == "tls":
+        peers.HAS_UNIX_LINKS = False
     # Nothing here reads the list of events that handlers record, or lets the slow route end.
     app = build_app("old", [], asyncio.Event())
     app.get("/session")(session)

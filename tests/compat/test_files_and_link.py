@@ -17,11 +17,14 @@ from tests.client.cluster import InProcessCluster
 from tests.compat.compare import lost_or_changed_values
 from tests.compat.link_script import exchange_frames
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys
+from tests.compat.socket_link_script import exchange_messages, link_names
 
 TRANSFERS = read_fixture_of_each_release("transfer.msgpack.gz")
 """A "backup" file, and "exports": by file name, its "data" and the "shards" that were read."""
 EXPORTS = {version: transfer["exports"] for version, transfer in TRANSFERS.items()}
 LINKS = read_fixture_of_each_release("link.msgpack.gz")
+SOCKET_LINKS = read_fixture_of_each_release("socket_link.msgpack.gz")
+SOCKET_EXCHANGES = {version: link["exchanges"] for version, link in SOCKET_LINKS.items()}
 
 
 def backup_contents(data):
@@ -68,3 +71,14 @@ async def test_workers_send_the_recorded_frames(version, name):
     """Forward a fixed HTTP request or WebSocket over a link, and compare what both ends send."""
     recorded = LINKS[version][name]
     assert lost_or_changed_values(recorded, await exchange_frames(name)) == []
+
+
+@pytest.mark.parametrize(("version", "name"), versions_and_keys(SOCKET_EXCHANGES))
+async def test_workers_send_the_recorded_messages_over_a_socket(version, name):
+    recorded = SOCKET_EXCHANGES[version][name]
+    assert lost_or_changed_values(recorded, await exchange_messages(name)) == []
+
+
+@pytest.mark.parametrize("version", SOCKET_LINKS)
+def test_the_socket_link_keeps_its_names(version):
+    assert lost_or_changed_values(SOCKET_LINKS[version]["names"], link_names()) == []

@@ -3,6 +3,7 @@
 `recorder/local.py` recorded the folder's "files". `shard_node` gives each test a new folder.
 """
 
+import fcntl
 import os
 import signal
 import socket
@@ -20,6 +21,7 @@ from tests.fencing_store import FencingStore
 from tests.waiting import until
 
 LOCAL = read_fixture_of_each_release("local.msgpack.gz")
+RECORDS_FOLDER = local_marks._RECORDS
 
 pytestmark = pytest.mark.usefixtures("shard_node")
 
@@ -64,6 +66,18 @@ def test_a_released_client_is_noticed_by_its_mark(release_version):
     with socket.socket(socket.AF_UNIX) as marking:
         marking.bind(f"\0{mark['prefix']}{os.getpid()}")
         assert local_marks.may_have_clients(Path(mark["folder"]))
+
+
+@pytest.mark.parametrize("version", [version for version in LOCAL if "records" in LOCAL[version]])
+def test_the_record_of_a_released_client_is_read(version, tmp_path, monkeypatch):
+    recorded = LOCAL[version]["records"]
+    assert recorded["folder"] == RECORDS_FOLDER
+    monkeypatch.setattr(local_marks, "_RECORDS", str(tmp_path / "records"))
+    restore_files(tmp_path / "records", recorded["files"])
+    (name,) = recorded["files"]
+    with (tmp_path / "records" / name).open() as file, local_marks.lock_records() as records:
+        fcntl.flock(file, fcntl.LOCK_EX)  # as its process does
+        assert records.read("use") == [local_marks.Record("/folder", "rooms", "~/chosen")]
 
 
 @pytest.mark.slow

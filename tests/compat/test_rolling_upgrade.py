@@ -26,7 +26,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}
+NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4}
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 """The Python arguments that run the current server, with frequent log compaction."""
@@ -71,6 +71,8 @@ async def use_format(operator, number):
     if number >= 3:  # the second cordon replaces the expiry of the first
         for expires_in_s in (3600, 7200):
             await operator.cordon_host("jobs", "unused", expires_in_s=expires_in_s)
+    if number >= 4:
+        await operator.change_policy("jobs", {"balancer": {"low_mark": 0.5}})
 
 
 async def write_until_snapshot(nodes: NodeProcesses, operator):

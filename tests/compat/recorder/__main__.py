@@ -17,7 +17,17 @@ import msgspec
 
 from tests.compat.format_script import formats_by_path
 from tests.compat.link_script import EXCHANGES, exchange_frames
-from tests.compat.recorder import interfaces, journal, local, records, replays, sticky, transfer
+from tests.compat.recorder import (
+    interfaces,
+    journal,
+    local,
+    records,
+    replays,
+    sql,
+    sticky,
+    transfer,
+)
+from tests.compat.socket_link_script import SOCKET_EXCHANGES, exchange_messages, link_names
 
 
 def write(name, value):
@@ -44,5 +54,8 @@ if __name__ == "__main__":
     write("journal.msgpack.gz", asyncio.run(journal.record_journal()))
     write("transfer.msgpack.gz", asyncio.run(transfer.record_transfer()))
     write("link.msgpack.gz", {name: asyncio.run(exchange_frames(name)) for name in EXCHANGES})
+    exchanges = {name: asyncio.run(exchange_messages(name)) for name in SOCKET_EXCHANGES}
+    write("socket_link.msgpack.gz", {"names": link_names(), "exchanges": exchanges})
+    write("sql.msgpack.gz", asyncio.run(sql.record_sql()))
     write("sticky.json", asyncio.run(sticky.record_sticky()))
     write("local.msgpack.gz", asyncio.run(local.record_local()))

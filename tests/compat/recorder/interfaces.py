@@ -23,8 +23,8 @@ from tests.compat import describe
 LOG_CALLS = {"debug", "info", "warning", "error", "exception", "critical"}
 PUBLIC_MODULE = re.compile(
     r"shard_coordinator(\.(asgi|blocking|connection|errors|examples.*|executor|fencing.*|hashing"
-    r"|lease|load|operator|protocol|router|shard|switchboard|table|testing|testing\.cluster"
-    r"|transfer\.records|transport|views))?"
+    r"|lease|load|operator|protocol|router|shard|stored|switchboard|table|testing"
+    r"|testing\.cluster|transfer\.records|transport|views))?"
 )
 SERVER_COMMANDS = (
     "--help",

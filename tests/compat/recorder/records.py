@@ -88,7 +88,7 @@ def record_snapshot():
     names, so they are also listed with them.
     """
     # The header's `format` is the version of the encoding, so it cannot be an arbitrary number.
-    parts = [("head", msgspec.structs.replace(build_sample(codec._Header, 0), format=3))]
+    parts = [("head", msgspec.structs.replace(build_sample(codec._Header, 0), format=4))]
     for variant in range(VARIANTS):
         for tag, kind in codec._PARTS.items():
             body = build_sample(kind, variant)

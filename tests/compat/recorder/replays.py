@@ -78,6 +78,7 @@ def _scripted_history(state):
     yield from _used_and_unused_reservations(state)
     yield from _format_2_history(state)
     yield from _format_3_history(state)
+    yield from _format_4_history(state)
 
 
 def _loss_of_many_shards():
@@ -180,6 +181,23 @@ def _format_3_history(state):
     yield commands.FinishOverdue(claims=claims, records_failures=True, **common)
     stop = commands.FailedStop("0", namespace.shards["0"].epoch, StopFailure.ERROR, "disk full")
     yield commands.RecordFailedStops(executor="a", stops=(stop,), **common)
+
+
+def _format_4_history(state):
+    """Cover a low mark, and joins whose epoch floor is too low, valid and too high."""
+    common = {"namespace": "floors", "at_ms": AT_MS}
+    balancer = replace(DEFAULT_POLICY.balancer, low_mark=0.5)
+    policy = replace(DEFAULT_POLICY, balancer=balancer)
+    yield commands.CreateNamespace(kind=NamespaceKind.FIXED, shard_count=3, policy=policy, **common)
+    revision = state.namespaces["floors"].info.created_revision
+    yield commands.CloseWindow(created_revision=revision, **common)
+    for key, (name, floor) in enumerate({"a": 1, "b": 10**9, "c": 2**53 - 1}.items()):
+        profile = join_command(name).profile
+        yield commands.JoinExecutor(
+            executor=name, incarnation="first", profile=profile, epoch_floor=floor, **common
+        )
+        placements = (Placement(str(key), name),)
+        yield commands.AssignShards(placements=placements, cause=Cause.PLACED, **common)
 
 
 def _record(machine, entries):

@@ -1,0 +1,157 @@
+"""The tables of a release's `SqlStore` open whole, and its workers share them with current ones."""
+
+import asyncio
+import contextlib
+
+import aiohttp
+import pytest
+
+from shard_coordinator import FencedOut, SqlStore
+from shard_coordinator.asgi import ShardMiddleware
+from tests.asgi import conftest as asgi
+from tests.asgi.stored_app import build_app
+from tests.asgi.workers import WebWorkers
+from tests.client.cluster import NAMESPACE
+from tests.client.fencing.databases import marks_for
+from tests.client.handles import running_shard
+from tests.compat.release import read_fixture_of_each_release
+from tests.compat.released_programs import script_command
+from tests.compat.sql_script import EPOCH, KINDS, VALUES, database_login, empty_database
+from tests.ports import free_port
+from tests.waiting import until
+
+TABLES = read_fixture_of_each_release("sql.msgpack.gz")
+"""By version, kind of database and table: the "schema" that creates it, and its "rows"."""
+
+workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
+
+
+@pytest.fixture(scope="module", params=TABLES)
+def release_version(request):
+    return request.param
+
+
+@pytest.fixture(
+    scope="module", params=[pytest.param(kind, marks=marks_for(kind)) for kind in KINDS]
+)
+def server(request, tmp_path_factory):
+    with database_login(request.param, tmp_path_factory.mktemp("sql")) as login:
+        yield request.param, login
+
+
+@pytest.fixture
+def empty(server):
+    """A database without tables, and its URL."""
+    with empty_database(*server) as opened:
+        yield opened
+
+
+@pytest.fixture
+def released_url(empty, release_version):
+    """The URL of a database with the recorded tables."""
+    database, url = empty
+    connection = database.connect()
+    cursor = connection.cursor()
+    for name, table in TABLES[release_version][database.kind].items():
+        cursor.execute(table["schema"])
+        marks = ", ".join(["?" if database.kind == "sqlite" else "%s"] * len(table["rows"][0]))
+        cursor.executemany(f"INSERT INTO {name} VALUES ({marks})", table["rows"])  # noqa: S608 - our names
+    connection.commit()
+    return url
+
+
+async def replace_values(url, epoch, new_values):
+    """Save the values as the owner at this epoch, and return those that they replaced."""
+    store, shard = SqlStore(url, timeout_s=60), running_shard(epoch=epoch).shard
+    loaded = {}
+    async with store.open(shard):
+        for key, value in new_values.items():
+            async with store.use(shard, key) as stored:
+                loaded[key], stored.value = stored.value, value
+                await stored.save()
+    return loaded
+
+
+async def test_released_rows_are_loaded_whole_and_can_be_replaced(released_url):
+    changed = {key: [value] for key, value in VALUES.items()}
+    assert await replace_values(released_url, EPOCH + 1, changed) == VALUES
+    assert await replace_values(released_url, EPOCH + 2, VALUES) == changed
+
+
+async def test_a_released_fence_keeps_an_earlier_owner_out(released_url):
+    with pytest.raises(FencedOut):
+        await replace_values(released_url, EPOCH - 1, {"counter": {"count": 0}})
+
+
+async def count(http, url):
+    """Increment a counter, and return the response, or None if nothing listens yet."""
+    with contextlib.suppress(aiohttp.ClientConnectorError):
+        async with http.post(url) as response:
+            assert response.status == 200, await response.text()
+            return await response.json()
+    return None
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("creator", ["old", "new"])
+async def test_workers_of_both_versions_share_a_table_through_moves(
+    empty, workers: WebWorkers, processes, release_dir, creator
+):
+    """All keys are in one shard, which moves while both workers receive requests for them."""
+    _database, store_url = empty
+    await workers.operator.delete_namespace(NAMESPACE)
+    await workers.operator.create_namespace(NAMESPACE, kind="fixed", shard_count=1)
+    await workers.cluster.close_claim_window(NAMESPACE)
+    urls = {}
+
+    async def start_old():
+        port = free_port()
+        command = script_command(release_dir, "released_stored_worker")
+        arguments = [str(port), store_url, NAMESPACE, *workers.endpoints]
+        await processes.start("old", [*command, *arguments])
+        urls["old"] = f"http://127.0.0.1:{port}"
+
+    async def start_new():
+        app = build_app("new")
+        state = SqlStore(store_url, default={"count": 0}, timeout_s=60)
+        options = workers.join_options("new")
+        app.add_middleware(ShardMiddleware, key="/k/{key}", shard_count=1, state=state, **options)
+        await workers.serve("new", app)
+        urls["new"] = workers.url("", via="new")
+
+    other = "new" if creator == "old" else "old"
+    for name in (creator, other):
+        await {"old": start_old, "new": start_new}[name]()
+        first = await until(lambda n=name: count(workers.http, f"{urls[n]}/k/first"), within_s=60)
+        assert first["worker"] == creator
+
+    counts, served_by = {}, {}
+    may_end = asyncio.Event()
+
+    async def keep_counting(key, query):
+        """Send requests through each worker in turn. No increment is lost or repeated."""
+        while not may_end.is_set():
+            for url in urls.values():
+                response = await count(workers.http, f"{url}/k/{key}{query}")
+                counts[key], served_by[key] = counts.get(key, 0) + 1, response["worker"]
+                assert (response["key"], response["count"]) == (key, counts[key])
+            await asyncio.sleep(0.02)
+
+    async with asyncio.TaskGroup() as clients:
+        clients.create_task(keep_counting("awaited", "?waits=1"))
+        clients.create_task(keep_counting("unawaited", ""))
+        for turn, owner in enumerate([other, creator, other, creator]):
+            # This row is created by one version, and then changed by the other.
+            assert (await count(workers.http, f"{urls[owner]}/k/row-{turn}"))["count"] == 1
+            await workers.begin_handoff("0", to=owner)
+            await until(lambda o=owner: list(served_by.values()) == [o, o], within_s=60)
+            response = await count(workers.http, f"{urls[owner]}/k/row-{turn}?waits=1")
+            assert (response["worker"], response["count"]) == (owner, 2)
+        may_end.set()
+
+    await processes.terminate("old")
+    counts |= {"first": 2} | {f"row-{turn}": 2 for turn in range(4)}
+    for key, expected in counts.items():
+        response = await count(workers.http, f"{urls['new']}/k/{key}?waits=1")
+        assert (response["worker"], response["count"]) == ("new", expected + 1)
