@@ -13,8 +13,8 @@ import socket
 
 import pytest
 
-from shard_coordinator.asgi.listeners import find_listeners
-from shard_coordinator.asgi.signals import ExitSignals
+from shard_coordinator.asgi.servers.listeners import find_listeners
+from shard_coordinator.asgi.servers.signals import ExitSignals
 
 
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])

@@ -21,10 +21,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from shard_coordinator import Misdirected
-from shard_coordinator.asgi import identity, peers
-from shard_coordinator.asgi.identity import Credentials, Purpose, WorkerNumber, local_ip
-from shard_coordinator.asgi.peers import PeerClient
-from shard_coordinator.asgi.wire import Wire
+from shard_coordinator.asgi.link import identity, unix
+from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber, local_ip
+from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.asgi.link.wire import Wire
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
 from tests.ports import free_port
@@ -98,7 +98,7 @@ def test_a_worker_advertises_a_loopback_address_only_if_all_nodes_are_on_loopbac
 async def test_a_link_between_workers_needs_the_registered_key_pair_on_both_sides(
     workers: WebWorkers, is_unix, monkeypatch
 ):
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", is_unix)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", is_unix)
     await workers.start("a", owning_key="x")
     await workers.start("b")
     address = (await workers.operator.executor(NAMESPACE, executor_name("a"))).address
@@ -131,7 +131,7 @@ async def test_a_process_that_took_the_name_of_a_unix_socket_gets_no_link(
     address, proofs, tasks = Credentials().address("127.0.0.1", free_port()), [], []
     server = await asyncio.get_running_loop().create_unix_server(
         lambda: Wire(lambda wire: tasks.append(asyncio.create_task(echo(wire)))),
-        peers._socket_name(address),
+        unix.socket_name(address),
     )
     if not is_same_user:
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
@@ -161,15 +161,13 @@ async def test_a_forked_child_keeps_neither_the_private_port_nor_a_link(
     workers: WebWorkers, is_unix, monkeypatch
 ):
     """It would keep a replacement from binding the port, and hide a crash from other workers."""
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", is_unix)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", is_unix)
     await workers.start("a", owning_key="x")
     await workers.start("b")
     address = (await workers.operator.executor(NAMESPACE, executor_name("a"))).address
     await until(lambda: executor_name("b") in workers["a"].router.executors())
     link = await workers["b"].peers.link(address, executor_name("b"))
-    port = (
-        peers._socket_name(address).encode() if is_unix else ("127.0.0.1", urlsplit(address).port)
-    )
+    port = unix.socket_name(address).encode() if is_unix else ("127.0.0.1", urlsplit(address).port)
     assert count_sockets_on(port) == 3  # the port, and both ends of the link
     if not (child := os.fork()):
         try:

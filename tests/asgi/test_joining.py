@@ -18,7 +18,7 @@ from fastapi import FastAPI
 
 from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.lifespan import Lifespan
+from shard_coordinator.asgi.servers.lifespan import Lifespan
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.callback_log import noop
 from tests.client.cluster import NAMESPACE

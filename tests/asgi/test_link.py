@@ -18,12 +18,13 @@ import msgspec
 import pytest
 import uvloop
 
-from shard_coordinator.asgi import peers, wire
 from shard_coordinator.asgi.forwarding import forward
-from shard_coordinator.asgi.identity import Credentials
-from shard_coordinator.asgi.link import Kind, Link
-from shard_coordinator.asgi.old_link import run_old_link
-from shard_coordinator.asgi.wire import Wire
+from shard_coordinator.asgi.link import peers, server, unix, wire
+from shard_coordinator.asgi.link.channels import Kind, Link
+from shard_coordinator.asgi.link.health import TICK_S, PeerHealth
+from shard_coordinator.asgi.link.identity import Credentials
+from shard_coordinator.asgi.link.old_link import run_old_link
+from shard_coordinator.asgi.link.wire import Wire
 from tests.asgi.workers import WebWorkers
 from tests.waiting import until
 
@@ -132,27 +133,30 @@ async def test_a_caller_may_send_only_a_short_handshake():
 
 
 @pytest.mark.parametrize("responds", [True, False])
-async def test_a_link_ends_only_if_the_other_worker_ignores_a_ping(responds, monkeypatch):
-    monkeypatch.setattr(wire, "_CHECK_INTERVAL_S", 0)
-    caller, owner, pings = connected_wire(), connected_wire(), []
-    owner.open_link()
-    owner.transport.write = caller.data_received
-    caller.transport.write = lambda data: (
-        pings.append(data),
-        responds and owner.data_received(data),
-    )
-    owner._timer.cancel()  # only the caller pings
-    caller.open_link()
-    await until(lambda: len(pings) > 3 or caller.transport.is_aborted)
-    assert caller.transport.is_aborted is not responds
-    caller.connection_lost(None)
+@pytest.mark.parametrize("is_incoming", [True, False])
+async def test_a_link_ends_only_if_the_other_worker_ignores_a_ping(responds, is_incoming):
+    here, there, health = connected_wire(), connected_wire(), PeerHealth()
+    here.open_link()
+    there.open_link()
+    there.transport.write = here.data_received
+    if responds:
+        here.transport.write = there.data_received
+    watch = health.watch_incoming(here) if is_incoming else health.watch_outgoing("a", here)
+    watching = asyncio.create_task(watch)
+    await asyncio.sleep(0)
+    for _ in range(round(60 / TICK_S)):
+        health.tick()
+    assert here.transport.is_aborted is not responds
+    here.connection_lost(None)
+    await watching
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("kind", ["unix", "tls", "old"])
 def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkeypatch):
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", kind == "unix")
-    monkeypatch.setattr(peers, "_CONNECT_TIMEOUT_S", 60)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", kind == "unix")
+    for module in (peers, server):
+        monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 60)
 
     async def echo(channel, request):
         channel.close(Kind.END, request)
@@ -160,8 +164,9 @@ def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkey
     async def exchange():
         caller = Credentials()
         table = {"b": SimpleNamespace(address=caller.address("127.0.0.1", 1))}
-        server = peers.PeerServer(Credentials(), SimpleNamespace(executors=lambda: table), echo)
-        client, address = peers.PeerClient(caller), await server.listen("127.0.0.1", 0)
+        router = SimpleNamespace(executors=lambda: table)
+        owner = server.PeerServer(Credentials(), router, PeerHealth(), echo)
+        client, address = peers.PeerClient(caller), await owner.listen("127.0.0.1", 0)
         async with asyncio.TaskGroup() as tasks:
             if kind == "old":
                 opened = asyncio.Future()
@@ -169,7 +174,7 @@ def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkey
                 tasks.create_task(run_old_link(address, "b", proof, opened.set_result))
             link = await (opened if kind == "old" else client.link(address, "b"))
             assert await link.open("request").get() == (Kind.END, "request")
-            await server.close()
+            await owner.close()
             await until(lambda: not link.is_open)
             await client.close()
 
@@ -182,7 +187,7 @@ def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkey
 async def test_large_bodies_streams_and_a_goodbye_cross_both_kinds_of_socket(
     workers: WebWorkers, is_unix, monkeypatch
 ):
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", is_unix)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", is_unix)
     await workers.start("a", owning_key="x")
     await workers.start("b")
     body = bytes(range(250)) * 20_000
@@ -232,7 +237,7 @@ async def test_a_request_for_a_known_owner_skips_the_retry_loop(workers: WebWork
 @pytest.mark.long
 @on_both_sockets
 async def test_a_lost_link_gives_502_without_a_retry(workers: WebWorkers, is_unix, monkeypatch):
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", is_unix)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", is_unix)
     await workers.start("a", owning_key="x")
     await workers.start("b")
     slow = asyncio.create_task(workers.get("/k/x/slow", via="b"))

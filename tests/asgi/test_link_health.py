@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from shard_coordinator.asgi import peers
+from shard_coordinator.asgi.link import unix
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.ports import free_port
 from tests.waiting import until
@@ -58,7 +58,7 @@ class Firewall:
 
 @pytest.fixture
 async def firewall(workers: WebWorkers, monkeypatch):
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", False)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", False)
     firewall = Firewall(free_port())
     server = await asyncio.start_server(firewall.accept, "127.0.0.1", firewall.port)
     ports = {"peer_port": firewall.target_port, "advertise_port": firewall.port}
@@ -71,6 +71,10 @@ async def firewall(workers: WebWorkers, monkeypatch):
     server.close()
     for task in firewall.tasks:
         task.cancel()
+
+
+def is_silent(workers):
+    return workers["b"].peers.health.is_silent(workers["b"].router.owner("x").address)
 
 
 def unreachable_from_b(workers):
@@ -112,17 +116,16 @@ async def test_a_worker_that_is_silent_for_a_while_keeps_its_link_and_its_reques
     assert link._opened == 2  # the held request has not entered the link
     firewall.repair()
     assert await asyncio.gather(sent, held) == ["a", "a"]
-    await until(lambda: not workers["b"]._health._probes)
+    await until(lambda: not workers["b"]._repair._probes)
     assert workers["b"].link_to_owner("x") is link
     assert not unreachable_from_b(workers)
     assert "peer_link_replaced" not in caplog.text
 
 
 async def test_requests_to_a_silent_worker_end_when_their_key_moves(workers, firewall, caplog):
-    link = workers["b"].link_to_owner("x")
     firewall.block()
     sent = asyncio.create_task(workers.get("/k/x", via="b"))
-    await until(lambda: link.is_silent)
+    await until(lambda: is_silent(workers))
     held = asyncio.create_task(workers.who_serves("/k/x", via="b"))
     await workers.begin_handoff("x", to="b")
     assert (await sent).status == 502
@@ -134,11 +137,10 @@ async def test_a_ping_of_the_owner_does_not_end_its_silence(workers, firewall):
     """An owner pings a link on which nothing arrives, and a one-way block lets that through."""
     link = workers["b"].link_to_owner("x")
     firewall.block()
-    await until(lambda: link.is_silent)
-    (wire,) = workers["b"].peers.wires.values()
-    wire.data_received(bytes(4))
-    workers["b"]._health.tick(workers["b"].name, is_member=True, is_cut_off=False)
-    assert link.is_silent
+    await until(lambda: is_silent(workers))
+    link._send_batch.__self__.data_received(bytes(4))
+    workers["b"].peers.health.tick()
+    assert is_silent(workers)
     assert unreachable_from_b(workers) == [executor_name("a")]
 
 
@@ -148,7 +150,7 @@ async def test_a_worker_that_is_cut_off_fails_requests_instead_of_holding_them(
     link = workers["b"].link_to_owner("x")
     firewall.block()
     sent = asyncio.create_task(workers.get("/k/x", via="b"))
-    await until(lambda: link.is_silent)
+    await until(lambda: is_silent(workers))
     monkeypatch.setattr(type(workers["b"]), "is_cut_off", True)
     assert (await workers.get("/k/x", via="b")).status == 503
     assert (await sent).status == 502
@@ -159,7 +161,7 @@ async def test_a_worker_that_is_cut_off_fails_requests_instead_of_holding_them(
 async def test_workers_of_other_machines_are_checked_without_requests(
     workers: WebWorkers, monkeypatch, caplog
 ):
-    monkeypatch.setattr(peers, "HAS_UNIX_LINKS", False)
+    monkeypatch.setattr(unix, "HAS_UNIX_LINKS", False)
     firewall = Firewall(free_port())
     ports = {"peer_port": firewall.target_port, "advertise_port": firewall.port}
     await workers.start("a", advertise_host="127.0.0.2", **ports)

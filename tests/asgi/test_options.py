@@ -15,7 +15,7 @@ from fastapi import FastAPI
 
 from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.addresses import PeerAddress, read_address
+from shard_coordinator.asgi.link.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.connection import Access
 from tests.client.transports import url_without_server

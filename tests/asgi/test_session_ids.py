@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from shard_coordinator.asgi import ShardMiddleware, Sticky
-from shard_coordinator.asgi.sticky import SessionId
+from shard_coordinator.asgi.sessions.sticky import SessionId
 
 TAG, OTHER_TAG = "0123456789abcdef", "f" * 16
 BY_COOKIE, BY_HEADER = Sticky(cookie="sid"), Sticky(header="X-Session")

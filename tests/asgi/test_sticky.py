@@ -22,7 +22,7 @@ import pytest
 from litestar.middleware import DefineMiddleware
 
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.sessions import Load
+from shard_coordinator.asgi.sessions.placement import Load
 from tests.asgi.sticky_sessions import (
     BY_COOKIE,
     BY_HEADER,
@@ -48,7 +48,7 @@ def test_a_new_session_costs_more_with_more_sessions_and_most_on_a_nearly_full_c
 @pytest.fixture(autouse=True)
 def long_timeout_for_load_requests(monkeypatch):
     """Keep a slow test machine from making a worker report its load too late to get sessions."""
-    monkeypatch.setattr("shard_coordinator.asgi.sessions._SURVEY_TIMEOUT_S", 20.0)
+    monkeypatch.setattr("shard_coordinator.asgi.sessions.placement._SURVEY_TIMEOUT_S", 20.0)
 
 
 def fix_cpu_use(worker, *, cores):

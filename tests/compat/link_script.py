@@ -13,8 +13,8 @@ import aiohttp
 import msgspec
 
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward
-from shard_coordinator.asgi.link import WINDOW_BYTES, Kind
-from shard_coordinator.asgi.old_link import WebSocketLink as Link
+from shard_coordinator.asgi.link.channels import WINDOW_BYTES, Kind
+from shard_coordinator.asgi.link.old_link import WebSocketLink as Link
 
 SHARD_KEY = "zürich"
 SCOPE = {

@@ -9,11 +9,13 @@ import socket
 
 import msgspec
 
-from shard_coordinator.asgi import peers, readiness
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward, portable_scope
-from shard_coordinator.asgi.identity import Credentials, Purpose, fingerprint_of
-from shard_coordinator.asgi.link import Kind
-from shard_coordinator.asgi.wire import Wire
+from shard_coordinator.asgi.link import unix
+from shard_coordinator.asgi.link.addresses import WorkerAddress
+from shard_coordinator.asgi.link.channels import Kind
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.link.identity import Credentials, Purpose
+from shard_coordinator.asgi.link.wire import PROTOCOL, Wire
 from tests.compat.link_script import EXCHANGES, SCOPE, SHARD_KEY
 
 SOCKET_EXCHANGES = EXCHANGES | {
@@ -32,11 +34,12 @@ SOCKET_EXCHANGES = EXCHANGES | {
 def link_names():
     """Return the names by which two workers find, authenticate and question each other."""
     address = Credentials().address("10.0.0.1", 7000)
+    fingerprint = WorkerAddress.parse(address).fingerprint
     return {
-        "alpn": peers._PROTOCOL,
-        "socket": peers._socket_name(address).replace(fingerprint_of(address).hex(), "FINGERPRINT"),
+        "alpn": PROTOCOL,
+        "socket": unix.socket_name(address).replace(fingerprint.hex(), "FINGERPRINT"),
         "proof_purposes": {purpose.name: purpose.value for purpose in Purpose},
-        "lease_question": readiness.HAS_LEASE,
+        "lease_question": Control.HAS_LEASE,
     }
 
 

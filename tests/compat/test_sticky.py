@@ -9,8 +9,10 @@ import re
 import msgspec
 import pytest
 
-from shard_coordinator.asgi import Sticky, sessions
-from shard_coordinator.asgi.sticky import SessionId, tag_of
+from shard_coordinator.asgi import Sticky
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.sessions.placement import Load
+from shard_coordinator.asgi.sessions.sticky import SessionId, tag_of
 from tests.compat.compare import lost_or_changed_values
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys
 
@@ -63,6 +65,6 @@ async def test_clients_get_the_ids_that_the_release_reads(version, name):
 @pytest.mark.parametrize("version", STICKY)
 def test_sessions_and_loads_keep_their_names_on_the_link(version):
     recorded = STICKY[version]
-    assert recorded["link_keys"] == [sessions.NEW, sessions.EXISTING, sessions.LOAD]
-    load = msgspec.to_builtins(sessions.Load(**recorded["load"]))
+    assert recorded["link_keys"] == [Control.NEW_SESSION, Control.EXISTING_SESSION, Control.LOAD]
+    load = msgspec.to_builtins(Load(**recorded["load"]))
     assert lost_or_changed_values(recorded["load"], load) == []

@@ -17,6 +17,6 @@ if find_spec("cryptography") is None:
 from shard_coordinator.asgi.keys import Request
 from shard_coordinator.asgi.middleware import ShardMiddleware
 from shard_coordinator.asgi.rejection import Reject
-from shard_coordinator.asgi.sticky import Sticky
+from shard_coordinator.asgi.sessions.sticky import Sticky
 
 __all__ = ["Reject", "Request", "ShardMiddleware", "Sticky"]

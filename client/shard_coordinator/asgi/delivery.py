@@ -15,6 +15,7 @@ from typing import Final
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.keys import is_valid_key
+from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
@@ -23,11 +24,11 @@ from shard_coordinator.asgi.forwarding import (
     has_small_body,
     portable_scope,
 )
-from shard_coordinator.asgi.link import Link
+from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.responses import respond
-from shard_coordinator.asgi.sessions import Forward
-from shard_coordinator.asgi.sticky import SessionId
+from shard_coordinator.asgi.sessions.placement import Forward
+from shard_coordinator.asgi.sessions.sticky import SessionId
 from shard_coordinator.asgi.worker import Worker
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard
@@ -56,7 +57,7 @@ class Delivery:
         self._has_checked_order = not check_order
         self._waiting = 0
         self._looked_up: Final[set[str]] = set()
-        self._logged_at: Final[dict[str, float]] = {}  # by template
+        self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
 
     async def deliver(
         self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
@@ -189,7 +190,7 @@ class Delivery:
             return "parked", 503, "The shard is parked."
         if self._is_full or isinstance(error, errors.RateLimited):
             cause = "overloaded"
-        elif _owner_address(worker, key) in worker.peers.failures:
+        elif worker.peers.health.is_failing(_owner_address(worker, key)):
             cause = "unreachable"
         else:
             cause = "outage" if worker.is_in_outage else "timeout"
@@ -227,8 +228,7 @@ class Delivery:
 
     def warn(self, template: str, *values: object) -> None:
         """Log a problem with a request, unless another of its kind was just logged."""
-        if (now := lease_now_s()) - self._logged_at.get(template, -math.inf) >= _LOG_INTERVAL_S:
-            self._logged_at[template] = now
+        if self._log_throttle.allows(lease_now_s(), template):
             _log.warning(template, *values)
 
 
@@ -257,9 +257,9 @@ def _owner_address(worker: Worker, key: str | SessionId) -> str:
 def _is_futile(worker: Worker, key: str | SessionId) -> bool:
     """Whether waiting cannot help, because the shard can get no other owner."""
     address = _owner_address(worker, key)
-    if worker.is_cut_off and address in worker.peers.failures:
+    if worker.is_cut_off and worker.peers.health.is_failing(address):
         return True  # the client's next attempt will reach a worker that is ready
-    if worker.peers.is_silent(address):
+    if worker.peers.health.is_silent(address):
         return False  # its owner may only be busy
     # A successor may be waiting for this process to exit, as with `--reload`.
     return worker.is_in_outage or worker.has_no_successor

@@ -10,9 +10,9 @@ from typing import Any, Final
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.activity import Activity, Use
 from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.daphne import break_off
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
+from shard_coordinator.asgi.servers.daphne import break_off
 from shard_coordinator.executor.work import CLEANUP_S
 from shard_coordinator.load import Busy
 

@@ -4,9 +4,9 @@ import asyncio
 import functools
 from typing import Any, Final
 
-from shard_coordinator.asgi.daphne import break_off
 from shard_coordinator.asgi.exchange import LONG_POLL, OpenRequests
-from shard_coordinator.asgi.link import Channel, Kind, Link
+from shard_coordinator.asgi.link.channels import Channel, Kind, Link
+from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
 from shard_coordinator.asgi.messages import (
     SERVICE_RESTART,
     STORED_KEY,
@@ -16,7 +16,7 @@ from shard_coordinator.asgi.messages import (
     Scope,
     Send,
 )
-from shard_coordinator.asgi.portable import plain_items, rebuild_error
+from shard_coordinator.asgi.servers.daphne import break_off
 from shard_coordinator.errors import Misdirected
 
 _SCOPE_KEYS: Final = {

@@ -8,12 +8,12 @@ from typing import Any, Final, Protocol
 from shard_coordinator import errors
 from shard_coordinator.asgi.exchange import ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest
-from shard_coordinator.asgi.link import Channel, Kind
+from shard_coordinator.asgi.link.channels import Channel, Kind
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.link.portable import describe_error
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
-from shard_coordinator.asgi.portable import describe_error
-from shard_coordinator.asgi.readiness import HAS_LEASE
-from shard_coordinator.asgi.sessions import EXISTING, LOAD, NEW, Sessions
+from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import Switchboard
@@ -21,7 +21,7 @@ from shard_coordinator.switchboard import Switchboard
 _log: Final = logging.getLogger("client.asgi")
 
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
-_NOT_SHARDS: Final = frozenset({NEW, EXISTING, LOAD, HAS_LEASE})
+_NOT_SHARDS: Final = frozenset(Control)
 # The frames that end a channel.
 _NOT_HERE: Final = Kind.REJECT, "the shard is not running there"
 _EXITED: Final = Kind.ABORT, "the owner exited"
@@ -60,13 +60,13 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
                 outcome = _EXITED
                 await shards.serve(shard, worker.app, scope, request.receive, channel.send)
                 outcome = _DONE
-        elif key == HAS_LEASE:
+        elif key == Control.HAS_LEASE:
             outcome = Kind.END, worker.is_connected
         else:
             await shards.wait_for_turn()
-            if not worker.sessions.admit(key):
+            if not worker.sessions.admit(Control(key)):
                 return
-            if key == LOAD:
+            if key == Control.LOAD:
                 outcome = Kind.END, worker.sessions.load
                 return
             outcome = _EXITED

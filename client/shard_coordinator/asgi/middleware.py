@@ -10,16 +10,10 @@ from typing import Any, Final, Unpack
 
 from shard_coordinator._support.callbacks import is_async
 from shard_coordinator._support.keys import Key, is_valid_key
-from shard_coordinator.asgi.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.always import read_always
 from shard_coordinator.asgi.cors import is_preflight
 from shard_coordinator.asgi.delivery import INVALID_KEY, TEST_ADVICE, Delivery, is_test_client
 from shard_coordinator.asgi.exchange import LONG_POLL
-from shard_coordinator.asgi.frameworks import (
-    find_litestar,
-    is_outermost_in_starlette,
-    share_lifespan,
-)
 from shard_coordinator.asgi.keys import (
     BodyTooLargeError,
     ClientLeftError,
@@ -29,9 +23,8 @@ from shard_coordinator.asgi.keys import (
     read_key_async,
     route_path,
 )
-from shard_coordinator.asgi.lifespan import Lifespan
 from shard_coordinator.asgi.limits import TimeLimits
-from shard_coordinator.asgi.listeners import find_listeners
+from shard_coordinator.asgi.link.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.local import LocalShards, StateGenerator
 from shard_coordinator.asgi.messages import (
     STORED_KEY,
@@ -44,8 +37,15 @@ from shard_coordinator.asgi.messages import (
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.responses import respond
-from shard_coordinator.asgi.signals import exits_only_by_signal
-from shard_coordinator.asgi.sticky import SessionId, Sticky
+from shard_coordinator.asgi.servers.frameworks import (
+    find_litestar,
+    is_outermost_in_starlette,
+    share_lifespan,
+)
+from shard_coordinator.asgi.servers.lifespan import Lifespan
+from shard_coordinator.asgi.servers.listeners import find_listeners
+from shard_coordinator.asgi.servers.signals import exits_only_by_signal
+from shard_coordinator.asgi.sessions.sticky import SessionId, Sticky
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX

@@ -10,10 +10,10 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from shard_coordinator.asgi.peers import PeerClient
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.router import Router
 
-HAS_LEASE: Final = "\0lease"  # takes the place of the shard key on a link
 _ASKED_MAX: Final = 8
 _TIMEOUT_S: Final = 1.0
 
@@ -31,6 +31,6 @@ async def compare_with_peers(
     others = list({row.address for name, row in rows if name != own_name} - peers.departed)
     asked = random.sample(others, min(len(others), _ASKED_MAX))
     responses = await asyncio.gather(
-        *(peers.ask(address, own_name, HAS_LEASE, _TIMEOUT_S) for address in asked)
+        *(peers.ask(address, own_name, Control.HAS_LEASE, _TIMEOUT_S) for address in asked)
     )
     return is_worse_off(responses, unreachable, len(others) + 1)

@@ -2,11 +2,11 @@
 
 import contextlib
 import logging
-import math
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any, Final, Self
 
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import STORED_KEY, App, Receive, Scope, Send
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
@@ -39,7 +39,7 @@ class StoredKeys:
         self._read_key: Final = read_key
         self._shard_count: Final = shard_count
         self._always: Final = always
-        self._logged_at = -math.inf
+        self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
         self.counts: Final = RequestCounts()
         self.memory: Final = stored.memory
 
@@ -80,8 +80,7 @@ class StoredKeys:
         if (rejection := as_rejection(error)) is not None:
             await respond_rejected(app, scope, send, rejection)
             return
-        if (now := lease_now_s()) - self._logged_at >= _LOG_INTERVAL_S:
-            self._logged_at = now
+        if self._log_throttle.allows(lease_now_s()):
             _log.error("key_not_available path=%r", scope["path"], exc_info=error)
         self.counts.errors["store"] += 1
         await respond(app, scope, send, 503, "The key's state is unavailable.")

@@ -21,21 +21,23 @@ from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.endpoints import LOCAL, parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
-from shard_coordinator.asgi.addresses import PeerAddress
 from shard_coordinator.asgi.always import keep_running, start_all
 from shard_coordinator.asgi.exchange import OpenRequests
-from shard_coordinator.asgi.health import TICK_S, PeerHealth
-from shard_coordinator.asgi.identity import Credentials, WorkerNumber, local_ip, private_folder
 from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.limits import TimeLimits
-from shard_coordinator.asgi.link import Link
-from shard_coordinator.asgi.listeners import Listener, find_listeners
+from shard_coordinator.asgi.link.addresses import PeerAddress
+from shard_coordinator.asgi.link.channels import Link
+from shard_coordinator.asgi.link.health import TICK_S
+from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber, local_ip, private_folder
+from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.asgi.link.repair import LinkRepair
+from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
-from shard_coordinator.asgi.peers import PeerClient, PeerServer
 from shard_coordinator.asgi.readiness import compare_with_peers
-from shard_coordinator.asgi.sessions import Sessions
-from shard_coordinator.asgi.signals import ExitSignals
+from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
+from shard_coordinator.asgi.servers.signals import ExitSignals
+from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
@@ -97,7 +99,7 @@ class Worker:
         )
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
         self.peers: Final = PeerClient(self._credentials)
-        self._health: Final = PeerHealth(self.router, self.peers)
+        self._repair: Final = LinkRepair(self.router, self.peers)
         self.sessions = Sessions(self, self.router, self.peers, OpenRequests(app, self.counts))
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
@@ -111,7 +113,7 @@ class Worker:
         self._should_leave: Final = asyncio.Event()
         self._resources: Final = contextlib.AsyncExitStack()
         self._resources.push_async_callback(self.peers.close)
-        self._resources.push_async_callback(self._health.close)
+        self._resources.push_async_callback(self._repair.close)
         self._signals: Final = ExitSignals(self._leave, has_lifespan="type" in lifespan)
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -267,7 +269,8 @@ class Worker:
         while True:
             await asyncio.sleep(TICK_S)
             self._ticks_without_lease = 0 if self.is_connected else self._ticks_without_lease + 1
-            self._health.tick(self.name, is_member=self._is_member, is_cut_off=self.is_cut_off)
+            self.peers.health.tick()
+            self._repair.tick(self.name, is_member=self._is_member, is_cut_off=self.is_cut_off)
             self.shards.observe_threads()
             has_timeout = self.executor is None or self.executor.idle_timeout_s is not None
             if not has_timeout and not self._settings.has_bounded_keys:
@@ -284,7 +287,7 @@ class Worker:
         while True:
             await asyncio.sleep(_RETRY_S)
             self._is_worse_off = self._lease_state in _WITHOUT_LEASE and await compare_with_peers(
-                self.router, self.peers, self.name, len(self._health.unreachable())
+                self.router, self.peers, self.name, len(self._repair.unreachable())
             )
 
     def _traffic(self) -> Traffic:
@@ -296,13 +299,12 @@ class Worker:
             wait_s=counts.wait_s,
             keys=keys,
             unsaved_s=unsaved_s,
-            unreachable=self._health.unreachable(),
+            unreachable=self._repair.unreachable(),
         )
 
     async def _run(self) -> None:
-        server = PeerServer(
-            self._credentials, self.router, functools.partial(serve_forwarded, self)
-        )
+        serve = functools.partial(serve_forwarded, self)
+        server = PeerServer(self._credentials, self.router, self.peers.health, serve)
         self._spawn(self._tick())
         self._spawn(self._compare_while_without_lease())
         try:

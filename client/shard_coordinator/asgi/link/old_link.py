@@ -12,8 +12,8 @@ import aiohttp
 from aiohttp import web
 
 from shard_coordinator._support.forks import close_in_children
-from shard_coordinator.asgi.identity import fingerprint_of
-from shard_coordinator.asgi.link import Link, OnOpen
+from shard_coordinator.asgi.link.addresses import WorkerAddress
+from shard_coordinator.asgi.link.channels import Link, OnOpen
 
 _PATH: Final = "/v1/link"
 # aiohttp waits half of this for a pong, so only a pause longer than the default lease ends a link.
@@ -96,11 +96,12 @@ async def run_old_link(
     address: str, name: str, proof: str, on_connected: Callable[[Link], object]
 ) -> None:
     """Connect to an older worker, and exchange batches until the connection ends."""
+    target = WorkerAddress.parse(address)
     async with aiohttp.ClientSession() as session:
         try:
             socket = await session.ws_connect(
-                address.partition("#")[0] + _PATH,
-                ssl=aiohttp.Fingerprint(fingerprint_of(address)),
+                f"wss://{target.endpoint}{_PATH}",
+                ssl=aiohttp.Fingerprint(target.fingerprint),
                 headers={"X-Worker": name, "X-Worker-Proof": proof},
                 heartbeat=_PING_INTERVAL_S,
                 max_msg_size=0,

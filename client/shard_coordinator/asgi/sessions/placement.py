@@ -14,15 +14,10 @@ from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.exchange import OpenRequests
-from shard_coordinator.asgi.peers import PeerClient
-from shard_coordinator.asgi.sticky import SessionId, tag_of
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.asgi.sessions.sticky import SessionId, tag_of
 from shard_coordinator.router import Router
-
-# These take the place of the shard key on a link. No shard can have such a key, so a worker that
-# has no sessions, or is too old for them, rejects the request.
-NEW: Final = "\0new"
-EXISTING: Final = "\0existing"
-LOAD: Final = "\0load"
 
 Forward = Callable[[str, str], Awaitable[None]]
 """Forwards the request, given the worker's address and the key for the link."""
@@ -97,12 +92,12 @@ class Sessions:
         """The load of this worker."""
         return Load(self._own.sessions + len(self.requests), self._own.cpu)
 
-    def admit(self, kind: str) -> bool:
+    def admit(self, kind: Control) -> bool:
         """Return whether this worker takes a request of this kind, and count a new session."""
-        if kind == EXISTING:
+        if kind == Control.EXISTING_SESSION:
             return bool(self.address)
         is_admitted = self._takes_new_sessions
-        if is_admitted and kind == NEW:
+        if is_admitted and kind == Control.NEW_SESSION:
             self._own.sessions += 1
         return is_admitted
 
@@ -127,7 +122,7 @@ class Sessions:
             address = self.find(session)
         if address is not None:
             with contextlib.suppress(errors.Misdirected):
-                return await self._send(session, address, EXISTING, forward)
+                return await self._send(session, address, Control.EXISTING_SESSION, forward)
             # Only the coordinator can tell a worker that is gone from one that is slow.
             await self._router.refresh()
             if self.find(session) == address:
@@ -137,12 +132,14 @@ class Sessions:
             if address in self._loads:
                 self._loads[address].sessions += 1
             try:
-                return await self._send(session, address, NEW, forward)
+                return await self._send(session, address, Control.NEW_SESSION, forward)
             except errors.Misdirected:
                 self._loads.pop(address, None)
         raise errors.Unassigned("no worker takes new sessions")
 
-    async def _send(self, session: SessionId, address: str, kind: str, forward: Forward) -> bool:
+    async def _send(
+        self, session: SessionId, address: str, kind: Control, forward: Forward
+    ) -> bool:
         is_here = address == self.address
         if is_here and not self.admit(kind):
             raise errors.Misdirected("this worker takes no new sessions")
@@ -197,5 +194,5 @@ class Sessions:
             self._router.refresh()  # drops the workers that have left
 
     async def _ask_for_load(self, address: str) -> Load | None:
-        load = await self._peers.ask(address, self._worker.name, LOAD, _SURVEY_TIMEOUT_S)
+        load = await self._peers.ask(address, self._worker.name, Control.LOAD, _SURVEY_TIMEOUT_S)
         return None if load is None else Load(load["sessions"], load["cpu"])

@@ -1,13 +1,64 @@
 """Where a worker opens its private port, and which address it gives to the others."""
 
+import base64
+import functools
 import ipaddress
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import urlsplit
 
 _PORT_MAX: Final = 65535
 _HOST_NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*\.?", re.ASCII)
+_FINGERPRINT_BYTES: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerAddress:
+    """What a worker registers as its address: `wss://HOST:PORT#FINGERPRINT`."""
+
+    host: str
+    port: int
+    fingerprint: bytes  # the SHA-256 digest of its certificate
+
+    @staticmethod
+    @functools.lru_cache(maxsize=1024)
+    def parse(text: str) -> "WorkerAddress":
+        """Read a registered address. Raises ValueError."""
+        url = urlsplit(text)
+        if url.scheme == "wss":
+            fingerprint = base64.urlsafe_b64decode(f"{url.fragment}==")
+            if len(fingerprint) == _FINGERPRINT_BYTES:
+                return WorkerAddress(url.hostname or "", url.port or 0, fingerprint)
+        raise ValueError("that executor does not use ShardMiddleware; give it another namespace")
+
+    @property
+    def endpoint(self) -> str:
+        """The host and the port, as in a URL."""
+        if ":" in self.host:
+            return f"[{self.host}]:{self.port}"
+        return f"{self.host}:{self.port}"
+
+    def __str__(self) -> str:
+        fingerprint = base64.urlsafe_b64encode(self.fingerprint).decode().rstrip("=")
+        return f"wss://{self.endpoint}#{fingerprint}"
+
+
+def host_of(address: str) -> str | None:
+    """Return the host of an executor's address, or None if it is not a web worker."""
+    try:
+        return WorkerAddress.parse(address).host
+    except ValueError:
+        return None
+
+
+def endpoint_of(address: str) -> str:
+    """Return an executor's address as the log shows it."""
+    try:
+        return WorkerAddress.parse(address).endpoint
+    except ValueError:
+        return address
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ import contextlib
 import socket
 from typing import Any, Final
 
-from shard_coordinator.asgi.listeners import open_sockets
 from shard_coordinator.asgi.messages import Scope
-from shard_coordinator.asgi.signals import exits_only_by_signal
+from shard_coordinator.asgi.servers.listeners import open_sockets
+from shard_coordinator.asgi.servers.signals import exits_only_by_signal
 
 _due: Final[set[tuple[Any, ...]]] = set()  # the addresses of both ends of each connection
 

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from shard_coordinator._support.endpoints import LOCAL
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator.asgi.link.addresses import WorkerAddress
 from shard_coordinator.transport import is_in_process
 
 _WORKERS_MAX: Final = 4096
@@ -164,8 +165,7 @@ class Credentials:
 
     def address(self, host: str, port: int) -> str:
         """Return the address to register."""
-        host = f"[{host}]" if ":" in host else host
-        return f"wss://{host}:{port}#{_encode(self._fingerprint)}"
+        return str(WorkerAddress(host, port, self._fingerprint))
 
     def server_context(self) -> ssl.SSLContext:
         """Return the TLS context of the private port."""
@@ -183,14 +183,15 @@ class Credentials:
 
     def proof_for(self, address: str, purpose: Purpose = Purpose.TLS_CALL) -> str:
         """Return a proof of this worker's identity that only the worker at `address` accepts."""
-        return _encode(self._key.sign(purpose.value + fingerprint_of(address)) + self._der)
+        signature = self._key.sign(purpose.value + WorkerAddress.parse(address).fingerprint)
+        return _encode(signature + self._der)
 
     def accepts(self, proof: str, address: str, purpose: Purpose = Purpose.TLS_CALL) -> bool:
         """Whether the worker that registered `address` made the proof for this worker."""
         try:
             data = _decode(proof)
             signature, der = data[:64], data[64:]
-            if hashlib.sha256(der).digest() != fingerprint_of(address):
+            if hashlib.sha256(der).digest() != WorkerAddress.parse(address).fingerprint:
                 return False
             key = x509.load_der_x509_certificate(der).public_key()
             if not isinstance(key, Ed25519PublicKey):
@@ -199,14 +200,6 @@ class Credentials:
         except (ValueError, InvalidSignature):
             return False
         return True
-
-
-def fingerprint_of(address: str) -> bytes:
-    """Return the certificate's SHA-256 digest from a worker's address. Raises ValueError."""
-    fingerprint = _decode(address.partition("#")[2])
-    if not address.startswith("wss://") or len(fingerprint) != 32:
-        raise ValueError("that executor does not use ShardMiddleware; give it another namespace")
-    return fingerprint
 
 
 def _encode(data: bytes) -> str:

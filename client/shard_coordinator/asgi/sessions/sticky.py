@@ -7,10 +7,10 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from shard_coordinator.asgi import caching
-from shard_coordinator.asgi.caching import Headers
 from shard_coordinator.asgi.messages import Message, Scope, Send
-from shard_coordinator.asgi.routing_cookie import CookieAttributes, RoutingCookie
+from shard_coordinator.asgi.sessions import caching
+from shard_coordinator.asgi.sessions.caching import Headers
+from shard_coordinator.asgi.sessions.routing_cookie import CookieAttributes, RoutingCookie
 
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 # Clients return ids to later versions, so this format cannot change. A cookie may be in quotes.

@@ -11,15 +11,12 @@ from typing import Any, Final, cast
 import msgspec
 
 from shard_coordinator._support.forks import close_in_children
-from shard_coordinator.asgi.link import EMPTY_BATCH, Link, OnOpen
+from shard_coordinator.asgi.link.channels import EMPTY_BATCH, Link, OnOpen
 
+PROTOCOL: Final = "shard-link/2"  # for ALPN; workers before 0.4.0 name none
+CONNECT_TIMEOUT_S: Final = 3.0  # including the handshake
 _HANDSHAKE_BYTES_MAX: Final = 4096
 _PING: Final = bytes(4)  # the length of an empty message
-# Checks are counted, not timed, so that a pause of this process does not end its links. The other
-# worker may be silent for longer than the default lease.
-_CHECK_INTERVAL_S: Final = 5.0
-_SILENT_CHECKS_UNTIL_PING: Final = 3
-_SILENT_CHECKS_MAX: Final = 5
 _CLOSE_TIMEOUT_S: Final = 0.5
 _BACKLOG_RESPONSE_S: Final = 0.5
 
@@ -37,10 +34,16 @@ class Wire(asyncio.Protocol):
         self._is_closed: Final = asyncio.Event()
         self.link: Link | None = None
         self._buffer = bytearray()
-        self._silent_checks = 0
-        self.quiet_ticks = 0  # `health` counts them, and any response resets them
+        self.reads = 0
+        """How often data has arrived."""
+        self.responses = 0
+        """The same without pings, which the other worker also sends if nothing reaches it."""
         self._responded_at = -math.inf
-        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_to_older_worker(self) -> bool:
+        """Whether the other end knows only the link of `old_link`."""
+        return self.tls is not None and self.tls.selected_alpn_protocol() != PROTOCOL
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep forked children from hiding this worker's crash by holding the socket open."""
@@ -54,8 +57,6 @@ class Wire(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the protocol's name
         """End the link, and with it all its requests."""
         self._is_closed.set()
-        if self._timer is not None:
-            self._timer.cancel()
         if self.link is not None:
             self.link.end()
         elif not self._handshake.done():
@@ -63,9 +64,9 @@ class Wire(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete message on."""
-        self._silent_checks = 0
-        if data != _PING:  # the other worker also pings if nothing from here reaches it
-            self.quiet_ticks = 0
+        self.reads += 1
+        if data != _PING:
+            self.responses += 1
         if self.link and not self._buffer and len(data) - 4 == int.from_bytes(data[:4]) > 0:
             self._receive(self.link, data[4:])  # the usual case
             return
@@ -116,20 +117,10 @@ class Wire(asyncio.Protocol):
     def open_link(self, on_open: OnOpen | None = None) -> Link:
         """End the handshake, and return the link that uses this connection."""
         self.link = Link(self.write, on_open)
-        self._check_silence()
         self.data_received(b"")
         if self._is_closed.is_set():
             self.connection_lost(None)
         return self.link
-
-    def _check_silence(self) -> None:
-        if self._silent_checks >= _SILENT_CHECKS_MAX:
-            self.transport.abort()
-            return
-        if self._silent_checks == _SILENT_CHECKS_UNTIL_PING:
-            self.ping()
-        self._silent_checks += 1
-        self._timer = self._loop.call_later(_CHECK_INTERVAL_S, self._check_silence)
 
     async def wait_closed(self) -> None:
         """Wait until the connection has ended."""

@@ -2,7 +2,7 @@
 
 A link sends batches, each a MessagePack list of `[channel, kind, payload]` frames. A channel is one
 request. Workers of different versions talk to each other during a deploy, so an incompatible change
-needs a new protocol name in `peers`.
+needs a new protocol name in `wire`.
 """
 
 import asyncio
@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
+from shard_coordinator.asgi.link.portable import to_builtin
 from shard_coordinator.asgi.messages import Message
-from shard_coordinator.asgi.portable import to_builtin
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
@@ -161,7 +161,6 @@ class Link:
         self.loop: Final = asyncio.get_running_loop()
         self.channels: Final[dict[int, Channel]] = {}
         self.is_open = True
-        self.is_silent = False  # see `health`
         self.has_got_goodbye = False
         self._send_batch: Final = send_batch
         self._on_open: Final = on_open

@@ -4,8 +4,13 @@ import re
 from dataclasses import dataclass, fields
 from typing import Final
 
-from shard_coordinator.asgi.caching import Fields, Headers, is_cacheable_request, is_navigation
 from shard_coordinator.asgi.messages import Scope
+from shard_coordinator.asgi.sessions.caching import (
+    Fields,
+    Headers,
+    is_cacheable_request,
+    is_navigation,
+)
 
 _PATH: Final = re.compile(r"/[!-:<-~]{0,1023}")
 _DOMAIN: Final = re.compile(r"\.?[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)

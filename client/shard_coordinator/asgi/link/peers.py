@@ -1,0 +1,169 @@
+"""Opens authenticated connections to other workers.
+
+A worker listens on a TLS port and, on Linux, on an abstract Unix socket that is named after its
+key. A caller tries the Unix socket first, because it costs less. On both, it sends its executor
+name and a proof of its identity. The owner responds with a refusal or nothing, and with its own
+proof, which takes the place of the TLS certificate on the Unix socket.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import ssl
+from collections.abc import Collection
+from typing import Any, Final
+
+from shard_coordinator._support.callbacks import cancel_tasks
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.link import unix
+from shard_coordinator.asgi.link.addresses import WorkerAddress
+from shard_coordinator.asgi.link.channels import Kind, Link
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.link.health import PeerHealth
+from shard_coordinator.asgi.link.identity import Credentials, Purpose
+from shard_coordinator.asgi.link.old_link import run_old_link
+from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
+from shard_coordinator.errors import Misdirected
+
+_log: Final = logging.getLogger("client.asgi")
+
+_ADVICE: Final = "check firewalls, and `peer_host` or `advertise_host` of that worker"
+
+
+class PeerClient:
+    """Keeps one link to each worker that this one forwards to."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials: Final = credentials
+        self._context: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # The certificate is compared with the fingerprint in the address instead.
+        self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
+        self._context.minimum_version = ssl.TLSVersion.TLSv1_3
+        self._context.set_alpn_protocols([PROTOCOL])
+        self._links: Final[dict[str, asyncio.Future[Link | str]]] = {}  # or why there is none
+        self._open: Final[dict[str, Link]] = {}
+        self._tasks: Final[set[asyncio.Task[None]]] = set()
+        self.health: Final = PeerHealth()
+        self.departed: Final[set[str]] = set()
+        """The addresses of the workers that have said goodbye."""
+
+    def open_link(self, address: str) -> Link | None:
+        """Return the link to this address if it can take a request now."""
+        link = self._open.get(address)
+        if link is None or not link.is_open or self.health.is_silent(address):
+            return None
+        return link
+
+    def connect(self, address: str, own_name: str) -> asyncio.Future[Link | str]:
+        """Begin to open a link, unless there is one. The result is the link or an error."""
+        if address not in self._links:
+            pending = self._links[address] = asyncio.get_running_loop().create_future()
+            task = asyncio.create_task(self._keep_link(address, own_name, pending))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return self._links[address]
+
+    async def link(self, address: str, own_name: str) -> Link:
+        """Return a link that can take a request. Raises `Misdirected`, as nothing was sent yet."""
+        pending = self.connect(address, own_name)
+        link = pending.result() if pending.done() else await asyncio.shield(pending)
+        if isinstance(link, str):
+            raise Misdirected(link)
+        if not link.is_open:
+            raise Misdirected("the connection was closed")
+        if self.health.is_silent(address):
+            raise Misdirected("the worker does not respond")
+        return link
+
+    async def ask(self, address: str, own_name: str, question: Control, timeout_s: float) -> Any:
+        """Send a request that is for the worker itself. Return its response, or None."""
+        with contextlib.suppress(Misdirected, TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                link = await self.link(address, own_name)
+                channel = link.open((question, {"headers": []}, None))
+                try:
+                    kind, response = await channel.get()
+                finally:
+                    channel.close(Kind.ABORT)
+                return response if kind is Kind.END else None
+        return None
+
+    async def probe(self, address: str, own_name: str) -> bool:
+        """Return whether the worker accepts a new connection to its port."""
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                wire = await self._connect_by_tls(address)
+                stack.callback(wire.abort)
+                await self._shake_hands(wire, address, own_name)
+                return True
+        return False
+
+    def forget_all_but(self, addresses: Collection[str]) -> None:
+        """Drop what is known about the workers that are no longer in the routing table."""
+        self.departed.intersection_update(addresses)
+        self.health.forget_all_but(addresses)
+
+    async def close(self) -> None:
+        """Close all links."""
+        await cancel_tasks(self._tasks)
+
+    async def _keep_link(
+        self, address: str, name: str, pending: asyncio.Future[Link | str]
+    ) -> None:
+        """Connect, set `pending`, and wait until the connection ends."""
+        failure, began_at = "this worker is exiting", lease_now_s()
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                connecting = await stack.enter_async_context(asyncio.timeout(CONNECT_TIMEOUT_S))
+
+                def set_link(link: Link) -> None:
+                    connecting.reschedule(None)
+                    self._open[address] = link
+                    self.health.note_response(address)
+                    pending.set_result(link)
+
+                wire = await unix.connect(address) or await self._connect_by_tls(address)
+                stack.push_async_callback(wire.close)
+                if wire.is_to_older_worker:
+                    wire.abort()
+                    await run_old_link(
+                        address, name, self._credentials.proof_for(address), set_link
+                    )
+                else:
+                    await self._shake_hands(wire, address, name)
+                    set_link(wire.open_link())
+                    await self.health.watch_outgoing(address, wire)
+        except (OSError, ValueError) as error:
+            cause = str(error) or f"no connection within {CONNECT_TIMEOUT_S:g} s"
+            failure = f"{type(error).__name__}: {cause}; {_ADVICE}"
+            _log.debug("peer_link_failed address=%s error=%s", address, failure)
+            if address not in self.departed:
+                since = max(began_at, lease_now_s() - CONNECT_TIMEOUT_S)
+                self.health.note_failure(address, since, failure)
+        finally:
+            del self._links[address]
+            link = self._open.pop(address, None)
+            if link is not None and link.has_got_goodbye:
+                self.departed.add(address)
+                self.health.forget(address)
+            if not pending.done():
+                pending.set_result(failure)
+
+    async def _connect_by_tls(self, address: str) -> Wire:
+        target = WorkerAddress.parse(address)
+        _, wire = await asyncio.get_running_loop().create_connection(
+            Wire, target.host, target.port, ssl=self._context
+        )
+        certificate = wire.tls and wire.tls.getpeercert(binary_form=True)
+        if hashlib.sha256(certificate or b"").digest() != target.fingerprint:
+            wire.abort()
+            raise ConnectionRefusedError("another process has the worker's port")
+        return wire
+
+    async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
+        purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
+        wire.write_handshake(name, self._credentials.proof_for(address, purpose))
+        refusal, proof = await wire.read_handshake()
+        if refusal or not self._credentials.accepts(proof, address, Purpose.RESPONSE):
+            raise ConnectionRefusedError(refusal or "another process has the worker's socket")

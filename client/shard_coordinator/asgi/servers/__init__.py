@@ -1,0 +1,1 @@
+"""Adapts the middleware to ASGI servers and frameworks: how they start, nest it and exit."""
