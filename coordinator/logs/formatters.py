@@ -12,6 +12,9 @@ from coordinator.logs.fields import Value, parse_record, quoted, without_secrets
 TRACEBACK_CHARACTERS_MAX = 16_384
 """Length limit of a traceback. Longer ones, as from deep recursion, are cut in the middle."""
 
+_PRIORITIES = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
+_DEBUG_PRIORITY = 7
+
 
 class TextFormatter(logging.Formatter):
     """Formats records as `12:00:00.123 INFO coordinator.leader event key=value`."""
@@ -55,6 +58,19 @@ class JsonFormatter(logging.Formatter):
         # Joined here because orjson writes no spaces, and operators search for `"level": "error"`.
         pairs = ", ".join(f"{_json(key)}: {_json(value)}" for key, value in fields.items())
         return f"{{{pairs}}}"
+
+
+class JournalFormatter(logging.Formatter):
+    """Puts the syslog priority before each line. journald removes it, and would assume `info`."""
+
+    def __init__(self, inner: logging.Formatter) -> None:
+        super().__init__()
+        self._inner = inner
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Prefix every line, because journald stores each line of a traceback on its own."""
+        priority = next((n for level, n in _PRIORITIES if record.levelno >= level), _DEBUG_PRIORITY)
+        return "\n".join(f"<{priority}>{line}" for line in self._inner.format(record).split("\n"))
 
 
 def _json(value: Value) -> str:
