@@ -114,6 +114,7 @@ class Node:
         )
         stats.connections = machine.connections = lambda: self._listener.count
         stats.throttled = lambda: self._listener.held_back
+        stats.limit_use = self._limit_use
         stats.has_fast_path = lambda: self._listener.has_fast_path
         self.gc_tuner = machine.gc_tuner
         stats.api_certificate_left_s = lambda: self._credentials.certificate_left_s
@@ -149,6 +150,12 @@ class Node:
                 "state_in_memory advice=%s",
                 "set storage.dir, or a restart of all nodes loses namespaces, pins and drains",
             )
+
+    def _limit_use(self) -> float:
+        return max(
+            self._listener.count / max(1, self._listener.capacity),
+            self.app[APP_CONTEXT].polls.count / self.settings.limits.watch_waiters,
+        )
 
     def _config_faults(self) -> list[str]:
         return [

@@ -1,4 +1,4 @@
-"""Measures event loop lag and sends systemd watchdog pings.
+"""Measures event loop lag, looks for lasting trouble, and sends systemd watchdog pings.
 
 Pings are sent only while both the event loop and consensus make progress. They do not depend on
 other nodes; otherwise a network partition would restart every node.
@@ -11,6 +11,7 @@ from typing import Final
 from coordinator.consensus import Status
 from coordinator.runtime.systemd import Notifier
 from coordinator.store.stats import NodeStats
+from coordinator.store.symptoms import Symptoms
 
 TICK_S: Final = 0.1
 """Interval between lag measurements, well below the election timeout."""
@@ -48,11 +49,13 @@ class Watchdog:
 
     async def _run(self) -> None:
         monotonic = self._stats.monotonic
+        symptoms = Symptoms(self._stats)
         while True:
             due = monotonic() + TICK_S
             await asyncio.sleep(TICK_S)
             now = monotonic()
             self._stats.loop_lag.observe(max(0.0, now - due))
+            symptoms.update(now)
             if self._notifier.is_enabled:
                 self.notify(now)
 

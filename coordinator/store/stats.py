@@ -34,6 +34,10 @@ class NodeStats:
     """Open API connections."""
     throttled: Callable[[], int] = int
     """Connections that are queued because their address had many rejected requests."""
+    limit_use: Callable[[], float] = float
+    """The used share of the limit on connections or on long polls, whichever is higher."""
+    warnings: list[str] = field(default_factory=list)
+    """The lasting trouble that `Symptoms` has found in these statistics."""
     api_certificate_left_s: Callable[[], float | None] = lambda: None
     """Seconds until the API certificate expires, or None without TLS."""
     has_fast_path: Callable[[], bool] = lambda: True
