@@ -369,12 +369,14 @@ def shards(
     sort: str | None,
     limit: int | None,
     page: str | None,
+    health: str | None = None,
 ) -> Call[views.ShardsPage]:
     """Get one page of shards."""
     call = read_from_leader(f"{namespace_path(namespace)}/shards", views.ShardsPage)
     return call.with_query(
         executor=executor,
         state=state and normalize_choice(state),
+        health=health and normalize_choice(health),
         sort=sort,
         limit=limit,
         page=page,

@@ -182,6 +182,10 @@ class ExecutorView(Struct, frozen=True):
     waiting: list[AwaitedWork] = []  # what its moves and its drain wait for: the 10 oldest
     cut_off: bool | None = None  # it gets no shards because of a network fault between workers
     traffic: TrafficView | None = None  # of a web worker
+    starting: int | None = None  # shards that it has not started yet
+    failing: int | None = None  # shards whose task is failing
+    restarts: int = 0  # processes of this name that ended without leaving, in the last 24 hours
+    restarted_at: str | None = None
 
 
 class ReturningExecutor(Struct, frozen=True):
@@ -264,6 +268,14 @@ class Strike(Struct, frozen=True):
     at: str
 
 
+class ShardErrorView(Struct, frozen=True):
+    """The error of a failed start or task."""
+
+    error: str = ""
+    executor: str = ""
+    at: str = ""
+
+
 class NotThere(Struct, frozen=True):
     """The reason why a shard is not moved to a given executor."""
 
@@ -319,8 +331,11 @@ class ShardView(Struct, frozen=True):
     pool: str = "default"
     memory: int | None = None
     temporary: bool = False  # whether `idle_shard_ttl_s` applies
-    # Only the leader sets this.
+    # Only the leader sets these.
     waiting: AwaitedWork | None = None  # the running work that its move waits for
+    health: str | None = None  # starting, running or failing; None if unknown or not meant to run
+    failures: int = 0  # consecutive failures of its task on the current owner
+    last_error: ShardErrorView | None = None  # it stays after the shard has recovered
 
 
 class ShardsPage(Struct, frozen=True):

@@ -57,6 +57,7 @@ class HeartbeatResult(NamedTuple):
     release_timeout_s: float
     can_hand_off: bool
     is_cut_off: bool
+    give_up: list[tuple[str, int]]
 
 
 class ConfirmedTerm(NamedTuple):
@@ -214,7 +215,7 @@ class Heartbeats:
                 state, soft, heartbeat.executor, command
             )
         if isinstance(outcome, Applied):
-            soft.reports.reset(heartbeat.executor)
+            soft.forget_reports(heartbeat.executor)
             log.info("executor_joined namespace=%s executor=%s", namespace, heartbeat.executor)
             _warn_of_shared_address(state, heartbeat)
         return outcome
@@ -298,4 +299,5 @@ def _heartbeat_result(
         can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
         or any(map(state.accepts, state.executors.values())),
         is_cut_off=heartbeat.executor in soft.cut_offs,
+        give_up=soft.tasks.to_give_up(heartbeat.executor),
     )

@@ -55,9 +55,21 @@ class ShardReports:
             )
         return isinstance(outcome, Applied)
 
-    def record_errors(self, namespace: str, errors: Iterable[tuple[str, str]]) -> None:
-        """Look for fences that are ahead of this cluster, given shard keys and callback errors."""
-        for key, error in errors:
-            epoch = fenced_epoch(error)
+    def record_start_errors(
+        self, namespace: str, executor: str, errors: Iterable[tuple[str, int, str]]
+    ) -> None:
+        """Keep the errors of failed starts for operators, given their keys, epochs and texts."""
+        if (view := self._loop.view(namespace)) is None:
+            return
+        state, soft = view
+        for key, epoch, error in errors:
+            shard = state.shards.get(key)
+            if shard and shard.epoch == epoch and executor in (shard.executor, shard.target):
+                soft.errors.record(key, executor, error, self._clock.wall_ms())
+
+    def record_fences(self, namespace: str, errors: Iterable[tuple[str, int, str]]) -> None:
+        """Look for fences that are ahead of this cluster, given keys, fence epochs and errors."""
+        for key, fence_epoch, error in errors:
+            epoch = fence_epoch or fenced_epoch(error)
             if epoch >= self._store.state.next_epoch and (view := self._loop.view(namespace)):
                 view[1].failures.record_fenced(key, epoch, self._clock.monotonic())

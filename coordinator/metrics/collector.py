@@ -18,6 +18,7 @@ from coordinator.metrics.definitions import MetricFamilies
 from coordinator.metrics.namespaces import (
     EXECUTORS_MAX,
     add_executors,
+    add_health,
     add_holds,
     add_replicated_state,
     add_soft_state,
@@ -147,6 +148,7 @@ class NodeMetrics:
         now = self._clock.monotonic()
         leader_view = add_soft_state(families, name, *view, now)
         add_holds(families, leader_view, self._clock.wall_ms())
+        add_health(families, leader_view, self._clock.wall_ms())
         listed = listed_executors(namespace, limit)
         families.add("executors_unlisted", len(namespace.executors) - len(listed), name)
         for first in range(0, len(listed), EXECUTORS_PER_BATCH):

@@ -120,6 +120,11 @@ LEADER_GAUGES: Final[Definitions] = {
         "Time since all shards were last owned or parked; 0 if they are now",
         _BY_NAMESPACE,
     ),
+    "shard_health": (
+        "Shards that are `starting`, `running` or `failing`; those of silent executors are omitted",
+        ("namespace", "health"),
+    ),
+    "start_oldest_seconds": ("Age of the oldest start that has not completed", _BY_NAMESPACE),
     "shards_unmeasured": ("Shards with no load measurement yet", _BY_NAMESPACE),
     "shards_double_owned": ("Shards that two live executors report holding", _BY_NAMESPACE),
     "shards_held_astray": (
@@ -201,8 +206,16 @@ LEADER_COUNTERS: Final[Definitions] = {
     "stops_failed": ("Stops that may not have saved the shard's state", ("namespace", "reason")),
     "work_interrupted": ("Requests and jobs cut short by a stop or a lost owner", _BY_NAMESPACE),
     "lease_expirations": ("Executors lost to lease expiry", _BY_NAMESPACE),
+    "executor_crashes": (
+        "Executors that ended without leaving, including those restarted under the same name",
+        _BY_NAMESPACE,
+    ),
+    "task_failures": ("Failures of shard tasks, each followed by a restart", _BY_NAMESPACE),
     "claims": ("Shard claims made during recovery", ("namespace", "outcome")),
-    "shards_unowned_seconds": ("Time without an owner, summed over all shards", _BY_NAMESPACE),
+    "shards_unowned_seconds": (
+        "Time without an owner, summed over all shards, from a crashed owner's last heartbeat",
+        _BY_NAMESPACE,
+    ),
 }
 
 WORKER_COUNTERS: Final[Definitions] = {

@@ -15,6 +15,7 @@ from coordinator.core.planner import BlockedReason
 from coordinator.core.planner.whatif import executors_for_load
 from coordinator.core.queries.holds import HoldKind, list_holds
 from coordinator.core.queries.pools import pool_statuses, total_needed
+from coordinator.core.queries.shard_health import namespace_health
 from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES
@@ -127,6 +128,15 @@ def add_holds(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
     )
 
 
+def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
+    """Add the shards by health, and the age of the oldest start."""
+    name, oldest_ms = view.namespace.info.name, view.soft.unstarted.oldest_ms()
+    counts = namespace_health(view.namespace, view.soft, view.now)
+    families.add_by_label("shard_health", {health.value: n for health, n in counts.items()}, name)
+    age_ms = 0 if oldest_ms is None else max(0, at_ms - oldest_ms)
+    families.add("start_oldest_seconds", age_ms / 1000, name)
+
+
 def _add_leases(
     families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState, now: float
 ) -> None:
@@ -208,6 +218,8 @@ def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now:
     families.add("shards_unowned_seconds", stats.vacant_shard_s, name)
     families.add("handoff_oldest_seconds", stats.oldest_handoff_s(now), name)
     families.add("lease_expirations", stats.expirations_total, name)
+    families.add("executor_crashes", stats.crashes_total, name)
+    families.add("task_failures", soft.tasks.failures_total, name)
     families.add_by_label("moves", stats.moves_total, name)
     families.add_by_label("shards_ended", stats.ended_total, name)
     families.add_by_label("stops_failed", stats.failed_stops_total, name)

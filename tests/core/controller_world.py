@@ -449,7 +449,7 @@ class World:
             soft.leases.close(previous.id, previous.incarnation)
         outcome = self.apply_command(join_command(self.namespace, soft, heartbeat, self.wall_ms))
         if not isinstance(outcome, commands.Refused):
-            soft.reports.reset(heartbeat.executor)
+            soft.forget_reports(heartbeat.executor)
         elif previous is not None:
             soft.leases.reopen(previous.id, previous.incarnation)
         return outcome

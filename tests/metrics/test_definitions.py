@@ -10,7 +10,7 @@ from coordinator.metrics.definitions import COUNTERS, GAUGES, HISTOGRAMS, METRIC
 
 UNITS = {"seconds", "bytes", "ratio", "cores"}
 COUNTS = {
-    "shards_waiting", "pool_executors_needed",
+    "shards_waiting", "pool_executors_needed", "shard_health",
     "raft_term", "raft_members", "raft_peers_connected", "raft_commit_index", "raft_applied_index",
     "raft_log_entries", "watch_waiters", "watch_waiters_max", "http_connections",
     "http_connections_held_back", "http_connections_max", "namespaces", "namespaces_unlisted",
@@ -56,7 +56,7 @@ def test_labels_are_a_fixed_set_without_shard_keys() -> None:
     assert labels == {
         "pool",
         "namespace", "executor", "state", "reason", "outcome", "rule", "route", "code",
-        "level", "version", "kind", "handled", "cause",
+        "level", "version", "kind", "handled", "cause", "health",
         # These are only on `workers_unreachable`, which has at most five series per namespace.
         "host", "addresses", "from_hosts",
     }  # fmt: skip

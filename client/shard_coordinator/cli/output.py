@@ -14,6 +14,7 @@ Format = Literal["table", "wide", "json", "jsonl", "name"]
 FORMATS: Final = ("table", "wide", "json", "jsonl", "name")
 _EMPTY: Final = "-"
 _GAP: Final = "  "
+_ERROR_CHARS_MAX: Final = 60
 
 Row = Mapping[str, Any]  # one decoded JSON object
 
@@ -68,6 +69,19 @@ def _status(row: Row) -> object:
     return ",".join([row.get("status", ""), *flags])
 
 
+def _count_column(field: str) -> Column:
+    """Build a column that appears once any row has a count above zero."""
+    return Column(field.upper(), lambda row: row.get(field), needs=field)
+
+
+def _last_error(row: Row) -> object:
+    """The start of the error, unless the shard runs again. `shard show` prints all of it."""
+    if not row.get("last_error") or row.get("health") == "running":
+        return None
+    text: str = row["last_error"]["error"]
+    return text if len(text) <= _ERROR_CHARS_MAX else text[: _ERROR_CHARS_MAX - 3] + "..."
+
+
 def _traffic_column(title: str, cell: Callable[[Row], object], *, wide: bool = False) -> Column:
     return Column(title, lambda row: row.get("traffic") and cell(row["traffic"]), wide, "traffic")
 
@@ -107,6 +121,9 @@ EXECUTORS: Final = TableLayout(
         field_column("load"),
         Column("USED", _utilisation),
         Column("HEARTBEAT", _seconds("heartbeat_age_s")),
+        _count_column("starting"),
+        _count_column("failing"),
+        _count_column("restarts"),
         _traffic_column("LOCAL/S", _rate("local_per_s")),
         _traffic_column("FORWARDED/S", _rate("forwarded_per_s")),
         _traffic_column("ERRORS/S", _rate("errors_per_s")),
@@ -135,6 +152,7 @@ SHARDS: Final = TableLayout(
         field_column("load"),
         field_column("pinned"),
         field_column("next"),
+        Column("HEALTH", lambda row: row.get("health"), needs="health"),
         field_column("host", wide=True),
         Column("WAITS-FOR", lambda row: (row.get("waiting") or {}).get("what"), is_wide=True),
         Column("COOLDOWN", _seconds("cooldown_left_s"), is_wide=True),
@@ -143,6 +161,7 @@ SHARDS: Final = TableLayout(
         Column("STRIKES", lambda row: len(row.get("strikes") or ()) or None, is_wide=True),
         field_column("reserved", wide=True),
         field_column("why", wide=True),
+        Column("LAST-ERROR", _last_error, needs="last_error"),
     ),
 )
 DRAINS: Final = TableLayout(

@@ -1,5 +1,6 @@
 """Routes that list, show and evict executors."""
 
+from collections.abc import Sequence
 from math import inf
 from typing import Any, Final, get_args
 
@@ -28,6 +29,8 @@ from coordinator.core.commands import Applied, EvictExecutor
 from coordinator.core.model.actions import Cordon
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Executor, ExecutorProfile, ExecutorStatus
+from coordinator.core.queries.restarts import restart_times
+from coordinator.core.queries.shard_health import Health, executor_health
 from coordinator.core.queries.status import ExecutorStats, all_executor_stats, executor_stats
 from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
@@ -51,8 +54,9 @@ async def list_executors(ctx: RequestContext[None]) -> web.Response:
     status, host = ctx.query.get("status"), ctx.query.get("host")
     now = ctx.app.clock.monotonic()
     stats = {} if soft is None else all_executor_stats(namespace, soft, now)
+    restarts = restart_times(namespace, ctx.app.clock.wall_ms())
     views = [
-        _executor_view(namespace, executor, stats.get(name), soft, now)
+        _executor_view(namespace, executor, stats.get(name), soft, now, restarts_ms=restarts[name])
         for name, executor in sorted(namespace.executors.items())
         if host in (None, executor.profile.host)
         and status in (None, shown_status(namespace, soft, executor, now))
@@ -142,7 +146,8 @@ def _registered_view(ctx: RequestContext[Any]) -> ExecutorView | None:
         return None
     soft, now = soft_state_if_leader(ctx), ctx.app.clock.monotonic()
     stats = None if soft is None else executor_stats(namespace, soft, executor.id, now)
-    return _executor_view(namespace, executor, stats, soft, now)
+    restarts = restart_times(namespace, ctx.app.clock.wall_ms())
+    return _executor_view(namespace, executor, stats, soft, now, restarts_ms=restarts[executor.id])
 
 
 def _restarting_view(ctx: RequestContext[Any]) -> ExecutorView | None:
@@ -167,10 +172,13 @@ def _executor_view(
     stats: ExecutorStats | None = None,
     soft: SoftState | None = None,
     now: float = 0.0,
+    *,
+    restarts_ms: Sequence[int] = (),
 ) -> ExecutorView:
     profile, drain = executor.profile, namespace.drain_of(executor)
     owned = namespace.owned(executor.id)
     usage = live_limits(namespace, lambda _: executor).usage[executor.id]
+    health = None if soft is None else executor_health(namespace, soft, executor.id, now)
     signals = None
     if stats and (process := stats.process):
         signals = ProcessSignals(process.cpu_cores, process.event_loop_lag_s, process.backlog)
@@ -195,6 +203,10 @@ def _executor_view(
         cut_off=executor.id in soft.cut_offs if soft else None,
         traffic=traffic_view(namespace, soft, executor.id) if soft else None,
         shards=len(owned),
+        starting=None if health is None else health[Health.STARTING],
+        failing=None if health is None else health[Health.FAILING],
+        restarts=len(restarts_ms),
+        restarted_at=timestamp(restarts_ms[-1]) if restarts_ms else None,
         releasing=sum(s.state is ShardState.RELEASING for s in namespace.outgoing(executor.id)),
         waiting=oldest(work_of_executor(namespace, soft, executor, now)),
         heartbeat_age_s=stats.heartbeat_age_s if stats else None,

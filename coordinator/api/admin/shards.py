@@ -23,6 +23,7 @@ from coordinator.api.http.query import INSTANT_PATTERN, optional_instant_ms
 from coordinator.api.schemas.shards import (
     PastOwner,
     RejectedExecutor,
+    ShardErrorView,
     ShardsResponse,
     ShardView,
     StrikeView,
@@ -30,6 +31,7 @@ from coordinator.api.schemas.shards import (
 from coordinator.core.model.ownership_history import OwnerAtTime
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
+from coordinator.core.queries.shard_health import Health, health_of
 from coordinator.core.queries.status import shard_stats
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.table import PARTS
@@ -54,6 +56,7 @@ CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
     parameters=(
         BY_EXECUTOR,
         Parameter("state", "Filter by state.", choices=tuple(map(str, ShardState))),
+        Parameter("health", "Filter by health.", choices=tuple(map(str, Health))),
         Parameter("sort", "Sort by key (default) or by descending load.", choices=("key", "load")),
         Parameter("limit", f"Page size. Default: {PAGE_DEFAULT}.", "integer", upper=PAGE_MAX),
         Parameter("page", "`next_page` from the previous response.", pattern=PAGE_PATTERN),
@@ -132,13 +135,20 @@ async def _scan(ctx: RequestContext[None]) -> AsyncIterator[list[Shard]]:
 
 def _matching(ctx: RequestContext[None], shards: Iterable[Shard | None]) -> list[Shard]:
     executor, state = ctx.query.get("executor"), ctx.query.get("state")
-    return [
+    matching = [
         shard
         for shard in shards
         if shard is not None
         and (state is None or shard.state == state)
         and (executor is None or shard.executor == executor)
     ]
+    health = ctx.query.get("health")
+    if health is None:
+        return matching
+    soft, now = soft_state_if_leader(ctx), ctx.app.clock.monotonic()
+    if soft is None:  # an empty list would say that nothing fails
+        raise ApiError("no_leader", "only the leader knows the health of shards; retry")
+    return [shard for shard in matching if health_of(ctx.namespace, soft, shard, now) == health]
 
 
 @routes.read(
@@ -194,9 +204,13 @@ def _shard_view(
 ) -> ShardView:
     stats = None if soft is None else shard_stats(soft, shard.key, now)
     owner = namespace.executors.get(shard.executor or "")
+    series = None if soft is None else soft.tasks.of_shard(shard)
     return ShardView(
         key=shard.key,
         state=shard.state,
+        health=None if soft is None else health_of(namespace, soft, shard, now),
+        failures=0 if series is None else series.count,
+        last_error=None if soft is None else _error_view(soft, shard),
         executor=shard.executor,
         host=owner.profile.host if owner else None,
         epoch=shard.epoch,
@@ -223,6 +237,13 @@ def _shard_view(
         why=shard.cause.value if shard.epoch else "",
         next_why=None if shard.next_cause is None else shard.next_cause.value,
     )
+
+
+def _error_view(soft: SoftState, shard: Shard) -> ShardErrorView | None:
+    error = soft.errors.get(shard.key)
+    if error is None:
+        return None
+    return ShardErrorView(error=error.text, executor=error.executor, at=timestamp(error.at_ms))
 
 
 def _past_owner_view(owner: OwnerAtTime, at_ms: int) -> PastOwner:

@@ -83,6 +83,9 @@ def heartbeat(ctx: BaseContext) -> Result:
     body: HeartbeatRequest = ctx.decode_body()
     _check_token_limits(app, ctx.caller, name, executor, body)
     report = _to_heartbeat(app, executor, body, ctx.received_at)
+    if body.failing:
+        fences = ((key, f.fence_epoch, "") for key, f in body.failing.items() if f.fence_epoch)
+        app.leader.shard_reports.record_fences(name, fences)
     result = app.leader.heartbeats.try_heartbeat(name, report, confirmed)
     if result is None:
         return Defer(partial(_commit_heartbeat, report, confirmed))
@@ -129,6 +132,7 @@ def _to_heartbeat(
         profile=_profile(body),
         shards=body.shards,
         starting=body.shards.keys() & body.starting if body.starting and body.shards else (),
+        failing=body.failing,
         stopping=body.stopping,
         connected=body.shards.keys() & body.connected if body.connected and body.shards else (),
         busy=body.busy,
@@ -185,6 +189,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         release_timeout_s=result.release_timeout_s,
         can_hand_off=UNSET if result.can_hand_off else False,
         is_cut_off=result.is_cut_off or UNSET,
+        give_up=[*starmap(ClaimRecord, result.give_up)] if result.give_up else UNSET,
     )
 
 
@@ -401,10 +406,12 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     _check_keys("idle", [claim.key for claim in body.idle])
     _check_keys("finished", [claim.key for claim in body.finished])
     _check_keys("failed_stops", [stop.key for stop in body.failed_stops])
+    reports, name = ctx.app.leader.shard_reports, ctx.namespace_name
     for failures in (body.failed, body.failed_stops):
-        ctx.app.leader.shard_reports.record_errors(
-            ctx.namespace_name, ((f.key, f.error) for f in failures)
-        )
+        reports.record_fences(name, ((f.key, f.fence_epoch, f.error) for f in failures))
+    if body.failed:
+        errors = ((f.key, f.epoch, f.error) for f in body.failed)
+        reports.record_start_errors(name, ctx.executor, errors)
     # First, so that whoever sees a release also sees its failure.
     are_recorded = await _record_failed_stops(ctx)
     command = Acknowledge(

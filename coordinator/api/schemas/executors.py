@@ -92,6 +92,10 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     cut_off: bool | None  #: Whether it gets no shards because of a network fault between workers.
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
     shards: int  #: Number of shards it owns.
+    starting: int | None  #: How many of them have not started; null if it is silent.
+    failing: int | None  #: How many of them have a failing task; null if it is silent.
+    restarts: int  #: How often, in the last 24 hours, a process of this name ended without leaving.
+    restarted_at: str | None  #: When the last of these ends was noticed.
     releasing: int  #: Number of shards it has been asked to stop.
     waiting: list[AwaitedWork]  #: The work that its moves and its drain wait for: the 10 oldest.
     heartbeat_age_s: float | None  #: Seconds since its last heartbeat.

@@ -9,6 +9,7 @@ from coordinator.api.schemas.data_plane import ExecutorName
 from coordinator.api.schemas.events import EventView
 from coordinator.api.schemas.executors import AwaitedWork
 from coordinator.core.model.shard import ShardState, StrikeKind
+from coordinator.core.queries.shard_health import Health
 
 
 class PinRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -49,6 +50,14 @@ class StrikeView(Struct, frozen=True, kw_only=True):
     at: str  #: When the failure happened.
 
 
+class ShardErrorView(Struct, frozen=True, kw_only=True):
+    """The error of a failed start or task."""
+
+    error: str  #: The executor's message, up to 256 characters.
+    executor: str  #: Where it happened.
+    at: str  #: When it happened.
+
+
 class RejectedExecutor(Struct, frozen=True, kw_only=True):
     """An executor that the balancer does not move a shard to."""
 
@@ -75,6 +84,11 @@ class ShardView(Struct, frozen=True, kw_only=True):
 
     key: str  #: Shard key.
     state: ShardState  #: Assignment state.
+    health: Health | None
+    """Whether its work runs. `failing` also covers a shard that waits for another attempt. Null if
+    it is parked or otherwise unassigned, if its owner is silent, and without a leader."""
+    failures: int  #: Consecutive failures of its task on the current owner.
+    last_error: ShardErrorView | None  #: The last error that this leader saw, even if it runs now.
     executor: str | None  #: The current owner.
     host: str | None  #: The owner's host.
     epoch: int  #: The fencing token. It increases each time the shard is assigned.

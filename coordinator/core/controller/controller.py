@@ -51,6 +51,7 @@ from coordinator.core.controller.required_moves import (
     plan_required_moves,
 )
 from coordinator.core.controller.strays import plan_strays
+from coordinator.core.controller.task_failures import judge_task_failures
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, Namespace
@@ -143,6 +144,7 @@ class Controller:
         soft.rollout.record_arrivals(namespace, now)
         soft.rollout.record_versions(namespace, now)
         record_start_results(namespace, soft, now)
+        judge_task_failures(namespace, soft, now)
         soft.limits.update(namespace)
         if soft.stats.ended_total and len(soft.loads) > 2 * len(namespace.shards):
             soft.forget_retired(namespace)  # constant new keys can delay the pass that does this

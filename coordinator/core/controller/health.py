@@ -29,7 +29,8 @@ def record_start_results(namespace: NamespaceState, soft: SoftState, now: float)
     available, room = open_names(namespace, soft, now), current_room(namespace)
     for key in namespace.strikes.failed:
         if not soft.failures.is_recorded(shard := namespace.shards[key]):
-            soft.failures.record_failure(shard, eligible_among(room, key, available), now)
+            choices = eligible_among(room, key, available)
+            soft.failures.record_failure(shard, choices, now, soft.tasks.given_up.get(key))
 
 
 def backed_off(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, BackoffReason]:

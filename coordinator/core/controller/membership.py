@@ -68,6 +68,10 @@ def join_command(
     verdict = NO_CRASH
     if holder and (heartbeat.predecessor_dead == holder or not namespace.owned(heartbeat.executor)):
         verdict = assess_crash(namespace, soft, heartbeat.executor, holder, heartbeat.received_at)
+        if highest_claim(heartbeat) is None:
+            _count_crash(namespace, soft, heartbeat.executor, holder, heartbeat.received_at)
+    if record is not None and record.predecessor is not None:  # it ended while it waited
+        _count_crash(namespace, soft, record.id, record.incarnation, heartbeat.received_at)
     claimed = highest_claim(heartbeat)
     is_silent = record is not None and (record.id, record.incarnation) not in soft.reports.sequences
     if claimed is not None and is_silent and replaces_stale_record(namespace, heartbeat):
@@ -82,6 +86,19 @@ def join_command(
         claimed=claimed,
         **verdict.fields(),
     )
+
+
+def _count_crash(
+    namespace: NamespaceState, soft: SoftState, executor: str, incarnation: str, now: float
+) -> None:
+    """Count an end without a deregistration. Its shards were down from its last heartbeat."""
+    record = namespace.executors[executor]
+    if record.evicted and record.incarnation == incarnation:
+        return
+    is_holder = incarnation == (record.predecessor or record.incarnation)
+    shards = len(namespace.owned(executor)) if is_holder else 0
+    down_s = soft.leases.unrenewed_for(executor, incarnation, now)
+    soft.stats.record_crash(executor, incarnation, shards * down_s)
 
 
 def record_exit(
@@ -149,6 +166,7 @@ def plan_expiries(
         if planned > room:
             break
         room -= planned
+        _count_crash(namespace, soft, executor, incarnation, now)
         if record.predecessor is None:
             cause = CloseCause.EVICTED if record.evicted else CloseCause.EXPIRED
             gone.append((record, cause))

@@ -59,11 +59,19 @@ def plan_poison(
             namespace=name,
             key=shard.key,
             strikes=len(shard.strikes),
-            note=poison_note(shard.strikes),
+            note=_park_note(soft, shard),
             at_ms=at_ms,
         )
         for shard in _to_park(namespace, soft, now)
     ]
+
+
+def _park_note(soft: SoftState, shard: Shard) -> str:
+    """The note is replicated, so it keeps the error beyond this leader's term."""
+    note, error = poison_note(shard.strikes), soft.errors.get(shard.key)
+    if error is None or shard.cause is not Cause.FAILED:
+        return note
+    return f"{note}; last error: {error.text}"
 
 
 def _plan_strike_expiry(

@@ -188,6 +188,11 @@ class EventRing:
         """Iterate over the events, oldest first."""
         return merge(self._rare, self._routine, key=attrgetter("id"))
 
+    @property
+    def rare(self) -> Iterable[Event]:
+        """The events that are not routine, oldest first."""
+        return self._rare
+
     def add(self, revision: int, events: Sequence[Event]) -> None:
         """Assign ids to the events of one commit and append them."""
         first = revision << _INDEX_BITS

@@ -28,6 +28,35 @@ class ReportedShard(Protocol):
         ...
 
 
+class ReportedFailures(Protocol):
+    """The consecutive failures of a shard's task, as listed in a heartbeat."""
+
+    @property
+    def count(self) -> int:
+        """The number of failures."""
+        ...
+
+    @property
+    def for_s(self) -> float:
+        """Seconds since the first failure."""
+        ...
+
+    @property
+    def ran_s(self) -> float:
+        """How long the last failed attempt ran."""
+        ...
+
+    @property
+    def running_s(self) -> float:
+        """How long the current attempt has run; 0 between attempts."""
+        ...
+
+    @property
+    def error(self) -> str:
+        """The last error; empty if it is omitted."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class Work:
     """Running work that a move or a drain waits for."""
@@ -82,6 +111,8 @@ class Heartbeat:
     shards: Mapping[str, ReportedShard] | None
     starting: Collection[str] = ()
     """Keys in `shards` whose start has not completed. Older kits report none."""
+    failing: Mapping[str, ReportedFailures] | None = None
+    """The recent task failures of keys in `shards`. Older kits report None."""
     stopping: Sequence[str] = ()
     """Keys whose stop is waiting for its turn or within its time, in the order of their stops."""
     connected: Collection[str] = ()

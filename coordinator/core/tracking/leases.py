@@ -19,6 +19,7 @@ class _Lease:
     """The lease of one incarnation."""
 
     deadline: float
+    renewed_at: float
     closers: list[object] = field(default_factory=list)
     """In-flight proposals that would end the lease. Any of them blocks renewal."""
 
@@ -86,11 +87,12 @@ class LeaseTracker:
         )
         deadline = self.lease_end(received_at, ttl_s)
         if lease is None:
-            self._leases[name] = _Lease(deadline)
+            self._leases[name] = _Lease(deadline, received_at)
             self._incarnations.setdefault(executor, []).append(incarnation)
             self._enqueue(deadline, name)
-        elif deadline > lease.deadline:
-            lease.deadline = deadline
+        else:
+            lease.deadline = max(lease.deadline, deadline)
+            lease.renewed_at = max(lease.renewed_at, received_at)
         length_s = ttl_s if received_at == heard_at else self._length_s(executor)
         self._shortest_s = min(self._shortest_s, length_s)
         return True
@@ -172,6 +174,11 @@ class LeaseTracker:
     def last_heard(self, executor: str) -> float | None:
         """The time of the last heartbeat, or the start of the term; None if unknown."""
         return self._heard_at.get(executor)
+
+    def unrenewed_for(self, executor: str, incarnation: str, now: float) -> float:
+        """Seconds since this incarnation's last heartbeat; 0 if it has no lease."""
+        lease = self._leases.get((executor, incarnation))
+        return 0.0 if lease is None else max(0.0, now - lease.renewed_at)
 
     def silent_for(self, executor: str, now: float) -> float | None:
         """Seconds since the executor's last heartbeat, never below 0; None if unknown."""

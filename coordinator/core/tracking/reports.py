@@ -7,6 +7,7 @@ from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.planner.model import UnusedShards
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.heartbeat import Heartbeat, ReportedShard
 from coordinator.core.tracking.loads.totals import ExecutorTotals
 from coordinator.core.tracking.loads.tracker import LoadTracker
@@ -22,7 +23,8 @@ REPORTS_PER_HORIZON: Final = 20
 class ExecutorReports:
     """What each executor last reported. Passes shard lists on to the load and stray trackers."""
 
-    def __init__(self, loads: LoadTracker, strays: StrayTracker) -> None:
+    def __init__(self, loads: LoadTracker, strays: StrayTracker, tasks: TaskFailureTracker) -> None:
+        self._tasks = tasks
         self._loads = loads
         self._strays = strays
         self.sequences: dict[tuple[str, str], int] = {}
@@ -88,11 +90,12 @@ class ExecutorReports:
         """How long the executor may omit an unchanged shard list; 0 if the leader needs it now.
 
         That is the case unless the last list matches the executor's current assignments. So claims,
-        strays, starts and a new leader never wait for a periodic report.
+        strays, starts, failing tasks and a new leader never wait for a periodic report.
         """
         info = namespace.info
         if (
             info.window is not None
+            or executor in self._tasks.executors
             or self.steady.get(executor) != namespace.assignments_revision(executor)
             or len(self.keys[executor]) != len(namespace.owned(executor))
         ):
@@ -118,9 +121,11 @@ class ExecutorReports:
         shards, owned = heartbeat.shards or {}, namespace.owned(heartbeat.executor)
         values = [held.load for held in shards.values()]
         values = self._loads.fill_idle(heartbeat.executor, shards, values, heartbeat.received_at)
-        if heartbeat.starting:  # a shard that does not serve yet is not idle
+        if heartbeat.starting or heartbeat.failing:  # a shard that does not serve is not idle
+            failing = self._tasks.failing(namespace, heartbeat.executor)
+            down = {*heartbeat.starting, *failing}
             pairs = zip(shards, values, strict=True)
-            values = [None if key in heartbeat.starting else load for key, load in pairs]
+            values = [None if key in down else load for key, load in pairs]
         if self._try_fast_path(
             namespace, heartbeat.executor, shards, values, heartbeat.received_at
         ):

@@ -20,9 +20,11 @@ from coordinator.core.tracking.claims import ClaimTracker, epoch_error, is_claim
 from coordinator.core.tracking.cut_offs import CutOffTracker
 from coordinator.core.tracking.failures.backoff import ExecutorBackoff
 from coordinator.core.tracking.failures.crashes import CrashTracker
+from coordinator.core.tracking.failures.last_errors import LastErrors
 from coordinator.core.tracking.failures.mass_failure import MassFailureTracker
 from coordinator.core.tracking.failures.parks import ParkRetries
 from coordinator.core.tracking.failures.start_failures import StartFailureTracker
+from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.handoffs import HandoffTracker
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
 from coordinator.core.tracking.leases import LeaseTracker
@@ -36,6 +38,7 @@ from coordinator.core.tracking.starts import PendingStarts
 from coordinator.core.tracking.stats import LeaderStats
 from coordinator.core.tracking.strays import StrayTracker
 from coordinator.core.tracking.traffic import TrafficTracker
+from coordinator.core.tracking.unstarted import UnstartedShards
 from coordinator.core.tracking.urgency import UrgencyTracker
 from coordinator.core.tracking.work import WorkTracker
 
@@ -80,8 +83,12 @@ class SoftState:
         self.strays = StrayTracker()
         self.rollout = RolloutTracker(self.roster, first_join_at=now, last_join_at=now)
 
+        self.tasks = TaskFailureTracker()
+        self.unstarted = UnstartedShards()
+        self.errors = LastErrors()
+
         self.loads = LoadTracker(balancer.smoothing_horizon_s, policy.heartbeat_interval_s)
-        self.reports = ExecutorReports(self.loads, self.strays)
+        self.reports = ExecutorReports(self.loads, self.strays, self.tasks)
         self.totals = self.reports.totals
         self.checkpoint = LoadCheckpointer.begin(namespace, now)
 
@@ -258,6 +265,7 @@ class SoftState:
         if namespace.info.window is not None:
             self.claims.record_report(namespace, heartbeat)
         self._record_starts(namespace, heartbeat)
+        self._record_tasks(namespace, heartbeat)
         self.reports.record(namespace, heartbeat)
         self.work.record(namespace, heartbeat)
         self.traffic.record(namespace, heartbeat)
@@ -266,7 +274,19 @@ class SoftState:
             self.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
         return True
 
+    def _record_tasks(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        self.tasks.record(namespace, heartbeat)
+        if not heartbeat.failing or heartbeat.shards is None:
+            return
+        failing = self.tasks.failing(namespace, heartbeat.executor)
+        for key, series in failing.items():
+            at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
+            self.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))
+        if failing:
+            self.backoff.prolong_probe(heartbeat.executor, heartbeat.received_at)
+
     def _record_starts(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        self.unstarted.record(namespace, heartbeat)
         if heartbeat.executor not in self.reports.keys:
             self.starts.adopt(namespace, heartbeat)
         if heartbeat.shards is not None or heartbeat.executor not in self.reports.listing:
@@ -293,9 +313,15 @@ class SoftState:
         self.leases.forget(executor, incarnation)
         self.reports.forget_incarnation(executor, incarnation)
         if executor not in self.leases:
-            self.reports.reset(executor)
+            self.forget_reports(executor)
             self.work.forget(executor)
             self.traffic.forget(executor)
+
+    def forget_reports(self, executor: str) -> None:
+        """Drop what the executor's previous incarnation reported about its shards."""
+        self.reports.reset(executor)
+        self.tasks.forget(executor)
+        self.unstarted.forget(executor)
 
     def record_claims(
         self,

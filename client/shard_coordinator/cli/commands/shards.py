@@ -73,6 +73,11 @@ def _resolve_key(key: str | None, key_option: str | None) -> str:
 @click.option("--executor", help="Only shards owned by this executor.")
 @click.option("--state", help="Only this state, such as owned, vacant or parked.")
 @click.option(
+    "--health",
+    type=click.Choice(["starting", "running", "failing"], case_sensitive=False),
+    help="Only shards with this health.",
+)
+@click.option(
     "--sort",
     type=click.Choice(["key", "load"], case_sensitive=False),
     help="Sort by key, or heaviest first.",
@@ -84,6 +89,7 @@ async def list_(
     *,
     executor: str | None,
     state: str | None,
+    health: str | None,
     sort: str | None,
     limit: int | None,
     page: str | None,
@@ -93,7 +99,13 @@ async def list_(
     while limit is None or len(rows) < limit:
         size = PAGE_LIMIT if limit is None else min(PAGE_LIMIT, limit - len(rows))
         call = calls.shards(
-            session.namespace, executor=executor, state=state, sort=sort, limit=size, page=page
+            session.namespace,
+            executor=executor,
+            state=state,
+            health=health,
+            sort=sort,
+            limit=size,
+            page=page,
         )
         body = await session.fetch(call)
         result = msgspec.json.decode(body)

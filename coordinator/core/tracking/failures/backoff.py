@@ -81,6 +81,20 @@ class ExecutorBackoff:
         if now >= record.probe_at:
             _extend(record, BackoffReason.FAILED_STARTS, now)
 
+    def record_failed_task(self, executor: str, key: str, now: float) -> None:
+        """Count a shard that was given up because most of the executor's tasks fail.
+
+        Such a shard starts well, so the probe succeeds only by lasting for `PROBE_WINDOW_S`.
+        """
+        self.record_failed_start(executor, key, 0, now)
+        self._records[executor, BackoffReason.FAILED_STARTS].epoch = inf
+
+    def prolong_probe(self, executor: str, now: float) -> None:
+        """Restart the wait for the result of a running probe, because a task is failing."""
+        record = self._records.get((executor, BackoffReason.FAILED_STARTS))
+        if record and record.is_probed and record.probe_at < now < record.probe_at + PROBE_WINDOW_S:
+            record.probe_at = record.last_at = now
+
     def record_crash(self, executor: str, incarnation: str, now: float) -> None:
         """Count a crash, once per incarnation. Each crash restarts the delay."""
         record = self._records.setdefault((executor, BackoffReason.CRASHES), _Record())

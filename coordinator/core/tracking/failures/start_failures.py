@@ -3,6 +3,9 @@
 A shard that fails to start is tried on the other executors at once. If it fails there too, either
 the shard is broken or a shared dependency is down, and its retries back off. The two cases differ
 in whether other shards start meanwhile. Epochs only grow, so they order the attempts.
+
+A shard that was given up after its task kept failing is retried in the same way. It is already
+known to be at fault.
 """
 
 import re
@@ -15,6 +18,7 @@ from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import TRIED_MAX
 from coordinator.core.tracking.failures.backoff import ExecutorBackoff
+from coordinator.core.tracking.failures.tasks import GivenUp
 
 RETRY_FIRST_S: Final = 5.0
 """The first retry delay: long enough for a dependency to restart."""
@@ -29,7 +33,10 @@ _FENCED_OUT: Final = re.compile(r" is at epoch ([0-9]{1,16}): the write with epo
 
 
 def fenced_epoch(error: str) -> int:
-    """The store's epoch in the text of a `FencedOut` from any version of the kit; otherwise 0."""
+    """The store's epoch in the text of a `FencedOut`; otherwise 0.
+
+    Kits up to 0.4.0 send only the text, and no `fence_epoch`.
+    """
     match = _FENCED_OUT.search(error)
     return int(match[1]) if match else 0
 
@@ -54,6 +61,8 @@ class _Failures:
     last_epoch: int = 0
     success_epoch: float = inf
     """The epoch of another shard's successful start after `first_epoch`."""
+    is_given_up: bool = False
+    """Whether the last failure was that of its task, while other shards ran."""
     delay_s: float = 0.0
     retry_at: float = -inf
 
@@ -77,18 +86,28 @@ class StartFailureTracker:
         """Whether the failed start under the shard's current epoch has been counted."""
         return shard.key in self._shards and self._shards[shard.key].last_epoch == shard.epoch
 
-    def record_failure(self, shard: Shard, open_names: Collection[str], now: float) -> None:
-        """Count the failed start that left `shard` unassigned, unless `is_recorded`."""
+    def record_failure(
+        self, shard: Shard, open_names: Collection[str], now: float, order: GivenUp | None = None
+    ) -> None:
+        """Count the failure that left `shard` unassigned, unless `is_recorded`.
+
+        `order` is the last order to give the shard up, if any.
+        """
         known = self._shards.setdefault(shard.key, _Failures(now))
         if self.is_recorded(shard) or shard.previous is None:
             return
-        known.first_epoch = known.first_epoch or shard.epoch
+        known.is_given_up = order is not None and order.epoch == shard.epoch
+        known.first_epoch = 0 if known.is_given_up else known.first_epoch or shard.epoch
         known.last_epoch, known.last_at = shard.epoch, now
         known.executors[shard.previous] = None
-        if self._success_epoch > known.first_epoch:
-            known.success_epoch = min(known.success_epoch, self._success_epoch)
-        if not known.delay_s:
-            self._backoff.record_failed_start(shard.previous, shard.key, shard.epoch, now)
+        if order is not None and known.is_given_up:
+            if order.blames_executor and not known.delay_s:
+                self._backoff.record_failed_task(shard.previous, shard.key, now)
+        else:
+            if self._success_epoch > known.first_epoch:
+                known.success_epoch = min(known.success_epoch, self._success_epoch)
+            if not known.delay_s:
+                self._backoff.record_failed_start(shard.previous, shard.key, shard.epoch, now)
         choices = [shard.pin] if shard.pin in open_names else open_names
         is_exhausted = all(name in known.executors for name in choices)
         if known.delay_s or is_exhausted or len(known.executors) >= TRIED_MAX:
@@ -120,6 +139,11 @@ class StartFailureTracker:
             # start.
             self._shards[key].first_epoch, self._shards[key].success_epoch = 0, inf
 
+    def remember(self, key: str, now: float) -> None:
+        """Keep a shard's earlier failures, because its task fails on its new owner too."""
+        if key in self._shards:
+            self._shards[key].last_at = now
+
     def record_fenced(self, key: str, epoch: int, now: float) -> None:
         """Record a fence that is ahead of the epoch counter. The highest recent one is kept."""
         known = self._fenced
@@ -139,9 +163,9 @@ class StartFailureTracker:
         return sum(known.first_epoch > self._success_epoch for known in self._shards.values())
 
     def is_at_fault(self, key: str) -> bool:
-        """Whether the shard failed both before and after another shard started."""
+        """Whether the shard was given up, or failed both before and after another one started."""
         known = self._shards.get(key)
-        return known is not None and known.success_epoch < known.last_epoch
+        return known is not None and (known.is_given_up or known.success_epoch < known.last_epoch)
 
     def ready(self, vacant: Iterable[Shard], now: float) -> list[Shard]:
         """The given shards whose retry delay, if any, is over."""

@@ -1,0 +1,104 @@
+"""Tells operators whether assigned shards are starting, running or failing."""
+
+from collections import Counter
+from collections.abc import Collection
+from enum import StrEnum
+from typing import Final
+
+from coordinator.core.model.shard import Shard
+from coordinator.core.queries.traffic import list_names
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
+
+SLOW_START_S: Final = 300
+"""A start that has run this long needs attention. It is not interrupted."""
+
+
+class Health(StrEnum):
+    """What a shard's owner reports about its work."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    FAILING = "failing"
+
+
+def health_of(
+    namespace: NamespaceState, soft: SoftState, shard: Shard, now: float
+) -> Health | None:
+    """The shard's health. None if its owner's reports are missing, or it is not meant to run."""
+    if shard.executor is None:
+        return Health.FAILING if shard.key in namespace.strikes.failed else None
+    if not _has_current_report(namespace, soft, shard.executor, now):
+        return None
+    if namespace.executors[shard.executor].predecessor is not None:
+        return Health.STARTING
+    series = soft.tasks.of_shard(shard)
+    if series is not None and series.is_failing:
+        return Health.FAILING
+    return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
+
+
+def executor_health(
+    namespace: NamespaceState, soft: SoftState, executor: str, now: float
+) -> Counter[Health] | None:
+    """Count an executor's shards by health. None if its reports are missing."""
+    if not _has_current_report(namespace, soft, executor, now):
+        return None
+    owned = len(namespace.owned(executor))
+    if namespace.executors[executor].predecessor is not None:
+        return Counter({Health.STARTING: owned})
+    failing = len(soft.tasks.failing(namespace, executor))
+    starting = min(owned - failing, soft.unstarted.count(namespace, executor))
+    running = owned - failing - starting
+    return Counter({Health.STARTING: starting, Health.RUNNING: running, Health.FAILING: failing})
+
+
+def namespace_health(namespace: NamespaceState, soft: SoftState, now: float) -> Counter[Health]:
+    """Count the shards whose health is known."""
+    counts = Counter(dict.fromkeys(Health, 0))
+    counts[Health.FAILING] = len(namespace.strikes.failed)
+    for executor in namespace.executors:
+        counts.update(executor_health(namespace, soft, executor, now))
+    return counts
+
+
+def _has_current_report(
+    namespace: NamespaceState, soft: SoftState, executor: str, now: float
+) -> bool:
+    record = namespace.executors[executor]
+    if record.evicted or soft.leases.is_silent(executor, namespace.info.policy.lease_ttl_s, now):
+        return False
+    return executor in soft.unstarted or record.predecessor is not None
+
+
+def describe_failing(namespace: NamespaceState, soft: SoftState) -> str:
+    """Name the shards that keep failing, with one of their errors. Empty if there are none."""
+    # The hold for failing starts describes the unassigned shards that are not at fault.
+    keys = [key for key in namespace.strikes.failed if soft.failures.is_at_fault(key)]
+    for executor in soft.tasks.executors:
+        for key, series in soft.tasks.failing(namespace, executor).items():
+            has_failed_before = key in soft.failures or soft.parks.retry_at(key) is not None
+            if series.keeps_failing or has_failed_before:
+                keys.append(key)
+    if not keys:
+        return ""
+    count = f"{len(keys)} of {len(namespace.shards)} shard(s)"
+    return f"{count} keep failing: {list_names(keys)}.{describe_error(soft, keys)}"
+
+
+def describe_error(soft: SoftState, keys: Collection[str]) -> str:
+    """A sentence, with a leading space, that quotes one of these shards' errors. May be empty."""
+    key = min((key for key in keys if soft.errors.get(key)), default="")
+    error = soft.errors.get(key)
+    if error is None:
+        return ""
+    return f" Last error of {key}, on {error.executor}: {error.text.rstrip('.')}."
+
+
+def describe_slow_starts(soft: SoftState, at_ms: int) -> str:
+    """Name the shards that have been starting for long. Empty if there are none."""
+    keys = list(soft.unstarted.begun_before(at_ms - 1000 * SLOW_START_S))
+    if not keys:
+        return ""
+    minutes = SLOW_START_S // 60
+    return f"{len(keys)} shard(s) have been starting for over {minutes} min: {list_names(keys)}."

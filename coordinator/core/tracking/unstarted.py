@@ -1,0 +1,97 @@
+"""Tracks which assigned shards their owners have not started yet, for operators."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from coordinator.core.model.shard import Shard, ShardState
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import Heartbeat
+
+
+class _Start(NamedTuple):
+    epoch: int
+    since_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    """An executor's last shard list, compared with its assignments at that time."""
+
+    revision: int
+    owned_count: int
+    newest_epoch: int
+    """Shards with a higher epoch were assigned after the report."""
+    starts: dict[str, _Start]
+    oldest_ms: int | None
+
+
+class UnstartedShards:
+    """One namespace's incomplete starts. An executor that has listed no shards has no entry."""
+
+    def __init__(self) -> None:
+        self._reports: dict[str, _Report] = {}
+
+    def __contains__(self, executor: object) -> bool:
+        return executor in self._reports
+
+    def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        """Compare a heartbeat's shard list, if it has one, with the executor's assignments."""
+        name, listed = heartbeat.executor, heartbeat.shards
+        if listed is None or namespace.executors[name].predecessor is not None:
+            return
+        owned, before = namespace.owned(name), self._reports.get(name)
+        revision = namespace.assignments_revision(name)
+        was_complete = before is not None and before.revision == revision and not before.starts
+        if was_complete and not heartbeat.starting and len(listed) >= len(owned):
+            return
+        starts: dict[str, _Start] = {}
+        for key, epoch in owned.items():
+            held = listed.get(key)
+            if held is not None and held.epoch == epoch and key not in heartbeat.starting:
+                continue
+            start = None if before is None else before.starts.get(key)
+            if start is None or start.epoch != epoch:
+                ran_before = before is not None and epoch <= before.newest_epoch
+                since_ms = heartbeat.at_ms if ran_before else namespace.shards[key].since_ms
+                start = _Start(epoch, since_ms)
+            starts[key] = start
+        for shard in namespace.outgoing(name):
+            if shard.state is ShardState.RELEASING and shard.key not in listed:
+                del starts[shard.key]  # it has stopped
+        self._reports[name] = _Report(
+            revision=revision,
+            owned_count=len(owned),
+            newest_epoch=max(owned.values(), default=0),
+            starts=starts,
+            oldest_ms=min((start.since_ms for start in starts.values()), default=None),
+        )
+
+    def forget(self, executor: str) -> None:
+        """Drop the report of an incarnation that has ended."""
+        self._reports.pop(executor, None)
+
+    def since_ms(self, shard: Shard) -> int | None:
+        """Since when the shard has been starting; None if it runs. Its owner needs an entry."""
+        report = self._reports[shard.executor or ""]
+        if shard.epoch > report.newest_epoch:
+            return shard.since_ms
+        start = report.starts.get(shard.key)
+        return None if start is None else start.since_ms
+
+    def count(self, namespace: NamespaceState, executor: str) -> int:
+        """The incomplete starts of an executor with an entry. It reads no shard, so it is cheap."""
+        report, owned_count = self._reports[executor], len(namespace.owned(executor))
+        assigned_since = max(0, owned_count - report.owned_count)
+        return min(owned_count, len(report.starts) + assigned_since)
+
+    def oldest_ms(self) -> int | None:
+        """When the oldest of the reported starts began."""
+        times = (report.oldest_ms for report in self._reports.values())
+        return min((at_ms for at_ms in times if at_ms is not None), default=None)
+
+    def begun_before(self, at_ms: int) -> Iterator[str]:
+        """Yield the keys of the reported starts that began before this time."""
+        for report in self._reports.values():
+            if report.oldest_ms is not None and report.oldest_ms < at_ms:
+                yield from (key for key, start in report.starts.items() if start.since_ms < at_ms)

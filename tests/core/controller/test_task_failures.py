@@ -1,0 +1,335 @@
+"""What the leader does about shards whose task keeps failing, and what it tells operators.
+
+`TaskWorld` adds to `World` what the kit does: it restarts a failing task with backoff, reports the
+failures, and stops a shard that it is told to give up.
+"""
+
+from dataclasses import dataclass, replace
+
+import pytest
+
+from coordinator.core import commands
+from coordinator.core.controller.health import backed_off
+from coordinator.core.model.shard import ShardState
+from coordinator.core.queries.shard_health import (
+    SLOW_START_S,
+    Health,
+    describe_failing,
+    describe_slow_starts,
+    health_of,
+    namespace_health,
+)
+from coordinator.core.tracking.failures import last_errors
+from coordinator.core.tracking.failures.last_errors import LastErrors
+from tests.core import command_builders as cmd
+from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
+from tests.core.heartbeats import reported_epochs
+
+ERROR = "OperationalError: no such table"
+
+
+@dataclass
+class Failures:
+    count: int
+    for_s: float
+    ran_s: float = 0.0
+    running_s: float = 0.0
+    error: str = ERROR
+
+
+@dataclass
+class Task:
+    started_at: float
+    first_failed_at: float = 0.0
+    count: int = 0
+
+
+class TaskWorld(World):
+    """`fails(executor, key)` says whether an attempt fails, after running for `attempt_s`."""
+
+    def __init__(self, *, attempt_s=0.0, policy=NO_BALANCING, **options):
+        self.fails = lambda _executor, _key: False
+        self.attempt_s = attempt_s
+        self.old_kits = set()
+        self.tasks = {}
+        super().__init__(policy=policy, **options)
+        self.run_until_settled().run_for(10)
+
+    def _next_heartbeat(self, executor):
+        heartbeat = super()._next_heartbeat(executor)
+        if executor.name in self.old_kits:
+            return heartbeat
+        failing = {}
+        for key, epoch in executor.running.items():
+            task = self.tasks.setdefault((key, epoch), Task(self.now))
+            if self.now >= task.started_at + self.attempt_s and self.fails(executor.name, key):
+                task.first_failed_at = task.first_failed_at if task.count else self.now
+                task.started_at = self.now + min(2.0**task.count, 30.0)
+                task.count += 1
+            running_s = max(0.0, self.now - task.started_at)
+            if running_s >= 120:
+                task.count = 0
+            if task.count:
+                for_s = self.now - task.first_failed_at
+                failing[key] = Failures(task.count, for_s, self.attempt_s, running_s)
+            if task.count and not running_s:
+                heartbeat.shards[key] = replace(heartbeat.shards[key], load=0.0)
+        return replace(heartbeat, failing=failing)
+
+    def _send_heartbeat(self, controller, executor):
+        super()._send_heartbeat(controller, executor)
+        if failed := self.soft_state.tasks.to_give_up(executor.name):
+            for key, epoch in failed:
+                del executor.running[key]
+                executor.stopped.add((key, epoch))
+            ack = cmd.acknowledge(executor.name, incarnation=executor.incarnation, failed=failed)
+            self.apply_command(ack)
+
+    def health(self, key):
+        return health_of(self.namespace, self.soft_state, self.namespace.shards[key], self.now)
+
+    @property
+    def counts(self):
+        return +namespace_health(self.namespace, self.soft_state, self.now)
+
+    @property
+    def warning(self):
+        return describe_failing(self.namespace, self.soft_state)
+
+    @property
+    def backed_off(self):
+        return set(backed_off(self.namespace, self.soft_state, self.now))
+
+    def is_parked(self, key):
+        return self.namespace.shards[key].state is ShardState.PARKED
+
+
+def test_a_task_that_fails_briefly_is_shown_and_stays():
+    world = TaskWorld()
+    since = world.now
+    world.fails = lambda _executor, key: key == "0" and world.now < since + 8
+    world.run_for(5)
+    assert world.health("0") is Health.FAILING
+    assert world.counts == {Health.FAILING: 1, Health.RUNNING: 11}
+    assert world.soft_state.errors.get("0").text == ERROR
+    assert world.warning == ""
+    world.run_for(25)
+    assert world.counts == {Health.RUNNING: 12}
+    assert world.soft_state.tasks.failures_total == 3
+    assert world.run_for(200).shards_moved_since(since) == []
+    assert not world.soft_state.tasks.executors
+
+
+@pytest.mark.parametrize("shards", [1, 2, 12])
+def test_a_task_that_fails_on_one_executor_moves_to_another(shards):
+    world = TaskWorld(shards=shards)
+    first, since = world.owners["0"], world.now
+    world.fails = lambda executor, key: (executor, key) == (first, "0")
+    assert world.run_until(lambda w: w.owners["0"] not in (first, None), within_s=45) >= 30
+    world.run_for(60)
+    assert set(world.shards_moved_since(since)) == {"0"}
+    assert world.counts == {Health.RUNNING: shards}
+
+
+@pytest.mark.parametrize("attempt_s", [0.0, 70.0])
+@pytest.mark.parametrize("broken", [{"0"}, {"0", "1"}])
+def test_a_task_that_fails_everywhere_is_parked_with_its_error_and_retried(broken, attempt_s):
+    world = TaskWorld(attempt_s=attempt_s, policy=fast_balancing_policy())
+    since = world.now
+    world.fails = lambda _executor, key: key in broken
+
+    def is_parked(world):
+        assert not world.backed_off
+        return world.is_parked("0")
+
+    world.run_until(is_parked, within_s=150 + 9 * attempt_s)
+    shard = world.namespace.shards["0"]
+    assert {strike.executor for strike in shard.strikes} == {"e1", "e2", "e3"}
+    assert shard.is_auto_parked
+    assert shard.note.endswith(f"; last error: {ERROR}")
+    assert not world.leader_commands(commands.ForgetStrikes, since)
+    world.fails = lambda _executor, _key: False
+    world.run_until(lambda w: w.counts == {Health.RUNNING: 12}, within_s=200)
+
+
+def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere_and_after_a_retry():
+    world = TaskWorld()
+    world.fails = lambda _executor, key: key == "0"
+    world.run_until(lambda w: w.warning, within_s=40)
+    owner = world.owners["0"]
+    assert world.warning == (
+        f"1 of 12 shard(s) keep failing: 0. Last error of 0, on {owner}: {ERROR}."
+    )
+    world.run_until(lambda w: w.owners["0"] not in (owner, None), within_s=10)
+    assert world.run_for(5).warning
+    world.run_until(lambda w: w.is_parked("0"), within_s=100)
+    assert world.health("0") is None
+    world.run_until(lambda w: not w.is_parked("0"), within_s=65)
+    assert world.run_for(5).warning
+    world.run_until(lambda w: w.is_parked("0"), within_s=45)  # without another round
+
+
+def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it():
+    world = TaskWorld(executors=1)
+    world.fails = lambda _executor, key: key == "0"
+    world.run_until(lambda w: w.owners["0"] is None, within_s=45)
+    assert world.run_for(1).health("0") is Health.FAILING
+    assert "keep failing: 0" in world.warning
+    world.run_until(lambda w: w.is_parked("0"), within_s=120)
+
+
+@pytest.mark.parametrize("attempt_s", [0.0, 20.0])
+@pytest.mark.parametrize(("executors", "shards"), [(1, 2), (2, 2), (2, 4), (3, 12), (8, 40)])
+@pytest.mark.parametrize("spread_s", [0.0, 25.0])
+def test_an_outage_of_every_task_moves_nothing(executors, shards, spread_s, attempt_s):
+    """The tasks notice its start and its end one after the other, executor by executor."""
+    policy = fast_balancing_policy()
+    world = TaskWorld(executors=executors, shards=shards, attempt_s=attempt_s, policy=policy)
+    since, order = world.now, sorted(world.owners, key=world.owners.get)
+    delay_s = {key: spread_s * turn / (shards - 1) for turn, key in enumerate(order)}
+    world.fails = lambda _executor, key: 0 < world.now - since - delay_s[key] < 150
+    world.run_for(120)
+    assert world.counts == {Health.FAILING: shards}
+    assert world.warning.startswith(f"{shards} of {shards} shard(s) keep failing")
+    assert world.soft_state.loads.smoothed("0") == pytest.approx(1.0)
+    world.run_for(130)
+    assert world.counts == {Health.RUNNING: shards}
+    assert world.warning == ""
+    assert world.shards_moved_since(since) == []
+
+
+def test_an_election_during_an_outage_moves_nothing():
+    world = TaskWorld()
+    since = world.now
+    world.fails = lambda _executor, key: world.now < since + 100 or key == "0"
+    world.run_for(125).elect_leader()
+    world.run_for(5)
+    assert world.health("0") is Health.FAILING
+    assert world.warning
+    assert world.soft_state.tasks.failures_total <= 1
+    assert world.shards_moved_since(since) == []
+    world.run_until(lambda w: w.shards_moved_since(since), within_s=100)
+
+
+def test_a_database_that_fails_a_third_of_the_tasks_moves_nothing():
+    world = TaskWorld(shards=30)
+    since = world.now
+    broken = {key for name in world.executors for key in world.keys_owned_by(name)[:3]}
+    world.fails = lambda _executor, key: key in broken
+    assert world.run_for(120).shards_moved_since(since) == []
+
+
+@pytest.mark.parametrize("others", ["old_kit", "starting"])
+def test_executors_that_cannot_show_failures_are_no_evidence(others):
+    world = TaskWorld(executors=2, shards=8)
+    if others == "old_kit":
+        world.old_kits = {"e2"}
+        world.elect_leader()
+    else:
+        world.executors["e2"].starts_slowly = set(world.owners)
+    since = world.now
+    world.fails = lambda executor, _key: executor == "e1"
+    assert world.run_for(120).shards_moved_since(since) == []
+
+
+@pytest.mark.parametrize(
+    ("hosts", "broken", "moves"),
+    [
+        ("ab", {"e1"}, True),
+        ("abcd", {"e1", "e2"}, True),
+        ("aaab", {"e1", "e2", "e3"}, True),
+        ("abcd", {"e1", "e2", "e3"}, False),
+        ("aaaa", {"e1", "e2", "e3"}, False),
+    ],
+)
+def test_a_host_on_which_everything_fails_loses_its_shards(hosts, broken, moves):
+    world = TaskWorld(executors=len(hosts), shards=6 * len(hosts))
+    for executor, host in zip(world.executors.values(), hosts, strict=True):
+        executor.host = host
+    world.fails = lambda executor, _key: executor in broken
+    world.run_for(130)
+    assert {world.shard_counts[name] for name in broken} == {0 if moves else 6}
+    assert not world.leader_commands(commands.ParkPoison)
+
+
+@pytest.mark.parametrize("attempt_s", [0.0, 40.0])
+def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s):
+    world = TaskWorld(attempt_s=attempt_s, policy=fast_balancing_policy())
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_until(lambda w: w.shard_counts["e1"] == 0, within_s=150)
+    for _ in range(400):
+        assert world.run_for(1).shard_counts["e1"] <= 1
+    assert world.backed_off == {"e1"}
+    assert not world.leader_commands(commands.ParkPoison)
+    world.fails = lambda _executor, _key: False
+    world.run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=500)
+
+
+def test_failures_of_shards_that_the_executor_does_not_hold_are_ignored():
+    world = TaskWorld()
+    own, other = world.keys_owned_by("e1")[0], world.keys_owned_by("e2")[0]
+    heartbeat = replace(
+        world._next_heartbeat(world.executors["e1"]),
+        shards=reported_epochs({own: 1, other: world.epochs[other]}),
+        failing=dict.fromkeys([own, other, "unknown"], Failures(9, 99.0)),
+    )
+    world.soft_state.record_heartbeat(world.namespace, heartbeat)
+    assert not world.soft_state.tasks.executors
+
+
+def test_a_slow_start_is_shown_and_reported_also_after_an_election():
+    world = TaskWorld()
+    key = world.keys_owned_by("e1")[0]
+    world.executors["e2"].starts_slowly = {key}
+    world.apply_command(replace(cmd.move_shard(key, target="e2"), at_ms=world.wall_ms))
+    world.run_until(lambda w: w.owners[key] == "e2", within_s=5)
+    assert world.health(key) is Health.STARTING
+    assert world.run_for(5).counts == {Health.STARTING: 1, Health.RUNNING: 11}
+    world.elect_leader()
+    assert world.health(key) is None
+    world.run_for(5)
+    assert describe_slow_starts(world.soft_state, world.wall_ms + 1000 * SLOW_START_S) == (
+        f"1 shard(s) have been starting for over 5 min: {key}."
+    )
+    world.executors["e2"].starts_slowly = set()
+    assert world.run_for(5).health(key) is Health.RUNNING
+    assert world.soft_state.unstarted.oldest_ms() is None
+
+
+def test_a_shard_that_ran_and_starts_again_is_timed_from_then():
+    world = TaskWorld().run_for(SLOW_START_S)
+    world.executors["e1"].starts_slowly = set(world.owners)
+    assert world.run_for(5).counts[Health.STARTING] == 4
+    assert describe_slow_starts(world.soft_state, world.wall_ms) == ""
+
+
+def test_a_stopped_shard_is_not_shown_as_starting():
+    world = TaskWorld()
+    key = world.keys_owned_by("e1")[0]
+    world.apply_command(cmd.move_shard(key, target="e2"))
+    del world.executors["e1"].running[key]
+    heartbeat = world._next_heartbeat(world.executors["e1"])
+    world.soft_state.record_heartbeat(world.namespace, heartbeat)
+    assert world.counts[Health.STARTING] == 0
+
+
+def test_the_shards_of_a_silent_or_restarted_executor_are_not_shown_as_running():
+    world = TaskWorld()
+    key = world.keys_owned_by("e1")[0]
+    world.crash("e1")
+    assert world.run_for(6).health(key) is None
+    assert world.counts == {Health.RUNNING: 8}
+    world.executors["e1"].restart()
+    assert world.run_for(1).health(key) is Health.STARTING
+    assert world.counts == {Health.RUNNING: 8, Health.STARTING: 4}
+    assert world.soft_state.unstarted.oldest_ms() is None
+
+
+def test_errors_are_short_single_lines_and_their_number_is_limited(monkeypatch):
+    monkeypatch.setattr(last_errors, "ERRORS_MAX", 2)
+    errors = LastErrors()
+    for key, text in [("a", "one\ntwo" + "x" * 999), ("b", "b"), ("a", ""), ("c", "c"), ("b", "b")]:
+        errors.record(key, "e1", text, 1)
+        if key == "a":
+            assert errors.get("a").text == "one two" + "x" * 249
+    assert [key for key in "abc" if errors.get(key)] == ["b", "c"]

@@ -1,0 +1,62 @@
+"""Every end of an executor without a deregistration is counted once, with its downtime."""
+
+import pytest
+
+from coordinator.core.queries.restarts import RESTARTS_WINDOW_MS, restart_times
+from coordinator.core.tracking import stats
+from tests.core import command_builders as cmd
+from tests.core.controller_world import NO_BALANCING, World
+
+
+def settled_world():
+    return World(policy=NO_BALANCING).run_until_settled().run_for(5)
+
+
+@pytest.mark.parametrize(
+    ("restarts_after_s", "is_proven_dead"),
+    [(None, False), (1.0, False), (3.0, True), (15.0, False)],
+)
+def test_a_crash_is_counted_with_the_downtime_since_the_last_heartbeat(
+    restarts_after_s, is_proven_dead
+):
+    world = settled_world()
+    executor, counters = world.executors["e1"], world.soft_state.stats
+    executor.restarts_after_s, executor.proves_predecessor_dead = restarts_after_s, is_proven_dead
+    before_s, heard_at = counters.vacant_shard_s, executor.lease_renewed_at
+    world.crash("e1")
+    down_s = world.run_until_settled().now - heard_at
+    world.run_for(30)
+    assert counters.crashes_total == 1
+    assert counters.vacant_shard_s - before_s == pytest.approx(4 * down_s, abs=1.0)
+    world.elect_leader()
+    assert len(restart_times(world.namespace, world.wall_ms)["e1"]) == 1
+    assert restart_times(world.namespace, world.wall_ms + RESTARTS_WINDOW_MS) == {}
+
+
+def test_each_crash_of_a_loop_that_is_faster_than_the_lease_is_counted():
+    world = settled_world()
+    world.executors["e1"].restarts_after_s = 0.5
+    for _ in range(3):
+        world.crash("e1")
+        world.run_for(2)
+    world.run_for(30)
+    assert world.soft_state.stats.crashes_total == 3
+    assert len(restart_times(world.namespace, world.wall_ms)["e1"]) == 3
+
+
+def test_leaving_and_eviction_are_no_crashes():
+    world = settled_world()
+    world.stop_and_leave("e1")
+    world.executors["e1"].start_again()
+    world.apply_command(cmd.evict("e2"))
+    world.run_for(30)
+    assert world.soft_state.stats.crashes_total == 0
+    assert restart_times(world.namespace, world.wall_ms) == {}
+
+
+def test_only_recent_crashes_are_remembered(monkeypatch):
+    monkeypatch.setattr(stats, "CRASHED_MAX", 1)
+    counters = stats.LeaderStats()
+    for incarnation in "aabba":
+        counters.record_crash("e1", incarnation, 2.0)
+    assert (counters.crashes_total, counters.vacant_shard_s) == (3, 6.0)
