@@ -226,7 +226,7 @@ def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str
             raise ApiError("executor_not_found", f"executor {name!r} is not registered")
         yield f"{kind} {name} had no {what} of its own"
     elif active is namespace.cordons and namespace.cordons[ended].is_automatic:
-        yield f"{name} is cut off from other workers, so the leader will cordon it again"
+        yield f"{name} is cut off, so the leader will cordon it again"
     closed = [
         executor.id
         for executor in namespace.covered(ended)

@@ -152,11 +152,15 @@ def _to_heartbeat(
 
 
 def _work(work: RunningWork) -> Work:
-    """Shorten and clean the description. Rejecting the heartbeat instead would cost the lease."""
-    what = work.what[:WORK_CHARS_MAX]
-    if not what.isprintable():
-        what = "".join(char if char.isprintable() else " " for char in what)
-    return Work(work.count, work.oldest_s, what, work.left_s)
+    return Work(work.count, work.oldest_s, _one_line(work.what), work.left_s)
+
+
+def _one_line(text: str) -> str:
+    """Shorten and clean a description. Rejecting the heartbeat instead would cost the lease."""
+    text = text[:WORK_CHARS_MAX]
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else " " for char in text)
 
 
 def _traffic(report: TrafficReport) -> Traffic:
@@ -172,6 +176,9 @@ def _traffic(report: TrafficReport) -> Traffic:
         keys=report.keys,
         unsaved_s=report.unsaved_s,
         unreachable=report.unreachable,
+        store_worked_s=report.store_worked_s,
+        store_failing_s=report.store_failing_s,
+        store_error=_one_line(report.store_error),
     )
 
 

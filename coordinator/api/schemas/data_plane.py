@@ -70,6 +70,12 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     unsaved_s: Measurement = 0.0  #: The age of the oldest unsaved change.
     unreachable: Annotated[dict[str, Measurement], Meta(max_length=64)] = {}
     """By executor name, for how many seconds this executor has had no response from it."""
+    store_worked_s: Measurement | None = None
+    """Seconds since a call to its store last succeeded; null if none has. Send the `store_*` fields
+    only after a response with `accepts_store`: older nodes reject them."""
+    store_failing_s: Measurement | None = None
+    """For how many seconds it has been unable to use its store; null if it can."""
+    store_error: str = ""  #: The store's last error. The first 128 characters are kept.
 
 
 class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -162,9 +168,11 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     this."""
     give_up: list[ClaimRecord] | UnsetType = UNSET
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
+    accepts_store: bool = True  #: `traffic` may include `store_*`. Older nodes omit this.
     is_cut_off: bool | UnsetType = UNSET
-    """True if the executor's shards move away because it and other executors cannot reach each
-    other. It should then fail its readiness check. Otherwise omitted."""
+    """True if the executor's shards move away, because it and other executors cannot reach each
+    other, or because it cannot use its store while they can. It should then fail its readiness
+    check. Otherwise omitted."""
     idle_shard_ttl_s: float | UnsetType = UNSET
     """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
     report_interval_s: float = 0.0

@@ -89,7 +89,7 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     utilisation: float | None  #: Load divided by capacity; null if capacity is undeclared.
     silent: bool | None  #: Whether it has sent no heartbeat for half a lease.
     backed_off: str | None  #: Why it receives no shards for now: `failed_starts` or `crashes`.
-    cut_off: bool | None  #: Whether it gets no shards because of a network fault between workers.
+    cut_off: bool | None  #: Whether it gets no shards because it cannot reach workers or its store.
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
     shards: int  #: Number of shards it owns.
     starting: int | None  #: How many of them have not started; null if it is silent.

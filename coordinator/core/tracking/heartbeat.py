@@ -97,6 +97,11 @@ class Traffic(NamedTuple):
     unsaved_s: float
     unreachable: Mapping[str, float]
     """By executor, for how many seconds the worker has had no response from it."""
+    store_worked_s: float | None = None
+    """The seconds since a call to its store last succeeded; None if none has."""
+    store_failing_s: float | None = None
+    """For how many seconds it has been unable to use its store; None if it can."""
+    store_error: str = ""
 
 
 @dataclass(slots=True, kw_only=True)  # frozen is four times slower to create

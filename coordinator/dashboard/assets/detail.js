@@ -84,7 +84,7 @@ function renderExecutor(executor, pool) {
   return [
     renderFields([
       ["Status", executor.status + (executor.leaving ? ", leaving" : "") + (executor.evicted ? ", evicted" : "") +
-        (executor.cut_off ? ", cut off from other workers" : "")],
+        (executor.cut_off ? ", cut off from other workers or its store" : "")],
       ["Host", executor.host],
       ["Zone", executor.zone],
       ["Pool", pool],
