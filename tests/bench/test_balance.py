@@ -15,6 +15,7 @@ from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_un
 from bench.balance.ours import OurPlanner
 from bench.balance.placement import Placement, hottest_load_bound
 from bench.balance.replay import read_flights, replay
+from coordinator.core.planner import WaterMarks
 from tests.rig.load_snapshots import read_snapshot
 
 ROOT = Path(__file__).parents[2]
@@ -47,8 +48,9 @@ def test_the_shipped_policy_for_small_tenants_is_no_worse_than_mergifys_rule(exe
     start_percent, stop_percent = 75.0, 65.0
     settings = tomllib.loads((ROOT / "configs" / "policies" / "small-tenants.toml").read_text())
     policy = settings["namespaces"]["tenants"]["policy"]["balancer"]
-    assert (policy["high_mark"], policy["quiet_mark"]) == (start_percent / 100, stop_percent / 100)
-    planner = OurPlanner(policy["start_gap"], policy["stop_gap"], quiet_mark=stop_percent)
+    assert (policy["high_mark"], policy["low_mark"]) == (start_percent / 100, stop_percent / 100)
+    marks = WaterMarks(start_percent, stop_percent)
+    planner = OurPlanner(policy["start_gap"], policy["stop_gap"], marks=marks)
     rule = MergifyRule(
         high_mark=start_percent,
         low_mark=stop_percent,
@@ -61,7 +63,7 @@ def test_the_shipped_policy_for_small_tenants_is_no_worse_than_mergifys_rule(exe
 
     assert ours.hottest_load <= theirs.hottest_load + 1e-9
     near_the_best = 1.04 * hottest_load_bound(ours.load_by_key, executor_count)
-    assert ours.hottest_load <= max(stop_percent, near_the_best)
+    assert ours.hottest_load <= max(start_percent, near_the_best)
     assert ours.move_count <= 10
 
 

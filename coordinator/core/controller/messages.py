@@ -37,6 +37,7 @@ SKIPS: Final[Mapping[str, str]] = {
     "mass_failure": "many executors are unresponsive",
     "suspect_executor": "an executor has sent no heartbeat for half a lease",
     "mixed_versions": "a deploy is under way: executors differ in version",
+    "restarting": "executors have just restarted, and are about to be filled again",
     "stale_data": "too many shards have no recent load report",
     "listening": "fine tuning waits for a longer sample of the loads",
     "starts_failing": "shards fail to start, and no start has succeeded since",

@@ -1,10 +1,11 @@
 """Chooses executors for shards that are unassigned or must move.
 
-Pins and imported owners come first, then load. The newest version is preferred and new executors
-stay within their ramp-up limits, unless no other executor can take the shard.
+Pins, imported owners and the former owners of a dry run come first, then load. The newest version
+is preferred and new executors stay within their ramp-up limits, unless no other executor can take
+the shard.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import chain
 from math import fsum, inf
@@ -15,6 +16,7 @@ from coordinator.core.controller.ramp_up import FairShare, FillLimit
 from coordinator.core.model.shard import UNMARKED, Shard
 from coordinator.core.model.types import Placement
 from coordinator.core.planner import PlanExecutor, RampAllowance, place
+from coordinator.core.state.strike_index import crashes_of
 from coordinator.core.tracking.soft_state import SoftState
 
 COMMAND_BYTES_MAX = 64 * 1024
@@ -66,6 +68,18 @@ def choose_executors(
     return [*chosen.values()]
 
 
+def former_owner(soft: SoftState, shard: Shard, among: Collection[str]) -> str | None:
+    """The executor to which a dry run gives a displaced shard back, if it is among these.
+
+    A shard that is suspected of crashes stays apart from the shards that it ran with.
+    """
+    restart = soft.rollout.restart
+    if restart is None or not restart.gives_back or shard.pin or crashes_of(shard) > 1:
+        return None
+    owner = restart.displaced.first_owner(shard.key, among)
+    return None if owner in soft.failures.bans(shard.key, among) else owner
+
+
 def _choose_in_pool(
     soft: SoftState, fleet: Fleet, shards: list[Shard], without: str
 ) -> list[Placement]:
@@ -76,7 +90,7 @@ def _choose_in_pool(
     placements: list[Placement] = []
     for shard in shards:
         if (
-            (preferred := shard.preferred) is not None
+            (preferred := shard.preferred or former_owner(soft, shard, names)) is not None
             and preferred in names
             and fleet.admit(shard.key, preferred)
         ):

@@ -88,7 +88,8 @@ class BalancerPolicy:
     mode: BalancerMode = _setting(
         BalancerMode.ON,
         "Whether to move shards for balance. `dry_run` only records its plans, which "
-        "`shardctl balance history` shows. Drains and failover work in every mode.",
+        "`shardctl balance history` shows, and restores the placement after a restart of "
+        "executors. Drains and failover work in every mode.",
     )
     interval_s: float = _setting(
         5.0,
@@ -268,7 +269,8 @@ class Policy:
     initial_placement: InitialPlacement = _setting(
         InitialPlacement.LOAD,
         "How a new shard gets its first owner. `load` picks the least loaded executor. `hash` "
-        "takes blake2s(key) modulo the number of executors, sorted by name.",
+        "takes blake2s(key) modulo the number of executors, sorted by name as text, so `worker-10` "
+        "comes before `worker-2`.",
     )
     initial_hold_s: float = _setting(
         5.0,

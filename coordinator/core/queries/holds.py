@@ -55,6 +55,7 @@ _REMEDIES: Final = {
     " see `{ctl} executor list`.",
     "mixed_versions": "Finish the deploy, wait for mixed_version_hold_s,"
     " or run `{ctl} balance now`.",
+    "restarting": "It ends by itself, soon after the last executor has joined.",
     "stale_data": "Report load from every executor, or run `{set} balancer.by=count`.",
     "listening": "It ends by itself. To balance at once, run `{ctl} balance now`.",
     "starts_failing": "Fix the start error in the executors' logs. Starts are retried,"

@@ -29,6 +29,8 @@ class BalancePass:
     """The planner's input, kept here only until the decision is logged."""
     is_by_count: bool = False
     """The plan weighs every shard as 1, so its figures are shard counts."""
+    is_refill: bool = False
+    """The plan levels the shards that a restart displaced, so even a dry run carries it out."""
 
 
 @dataclass(slots=True)

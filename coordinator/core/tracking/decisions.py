@@ -6,6 +6,7 @@ The log ends with the leader's term. The moves themselves are also recorded as r
 from collections import deque
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from itertools import pairwise
 from typing import Final
 
 from coordinator.core.planner import (
@@ -22,15 +23,16 @@ from coordinator.core.planner import (
 DECISIONS_MAX: Final = 128
 """Decisions kept: at least ten minutes' worth at one pass every five seconds."""
 
+DRY_RUN_SPACING_S: Final = 720.0
+"""A full log first drops the dry runs that follow another within this time. The rest cover more
+than a day, although noisy loads can change the proposal in every pass."""
+
 HISTORY_MAX: Final = 256
 """Entries in the pass history. Consecutive passes with the same result share one."""
 
 INPUT_SHARDS_MAX: Final = 200_000
 """Shards in all stored inputs: about 4 MB. The oldest inputs are dropped first. A larger namespace
 stores none, so its decisions cannot be replayed."""
-
-PENDING_MAX: Final = 64
-"""Decisions that await measurement. Every pass checks each of them."""
 
 
 class EffectStatus(StrEnum):
@@ -161,11 +163,9 @@ class DecisionLog:
         if decision.inputs is not None:
             self._input_shards += decision.inputs.shards
         while len(self._by_id) > DECISIONS_MAX:
-            self._forget(next(iter(self._by_id)))
+            self._forget(self._least_useful())
         while self._input_shards > INPUT_SHARDS_MAX:
             self._drop_inputs()
-        while len(self._pending) > PENDING_MAX:
-            del self._pending[next(iter(self._pending))]
         return decision
 
     def record_pass(self, entry: PassEntry) -> None:
@@ -186,6 +186,18 @@ class DecisionLog:
         self._pending.pop(decision, None)
         if decision in self._by_id:
             self._by_id[decision] = replace(self._by_id[decision], realised=realised)
+
+    def _least_useful(self) -> str:
+        """The oldest dry run that closely follows another, or else the oldest decision."""
+        older = [*self._by_id.values()][:-1]
+        for previous, decision in pairwise(older):
+            if (
+                previous.is_dry
+                and decision.is_dry
+                and decision.at - previous.at < DRY_RUN_SPACING_S
+            ):
+                return decision.id
+        return older[0].id
 
     def _forget(self, decision: str) -> None:
         gone = self._by_id.pop(decision)

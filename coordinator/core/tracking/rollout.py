@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from coordinator.core.commands import Outcome, Reason, Refused
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.fleet_restart import FleetRestart
 from coordinator.core.tracking.roster import Roster
 
 _LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)
@@ -34,6 +35,8 @@ class RolloutTracker:
     """By (executor, incarnation): when its shards were reserved for its return."""
     refused_join: RefusedJoin | None = None
     """The latest refusal, unless that executor has joined since."""
+    restart: FleetRestart | None = None
+    """Tracked only under a policy whose balancer would not fill a restarted executor."""
 
     def record_join(self, executor: str, outcome: Outcome, now: float) -> None:
         """Record the outcome of an attempt to join."""
@@ -81,6 +84,13 @@ class RolloutTracker:
         """Whether a deploy is in progress: versions differ, and the latest appeared recently."""
         since = self._versions(namespace, now).values()
         return len(since) > 1 and now - max(since) < namespace.info.policy.mixed_version_hold_s
+
+    def is_restarting(self, now: float) -> bool:
+        """Whether balancing must wait, because restarted executors are about to get shards."""
+        restart = self.restart
+        if restart is None:
+            return False
+        return restart.is_giving_back or (restart.awaits_refill and now < restart.refill_at)
 
     def add_pause(self, gap_s: float) -> None:
         """Extend every reservation by the length of a leader stall."""

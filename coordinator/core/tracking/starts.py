@@ -13,7 +13,7 @@ from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 
-PACED_CAUSES: Final = (Cause.BALANCE, Cause.DRAIN, Cause.PIN, Cause.LIMIT)
+PACED_CAUSES: Final = (Cause.BALANCE, Cause.DRAIN, Cause.PIN, Cause.LIMIT, Cause.RESTART)
 """The causes of moves that count as in flight until the shard has started. Moves off a leaving
 executor do not wait for starts: it stops its shards soon in any case."""
 

@@ -7,13 +7,13 @@ label for how a pass ended, such as "level".
 """
 
 from dataclasses import replace
+from itertools import pairwise
 
 from coordinator.core.planner import Holdings, PlanOptions, ShardLoads, fleet_stats, plan_pass
 from coordinator.core.tracking.decisions import (
     DECISIONS_MAX,
     HISTORY_MAX,
     INPUT_SHARDS_MAX,
-    PENDING_MAX,
     Decision,
     DecisionLog,
     MeasuredEffect,
@@ -61,7 +61,20 @@ def test_decisions_their_inputs_and_pending_effects_are_bounded() -> None:
     # Each decision used a tenth of the limit on inputs, so only the ten newest keep theirs.
     assert len(with_inputs) == 10
     assert log.all()[0].inputs is not None
-    assert len(log.pending()) == PENDING_MAX
+    assert len(log.pending()) == DECISIONS_MAX
+
+
+def test_a_dry_run_whose_proposal_changes_in_every_pass_keeps_a_whole_day() -> None:
+    log = DecisionLog()
+    day_s, interval_s = 86_400, 30
+    for at in range(0, 2 * day_s, interval_s):
+        proposal = build_decision(at, is_dry=True)
+        moves = (replace(proposal.plan.moves[0], key=f"shard-{at}"),)
+        log.add(replace(proposal, at=at, plan=replace(proposal.plan, moves=moves)))
+    times = [decision.at for decision in log.all()]
+    assert times[0] == at
+    assert times[0] - times[-1] >= day_s
+    assert max(newer - older for newer, older in pairwise(times)) <= 15 * 60
 
 
 def test_the_pass_history_is_bounded() -> None:

@@ -16,8 +16,14 @@ from coordinator.core.controller.balancing.effects import measure_effects
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
 from coordinator.core.controller.balancing.quiet import quiet_mark, water_marks
+from coordinator.core.controller.balancing.restarts import (
+    plan_give_backs,
+    refill_inputs,
+    track_restart,
+)
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
+    build_urgent_inputs,
     has_work,
     observe,
     urgent_inputs,
@@ -34,6 +40,7 @@ from coordinator.core.planner import (
     Plan,
     PlanOptions,
     RampAllowance,
+    ShardHold,
     StopReason,
     by_pool,
     find_shedding,
@@ -66,6 +73,11 @@ def plan_balance(
 ) -> list[Command]:
     """Start a pass if one is due, or advance the running one."""
     if soft.balancer.running_pass is None:
+        track_restart(namespace, soft, now, at_ms)
+        restart = soft.rollout.restart
+        may_give_back = restart is not None and not why_stopped(namespace, soft, now, at_ms)
+        if restart and may_give_back and (moves := plan_give_backs(namespace, soft, restart, now)):
+            return [StartHandoffs(namespace=namespace.info.name, moves=moves, at_ms=at_ms)]
         if now < soft.balancer.next_pass_at:
             _measure(soft)
             return []
@@ -105,16 +117,11 @@ def _finish_pass(
     soft.balancer.last_pass = BalancePass(
         at_ms, plan, rejected=result.rejected, is_by_count=result.is_by_count
     )
-    is_dry = namespace.info.policy.balancer.mode is BalancerMode.DRY_RUN
+    is_dry = namespace.info.policy.balancer.mode is BalancerMode.DRY_RUN and not result.is_refill
+    is_urgent = soft.balancer.urgency.trigger is not None or result.is_refill
     is_cut_short = plan.stop is StopReason.BUDGET or bool(plan.held_back)
-    soft.balancer.is_descending = (
-        is_cut_short and not is_dry and soft.balancer.urgency.trigger is None
-    )
-    if (
-        soft.balancer.urgency.trigger is not None
-        and not is_dry
-        and (plan.moves or soft.in_flight(namespace, Cause.BALANCE))
-    ):
+    soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
+    if is_urgent and not is_dry and (plan.moves or soft.in_flight(namespace, Cause.BALANCE)):
         soft.balancer.schedule_early_pass(len(namespace.shards), now)
     decision = _log_decision(soft, result, plan, now, at_ms, is_dry=is_dry)
     blocked = "" if plan.blocked is None else f"{plan.blocked.executor}: {plan.blocked.reason}"
@@ -172,8 +179,12 @@ def why_held_up(namespace: NamespaceState, soft: SoftState, now: float, at_ms: i
         UrgencyTrigger.OVERLOAD,
         UrgencyTrigger.OPERATOR,
     )
-    is_deploying = soft.rollout.is_mixed(namespace, now) and not overrides_deploy
-    return why_stopped(namespace, soft, now, at_ms) or ("mixed_versions" if is_deploying else "")
+    stopped = why_stopped(namespace, soft, now, at_ms)
+    if stopped or overrides_deploy:
+        return stopped
+    if soft.rollout.is_mixed(namespace, now):
+        return "mixed_versions"
+    return "restarting" if soft.rollout.is_restarting(now) else ""
 
 
 def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
@@ -206,12 +217,15 @@ def why_not_tuning(soft: SoftState, snapshot: PlannerInput, now: float) -> str:
 def _pass(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> Incremental[BalancePass]:
-    """The whole pass, in slices: an urgent plan if one is needed, otherwise fine tuning."""
+    """The whole pass, in slices: a refill or an urgent plan if needed, otherwise fine tuning."""
     skipped = why_stopped(namespace, soft, now, at_ms)
     if skipped:
         return BalancePass(at_ms, None, skipped)
     snapshot = (yield from build_planner_input(namespace, soft, now)).weighted()
     observe(namespace, soft, snapshot, now, at_ms)
+    refill = yield from _refill(namespace, soft, snapshot, now, at_ms)
+    if refill is not None:
+        return refill
     options = plan_options(namespace, soft, snapshot, now)
     inputs = urgent_inputs(namespace, soft, snapshot, options, now)
     plan = None if inputs is None else (yield from _urgent_plan(namespace, soft, inputs))
@@ -234,6 +248,27 @@ def _pass(
     while by_executor:
         yield len(by_executor.popitem()[1].keys) // 2
     return result
+
+
+def _refill(
+    namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float, at_ms: int
+) -> Incremental[BalancePass | None]:
+    """Start or continue a refill. Returns None if there is nothing to move or wait for."""
+    restart = soft.rollout.restart
+    if restart is None or now < restart.refill_at:
+        return None
+    if restart.is_giving_back or soft.rollout.is_mixed(namespace, now):
+        return None
+    tuning = plan_options(namespace, soft, snapshot, now)
+    urgent = build_urgent_inputs(namespace, soft, snapshot, tuning, now)
+    inputs = yield from refill_inputs(urgent, restart)
+    plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
+    if not (has_work(plan) or soft.in_flight(namespace, Cause.BALANCE)):
+        restart.end_refill(now, has_busy_shards=ShardHold.BUSY in inputs.holdings.holds.values())
+        soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
+        return None
+    kept = inputs if inputs.shards <= INPUT_SHARDS_MAX else None
+    return BalancePass(at_ms, plan, inputs=kept, is_by_count=snapshot.is_by_count, is_refill=True)
 
 
 def _urgent_plan(

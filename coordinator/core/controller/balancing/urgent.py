@@ -188,6 +188,17 @@ def urgent_inputs(
     """The input of an urgent plan, derived from the fine-tuning options; None if none is due."""
     if not _is_due(namespace, soft, snapshot, now):
         return None
+    return build_urgent_inputs(namespace, soft, snapshot, tuning, now)
+
+
+def build_urgent_inputs(
+    namespace: NamespaceState,
+    soft: SoftState,
+    snapshot: PlannerInput,
+    tuning: PlanOptions,
+    now: float,
+) -> PlanInputs:
+    """The input of an urgent plan, whether or not one is due."""
     balancer, trigger = namespace.info.policy.balancer, soft.balancer.urgency.trigger
     options = replace(
         tuning,
@@ -214,7 +225,7 @@ def _is_due(namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, 
     if urgency.trigger in (UrgencyTrigger.OVERLOAD, UrgencyTrigger.OPERATOR):
         return True
     # During a deploy, new executors are filled by the ones that leave: each shard moves once.
-    if soft.rollout.is_mixed(namespace, now):
+    if soft.rollout.is_mixed(namespace, now) or soft.rollout.is_restarting(now):
         return False
     if now - urgency.grown_at < MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s:
         return False

@@ -1,0 +1,96 @@
+"""Restores the balance after a rolling restart, under policies that leave empty executors empty.
+
+The shards of each executor that stops go to the others, so the last one to restart has none. A dry
+run, water marks and a quiet mark would all leave it at that. Two things repair it:
+
+- In a dry run, an executor that returns under its name is *given back* its own shards, because the
+  placement must keep matching the application's old routing.
+- Otherwise, a *refill* levels the fleet once, and moves only shards that the restart displaced.
+"""
+
+from dataclasses import replace
+from itertools import filterfalse
+
+from coordinator.core.controller.health import backed_off, open_names
+from coordinator.core.controller.placement import first_chunk, former_owner
+from coordinator.core.model.policy import BalancerMode
+from coordinator.core.model.shard import Cause, ShardState
+from coordinator.core.model.types import HandoffStart, Placement
+from coordinator.core.planner import Incremental, ShardHold
+from coordinator.core.state.limits import current_room
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.decisions import PlanInputs
+from coordinator.core.tracking.fleet_restart import FleetRestart
+from coordinator.core.tracking.soft_state import SoftState
+
+
+def track_restart(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> None:
+    """Update `soft.rollout.restart`, which exists only while the policy needs it."""
+    balancer, rollout = namespace.info.policy.balancer, soft.rollout
+    is_dry = balancer.mode is BalancerMode.DRY_RUN
+    has_mark = balancer.low_mark is not None or balancer.quiet_mark is not None
+    if not (is_dry or (has_mark and balancer.mode is BalancerMode.ON)):
+        rollout.restart = None
+        return
+    excluded = backed_off(namespace, soft, now)
+    members = {
+        name: namespace.executors[name].incarnation
+        for name, executor in soft.roster.refreshed(namespace).executors.items()
+        if executor.is_open and name not in excluded
+    }
+    if rollout.restart is None:
+        rollout.restart = FleetRestart(namespace, members, at_ms, gives_back=is_dry)
+    rollout.restart.gives_back = is_dry
+    rollout.restart.observe(namespace, members, now)
+
+
+def plan_give_backs(
+    namespace: NamespaceState, soft: SoftState, restart: FleetRestart, now: float
+) -> tuple[HandoffStart, ...]:
+    """Move displaced shards back to their former owners, as fast as they left."""
+    if not restart.gives_back:
+        restart.is_giving_back = False
+        return ()
+    available, room = open_names(namespace, soft, now), current_room(namespace)
+    returned = sorted(available.intersection(restart.displaced.former_owners()))
+    in_flight = soft.in_flight(namespace, Cause.RESTART)
+    shards = (
+        namespace.shards[key] for name in returned for key in restart.displaced.keys_from(name)
+    )
+    placements: dict[str, Placement] = {}
+    for shard in shards:
+        if in_flight + len(placements) >= namespace.info.policy.drain_in_flight:
+            break
+        if shard.state is not ShardState.OWNED or shard.key in placements:
+            continue
+        owner = former_owner(soft, shard, available)
+        if owner is None or soft.work.is_busy(shard, now):
+            continue
+        if room is None or room.admit(shard.key, owner):
+            placements[shard.key] = Placement(shard.key, owner)
+    restart.is_giving_back = bool(placements or in_flight)
+    return tuple(
+        HandoffStart(
+            one.key,
+            namespace.shards[one.key].epoch,
+            one.executor,
+            Cause.RESTART,
+            note=f"it ran on {one.executor} before, and a dry run keeps the placement",
+        )
+        for one in first_chunk([*placements.values()])
+    )
+
+
+def refill_inputs(urgent: PlanInputs, restart: FleetRestart) -> Incremental[PlanInputs]:
+    """Turn the input of an urgent plan into that of a refill, which has no marks or cooldowns."""
+    holds = {
+        key: hold
+        for key, hold in urgent.holdings.holds.items()
+        if hold is not ShardHold.COOLDOWN  # a displaced shard has just been restarted anyway
+    }
+    for owned in urgent.holdings.by_executor.values():
+        stayed = filterfalse(restart.displaced.__contains__, owned.keys)
+        holds.update(dict.fromkeys(stayed, ShardHold.NOT_DISPLACED))
+        yield len(owned.keys)
+    options = replace(urgent.options, start_gap=0.0, quiet_mark=None, marks=None)
+    return PlanInputs(urgent.executors, replace(urgent.holdings, holds=holds), options)
