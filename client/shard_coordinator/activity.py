@@ -10,11 +10,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from shard_coordinator._support.task_scope import TaskScope, current_scope
 from shard_coordinator.errors import LeaseLost
 
 _log: Final = logging.getLogger("client.keeper")
 
 _CONNECTION_S: Final = 1.0
+
+STATE_USE: Final = "a use of stored state"
+"""The `what` of the blocks that `Stored.use` opens."""
+# A shard's task may hold its state for as long as it runs, so only a short use counts as work.
+_STATE_USE_S: Final = 2.0
 
 
 class Use:
@@ -27,6 +33,11 @@ class Use:
     def is_work(self) -> bool:
         """Whether a move waits for it. False for a connection that its client would open again."""
         return True
+
+    @property
+    def ends_with_stop(self) -> bool:
+        """Whether only the shard's own stop code ends it, so that nothing may wait for it."""
+        return False
 
     @property
     def what(self) -> str:
@@ -59,9 +70,12 @@ class Activity:
         "_used_at",
         "finished_at",
         "has_only_refused",
+        "is_restarting",
         "is_wanted",
         "last_worker",
         "on_paused_end",
+        "scope",
+        "was_requested",
     )
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -70,7 +84,7 @@ class Activity:
         self._used_at = clock()
         self._closed_until: float | None = None
         self._paused_until: float | None = None
-        self._on_change: tuple[Callable[[], object], ...] = ()
+        self._on_change: Final[dict[Callable[[], object], None]] = {}
         self.on_paused_end: Callable[[], object] | None = None
         """Called in any thread when a request ends during a pause."""
         self.has_only_refused: bool | None = None
@@ -81,6 +95,35 @@ class Activity:
         """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
+        self.scope: TaskScope | None = None
+        """The current run of the shard's task, if it has one."""
+        self.is_restarting = False
+        """Whether the shard's generator has failed, and no new one has reached its `yield`."""
+        self.was_requested = False
+        """Whether `Executor.owned` has ever returned the shard."""
+
+    def own_scope(self) -> TaskScope | None:
+        """Return the scope of the running code if it belongs to this shard's task."""
+        scope = current_scope.get()
+        return scope if scope is not None and scope.owner is self else None
+
+    def note_stop_seen(self) -> None:
+        """Tell the shard's task, if that is the running code, that it has learned of a stop."""
+        if (scope := self.own_scope()) is not None:
+            scope.note_stop_seen()
+
+    def hold_blocks_of(self, task: asyncio.Task[None]) -> None:
+        """Mark the open blocks of a generator that has reached its `yield` as `ends_with_stop`."""
+        for use in self.requests():
+            if isinstance(use, Block) and use.worker == weakref.ref(task):
+                use.is_held = True
+
+    def awaited_requests(self) -> dict[object, float]:
+        """Return the requests that can end before the stop code runs, and when each began."""
+        requests = self._requests.copy().items()
+        return {
+            use: at for use, at in requests if not (isinstance(use, Use) and use.ends_with_stop)
+        }
 
     def begin(self, request: object) -> None:
         """Record that a request has begun. Any object that is unique to it identifies it."""
@@ -112,19 +155,30 @@ class Activity:
         """Wait until `is_wanted` is true."""
         await self._wait_until(lambda: self.is_wanted)
 
+    def block_until(self, is_met: Callable[[], bool], timeout_s: float) -> None:
+        """Block this thread until `is_met`, a change of `is_wanted` or the timeout."""
+        changed = threading.Event()
+        notify = changed.set
+        self._on_change[notify] = None  # first, so that no change goes unseen
+        try:
+            if not is_met():
+                changed.wait(timeout_s)
+        finally:
+            del self._on_change[notify]
+
     async def _wait_until(self, is_met: Callable[[], bool]) -> None:
         changed = asyncio.Event()
         notify = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
-        self._on_change += (notify,)  # first, so that no change goes unseen
+        self._on_change[notify] = None  # first, so that no change goes unseen
         try:
             while not is_met():
                 await changed.wait()
                 changed.clear()
         finally:
-            self._on_change = tuple(other for other in self._on_change if other is not notify)
+            del self._on_change[notify]
 
     def _notify(self) -> None:
-        for notify in self._on_change:
+        for notify in list(self._on_change):
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 notify()
 
@@ -135,6 +189,11 @@ class Activity:
     def is_open(self, request: object) -> bool:
         """Whether the request is in progress."""
         return request in self._requests
+
+    def age_s(self, request: object) -> float:
+        """Return for how long the request has been in progress, or 0."""
+        now = self._clock()
+        return now - self._requests.get(request, now)
 
     def requests(self) -> list[object]:
         """Return the requests in progress."""
@@ -148,7 +207,7 @@ class Activity:
     @property
     def is_connected(self) -> bool:
         """Whether a request has been open for so long that it may be a WebSocket or a stream."""
-        began = list(self._requests.values())
+        began = list(self.awaited_requests().values()) if self._requests else []
         return bool(began) and self._clock() - began[0] >= _CONNECTION_S
 
     @property
@@ -212,6 +271,8 @@ class Block(Use):
         self._activity: Final = activity
         self._what: Final = what
         self._is_cancelled = False
+        self.is_held = False  # by a generator across its `yield`
+        self.scope: Final = activity.own_scope()
         self._task: asyncio.Task[object] | None = None
         with contextlib.suppress(RuntimeError):  # a thread without an event loop
             self._task = asyncio.current_task()
@@ -221,6 +282,18 @@ class Block(Use):
     def what(self) -> str:
         """A short description for operators."""
         return self._what
+
+    @property
+    def is_work(self) -> bool:
+        """Whether a move waits for it."""
+        return not self.ends_with_stop
+
+    @property
+    def ends_with_stop(self) -> bool:
+        """Whether it spans a generator's `yield`, or is a task's long use of stored state."""
+        if self.scope is not None and self._what == STATE_USE:
+            return self._activity.age_s(self) >= _STATE_USE_S
+        return self.is_held
 
     def __enter__(self) -> None:
         self._activity.begin(self)
@@ -240,6 +313,15 @@ class Block(Use):
                 task.get_loop().call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
+        if self.scope is None or self.scope.task.done():
+            self.cancel_task()
+        elif self._task is not None and not self.scope.is_cancelled:
+            # The shard's task gets one cancellation, and passes it on to the tasks that it awaits.
+            _log.warning("work_interrupted_by_shard_stop what=%r", self._what)
+            self.scope.cancel()
+
+    def cancel_task(self) -> None:
+        """Cancel the block's own task, once. Call this on its event loop."""
         if self._task is not None and not self._is_cancelled:
             _log.warning("work_interrupted_by_shard_stop what=%r", self._what)
             self._is_cancelled = True

@@ -31,6 +31,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.activity import Block
+from shard_coordinator.executor.executor import TaskT
 from shard_coordinator.executor.generators import ShardGenerator
 from shard_coordinator.protocol import RoutedExecutor
 from shard_coordinator.shard import Shard
@@ -411,6 +412,13 @@ class Executor(_Facade[shard_coordinator.Executor]):
                 # None means a handler installed outside Python, which cannot be restored.
                 signal.signal(signum, signal.SIG_DFL if handler is None else handler)
         return received[0] if received else None
+
+    def task(self, function: TaskT) -> TaskT:
+        """Keep a function running in a thread for each shard, until `Shard.wait_for_stop` is true.
+
+        See `shard_coordinator.Executor.task`.
+        """
+        return self._inner.task(function)
 
     def shard(self, function: ShardGenerator) -> ShardGenerator:
         """Register a generator that runs each shard; see `shard_coordinator.Executor.shard`."""

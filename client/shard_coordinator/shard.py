@@ -1,9 +1,11 @@
 """The thread-safe `Shard` handle that callbacks receive, and the state behind it."""
 
+import asyncio
 import contextlib
 import contextvars
 import math
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -15,6 +17,8 @@ from shard_coordinator.lease import Lease
 LOAD_MAX: Final = 1e12
 # The largest memory value that the API accepts.
 MEMORY_MAX: Final = 2**53 - 1
+# A waiting thread checks the lease itself, because a blocked event loop cannot wake it.
+_LEASE_CHECK_S: Final = 0.5
 
 
 on_job: Final = contextvars.ContextVar[Callable[["Shard", Block], object] | None](
@@ -113,7 +117,7 @@ class HandleState:
         self.memory: int | None = None
         self.handle: Shard | None = None
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
-        self.on_failure: Callable[[Shard, str], object] | None = None
+        self.on_failure: Callable[[Shard, str, BaseException | None], object] | None = None
 
 
 class Shard:
@@ -167,6 +171,12 @@ class Shard:
         The check is local and cheap. It is false once a stop begins or the lease expires, even if
         callbacks hang.
         """
+        if self._is_owned():
+            return True
+        self.activity.note_stop_seen()
+        return False
+
+    def _is_owned(self) -> bool:
         state = self._state
         if not state.is_granted:
             return False
@@ -178,10 +188,13 @@ class Shard:
         state, now = self._state, self._clock()
         return now < state.ends_at and state.lease.may_act(now)
 
-    def report_failure(self, error: str) -> None:
-        """Tell the operator that state may be lost, as a failed stop does. Not for threads."""
+    def report_failure(self, error: str, *, cause: BaseException | None = None) -> None:
+        """Tell the operator that state may be lost, as a failed stop does. Not for threads.
+
+        If `cause` is a `FencedOut`, the report includes the store's epoch.
+        """
         if self._state.on_failure is not None:
-            self._state.on_failure(self, error)
+            self._state.on_failure(self, error, cause)
 
     def require_owned(self) -> None:
         """Raise `LeaseLost` unless `may_act()`."""
@@ -201,7 +214,8 @@ class Shard:
         that time or the lease runs out, the block is cancelled at its `await` and raises
         `LeaseLost`. A thread cannot be cancelled, so it should check `may_act`.
 
-        Raises `Misdirected` if the shard is stopping or about to be retired.
+        Raises `Misdirected` if the shard is stopping or about to be retired. An async
+        `Executor.task` gets its cancellation in place of either error.
         """
         activity = self.activity
         block = Block(activity, what)
@@ -210,11 +224,15 @@ class Shard:
             activity.close_if_no_work()
         with block:
             # A pause does not apply, because a request that was admitted may be starting a job.
-            if activity.is_stopping or not self.may_act():
-                raise Misdirected(f"shard {self.key!r} is stopping")
-            if (notify := on_job.get()) is not None:
-                notify(self, block)
-            yield
+            has_run_ended = block.scope is not None and block.scope.task.done()
+            if not (activity.is_stopping or has_run_ended) and self._is_owned():
+                if (notify := on_job.get()) is not None:
+                    notify(self, block)
+                yield
+                return
+        if block.scope is not None:
+            block.scope.refuse_work()
+        raise Misdirected(f"shard {self.key!r} is stopping")
 
     @property
     def is_wanted_elsewhere(self) -> bool:
@@ -223,11 +241,42 @@ class Shard:
         Long work should then save its progress and end, and no more should begin. Balancing sets
         this only once the shard has no work. It is false again if the move is withdrawn.
         """
-        return self.activity.is_wanted
+        if is_wanted := self.activity.is_wanted:
+            self.activity.note_stop_seen()
+        return is_wanted
 
     async def wanted_elsewhere(self) -> None:
         """Wait until `is_wanted_elsewhere` is true."""
-        await self.activity.wait_until_wanted()
+        # A task is marked before the wait, or its cancellation would arrive before it wakes up.
+        scope = self.activity.own_scope()
+        self.activity.note_stop_seen()
+        try:
+            await self.activity.wait_until_wanted()
+        finally:
+            if scope is not None and not self.activity.is_wanted:
+                scope.note_stop_unseen()
+
+    def wait_for_stop(self, timeout_s: float | None = None) -> bool:
+        """Block this thread until the shard must stop. Return False after `timeout_s`.
+
+            while not shard.wait_for_stop(5):
+                poll(shard.key)
+
+        A task that runs in a thread cannot be cancelled, so it must return once this is true.
+        """
+        if timeout_s != 0 and _is_on_event_loop():
+            raise RuntimeError(
+                "wait_for_stop() would block the event loop; an async task is cancelled instead"
+            )
+        deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        while not self._must_stop():
+            if (left_s := deadline - time.monotonic()) <= 0:
+                return False
+            self.activity.block_until(self._must_stop, min(left_s, _LEASE_CHECK_S))
+        return True
+
+    def _must_stop(self) -> bool:
+        return self.is_wanted_elsewhere or self.is_finished or not self.may_act()
 
     def finish(self) -> None:
         """Retire the shard, because its work is done. Returns at once; safe in any thread.
@@ -241,6 +290,7 @@ class Shard:
         now, finished_at = self._clock(), self.activity.finished_at
         if state.is_granted and (finished_at is None or now < finished_at):
             self.activity.finished_at = now
+            self.activity.note_stop_seen()
             if state.on_finish is not None:
                 state.on_finish(self)
 
@@ -267,6 +317,14 @@ class Shard:
         if not 0 <= amount <= MEMORY_MAX:
             raise ValueError(f"memory must be between 0 and {MEMORY_MAX}, got {amount!r}")
         self._state.memory = math.ceil(amount)
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _validate_load(load: float) -> float:

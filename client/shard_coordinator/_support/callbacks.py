@@ -70,7 +70,15 @@ async def run_callback(
 async def try_callback(
     function: Callable[P, Awaitable[object] | object], *args: P.args, **kwargs: P.kwargs
 ) -> str | None:
-    """Run a callback. Return None on success, or log the exception and return its text.
+    """Run a callback. Return None on success, or log the exception and return its text."""
+    error = await catch_callback(function, *args, **kwargs)
+    return None if error is None else error_text(error)
+
+
+async def catch_callback(
+    function: Callable[P, Awaitable[object] | object], *args: P.args, **kwargs: P.kwargs
+) -> BaseException | None:
+    """Run a callback. Return None on success, or log the exception and return it.
 
     If the first argument is a `Shard`, the log record includes its namespace and key.
     """
@@ -79,7 +87,7 @@ async def try_callback(
     except asyncio.CancelledError:
         if is_cancelling():
             raise
-        return "CancelledError: the callback cancelled itself"
+        return asyncio.CancelledError("the callback cancelled itself")
     except Exception as error:  # noqa: BLE001 - user code
         shard = args[0] if args else None
         _log.exception(
@@ -88,7 +96,7 @@ async def try_callback(
             getattr(shard, "namespace", "-"),
             getattr(shard, "key", "-"),
         )
-        return error_text(error)
+        return error
     return None
 
 
@@ -152,9 +160,10 @@ class CallbackThread:
     async def run(self, function: Callable[[], T]) -> T:
         """Return the function's result. The thread must not be busy."""
         with pacing.paced_function(function) as paced:
-            return await self._run(paced)
+            return await self.run_unpaced(paced)
 
-    async def _run(self, function: Callable[[], T]) -> T:
+    async def run_unpaced(self, function: Callable[[], T]) -> T:
+        """`run` for a function that runs for long, which the pacer's checks would slow down."""
         self._busy_since = self._loop.time()
         try:
             thread = self._thread = self._thread or await self._start()

@@ -79,7 +79,18 @@ class CallbackEnded:
 
     key: str
     error: str | None = None
-    was_begun: bool = True  # False if the callback was skipped while still queued
+    was_begun: bool = True  # False if it was skipped while queued or, with `error`, cancelled
+    fence_epoch: int = 0  # the store's epoch, if a `FencedOut` caused the error
+
+
+@dataclass(frozen=True, slots=True)
+class GivenUp:
+    """The coordinator wants a shard whose task keeps failing to be stopped and reported."""
+
+    key: str
+    epoch: int
+    error: str
+    fence_epoch: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +105,17 @@ class TimePassed:
     """The time returned by `Reconciler.wake_at` was reached."""
 
 
-Event = Renewed | Suspended | Lost | Closed | SetArrived | CallbackEnded | Leaving | TimePassed
+Event = (
+    Renewed
+    | Suspended
+    | Lost
+    | Closed
+    | SetArrived
+    | CallbackEnded
+    | GivenUp
+    | Leaving
+    | TimePassed
+)
 
 # Actions
 
@@ -163,6 +184,7 @@ class Acknowledge:
     key: str
     epoch: int
     error: str = ""
+    fence_epoch: int = 0
 
 
 Action = Prepare | Start | Adopt | Revoke | Stop | Resume | Acknowledge

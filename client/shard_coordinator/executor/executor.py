@@ -9,7 +9,7 @@ import socket
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from types import TracebackType
-from typing import Final, Self, Unpack
+from typing import Final, Self, TypeVar, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support.callbacks import cancel_tasks, is_async, is_cancelling
@@ -22,9 +22,11 @@ from shard_coordinator.executor.generators import GeneratorCallbacks, ShardGener
 from shard_coordinator.executor.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.process_monitor import BacklogCallback
 from shard_coordinator.executor.profile import ExecutorProfile
+from shard_coordinator.executor.restarts import FailureLog
 from shard_coordinator.executor.runner import ShardCallback
 from shard_coordinator.executor.sampling import LoadsCallback
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
+from shard_coordinator.executor.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
@@ -44,6 +46,7 @@ JOIN_TIMEOUT_S: Final = 30.0
 LEAVE_TIMEOUT_S: Final = 25.0
 
 LeaseCallback = Callable[[LeaseState], object]
+TaskT = TypeVar("TaskT", bound=ShardTask)
 
 
 class Executor:
@@ -82,7 +85,8 @@ class Executor:
             serving while its stop waits for a turn.
         finish_timeout_s: Makes moves wait for running work: `Shard.in_use` blocks and the calls of
             a `Switchboard`. The shard keeps serving meanwhile. Balancing never interrupts work,
-            and a drain or another required move does so after this many seconds.
+            and a drain or another required move does so after this many seconds. With `task`, it
+            defaults to 300.
         idle_timeout_s: Ends the shards that are unused for this many seconds, in place of the
             namespace's `idle_shard_ttl_s`.
         other_work: Work without a shard, for which a drain waits too. The ASGI middleware passes
@@ -147,8 +151,10 @@ class Executor:
         mint: Callable[[], str] = lambda: uuid.uuid4().hex,
         **access: Unpack[Access],
     ) -> None:
+        rng = rng or random.Random()
+        self._recorder: Final = recorder
         self._generators: Final = GeneratorCallbacks(
-            on_start, on_stop, concurrency=max_concurrent_callbacks, on_crash=self._report_crash
+            on_start, on_stop, concurrency=max_concurrent_callbacks, failures=FailureLog(clock, rng)
         )
         self._join_timeout_s, self._back_within_s = (
             join_timeout_s,
@@ -172,7 +178,6 @@ class Executor:
         if watch_siblings and lock_dir is None:
             raise ValueError("watch_siblings needs the `lock_dir` that the executors share")
         lock_type = MachineLock if watch_siblings else NameLock
-        rng = rng or random.Random()
         self._components: Final = build_components(
             self._profile,
             self._generators.callbacks(on_prepare),
@@ -250,6 +255,24 @@ class Executor:
         """Return the epoch of each shard that has started and has not finished stopping."""
         return self._components.runner.reconciler.running()
 
+    def task(self, function: TaskT) -> TaskT:
+        """Register a function that does a shard's work, and keep it running for each shard.
+
+            @executor.task
+            async def run_tenant(shard):
+                async for job in jobs_of(shard.key):
+                    with shard.in_use():  # a move waits for this block
+                        await handle(job)
+
+        At a stop, the task is cancelled, and the shard moves once its `finally` blocks have ended.
+        A plain function runs in a thread of its own, and must return when `Shard.wait_for_stop` is
+        true. If the function ends earlier without `Shard.finish`, that is logged and reported, and
+        it is called again with backoff. A `recorder` measures its CPU.
+        """
+        self._generators.register_task(function, self._recorder)
+        self._components.runner.waits.enable(FINISH_TIMEOUT_S)
+        return function
+
     def shard(self, function: ShardGenerator) -> ShardGenerator:
         """Register a generator that starts a shard, yields once, and then stops it.
 
@@ -324,6 +347,7 @@ class Executor:
             await self._has_left.wait()
             return
         self._is_entered, self._is_leaving = False, True
+        self._generators.stop_restarting()
         try:
             await self._shut_down(self._shutdown.run(back_within_s))
         finally:
@@ -397,9 +421,6 @@ class Executor:
         except (Exception, asyncio.CancelledError):  # noqa: BLE001 - user code
             _log.exception("callback_failed callback=on_lease state=%s", state.value)
 
-    def _report_crash(self, shard: Shard, error: str) -> None:
-        self._components.runner.report_failure(shard, "crashed", error)
-
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(self._supervise(work))
         self._tasks.append(task)
@@ -444,6 +465,7 @@ class Executor:
             return
         all_stopped = not self._components.runner.reconciler.live_count
         await self._components.runner.close()
+        await self._generators.close()
         await self._components.connection.close()
         if all_stopped and self._components.lock is not None:
             self._components.lock.close()  # otherwise the lock is held until the process exits

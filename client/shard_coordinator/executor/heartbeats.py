@@ -89,6 +89,7 @@ class HeartbeatSender:
         self._sends_starting = False  # whether the last response advertised support
         self._sends_waiting = False  # likewise
         self._sends_traffic = False  # likewise
+        self.reports_failures = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -177,20 +178,9 @@ class HeartbeatSender:
             await self._send()  # a cluster that lost state accepts only an executor that reports
             return
         except errors.Invalid:
-            has_work = heartbeat.busy or heartbeat.waiting or heartbeat.interrupted
-            if has_work or heartbeat.other_work is not UNSET or heartbeat.traffic is not UNSET:
-                # A node of 0.3.0 leads now, and needs `stopping`.
-                self._sends_waiting = self._sends_traffic = False
-                await self._send()
-                return
-            if not any(
-                (heartbeat.starting, heartbeat.memory, heartbeat.stopping, heartbeat.connected)
-            ):
+            if not self._omit_newest_fields(heartbeat):
                 raise
-            # An older node leads now, or the `starting` field made the body too large. Loads stay
-            # unacknowledged, so the repeated heartbeat includes them.
-            self._sends_starting = self.reports_stops = False
-            await self._send()
+            await self._send()  # loads stay unacknowledged, so this heartbeat includes them
             return
         cursor = _checked_cursor(renewal, response.status, seen)
         self._cluster_id = cursor.cluster_id
@@ -210,9 +200,25 @@ class HeartbeatSender:
         self._runner.renew(
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
         )
+        self._runner.give_up(renewal.give_up)
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()
+
+    def _omit_newest_fields(self, rejected: Heartbeat) -> bool:
+        """Stop sending the fields that an older leader may have rejected. Return False if none."""
+        has_work = rejected.busy or rejected.waiting or rejected.interrupted
+        if rejected.failing:  # a node of 0.4.0 leads now
+            self.reports_failures = False
+        elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
+            # A node of 0.3.0 leads now, and needs `stopping`.
+            self._sends_waiting = self._sends_traffic = False
+        elif any((rejected.starting, rejected.memory, rejected.stopping, rejected.connected)):
+            # An older node leads now, or the `starting` field made the body too large.
+            self._sends_starting = self.reports_stops = False
+        else:
+            return False
+        return True
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         self._lease_ttl_s = renewal.lease_ttl_s
@@ -231,6 +237,7 @@ class HeartbeatSender:
         self._sends_starting = renewal.accepts_starting
         self._sends_waiting = renewal.accepts_waiting
         self._sends_traffic = renewal.accepts_traffic
+        self.reports_failures = renewal.accepts_failing
         self.is_cut_off = renewal.is_cut_off
         self.reports_stops = renewal.release_timeout_s is not None
         self.continues_on_loss = renewal.on_lease_loss == "continue"
@@ -270,6 +277,9 @@ class HeartbeatSender:
             process=self._monitor.read(now),
             traffic=self._read_traffic(),
         )
+        if (failing := self._runner.failures.report(now)) and self.reports_failures:
+            held = heartbeat.shards or {}  # without the shards of a closed incarnation
+            heartbeat = replace(heartbeat, failing={k: v for k, v in failing.items() if k in held})
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
 
     def _read_traffic(self) -> Traffic | UnsetType:

@@ -46,6 +46,7 @@ class LocalShard:
     phase: Phase
     is_orphan: bool = False  # its incarnation has been closed
     is_revoked: bool = False  # lost ownership while starting, or while its stop was queued
+    is_given_up: bool = False  # its task keeps failing, so its stop ends in FAILED
     was_prepared: bool = False
     was_started: bool = False
     attempts: int = 0
@@ -55,6 +56,7 @@ class LocalShard:
     lost_lease: bool = False  # stays true if the lease is regained
     blocked_epoch: int = 0  # STOPPING: the assigned epoch that this stop delays
     error: str = ""
+    fence_epoch: int = 0  # of `error`
 
     @property
     def is_running(self) -> bool:

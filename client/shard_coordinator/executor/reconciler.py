@@ -12,6 +12,7 @@ invariants hold for any order of events:
 - A shard with an overdue release stays blocked until a set is at least as new as the heartbeat
   response that reported it.
 - A shard that loses ownership while starting is stopped as soon as its start returns.
+- A shard that the coordinator gave up is acknowledged as failed only after its stop has ended.
 - A queued stop is dropped only if the shard was owned throughout, and now has a higher epoch.
 """
 
@@ -29,6 +30,7 @@ from shard_coordinator.executor.events import (
     Delta,
     DesiredState,
     Event,
+    GivenUp,
     Leaving,
     Lost,
     Outcome,
@@ -157,6 +159,14 @@ class Reconciler:
         wanted: DesiredState = "prepare" if shard.phase is Phase.PREPARING else "run"
         return assignment is not None and assignment[1] == wanted and not self._is_leaving
 
+    def is_unwanted(self, key: str) -> bool:
+        """Whether a shard would be stopped as soon as its start or prepare callback returns."""
+        shard = self._shards[key]
+        if shard.phase is Phase.STARTING:
+            return self._must_stop(shard)
+        is_unassigned = self._assigned is not None and self._assignment(key) is None
+        return is_unassigned or self._is_leaving or self._has_lost_ownership(shard)
+
     def may_serve(self, key: str) -> bool:
         """Whether a shard may act until its stop begins: nobody else can own it before then."""
         shard = self._shards[key]
@@ -196,10 +206,12 @@ class Reconciler:
                 return self._lease_lost(now, is_closed=True)
             case SetArrived(assigned, delta):
                 return self._set_arrived(assigned, delta, now)
-            case CallbackEnded(key, was_begun=False):
-                return self._callback_skipped(key, now)
+            case CallbackEnded(key, error, was_begun=False):
+                return self._callback_skipped(key, now, was_cancelled=error is not None)
+            case GivenUp():
+                return self._given_up(event, now)
             case CallbackEnded(key, error):
-                return self._callback_ended(key, error, now)
+                return self._callback_ended(key, error, event.fence_epoch, now)
             case Leaving(stops_all):
                 self._is_leaving = True
                 self._stops_all = self._stops_all or stops_all
@@ -254,22 +266,33 @@ class Reconciler:
         keys = self._unsettled | dict.fromkeys(delta.keys)
         return [action for key in keys for action in self._converge(key, now, is_new_set=True)]
 
-    def _callback_skipped(self, key: str, now: float) -> list[Action]:
+    def _given_up(self, event: GivenUp, now: float) -> list[Action]:
+        shard = self._shards.get(event.key)
+        if shard is None or shard.phase is not Phase.RUNNING or shard.epoch != event.epoch:
+            return []
+        shard.is_given_up, shard.error, shard.fence_epoch = True, event.error, event.fence_epoch
+        return self._converge(event.key, now)
+
+    def _callback_skipped(self, key: str, now: float, *, was_cancelled: bool) -> list[Action]:
         shard = self._shards.get(key)
         if shard is None or shard.phase not in {Phase.STARTING, Phase.PREPARING}:
             raise LookupError(f"no start of shard {key!r} is waiting")
-        if shard.was_prepared:
+        if shard.was_prepared and not was_cancelled:
             shard.phase, shard.is_revoked = Phase.PREPARED, False
         else:
             del self._shards[key]
-        return self._converge(key, now)
+        return self._converge(key, now, is_new_set=was_cancelled)
 
-    def _callback_ended(self, key: str, error: str | None, now: float) -> list[Action]:
+    def _callback_ended(
+        self, key: str, error: str | None, fence_epoch: int, now: float
+    ) -> list[Action]:
         shard = self._shards.get(key)
         if shard is None or shard.phase not in IN_CALLBACK:
             raise LookupError(f"no callback of shard {key!r} is in progress")
         actions: list[Action] = []
         is_finished = shard.phase is Phase.STOPPING
+        if not is_finished:
+            shard.fence_epoch = fence_epoch
         match shard.phase:
             case Phase.STARTING if error is None:
                 shard.phase, shard.was_started = Phase.RUNNING, True
@@ -291,11 +314,14 @@ class Reconciler:
         if shard.is_orphan or self._assigned is None:
             return []
         self._released.release(shard.key, shard.epoch)
-        return [Acknowledge(Outcome.FAILED, shard.key, shard.epoch, shard.error)]
+        return [Acknowledge(Outcome.FAILED, shard.key, shard.epoch, shard.error, shard.fence_epoch)]
 
     def _stopped(self, shard: LocalShard) -> list[Action]:
-        del self._shards[shard.key]
         assignment = self._assignment(shard.key)
+        if shard.is_given_up and not shard.is_orphan and assignment == (shard.epoch, "run"):
+            shard.give_up(shard.error)
+            return []  # `_converge_failed` acknowledges it
+        del self._shards[shard.key]
         may_run_again = self._assigned is None or assignment == (shard.epoch, "run")
         may_run_again = may_run_again and shard.key not in self._withheld
         # After a lease loss or during shutdown, the epoch may run again. A shard that was only
@@ -383,6 +409,8 @@ class Reconciler:
 
     def _must_stop(self, shard: LocalShard) -> bool:
         if self._has_lost_ownership(shard) or shard.is_revoked or self._stops_all:
+            return True
+        if shard.is_given_up:
             return True
         if self._assigned is None:
             return False

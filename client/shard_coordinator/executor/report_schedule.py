@@ -39,7 +39,7 @@ class Report:
             connected=heartbeat.connected,
             measured=len(loads),
             load=sum(loads),
-            needs_attention=bool(heartbeat.starting or heartbeat.last_held)
+            needs_attention=bool(heartbeat.starting or heartbeat.last_held or heartbeat.failing)
             or heartbeat.status != "active"
             or sum(loads) >= NEARLY_FULL_RATIO * capacity,
         )

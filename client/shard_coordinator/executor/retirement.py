@@ -99,7 +99,8 @@ class RetirementReporter:
         activity = shard.activity
         if activity.finished_at is None or not self._runner.is_started(shard):
             return False
-        return self._clock() >= activity.finished_at + (FINISH_GRACE_S * bool(activity.requests()))
+        grace_s = FINISH_GRACE_S if activity.awaited_requests() else 0.0
+        return self._clock() >= activity.finished_at + grace_s
 
     def _resume(self, shard: Shard) -> None:
         _log.warning(

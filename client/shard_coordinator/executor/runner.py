@@ -6,11 +6,11 @@ import logging
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, assert_never
 
-from shard_coordinator._support.callbacks import cancel_tasks, try_callback
+from shard_coordinator._support.callbacks import cancel_tasks, catch_callback, error_text, is_async
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.pacing import Pacer
 from shard_coordinator._support.waiters import Waiters
@@ -21,6 +21,7 @@ from shard_coordinator.executor.events import (
     CallbackEnded,
     Closed,
     Event,
+    GivenUp,
     Leaving,
     Lost,
     Prepare,
@@ -35,11 +36,13 @@ from shard_coordinator.executor.events import (
 )
 from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX, HUNG_STOP
 from shard_coordinator.executor.reconciler import Reconciler
+from shard_coordinator.executor.restarts import FailureLog, fence_epoch
+from shard_coordinator.executor.slow_starts import watch_start
 from shard_coordinator.executor.start_queue import StartQueue
 from shard_coordinator.executor.stop_queue import StopQueue
 from shard_coordinator.executor.work import Step, WorkWaits
 from shard_coordinator.lease import Lease, LeaseState
-from shard_coordinator.protocol import Cursor, FailedStop, HeldShard, StopFailure
+from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, HeldShard, StopFailure
 from shard_coordinator.shard import HandleState, Shard
 
 ShardCallback = Callable[[Shard], Awaitable[None] | None]
@@ -62,6 +65,8 @@ class ShardCallbacks:
     on_start: ShardCallback
     on_stop: ShardCallback
     on_prepare: ShardCallback | None = None
+    failures: FailureLog = field(default_factory=FailureLog)  # of the shards that have started
+    starts_in_thread: Callable[[], bool] = lambda: True  # such a start cannot be cancelled
 
 
 class ShardRunner:
@@ -91,6 +96,7 @@ class ShardRunner:
         self.reconciler: Final = Reconciler(
             has_prepare=callbacks.on_prepare is not None, queued=self.stops.keys
         )
+        self.failures: Final = callbacks.failures
         self.lease = Lease()
         self.changed: Final = asyncio.Event()  # set after each event; the waiter clears it
         self.cursor_changed: Final = asyncio.Event()  # wakes the assignment poller
@@ -216,6 +222,14 @@ class ShardRunner:
             is_late = self.state is not LeaseState.CONNECTED
             self.feed(Renewed(cursor, frozenset(overdue), is_late, ttl_s))
 
+    def give_up(self, shards: Collection[EpochRef]) -> None:
+        """Stop these shards, whose tasks keep failing, and then report them as failed."""
+        for ref in shards:
+            shard = self._shards.get(ref.key)
+            if shard is not None and shard.handle is not None:
+                error, epoch = self.failures.last_error(shard.handle) or ("its task failed", 0)
+                self.feed(GivenUp(ref.key, ref.epoch, error, epoch))
+
     def end_lease(self) -> None:
         """Stop running on an expired lease (CONTINUED), because a node rejected a heartbeat."""
         self.lease.end()
@@ -260,7 +274,9 @@ class ShardRunner:
         if shard is None or shard.handle is None or not shard.is_started:
             return None
         handle = shard.handle
-        if handle.may_act() and not handle.activity.is_closed:
+        activity = handle.activity
+        if handle.may_act() and not (activity.is_closed or activity.is_restarting):
+            activity.was_requested = True
             return handle
         handle.touch()  # a caller waits for its stop, which therefore gets an early turn
         return None
@@ -289,9 +305,16 @@ class ShardRunner:
         self.stops.close()
         return [s.handle for s in self._shards.values() if s.handle and s.is_started]
 
-    def report_failure(self, shard: Shard, cause: StopFailure, error: str = "") -> None:
+    def report_failure(
+        self,
+        shard: Shard,
+        cause: StopFailure,
+        error: str = "",
+        exception: BaseException | None = None,
+    ) -> None:
         """Tell the coordinator that the shard's state may not have been saved."""
-        self._acknowledge(FailedStop(shard.key, shard.epoch, cause, error[:ERROR_TEXT_MAX]))
+        text = error[:ERROR_TEXT_MAX]
+        self._acknowledge(FailedStop(shard.key, shard.epoch, cause, text, fence_epoch(exception)))
 
     def holds(self, handle: Shard) -> bool:
         """Whether this run of the shard has neither failed to start nor finished stopping."""
@@ -447,8 +470,11 @@ class ShardRunner:
         if shard.handle is None:
             shard.handle = Shard(self._namespace, shard, self._clock)
             shard.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
-            shard.on_failure = lambda handle, error: self.report_failure(handle, "crashed", error)
+            shard.on_failure = self._report_crash
         return shard.handle
+
+    def _report_crash(self, handle: Shard, error: str, exception: BaseException | None) -> None:
+        self.report_failure(handle, "crashed", error, exception)
 
     def _queue_finished(self, loop: asyncio.AbstractEventLoop, handle: Shard) -> None:
         self.finished.append(handle)
@@ -456,12 +482,17 @@ class ShardRunner:
             loop.call_soon_threadsafe(self.retirement_due.set)
 
     async def _begin(self, shard: HandleState, callback: ShardCallback) -> None:
-        async with self._start_queue.turn(shard.key, is_promoted=shard.key in self.starts.keys):
+        is_promoted = shard.key in self.starts.keys
+        async with self._start_queue.turn(shard.key, is_promoted=is_promoted) as free_slot:
             await self._pacer.enter()
             # The lease may have expired while this callback was queued.
             self.observe_lease()
             was_begun = self.reconciler.is_wanted(shard.key)
-            error = await try_callback(callback, self._handle(shard)) if was_begun else None
+            try:
+                exception = await self._call(shard, callback, free_slot) if was_begun else None
+                error = None if exception is None else error_text(exception)
+            except TimeoutError:
+                was_begun, exception, error = False, None, "the start was cancelled"
         self.observe_lease()  # before deleting the shard, which a lease loss may revoke
         if error is not None or not was_begun:
             shard.is_granted = False
@@ -475,7 +506,22 @@ class ShardRunner:
             shard.was_prepared = True
             shard.is_started = callback is self._callbacks.on_start
             self.starts.wake(shard.key)
-        self.feed(CallbackEnded(shard.key, error, was_begun))
+        self.feed(CallbackEnded(shard.key, error, was_begun, fence_epoch(exception)))
+
+    async def _call(
+        self, shard: HandleState, callback: ShardCallback, free_slot: Callable[[], None]
+    ) -> BaseException | None:
+        """Run a start or prepare callback. Raises TimeoutError if it was slow and unwanted."""
+        is_in_thread = not is_async(callback)
+        if callback is self._callbacks.on_start:
+            is_in_thread = self._callbacks.starts_in_thread()
+
+        def must_cancel() -> bool:
+            return not is_in_thread and self.reconciler.is_unwanted(shard.key)
+
+        handle = self._handle(shard)
+        async with watch_start(handle, free_slot=free_slot, must_cancel=must_cancel):
+            return await catch_callback(callback, handle)
 
     async def _stop(self, shard: HandleState) -> None:
         handle = self._handle(shard)
@@ -484,15 +530,17 @@ class ShardRunner:
         self.observe_lease()
         is_overdue = self.reconciler.is_overdue(shard.key)
         has_work_ended = await self.waits.finish(handle, self._clock, is_overdue=is_overdue)
-        error = await try_callback(self._callbacks.on_stop, handle)
+        exception = await catch_callback(self._callbacks.on_stop, handle)
+        error = None if exception is None else error_text(exception)
         if error is None and not has_work_ended:
             error = _STILL_IN_USE
         self.observe_lease()
         if shard.is_started and error is not None:
-            self.report_failure(handle, "error", error)
+            self.report_failure(handle, "error", error, exception)
         elif shard.is_started and shard.lease.is_closed and not handle.lease_left_s:
             _log.error("stop_outlasted_lease namespace=%s shard=%r", self._namespace, shard.key)
             self.report_failure(handle, "late")
         self.stops.finish(handle)
+        self.failures.forget(handle)
         del self._shards[shard.key]
         self.feed(CallbackEnded(shard.key, error))

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 
@@ -21,18 +21,25 @@ class StartQueue:
             self._promoted[key] = self._others.pop(key)
 
     @contextlib.asynccontextmanager
-    async def turn(self, key: str, *, is_promoted: bool) -> AsyncIterator[None]:
-        """Wait for a free slot, and hold it during the block."""
+    async def turn(self, key: str, *, is_promoted: bool) -> AsyncIterator[Callable[[], None]]:
+        """Wait for a free slot, and hold it until the block ends or calls the yielded function."""
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         (self._promoted if is_promoted else self._others)[key] = granted
         self._grant()
-        try:
-            await granted
-            yield
-        finally:
-            if not granted.cancelled():
+        is_freed = False
+
+        def free() -> None:
+            nonlocal is_freed
+            if not is_freed and not granted.cancelled():
+                is_freed = True
                 self._free += 1
                 self._grant()
+
+        try:
+            await granted
+            yield free
+        finally:
+            free()
 
     def _grant(self) -> None:
         while self._free and (queue := self._promoted or self._others):

@@ -59,14 +59,19 @@ class WorkWaits:
         """Without `limit_s`, no stop waits. `on_reopen` gets the key of a shard after a pause."""
         if limit_s is not None and not 0 <= limit_s < math.inf:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
-        self.is_enabled: Final = limit_s is not None
+        self.is_enabled = limit_s is not None
         self.interrupted = 0
         """The requests and jobs that were interrupted, and that no heartbeat has reported yet."""
-        self._limit_s: Final = limit_s or 0.0
+        self._limit_s = limit_s or 0.0
         self._on_reopen: Final = on_reopen
         self._waits: Final[dict[Shard, _Wait]] = {}
         self._exit_began_at = self._exit_closes_at = self._exit_ends_at = math.inf
         self._drained_at = math.inf
+
+    def enable(self, limit_s: float) -> None:
+        """Let stops wait for so long, unless they have a limit already."""
+        if not self.is_enabled:
+            self.is_enabled, self._limit_s = True, limit_s
 
     def add(self, shard: Shard, now: float, *, is_required: bool, is_ending: bool) -> None:
         """Record a queued stop, or update one. A shard that is ending admits no more work."""
@@ -84,6 +89,8 @@ class WorkWaits:
         shard.activity.set_wanted(is_wanted=False)
         shard.activity.pause_until(None)
         shard.activity.reopen()
+        if shard.activity.scope is not None:
+            shard.activity.scope.forget_stop()
         self._on_reopen(shard.key)
 
     def begin_exit(self, now: float, timeout_s: float) -> None:
@@ -98,6 +105,8 @@ class WorkWaits:
         if wait is None:
             return Step.STOP
         if not shard.may_act():
+            if activity.scope is not None:
+                activity.scope.end()  # a task does not check `may_act`, so it cannot await its turn
             if shard.lease_left_s <= _SAVE_S:  # the next owner does not wait for this stop's turn
                 self._interrupt(activity.work())
             return Step.STOP
@@ -169,7 +178,7 @@ class WorkWaits:
         began_at, interrupted_at = clock(), math.inf
         wait.required_at = min(wait.required_at, began_at)
         save_s = max(_SAVE_S, _OVERDUE_SAVE_SHARE * shard.lease_left_s if is_overdue else 0.0)
-        while uses := [use for use in activity.requests() if isinstance(use, Use)]:
+        while uses := [use for use in activity.awaited_requests() if isinstance(use, Use)]:
             now, work = clock(), activity.work()
             ends_at = max(
                 self._ends_at(wait, work[use]) if use in work else began_at + CLEANUP_S

@@ -1,0 +1,43 @@
+"""Keeps a start that takes long from delaying other shards, or the end of its own shard."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.keeper")
+
+# A start that is quicker is never cancelled, because older code may not clean up after that.
+SLOW_START_S: Final = 10.0
+_POLL_S: Final = 0.5
+
+
+@contextlib.asynccontextmanager
+async def watch_start(
+    shard: Shard, *, free_slot: Callable[[], object], must_cancel: Callable[[], bool]
+) -> AsyncIterator[None]:
+    """Once the block is slow, free its slot, and cancel it with TimeoutError if `must_cancel`."""
+    loop = asyncio.get_running_loop()
+
+    def become_slow() -> None:
+        _log.warning("start_is_slow namespace=%s shard=%r", shard.namespace, shard.key)
+        free_slot()
+        check()
+
+    def check() -> None:
+        nonlocal timer
+        if must_cancel():
+            _log.warning("start_cancelled namespace=%s shard=%r", shard.namespace, shard.key)
+            timeout.reschedule(loop.time())
+        else:
+            timer = loop.call_later(_POLL_S, check)
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_later(SLOW_START_S, become_slow)
+        try:
+            yield
+        finally:
+            timer.cancel()

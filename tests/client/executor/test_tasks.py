@@ -1,0 +1,414 @@
+"""`@executor.task` keeps a function running for each shard, and ends it cleanly at a stop."""
+
+import asyncio
+import contextlib
+import itertools
+import threading
+
+import pytest
+
+from shard_coordinator import Executor, FencedOut, LoadRecorder, Stored
+from shard_coordinator.executor.restarts import RECOVERED_S, FailureLog, fence_epoch
+from shard_coordinator.protocol import EpochRef
+from shard_coordinator.testing import LocalCluster, LoneShard
+
+
+def task_executor(cluster, function, name="a", **options):
+    executor = Executor(cluster.endpoints, namespace="test", name=name, **options)
+    executor.task(function)
+    return executor
+
+
+async def forever(_shard=None):
+    await asyncio.Event().wait()
+
+
+async def failed_stops(cluster):
+    page = await cluster.operator().events("test")
+    return [(event.cause, event.detail) for event in page.events if event.kind == "stop_failed"]
+
+
+def failing(executor):
+    runner = executor._components.runner
+    return runner.failures.report(runner.failures.clock())
+
+
+async def test_a_task_ends_its_finally_before_the_next_owner_starts():
+    log = []
+
+    async def run(_shard):
+        log.append("started")
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(20)
+            log.append("saved")
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run):
+        await cluster.until(lambda: log)
+        async with task_executor(cluster, run, "b"):
+            await cluster.move("0", to="b")
+            assert log == ["started", "saved", "started"]
+        assert await failed_stops(cluster) == []
+
+
+async def raise_error(_shard):
+    raise ConnectionResetError("hung up")
+
+
+async def just_return(_shard):
+    pass
+
+
+async def await_a_cancelled_task(_shard):
+    child = asyncio.create_task(forever())
+    child.cancel()
+    await child
+
+
+def exit_in_a_thread(_shard):
+    raise SystemExit(3)
+
+
+@pytest.mark.parametrize(
+    ("end", "error"),
+    [
+        (raise_error, "ConnectionResetError: hung up"),
+        (just_return, "RuntimeError: the task returned"),
+        (await_a_cancelled_task, "RuntimeError: the task was cancelled"),
+        (exit_in_a_thread, "RuntimeError: SystemExit"),
+    ],
+)
+async def test_a_task_that_ends_is_logged_reported_and_restarted(end, error, caplog):
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, end) as a:
+        await cluster.until(lambda: "failures=3" in caplog.text)
+        assert failing(a)["0"].error.startswith(error)
+        assert error in caplog.text
+    assert failing(a) == {}
+
+
+async def test_restarts_back_off_until_a_run_lasts():
+    starts = []
+
+    async def run(_shard):
+        starts.append(cluster.now())
+        if len(starts) == 10:
+            await asyncio.sleep(RECOVERED_S + 10)
+        raise OSError
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+        await cluster.until(lambda: len(starts) == 10, within_s=300)
+        delays = [after - before for before, after in itertools.pairwise(starts)]
+        assert delays[0] <= 0.5
+        assert 15 <= delays[-1] <= 30
+        await cluster.advance(RECOVERED_S + 1)
+        assert failing(a) == {}
+        await cluster.until(lambda: len(starts) > 10)
+        assert starts[10] - starts[9] <= RECOVERED_S + 10.5
+
+
+async def test_a_finished_task_is_not_restarted_and_keeps_its_clean_up(caplog):
+    log = []
+
+    async def run(shard):
+        shard.finish()
+        await asyncio.sleep(3)  # the stop arrives meanwhile
+        log.append("saved")
+
+    async with LocalCluster() as cluster, task_executor(cluster, run):
+        await cluster.declare("job")
+        await cluster.advance(30)
+        assert (log, cluster.owners()) == (["saved"], {})
+    assert "shard_body_failed" not in caplog.text
+
+
+async def job_loop(shard, log):
+    try:
+        while True:
+            with contextlib.suppress(Exception), shard.in_use():
+                log.append("job began")
+                await asyncio.sleep(7)
+                log.append("job ended")
+    finally:
+        await asyncio.sleep(3)
+        log.append("saved")
+
+
+async def job_loop_in_a_group(shard, log):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(job_loop(shard, log))
+        tasks.create_task(forever())
+
+
+@pytest.mark.parametrize("loop", [job_loop, job_loop_in_a_group])
+@pytest.mark.parametrize("limit_s", [None, 1])
+async def test_a_job_ends_first_within_its_limit_and_the_clean_up_is_not_cut(loop, limit_s):
+    log = []
+
+    async def run(shard):
+        await loop(shard, log)
+
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        task_executor(cluster, run, finish_timeout_s=limit_s),
+    ):
+        await cluster.until(lambda: log)
+        async with task_executor(cluster, forever, "b"):
+            await cluster.move("0", to="b")
+            assert log == ["job began", *(["job ended"] if limit_s is None else []), "saved"]
+            if limit_s is None:
+                assert await failed_stops(cluster) == []
+
+
+async def until_wanted(shard):
+    await shard.wanted_elsewhere()
+
+
+async def poll_wanted(shard):
+    with shard.in_use():
+        while not shard.is_wanted_elsewhere:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("wait", [until_wanted, poll_wanted])
+async def test_a_task_that_saw_the_stop_coming_is_not_cancelled_while_it_saves(wait, caplog):
+    log = []
+
+    async def run(shard):
+        await wait(shard)
+        await asyncio.sleep(3)
+        log.append("saved")
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+        await cluster.until(a.running)
+    assert log == ["saved"]
+    assert "shard_body_failed" not in caplog.text
+
+
+async def test_an_error_in_the_clean_up_is_a_failed_stop():
+    async def run(_shard):
+        try:
+            await forever()
+        finally:
+            raise OSError("disk full")
+
+    async with LocalCluster(shard_count=1) as cluster:
+        async with task_executor(cluster, run) as a:
+            await cluster.until(a.running)
+        assert await failed_stops(cluster) == [("error", "OSError: disk full")]
+
+
+async def test_a_lost_lease_cancels_all_tasks_although_stops_take_turns():
+    working = set()
+
+    async def run(shard):
+        working.add(shard.key)
+        try:
+            await forever()
+        finally:
+            working.remove(shard.key)
+            await asyncio.sleep(2)
+
+    async with (
+        LocalCluster(shard_count=8) as cluster,
+        task_executor(cluster, run, max_concurrent_callbacks=1),
+    ):
+        await cluster.until(lambda: len(working) == 8)
+        cluster.cut("a")
+        await cluster.advance(10)
+        assert not working
+        cluster.heal("a")
+        await cluster.until(lambda: len(working) == 8)
+
+
+async def test_a_task_that_swallows_its_cancellation_is_cancelled_again(caplog):
+    log = []
+
+    async def run(_shard):
+        with contextlib.suppress(asyncio.CancelledError):
+            await forever()
+        try:
+            await forever()
+        finally:
+            log.append("ended")
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+        await cluster.until(a.running)
+        await cluster.operator().drain_shard("test", "0", reason="test")
+        await cluster.until(lambda: log)
+    assert "task_outlasted_lease" in caplog.text
+
+
+async def test_no_task_outlives_an_executor_that_ran_out_of_time():
+    live = set()
+
+    async def run(shard):
+        live.add(shard.key)
+        try:
+            with contextlib.suppress(asyncio.CancelledError):
+                await forever()
+            await forever()
+        finally:
+            live.remove(shard.key)
+
+    async with LocalCluster(shard_count=6) as cluster:
+        async with task_executor(cluster, run, max_concurrent_callbacks=1):
+            await cluster.until(lambda: len(live) == 6)
+        await cluster.advance(5)
+        assert not live
+
+
+async def test_a_plain_function_runs_in_a_thread_until_the_stop():
+    log, has_started = [], threading.Event()
+
+    def run(shard):
+        assert not shard.wait_for_stop(0.001)
+        has_started.set()
+        log.append(shard.wait_for_stop())
+
+    async with LocalCluster(shard_count=1) as cluster:
+        async with task_executor(cluster, run):
+            await cluster.until(has_started.is_set)
+        assert log == [True]
+        assert await failed_stops(cluster) == []
+
+
+async def test_waiting_for_the_stop_on_the_event_loop_is_an_error():
+    with pytest.raises(RuntimeError, match="would block the event loop"):
+        LoneShard("k").wait_for_stop(1)
+
+
+async def compute(_shard):
+    sum(range(200_000))
+    await forever()
+
+
+def compute_in_a_thread(shard):
+    sum(range(200_000))
+    shard.wait_for_stop()
+
+
+@pytest.mark.parametrize("run", [compute, compute_in_a_thread])
+async def test_a_recorder_measures_the_task(run):
+    class Recorder(LoadRecorder):
+        def take(self, namespace):
+            taken.update(super().take(namespace))
+            return {}
+
+    taken = {}
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        task_executor(cluster, run, recorder=Recorder()),
+    ):
+        await cluster.until(lambda: taken.get("0", 0) > 0)
+
+
+async def test_a_shard_that_is_given_up_stops_first_and_then_starts_elsewhere():
+    log = []
+
+    async def run(_shard):
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(5)
+            log.append("stopped")
+
+    async def run_next(_shard):
+        log.append("next")
+        await forever()
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+        await cluster.until(a.running)
+        async with task_executor(cluster, run_next, "b"):
+            epoch = a.running()["0"]
+            a._components.runner.give_up([EpochRef("0", epoch + 1), EpochRef("other", epoch)])
+            await cluster.advance(10)
+            assert log == []
+            a._components.runner.give_up([EpochRef("0", epoch)])
+            await cluster.until(lambda: "next" in log)
+            assert log == ["stopped", "next"]
+
+
+def test_a_report_lists_every_failing_shard_but_only_the_latest_errors():
+    failures = FailureLog(itertools.count().__next__)
+    for key in range(100):
+        failures.record(LoneShard(key), OSError("x" * 1000), ran_s=1)
+    report = failures.report(100)
+    assert [len(series.error) for series in report.values()] == [0] * 36 + [256] * 64
+
+
+def test_the_epoch_of_a_fence_is_found_in_groups_and_causes():
+    error = OSError()
+    error.__cause__ = ExceptionGroup("", [ValueError(), FencedOut("", epoch=1, highest=7)])
+    assert (fence_epoch(error), fence_epoch(OSError())) == (7, 0)
+
+
+def test_only_one_function_that_takes_a_shard_can_be_a_task():
+    async def generator(_shard):
+        yield
+
+    executor = Executor("127.0.0.1:1", namespace="test", name="a")
+    with pytest.raises(TypeError, match=r"executor\.shard"):
+        executor.task(generator)
+    with pytest.raises(TypeError, match="takes the shard"):
+        executor.task(lambda: None)
+    executor.task(forever)
+    with pytest.raises(RuntimeError, match="cannot combine"):
+        executor.task(forever)
+    with pytest.raises(RuntimeError, match="cannot combine"):
+        executor.shard(generator)
+
+
+async def count(cursor):
+    while True:
+        cursor.value += 1
+        await asyncio.sleep(0.3)
+
+
+@pytest.mark.parametrize("kind", ["task", "shard"])
+async def test_a_poller_that_holds_its_stored_cursor_is_balanced_and_saved(kind):
+    saved, last = {}, {}
+
+    async def load(_shard, key):
+        assert saved.get(key, 0) == last.get(key, 0)
+        return saved.get(key, 0)
+
+    async def save(_shard, key, value):
+        await asyncio.sleep(SAVE_S)
+        saved[key] = value
+
+    cursors = Stored(load, save)
+
+    async def task(shard):
+        async with cursors.open(shard), cursors.use(shard) as cursor:
+            try:
+                await count(cursor)
+            finally:
+                last[shard.key] = cursor.value
+
+    async def generator(shard):
+        async with cursors.open(shard), cursors.use(shard) as cursor:
+            worker = asyncio.create_task(count(cursor))
+            yield
+            worker.cancel()
+            last[shard.key] = cursor.value
+
+    def new_executor(name):
+        executor = Executor(cluster.endpoints, namespace="test", name=name, finish_timeout_s=300)
+        getattr(executor, kind)(task if kind == "task" else generator)
+        return executor
+
+    policy = {"balancer": {"mode": "on"}}
+    async with LocalCluster(shard_count=4, policy=policy) as cluster:
+        async with new_executor("a") as a:
+            await cluster.advance(10)
+            async with new_executor("b") as b:
+                await cluster.until(lambda: len(b.running()) == 2, within_s=200)
+                await cluster.operator().drain_executor("test", "a", reason="test")
+                await cluster.until(lambda: not a.running(), within_s=10)
+        assert len(saved) == 4
+        assert saved == last
+        assert await failed_stops(cluster) == []
+
+
+SAVE_S = 0.1
