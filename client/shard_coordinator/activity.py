@@ -59,6 +59,17 @@ class Activity:
 
     A thread other than the event loop's must call `begin` before it checks `Shard.may_act` and
     `is_closed`. A stop or a retirement then either sees the request, or the request sees it.
+
+    The shard is in one of these states:
+
+    - Open: it admits requests.
+    - Paused, from `pause_until` until that time: new requests wait, so that a stop finds a moment
+      without work. It then opens again, unless the stop has closed it.
+    - Stopping: it admits no requests. `close` and `close_if_no_work` last until `reopen`, and
+      `close_if_idle` until its time is over. `finished_at` is final once it has passed.
+
+    Stopping takes precedence over a pause, and `is_closed` covers both. Requests that have begun
+    continue in every state. `is_wanted` is independent: it only tells them that a stop is waiting.
     """
 
     __slots__ = (
@@ -74,6 +85,7 @@ class Activity:
         "is_wanted",
         "last_worker",
         "on_paused_end",
+        "saves",
         "scope",
         "was_requested",
     )
@@ -95,6 +107,8 @@ class Activity:
         """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
+        self.saves = 0
+        """How many stores are retrying saves for the shard's stop. Each has its own time limit."""
         self.scope: TaskScope | None = None
         """The current run of the shard's task, if it has one."""
         self.is_restarting = False

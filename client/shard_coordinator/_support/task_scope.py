@@ -11,8 +11,6 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from shard_coordinator._support.callbacks import is_cancelling
-
 _log: Final = logging.getLogger("client.bodies")
 
 OWN_END_S: Final = 5.0  # how long code that has seen the stop may take to end by itself
@@ -37,7 +35,6 @@ class TaskScope:
     ) -> None:
         self.owner: Final = owner  # the shard's `Activity`
         self.is_cancelled = False
-        self.is_abandoned = False  # the executor exits without waiting for the task
         self._key: Final = key
         self._has_work: Final = has_work
         self._lease_left_s: Final = lease_left_s
@@ -116,15 +113,6 @@ class TaskScope:
                 "it saw the stop but did not end in time, so its clean-up may be incomplete",
             )
         self.cancel()
-
-
-def is_out_of_time() -> bool:
-    """Whether the current task is cancelled because nobody will wait for it any longer.
-
-    The cancellation that stops a shard's task does not count: its clean-up has a stop's full time.
-    """
-    scope = current_scope.get()
-    return is_cancelling() if scope is None else scope.is_abandoned
 
 
 def _current_task() -> asyncio.Task[Any] | None:

@@ -42,10 +42,13 @@ class StopQueue:
     def report(self, others: Iterable[Shard], now: float) -> list[str]:
         """Return the keys of the stops that have not hung, in order, with `others` as if queued.
 
-        A finished stop is included once more, because its acknowledgement may be on its way.
+        A finished stop is included once more, because its acknowledgement may be on its way. A stop
+        whose store is retrying its saves has not hung.
         """
         keys, self._finished = [*self._finished], {}
-        keys += [s.key for s, at in self._began_at.items() if now - at < self.release_timeout_s]
+        for shard, began_at in self._began_at.items():
+            if now - began_at < self.release_timeout_s or shard.activity.saves:
+                keys.append(shard.key)
         waiting = dict.fromkeys((*self._waiting.values(), *others))
         return keys + [shard.key for shard in sorted(waiting, key=self._rank)]
 

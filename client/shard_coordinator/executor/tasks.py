@@ -88,7 +88,7 @@ class TaskRun:
 
     def abandon(self) -> bool:
         """Cancel the call even during its clean-up. A thread is only told to stop."""
-        self._scope.is_abandoned = self._scope.is_cancelled = True
+        self._scope.is_cancelled = True
         self._shard.activity.set_wanted(is_wanted=True)
         return self.task.cancel()
 

@@ -101,9 +101,9 @@ async def test_queued_and_unfinished_starts_are_reported(heartbeats):
             "e", on_start=slow_start, on_stop=noop, max_concurrent_callbacks=1
         ) as executor,
     ):
-        # The two starts take 100 s each, in turn, and are checked at 80, 160 and 240 s.
-        for count in (2, 1, 0):
-            await asyncio.sleep(80)
+        # The two starts take 100 s each, the second from 10 s on. Check at 5, 105 and 205 s.
+        for count, wait_s in ((2, 5), (1, 100), (0, 100)):
+            await asyncio.sleep(wait_s)
             assert len(heartbeats[-1].starting) == count
             assert set(heartbeats[-1].starting) == {"0", "1"} - executor.running().keys()
 
