@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import aiohttp
 
-from shard_coordinator.asgi.sessions.sticky import tag_of
+from shard_coordinator.asgi.sessions.ids import tag_of
 from tests.asgi.response_clients import KINDS, WAIT_S, Client, Result
 from tests.ports import free_port
 

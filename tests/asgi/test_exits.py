@@ -17,7 +17,7 @@ import sqlite3
 import aiohttp
 import pytest
 
-from shard_coordinator.asgi import worker
+from shard_coordinator.asgi import limits, worker
 from tests.asgi.workers import WebWorkers
 from tests.ports import free_port
 from tests.rig.web_servers import Servers
@@ -37,6 +37,43 @@ async def test_endless_responses_of_many_shards_share_one_wait_at_exit(workers: 
     for stream in streams:
         with pytest.raises(aiohttp.ClientPayloadError):
             await stream.read()
+
+
+@pytest.mark.parametrize(
+    ("begun_s", "is_given_up_s"), [(-60, 3), (-4, 4.25), (-0.25, 8), (0, 8.25), (2, 8.25)]
+)
+def test_an_exit_answers_a_get_of_8_s_and_saves_within_10_s(begun_s, is_given_up_s):
+    """The times count from the exit's beginning."""
+    default = limits.TimeLimits.of(None, None, has_state=True, may_have_long_polls=True)
+    assert default.endless_if_begun_by(0, is_given_up_s - 0.01) < begun_s
+    assert default.endless_if_begun_by(0, is_given_up_s) >= begun_s
+
+
+@pytest.mark.parametrize(
+    ("options", "is_ended"),
+    [
+        ({}, True),
+        ({"state": None}, False),
+        ({"leave_timeout_s": 60}, False),
+        ({"finish_timeout_s": 60}, False),
+        ({"long_polls": lambda _: False}, False),
+    ],
+)
+async def test_by_default_endless_gets_do_not_delay_a_generators_save_at_exit(
+    workers: WebWorkers, monkeypatch, options, is_ended
+):
+    monkeypatch.setattr(limits, "_GET_S", 0.0)
+    monkeypatch.setattr(limits, "_GET_GRACE_S", 0.0)
+    await workers.start("a", **options)
+    poll = asyncio.create_task(workers.get("/k/poll/slow", via="a"))
+    post = await workers.http.post(workers.url("/k/post/answer", via="a"))
+    await workers.wait_for_event("slow request began")
+    stopped = asyncio.create_task(workers.stop("a"))
+    await asyncio.wait({poll}, timeout=15 if is_ended else 1.5)
+    workers.slow_requests_may_end.set()
+    assert (await poll).status == (504 if is_ended else 200)
+    assert await post.read() == b"data: 1\n\ndata: 2\n\n"
+    await stopped
 
 
 async def test_an_exit_saves_the_keys_that_only_gave_client_errors_last(workers: WebWorkers):

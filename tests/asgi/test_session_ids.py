@@ -15,11 +15,13 @@ from typing import NamedTuple
 import pytest
 
 from shard_coordinator.asgi import ShardMiddleware, Sticky
-from shard_coordinator.asgi.sessions.sticky import SessionId
+from shard_coordinator.asgi.sessions.ids import SessionReader
 
 TAG, OTHER_TAG = "0123456789abcdef", "f" * 16
 BY_COOKIE, BY_HEADER = Sticky(cookie="sid"), Sticky(header="X-Session")
-ROUTED_HERE = f"sid-worker=w{TAG}~0a1b2c3d"  # as 0.3.0 set it
+OWN = "sid-worker-8d9001d3"  # the name for the namespace "shop"
+RELEASED = f"sid-worker=w{TAG}~0a1b2c3d"  # as 0.3.0 set it
+ROUTED_HERE = f"{OWN}=w{TAG}~0a1b2c3d"
 
 
 class Rewritten(NamedTuple):
@@ -41,9 +43,9 @@ async def rewrite_headers(
 
     scope = {"headers": encode(request), "scheme": scheme, "method": method}
     sent = asyncio.Queue()
-    session = SessionId(sticky, scope)
+    session = SessionReader(sticky, "shop").take_session(scope)
     session.worker = TAG
-    # Creating the `SessionId` removed the tags from `scope`. This `send` adds them to a response.
+    # `take_session` removed the tags from `scope`. This `send` adds them to a response.
     send = session.tagging(sent.put)
     await send({"type": "http.response.start", "status": status, "headers": encode(response)})
     return Rewritten(session.tags, values(scope), values(sent.get_nowait()))
@@ -63,7 +65,7 @@ async def test_the_application_sees_its_original_session_header(session_id):
 @pytest.mark.parametrize("session_id", SESSION_IDS)
 async def test_the_application_sees_its_original_session_cookie(session_id):
     first = await rewrite_headers(BY_COOKIE, response=[("Set-Cookie", f"sid={session_id}; Secure")])
-    set_cookie, _routing_cookie = first.to_client
+    set_cookie, *_routing = first.to_client
     assert set_cookie.endswith("; Secure")
     # Other cookies are unchanged, even `xsid`, whose name ends alike and whose value looks tagged.
     cookies = f"a=1; {set_cookie.removesuffix('; Secure')}; xsid=w{TAG}~2; {ROUTED_HERE}"
@@ -76,7 +78,9 @@ async def test_the_application_sees_its_original_session_cookie(session_id):
 
 def routing_cookies(rewritten):
     """Return the routing cookies that a response sets, with `ID` in place of the value."""
-    cookies = [value for value in rewritten.to_client if "-worker" in value]
+    own = [value for value in rewritten.to_client if OWN in value]
+    cookies = [value for value in rewritten.to_client if "-worker" in value and value not in own]
+    assert [value.replace(OWN, "sid-worker") for value in own] == cookies
     return [re.sub(f"=w{TAG}~[0-9a-f]{{8}};", "=ID;", cookie) for cookie in cookies]
 
 
@@ -95,11 +99,14 @@ async def test_a_logout_leaves_the_routing_cookie(deletion):
     ("cookies", "tags", "is_set"),
     [
         (ROUTED_HERE, [TAG], False),
+        (RELEASED, [TAG], True),
         (f"sid=w{TAG}~1", [TAG], True),  # 0.3.0 deleted the routing cookie at a login
         (f"sid-worker=w{OTHER_TAG}~2; sid=w{TAG}~1", [TAG, OTHER_TAG], True),
-        (f"sid-worker=w{OTHER_TAG}~2; {ROUTED_HERE}", [OTHER_TAG, TAG], False),  # two domains
-        (f"sid-worker-partitioned=w{OTHER_TAG}~2; {ROUTED_HERE}", [TAG, OTHER_TAG], False),
-        (f"sid-worker-partitioned=w{TAG}~2", [TAG], False),
+        (f"{OWN}=w{OTHER_TAG}~2; {ROUTED_HERE}", [OTHER_TAG, TAG], False),  # two domains
+        (f"sid-worker=w{OTHER_TAG}~2; {ROUTED_HERE}", [TAG, OTHER_TAG], False),  # two services
+        (f"sid-worker-0000abcd=w{OTHER_TAG}~2", [], True),  # of another service
+        (f"{OWN}-partitioned=w{OTHER_TAG}~2; {ROUTED_HERE}", [TAG, OTHER_TAG], False),
+        (f"{OWN}-partitioned=w{TAG}~2", [TAG], False),
         (f"sid=w{OTHER_TAG}~1; " * 9 + ROUTED_HERE, [OTHER_TAG] * 4 + [TAG], False),
         ("sid-worker=junk; sid-worker", [], True),
     ],
@@ -114,7 +121,7 @@ async def test_the_routing_cookie_is_hidden_and_follows_the_serving_worker(cooki
 @pytest.mark.parametrize(("length", "is_tagged"), [(4075, True), (4076, False)])
 async def test_a_tag_never_makes_a_cookie_too_long_for_browsers(length, is_tagged):
     response = [("set-cookie", f"sid={'x' * length}; Path=/")]
-    set_cookie, _routing_cookie = (await rewrite_headers(BY_COOKIE, response=response)).to_client
+    set_cookie, *_routing = (await rewrite_headers(BY_COOKIE, response=response)).to_client
     assert (TAG in set_cookie) == is_tagged
 
 
@@ -156,7 +163,10 @@ async def test_the_attributes_of_the_routing_cookie(options, connection, expecte
 async def test_a_routing_cookie_with_a_lifetime_is_renewed_while_it_is_used():
     sticky = Sticky(cookie="sid", max_age_s=60)
     rewritten = await rewrite_headers(sticky, request=[("cookie", ROUTED_HERE)])
-    assert rewritten.to_client == [f"{ROUTED_HERE}; Path=/; Max-Age=60; HttpOnly; SameSite=Lax"]
+    assert rewritten.to_client == [
+        f"{cookie}; Path=/; Max-Age=60; HttpOnly; SameSite=Lax"
+        for cookie in (RELEASED, ROUTED_HERE)
+    ]
 
 
 FUTURE, PAST = "Fri, 01 Jan 2100 00:00:00 GMT", "Thu, 01 Jan 1970 00:00:01 GMT"
@@ -215,7 +225,7 @@ async def test_no_shared_cache_may_store_the_routing_cookie(accept, status, head
     )
     assert routing_cookies(rewritten) == [LAX]
     others = [value for name, value in headers.items() if name.lower() != "cache-control"]
-    assert sorted(rewritten.to_client[:-1]) == sorted([*others, cache_control])
+    assert sorted(rewritten.to_client[:-2]) == sorted([*others, cache_control])
 
 
 @pytest.mark.parametrize(

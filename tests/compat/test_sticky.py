@@ -11,8 +11,8 @@ import pytest
 
 from shard_coordinator.asgi import Sticky
 from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.sessions.ids import SessionReader, tag_of
 from shard_coordinator.asgi.sessions.placement import Load
-from shard_coordinator.asgi.sessions.sticky import SessionId, tag_of
 from tests.compat.compare import lost_or_changed_values
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys
 
@@ -43,7 +43,7 @@ def without_random_part(headers):
 def test_a_released_id_names_its_worker_and_reaches_the_application_unchanged(version, name):
     recorded = RESPONSES[version][name]
     scope = {"headers": next_request_headers(recorded["to_client"])}
-    session = SessionId(Sticky(**recorded["sticky"]), scope)
+    session = SessionReader(Sticky(**recorded["sticky"]), "shop").take_session(scope)
     assert session.tags == [tag_of(STICKY[version]["address"])]
     assert scope["headers"] == next_request_headers(recorded["from_application"])
 
@@ -55,7 +55,7 @@ async def test_clients_get_the_ids_that_the_release_reads(version, name):
     async def send(message):
         sent.extend(message["headers"])
 
-    session = SessionId(Sticky(**recorded["sticky"]), {"headers": []})
+    session = SessionReader(Sticky(**recorded["sticky"]), "shop").take_session({"headers": []})
     session.worker = tag_of(STICKY[version]["address"])
     headers = encoded(recorded["from_application"])
     await session.tagging(send)({"type": "http.response.start", "headers": headers})

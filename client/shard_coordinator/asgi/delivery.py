@@ -27,8 +27,8 @@ from shard_coordinator.asgi.forwarding import (
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.responses import respond
-from shard_coordinator.asgi.sessions.placement import Forward
-from shard_coordinator.asgi.sessions.sticky import SessionId
+from shard_coordinator.asgi.sessions.ids import SessionId
+from shard_coordinator.asgi.sessions.placement import Destination, Forward
 from shard_coordinator.asgi.worker import Worker
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard
@@ -63,11 +63,12 @@ class Delivery:
         self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
     ) -> None:
         """Run the request here, or forward it, or respond with an error."""
-        shard = worker.executor.owned(key) if worker.executor and isinstance(key, str) else None
-        if shard is not None and await worker.shards.admit(shard):
-            worker.counts.local += 1
-            await worker.shards.serve(shard, self._app, scope, receive, send)
-            return
+        if isinstance(key, str) and worker.executor is not None:
+            shard = worker.executor.owned(key)
+            if shard is not None and await worker.shards.admit(shard):
+                worker.counts.local += 1
+                await worker.shards.serve(shard, self._app, scope, receive, send)
+                return
         portable = portable_scope(scope, worker.lifespan)
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
@@ -86,9 +87,8 @@ class Delivery:
                 else:
                     worker.counts.forwarded += 1
                     return
-            if is_test_client(scope) and worker.has_no_coordinator:
-                raise RuntimeError(f"{worker.router.last_error}. {TEST_ADVICE}")
-            here = await self._retry(worker, key, relay)
+            _check_test_has_coordinator(worker, scope)
+            destination = await self._retry(worker, key, relay)
         except (OwnerError, OwnerLostError) as error:
             worker.counts.forwarded += 1
             await self._report_failed_owner(worker, scope, send, error)
@@ -100,13 +100,24 @@ class Delivery:
             worker.counts.errors[cause] += 1
             await respond(self._app, scope, send, status, text)
             return
-        if not here:
+        if destination is Destination.FORWARDED:
             worker.counts.forwarded += 1
             return
         worker.counts.local += 1
-        receive = receive if first is None else prepend(first, receive)
-        if isinstance(here, Shard):
-            await worker.shards.serve(here, self._app, scope, receive, send)
+        if first is not None:
+            receive = prepend(first, receive)
+        await self._serve_here(worker, destination, scope, receive, send)
+
+    async def _serve_here(
+        self,
+        worker: Worker,
+        destination: Shard | Destination,
+        scope: Scope,
+        receive: Receive,
+        send: Send,
+    ) -> None:
+        if isinstance(destination, Shard):
+            await worker.shards.serve(destination, self._app, scope, receive, send)
         else:
             await worker.shards.wait_for_turn()
             application = functools.partial(self._app, scope, receive)
@@ -130,8 +141,8 @@ class Delivery:
 
     async def _retry(
         self, worker: Worker, key: str | SessionId, relay: Callable[[Link, str], Awaitable[None]]
-    ) -> Shard | bool | None:
-        """Forward the request, or return its shard (for a session, True) once it can run here."""
+    ) -> Shard | Destination:
+        """Forward the request, or return its shard (for a session, `HERE`) once it can run here."""
         if isinstance(key, str) and not is_valid_key(key):
             raise errors.Invalid(INVALID_KEY)
         began_at, relayed_s, delay_s = lease_now_s(), 0.0, _RETRY_S
@@ -196,7 +207,7 @@ class Delivery:
             cause = "outage" if worker.is_in_outage else "timeout"
         return cause, 503, "The shard is unavailable."
 
-    async def _attempt(self, worker: Worker, key: str, there: Forward) -> Shard | None:
+    async def _attempt(self, worker: Worker, key: str, there: Forward) -> Shard | Destination:
         if worker.router.is_parked(key):
             raise errors.ShardParked("the shard is parked")
         if worker.switchboard is None:
@@ -212,7 +223,9 @@ class Delivery:
         shard = await worker.switchboard.call(
             key, _local, lambda owner: there(owner.address, key), timeout_s=wait_s
         )
-        if shard is not None and not await worker.shards.admit(shard):
+        if shard is None:
+            return Destination.FORWARDED
+        if not await worker.shards.admit(shard):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
 
@@ -235,6 +248,11 @@ class Delivery:
 def is_test_client(scope: Scope) -> bool:
     """Whether the request is from Starlette's or Litestar's `TestClient`."""
     return tuple(scope.get("client") or ()) == ("testclient", 50000)
+
+
+def _check_test_has_coordinator(worker: Worker, scope: Scope) -> None:
+    if is_test_client(scope) and worker.has_no_coordinator:
+        raise RuntimeError(f"{worker.router.last_error}. {TEST_ADVICE}")
 
 
 async def _local(shard: Shard) -> Shard:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import enum
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -12,7 +13,7 @@ from shard_coordinator.activity import Activity, Use
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
-from shard_coordinator.asgi.servers.daphne import break_off
+from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.work import CLEANUP_S
 from shard_coordinator.load import Busy
 
@@ -26,17 +27,32 @@ class ResponseInterrupted(ConnectionAbortedError):  # noqa: N818 - names the eve
     """Makes the server break off a response, so that its client cannot take it for complete."""
 
 
+class _State(enum.Enum):
+    """How far a stop has come in ending a request. It only changes to a later state."""
+
+    RUNNING = enum.auto()
+    CLOSING = enum.auto()  # the WebSocket was closed, and its handler has a moment to notice
+    CANCELLED = enum.auto()  # the handler was cancelled before or after its response
+    CUT = enum.auto()  # the handler was cancelled during its response, or after `CLOSING`
+
+
+_MAY_NOT_SEND: Final = (_State.CLOSING, _State.CUT)
+
+
 class Exchange(Progress, Use):
     """One request in progress in the current task, and how far its response has come.
 
     It is work unless its client would send it again by design: an open WebSocket, an event stream
     that a GET opened, or a request that the application calls a long poll.
+
+    A stop calls `disconnect` for a request that is not work, and `interrupt` for work that is out
+    of time. Both end `_State.RUNNING`, after which `finish` must follow the handler. If the handler
+    still does not return, the stop calls `abandon`.
     """
 
-    is_ending = False  # it was cancelled or its WebSocket closed, so `finish` must be called
-    is_abandoned = False  # the shard stopped without it, so what it changes now is not saved
-    _is_cancelled = False
-    _is_cut = False  # the application may send nothing more
+    _state = _State.RUNNING
+    _is_abandoned = False  # the shard stopped without it, so what it changes now is not saved
+    _is_presumed_endless = False  # see `stop_waiting_if_endless`
     _closing: asyncio.Task[None] | None = None
     _closed_at = math.inf
 
@@ -51,8 +67,16 @@ class Exchange(Progress, Use):
     @property
     def is_work(self) -> bool:
         """Whether a move waits for it."""
-        is_poll = LONG_POLL in self._scope and not self.is_complete
-        return not (is_poll or self.is_open_websocket or self.is_reconnecting_stream(self._scope))
+        if self.is_open_websocket or self.is_reconnecting_stream(self._scope):
+            return False
+        if self.is_complete:  # its background tasks are running
+            return True
+        return LONG_POLL not in self._scope and not self._is_presumed_endless
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether a stop has ended it, so that `finish` must be called."""
+        return self._state is not _State.RUNNING
 
     @property
     def what(self) -> str:
@@ -68,13 +92,13 @@ class Exchange(Progress, Use):
 
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
-        if self.is_abandoned:
+        if self._is_abandoned:
             raise ConnectionResetError("the shard stopped during the request")
         if self.first is None:
             self.first = message
             if self.busy is not None:
                 self.end_busy()
-        elif self._is_cut:
+        elif self._state in _MAY_NOT_SEND:
             raise ConnectionResetError("the response was ended because its shard is moving")
         await self._send(message)
         self.last = message
@@ -85,30 +109,43 @@ class Exchange(Progress, Use):
         if busy is not None:
             busy.__exit__(None, None, None)
 
+    def stop_waiting_if_endless(self) -> None:
+        """Stop counting a GET as work if it may be a long poll or an endless stream."""
+        if self._scope.get("method") == "GET" and not self.header(b"content-length"):
+            self._is_presumed_endless = True
+
     def disconnect(self, now: float) -> None:
         """End a request that is not work. A WebSocket's handler first gets time to notice."""
-        if self.is_open_websocket and self._closing is None:
+        if self._state is _State.RUNNING and self.is_open_websocket:
+            self._state = _State.CLOSING
             self._closing = asyncio.create_task(self._close_websocket())
-            self._closed_at, self.is_ending, self._is_cut = now, True, True
-        if self._closing is None or now - self._closed_at >= CLEANUP_S:
+            self._closed_at = now
+        if self._state is not _State.CLOSING or now - self._closed_at >= CLEANUP_S:
             self.interrupt()
 
     def interrupt(self) -> None:
         """Cancel the handler, once."""
-        if not self._is_cancelled:
-            self._is_cancelled = self.is_ending = True
-            # If a generator catches its cancellation, the framework would end the body cleanly.
-            self._is_cut = self.first is not None and not self.is_complete
-            self._task.cancel()
+        if self._is_cancelled:
+            return
+        # If a generator catches its cancellation, the framework would end the body cleanly.
+        is_responding = self.first is not None and not self.is_complete
+        self._state = _State.CUT if is_responding else _State.CANCELLED
+        self._task.cancel()
+
+    @property
+    def _is_cancelled(self) -> bool:
+        return self._state in (_State.CANCELLED, _State.CUT)
 
     def abandon(self) -> None:
         """Keep a handler that ignores its cancellation from acknowledging unsaved changes."""
-        self.is_abandoned = True
+        self._is_abandoned = True
 
     def absorbs(self, error: BaseException) -> bool:
         """Whether the stop caused the handler's exception. Call this only once."""
-        is_only_cancellation = self._is_cancelled and not self._task.uncancel()
-        return is_only_cancellation if isinstance(error, asyncio.CancelledError) else self._is_cut
+        is_only_cancellation = self._is_cancelled and self._task.uncancel() == 0
+        if isinstance(error, asyncio.CancelledError):
+            return is_only_cancellation
+        return self._state in _MAY_NOT_SEND
 
     async def finish(self, app: App, counts: RequestCounts) -> None:
         """End the response of a request that was disconnected or interrupted."""
@@ -127,7 +164,7 @@ class Exchange(Progress, Use):
             if self.first is None:
                 await respond(app, scope, self._send, 504, "The shard stopped during the request.")
             elif not self.is_complete:
-                break_off(scope)
+                abort_response(scope)
                 raise ResponseInterrupted(f"the response to {self.what} was not finished in time")
 
     async def _close_websocket(self) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import functools
 from typing import Any, Final
 
-from shard_coordinator.asgi.exchange import LONG_POLL, OpenRequests
+from shard_coordinator.asgi.exchange import LONG_POLL, OpenRequests, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
 from shard_coordinator.asgi.messages import (
@@ -16,7 +16,7 @@ from shard_coordinator.asgi.messages import (
     Scope,
     Send,
 )
-from shard_coordinator.asgi.servers.daphne import break_off
+from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.errors import Misdirected
 
 _SCOPE_KEYS: Final = {
@@ -123,9 +123,7 @@ async def _relay(channel: Channel, scope: Scope, receive: Receive, send: Send) -
         while True:
             kind, payload = await channel.get()
             if kind is Kind.MESSAGE:
-                sent.first, sent.last = sent.first or payload, payload
-                if headers := payload.get("headers"):
-                    payload["headers"] = list(map(tuple, headers))
+                _prepare(payload, sent)
                 await send(payload)
             elif kind is not Kind.READ:
                 break
@@ -151,6 +149,15 @@ async def _relay(channel: Channel, scope: Scope, receive: Receive, send: Send) -
         await _report_failure(kind, payload, sent, scope, send)
 
 
+def _prepare(message: Message, sent: Progress) -> None:
+    """Restore the types that the link has changed, and record the message."""
+    if headers := message.get("headers"):
+        message["headers"] = list(map(tuple, headers))
+    if sent.first is None:
+        sent.first = message
+    sent.last = message
+
+
 def _raise_error_of(upload: asyncio.Task[Exception | None] | None) -> None:
     if upload is not None and upload.done() and (error := upload.result()) is not None:
         raise error
@@ -168,14 +175,20 @@ async def _report_failure(
         await send({"type": "http.response.body", "body": b""})
         return
     # The server sends an error, or breaks off a partial response.
-    if sent.is_streaming:
-        break_off(scope)
     if kind is Kind.ABORT:
+        if sent.is_streaming:
+            abort_response(scope)
         lost = OwnerLostError(reason)
         lost.has_response = sent.first is not None
         raise lost
-    error = OwnerError(reason["text"] if isinstance(reason, dict) else reason)
-    error.original = rebuild_error(reason) if isinstance(reason, dict) else None
+    if isinstance(reason, dict):
+        error = OwnerError(reason["text"])
+        error.original = rebuild_error(reason)
+    else:  # from an older worker
+        error = OwnerError(reason)
+    if sent.is_streaming:
+        # Without the middleware, an exception of the application ends no other request.
+        abort_response(scope, may_end_others=isinstance(error.original, ResponseInterrupted))
     raise error
 
 
@@ -218,9 +231,11 @@ class ForwardedRequest:
 
     async def receive(self) -> Message:
         """Return the client's next message."""
-        message, self._first = self._first or self._disconnect, None
-        if message is not None:
+        if self._first is not None:
+            message, self._first = self._first, None
             return message
+        if self._disconnect is not None:
+            return self._disconnect
         if not self._is_reading:
             self._is_reading = True
             self._channel.request_messages()

@@ -21,7 +21,7 @@ from shard_coordinator.switchboard import Switchboard
 _log: Final = logging.getLogger("client.asgi")
 
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
-_NOT_SHARDS: Final = frozenset(Control)
+_CONTROLS: Final = {control.value: control for control in Control}
 # The frames that end a channel.
 _NOT_HERE: Final = Kind.REJECT, "the shard is not running there"
 _EXITED: Final = Kind.ABORT, "the owner exited"
@@ -49,30 +49,29 @@ class Owner(Protocol):
 
 async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None:
     """Run the application if the request belongs here, and tell the sender how that ended."""
+    # The sender retries after `_NOT_HERE`, so that must be replaced before the application runs.
     outcome: tuple[Kind, object] = _NOT_HERE
     try:
         request = ForwardedRequest(channel, payload, worker.lifespan)
         key, scope, shards = request.key, request.scope, worker.shards
-        if key not in _NOT_SHARDS:
+        control = _CONTROLS.get(key)
+        if control is None:
             shard = None if worker.executor is None else worker.executor.owned(key)
-            shard = shard or await _arrival(worker, key)
+            if shard is None:
+                shard = await _arrival(worker, key)
             if shard is not None and await shards.admit(shard):
                 outcome = _EXITED
                 await shards.serve(shard, worker.app, scope, request.receive, channel.send)
                 outcome = _DONE
-        elif key == Control.HAS_LEASE:
-            outcome = Kind.END, worker.is_connected
-        else:
+        elif control in (Control.NEW_SESSION, Control.EXISTING_SESSION):
             await shards.wait_for_turn()
-            if not worker.sessions.admit(Control(key)):
-                return
-            if key == Control.LOAD:
-                outcome = Kind.END, worker.sessions.load
-                return
-            outcome = _EXITED
-            application = functools.partial(worker.app, scope, request.receive)
-            await worker.sessions.requests.track(scope, channel.send, application)
-            outcome = _DONE
+            if worker.sessions.admit(control):
+                outcome = _EXITED
+                application = functools.partial(worker.app, scope, request.receive)
+                await worker.sessions.requests.track(scope, channel.send, application)
+                outcome = _DONE
+        else:
+            outcome = await _answer(worker, control)
     except Exception as error:  # noqa: BLE001 - user code
         text = f"{type(error).__name__} in {worker.name}; see its log"
         outcome = Kind.FAIL, {"text": text, **describe_error(error)}
@@ -81,6 +80,17 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             _log.exception("forwarded_request_failed executor=%s", worker.name)
     finally:
         channel.close(*outcome)
+
+
+async def _answer(worker: Owner, question: Control) -> tuple[Kind, object]:
+    """Return the frame that answers a question about this worker."""
+    if question is Control.HAS_LEASE:
+        return Kind.END, worker.is_connected
+    if question is Control.LOAD:
+        await worker.shards.wait_for_turn()  # as a session would have to
+        if worker.sessions.admit(question):
+            return Kind.END, worker.sessions.load
+    return _NOT_HERE
 
 
 async def _arrival(worker: Owner, key: str) -> Shard | None:

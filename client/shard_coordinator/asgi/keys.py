@@ -1,18 +1,34 @@
 """Finds a request's shard key."""
 
+import asyncio
+import json  # noqa: TID251 - see `Request.json`
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from http.cookies import SimpleCookie
 from typing import Any, Final
 from urllib.parse import parse_qsl
 from uuid import UUID
 
-import orjson
 from multidict import CIMultiDict
 
-from shard_coordinator.asgi.messages import Receive, Scope, prepend
+from shard_coordinator.asgi.messages import Message, Receive, Scope, prepend
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _TEMPLATE: Final = re.compile(r"(/[^{}]*)\{\w*\}([^{}]*?)/?")
+_COOKIE_CODEC: Final = SimpleCookie()
+# As in `headers.get("x-user").lower()` or `int(body["user"]["id"])`.
+_MALFORMED: Final = (
+    LookupError,
+    ValueError,
+    TypeError,
+    AttributeError,
+    OverflowError,
+    RecursionError,
+)
+
+
+class KeyTypeError(TypeError):
+    """A key function returned something that cannot be a key."""
 
 
 class BodyTooLargeError(Exception):
@@ -30,12 +46,11 @@ class Request:
     parameter or cookie.
     """
 
-    __slots__ = ("_body", "_receive", "scope")
+    __slots__ = ("_body", "scope")
 
     def __init__(self, scope: Scope, receive: Receive | None = None) -> None:
         self.scope: Final = scope
-        self._receive: Final = receive
-        self._body: bytes | None = None
+        self._body: Final = None if receive is None else _Body(scope, receive)
 
     @property
     def method(self) -> str:
@@ -61,40 +76,71 @@ class Request:
 
     @property
     def cookies(self) -> Mapping[str, str]:
-        """The cookies."""
+        """The cookies, with quotes and their escapes decoded."""
         header = b";".join(value for name, value in self.scope["headers"] if name == b"cookie")
-        pairs = (part.partition("=") for part in header.decode("latin1").split(";") if "=" in part)
-        return {name.strip(): value.strip().strip('"') for name, _, value in pairs}
+        cookies = {}
+        for part in header.decode("latin1").split(";"):
+            name, equals, value = part.partition("=")
+            if equals:
+                cookies[name.strip()], _ = _COOKIE_CODEC.value_decode(value.strip())
+        return cookies
 
     async def body(self, max_bytes: int = BODY_BYTES_MAX) -> bytes:
         """Read the body, which the application still receives. A larger one gets 413."""
-        if self._receive is None or self.scope["type"] != "http":
+        if self._body is None or self.scope["type"] != "http":
             return b""
-        if self._body is None:
-            self._body = await _read_body(self.scope, self._receive, max_bytes)
-        return self._body
+        return await self._body.read(max_bytes)
 
     async def json(self, max_bytes: int = BODY_BYTES_MAX) -> dict[str, Any]:
         """Read the body as a JSON object. Anything else raises ValueError, which gives 400."""
-        value = orjson.loads(await self.body(max_bytes))
+        # Starlette and Django use this parser, which accepts more than the faster ones.
+        value = json.loads(await self.body(max_bytes))
         if isinstance(value, dict):
             return value
         raise ValueError("the body is not a JSON object")
 
 
-async def _read_body(scope: Scope, receive: Receive, max_bytes: int) -> bytes:
-    length = dict(scope["headers"]).get(b"content-length", b"")
-    body, has_more = bytearray(), True
-    size = float(length) if length.isdigit() else 0
-    while has_more and size <= max_bytes:
-        message = await receive()
-        if message["type"] != "http.request":
-            raise ClientLeftError
-        body += message.get("body", b"")
-        size, has_more = len(body), message.get("more_body", False)
-    if size > max_bytes:
+class _Body:
+    """Keeps what a key function reads of a body, even if the reading fails or is cancelled."""
+
+    def __init__(self, scope: Scope, receive: Receive) -> None:
+        self._scope: Final = scope
+        self._receive: Final = receive
+        self._lock: Final = asyncio.Lock()
+        self._data: Final = bytearray()
+        self._has_more = True
+        self._disconnect: Message | None = None
+        self.is_used = False
+
+    async def read(self, max_bytes: int) -> bytes:
+        self.is_used = True
+        length = dict(self._scope["headers"]).get(b"content-length", b"")
+        announced = float(length) if length.isdigit() else 0  # `int` refuses very long numbers
+        async with self._lock:
+            while max(announced, len(self._data)) <= max_bytes:
+                if self._disconnect is not None:
+                    raise ClientLeftError
+                if not self._has_more:
+                    return bytes(self._data)
+                self._keep(await self._receive())
         raise BodyTooLargeError(f"The request body is larger than {max_bytes} bytes.")
-    return bytes(body)
+
+    def _keep(self, message: Message) -> None:
+        if message["type"] == "http.request":
+            self._data.extend(message.get("body", b""))
+            self._has_more = message.get("more_body", False)
+        else:
+            self._disconnect = message
+
+    def replay(self) -> Receive:
+        """Return a `receive` that begins with what was read."""
+        receive = self._receive
+        if self._disconnect is not None:
+            receive = prepend(self._disconnect, receive)
+        if self._data or not self._has_more:
+            read = {"type": "http.request", "body": bytes(self._data), "more_body": self._has_more}
+            receive = prepend(read, receive)
+        return receive
 
 
 FoundKey = str | int | UUID | None
@@ -124,13 +170,18 @@ async def read_key_async(
     request = Request(scope, receive)
     pending: Any = key(request)
     found = await pending
-    if (body := request._body) is None:  # noqa: SLF001 - not for users
+    body = request._body  # noqa: SLF001 - not for users
+    if body is None or not body.is_used:
         return _as_text(found), receive
     try:
-        text = _as_text(found)
-    except TypeError as error:  # the client chose the value's type
+        return _as_text(found), body.replay()
+    except KeyTypeError as error:  # the client chose the value's type
         raise ValueError(error) from None
-    return text, prepend({"type": "http.request", "body": body, "more_body": False}, receive)
+
+
+def is_clients_fault(error: Exception) -> bool:
+    """Whether a key function's exception is one that a missing or malformed value causes."""
+    return isinstance(error, _MALFORMED) and not isinstance(error, KeyTypeError)
 
 
 def _as_text(found: object) -> str | None:
@@ -138,7 +189,7 @@ def _as_text(found: object) -> str | None:
         return found
     if isinstance(found, int | UUID) and not isinstance(found, bool):
         return str(found)
-    raise TypeError(f"the key function must return a str, int, UUID or None, got {found!r:.80}")
+    raise KeyTypeError(f"the key function must return a str, int, UUID or None, got {found!r:.80}")
 
 
 def _template_reader(template: str) -> Callable[[Scope], str | None]:

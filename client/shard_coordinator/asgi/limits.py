@@ -1,5 +1,6 @@
 """How long a worker's running work may delay a move or an exit."""
 
+import math
 from dataclasses import dataclass
 from typing import Final, Self
 
@@ -7,6 +8,8 @@ from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 from shard_coordinator.executor.work import EXIT_SHARE
 
 FINISH_TIMEOUT_S: Final = 300.0
+_GET_S: Final = 8.25  # how long a GET may take if it delays a save at exit
+_GET_GRACE_S: Final = 3.0  # how much longer an older one may take
 _FOREVER_S: Final = 365 * 86_400.0  # replaces infinity, which JSON lacks
 
 
@@ -17,14 +20,36 @@ class TimeLimits:
     finish_s: float  # for the work on a shard that must move
     leave_s: float  # for the work and the stops of all shards at exit
     sessions_s: float  # for the requests of `Sticky` sessions at exit
+    presumes_long_polls: bool = False  # see `endless_if_begun_by`
 
     @classmethod
-    def of(cls, finish_s: float | None, leave_s: float | None, *, has_state: bool) -> Self:
+    def of(
+        cls,
+        finish_s: float | None,
+        leave_s: float | None,
+        *,
+        has_state: bool,
+        may_have_long_polls: bool = False,
+    ) -> Self:
         """Apply the defaults. Only saving `state` is a reason to end work early at exit."""
+        presumes_long_polls = may_have_long_polls and finish_s is None and leave_s is None
         finish_s = FINISH_TIMEOUT_S if finish_s is None else min(finish_s, _FOREVER_S)
         if not finish_s >= 0:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {finish_s!r}")
         if leave_s is not None:
             return cls(finish_s, leave_s, min(finish_s, leave_s * EXIT_SHARE))
         work_s = 0.0 if has_state else finish_s
-        return cls(finish_s, max(LEAVE_TIMEOUT_S, work_s / EXIT_SHARE), finish_s)
+        leave_s = max(LEAVE_TIMEOUT_S, work_s / EXIT_SHARE)
+        return cls(finish_s, leave_s, finish_s, presumes_long_polls)
+
+    def endless_if_begun_by(self, exit_began_at: float, now: float) -> float:
+        """Return the time by which a GET must have begun for an exit to take it for a long poll.
+
+        Docker and other process managers kill a process 10 s after SIGTERM, and a generator saves
+        only after its requests have ended.
+        """
+        if not self.presumes_long_polls or now < exit_began_at + _GET_GRACE_S:
+            return -math.inf
+        if now >= exit_began_at + _GET_S:
+            return math.inf
+        return now - _GET_S

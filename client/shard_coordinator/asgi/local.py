@@ -81,6 +81,13 @@ class LocalShards:
                 "every key stays in memory; set `idle_timeout_s`, or use `state=Stored(...)`",
             )
 
+    def stop_waiting_for_endless_requests(self, begun_by: float) -> None:
+        """Let the shards stop in spite of the requests up to that time that may never end."""
+        for shard in self._states:
+            for use, began_at in shard.activity.work().items():
+                if isinstance(use, Exchange) and began_at <= begun_by:
+                    use.stop_waiting_if_endless()
+
     def observe_threads(self) -> None:
         """Note whether handlers have been running in threads. Call this periodically.
 

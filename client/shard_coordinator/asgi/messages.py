@@ -12,7 +12,7 @@ App = Callable[[Scope, Receive, Send], Any]
 STORED_KEY: Final = "shard_coordinator.key"  # in the scope, because a shard can have many keys
 SERVICE_RESTART: Final = 1012  # the WebSocket close code that asks a client to reconnect
 _PRIVATE_RESTART: Final = 4012
-_HAVE_HEADERS: Final = {"http.response.start", "websocket.accept", "websocket.http.response.start"}
+HAVE_HEADERS: Final = {"http.response.start", "websocket.accept", "websocket.http.response.start"}
 
 
 class Progress:
@@ -66,7 +66,7 @@ def with_header(send: Send, header: tuple[bytes, bytes]) -> Send:
     """Return a `send` that adds a header to the response."""
 
     def add_and_send(message: Message) -> Awaitable[None]:
-        if message["type"] in _HAVE_HEADERS:
+        if message["type"] in HAVE_HEADERS:
             message = {**message, "headers": [*(message.get("headers") or ()), header]}
         return send(message)
 

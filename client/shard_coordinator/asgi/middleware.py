@@ -19,6 +19,7 @@ from shard_coordinator.asgi.keys import (
     ClientLeftError,
     KeyFunction,
     Request,
+    is_clients_fault,
     key_reader,
     read_key_async,
     route_path,
@@ -39,13 +40,15 @@ from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.frameworks import (
     find_litestar,
+    guard_outer_layers,
     is_outermost_in_starlette,
     share_lifespan,
 )
 from shard_coordinator.asgi.servers.lifespan import Lifespan
 from shard_coordinator.asgi.servers.listeners import find_listeners
 from shard_coordinator.asgi.servers.signals import exits_only_by_signal
-from shard_coordinator.asgi.sessions.sticky import SessionId, Sticky
+from shard_coordinator.asgi.sessions.ids import SessionId, SessionReader
+from shard_coordinator.asgi.sessions.sticky import Sticky
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX
@@ -139,7 +142,7 @@ class ShardMiddleware:
             address = read_address(address, os.environ)
             self._always = read_always(always, shard_count)
             self._read_key = _reader(
-                key, shard_count, has_unused_state=bool(state and not self._always)
+                key, namespace, shard_count, has_unused_state=bool(state and not self._always)
             )
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
             concurrency = executor_options.get("max_concurrent_callbacks", CONCURRENT_CALLBACKS_MAX)
@@ -151,7 +154,14 @@ class ShardMiddleware:
             self._shards = LocalShards(opened, concurrency, recorder)
             _check_long_polls(long_polls)
             leave_timeout_s = executor_options.get("leave_timeout_s")
-            limits = TimeLimits.of(finish_timeout_s, leave_timeout_s, has_state=state is not None)
+            # A `Stored` saves while its requests run, so a long poll cannot cost it any changes.
+            saves_at_stop = state is not None and not isinstance(state, Stored)
+            limits = TimeLimits.of(
+                finish_timeout_s,
+                leave_timeout_s,
+                has_state=state is not None,
+                may_have_long_polls=saves_at_stop and long_polls is None,
+            )
         except (TypeError, ValueError) as error:
             # FastAPI builds its middleware in the lifespan call. A server takes an exception from
             # that call for a lack of lifespan support, and starts anyway.
@@ -245,7 +255,10 @@ class ShardMiddleware:
                 return self._refuse_key(scope, send, 400, INVALID_KEY)
             scope[STORED_KEY] = key
         if self._shard_count is not None:
-            key = shard_for(key, self._shard_count)
+            try:
+                key = shard_for(key, self._shard_count)
+            except UnicodeEncodeError:  # JSON can hold half of a surrogate pair
+                return self._refuse_key(scope, send, 400, INVALID_KEY)
         return self._delivery.deliver(worker, key, scope, receive, send)
 
     async def _refuse(self, scope: Scope, send: Send, error: Exception) -> bool:
@@ -254,7 +267,7 @@ class ShardMiddleware:
             await respond_rejected(self.app, scope, send, rejection)
         elif isinstance(error, BodyTooLargeError):
             await self._refuse_key(scope, send, 413, str(error))
-        elif isinstance(error, LookupError | ValueError):
+        elif is_clients_fault(error):
             self._delivery.warn("shard_key_not_found path=%r error=%r", scope["path"], error)
             await self._refuse_key(scope, send, 400, "The request has no valid shard key.")
         else:
@@ -275,6 +288,7 @@ class ShardMiddleware:
             raise self._option_error
         if "state" in lifespan:  # Granian clears it while forwarded requests still arrive
             lifespan = {**lifespan, "state": dict(lifespan["state"])}
+        guard_outer_layers(lifespan.get("app"), self._settings.namespace)
         worker = self._worker = Worker(
             self._settings, self._shards, lifespan, self._entry(lifespan)
         )
@@ -360,7 +374,11 @@ def _check_long_polls(long_polls: object) -> None:
 
 
 def _reader(
-    key: str | KeyFunction | Sticky, shard_count: int | None, *, has_unused_state: bool
+    key: str | KeyFunction | Sticky,
+    namespace: str,
+    shard_count: int | None,
+    *,
+    has_unused_state: bool,
 ) -> Callable[[Scope], str | SessionId | None]:
     if not isinstance(key, Sticky):
         return key_reader(key)
@@ -368,7 +386,7 @@ def _reader(
         raise ValueError(
             "Sticky sessions are not shards: omit `shard_count`, and `state` without `always`"
         )
-    return functools.partial(SessionId, key)
+    return SessionReader(key, namespace).take_session
 
 
 def _is_loop_running() -> bool:

@@ -282,6 +282,8 @@ class Worker:
             if self._should_leave.is_set():  # the server is waiting for its responses to end
                 self.relays.disconnect(is_forwarding=True)
                 self.sessions.requests.disconnect()
+                begun_by = self._settings.limits.endless_if_begun_by(self._left_at, lease_now_s())
+                self.shards.stop_waiting_for_endless_requests(begun_by)
 
     async def _compare_while_without_lease(self) -> None:
         while True:

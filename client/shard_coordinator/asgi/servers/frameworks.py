@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.servers.aborts import AbortGuard
 
 RunLifespan = Callable[[App, Scope, Receive, Send], Awaitable[None]]
 
@@ -16,8 +17,21 @@ _LAYERS_MAX: Final = 100
 
 def is_outermost_in_starlette(app: object, namespace: str) -> bool:
     """Whether `app` has only its own layers around the middleware of this namespace."""
-    added = getattr(app, "user_middleware", None)
-    return bool(added and getattr(added[0], "kwargs", {}).get("namespace") == namespace)
+    return _namespaces(app)[:1] == [namespace]
+
+
+def guard_outer_layers(app: Any, namespace: str) -> None:
+    """Put an `AbortGuard` around a Starlette application that has middleware outside ours."""
+    has_outer_layers = namespace in _namespaces(app)[1:]
+    stack = getattr(app, "middleware_stack", None)
+    if has_outer_layers and stack is not None and not isinstance(stack, AbortGuard):
+        app.middleware_stack = AbortGuard(stack)
+
+
+def _namespaces(app: object) -> list[object]:
+    """Return the `namespace` option of each of a Starlette application's layers, from outside."""
+    layers = getattr(app, "user_middleware", None) or ()
+    return [getattr(layer, "kwargs", {}).get("namespace") for layer in layers]
 
 
 def find_litestar(inner: Any) -> Any:

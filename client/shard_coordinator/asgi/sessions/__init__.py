@@ -1,4 +1,4 @@
 """`Sticky` sessions, which stay in the worker where they began.
 
-`sticky` reads and writes the ids that name a worker, and `placement` chooses the worker.
+`ids` reads and writes the ids that name a worker, and `placement` chooses the worker.
 """

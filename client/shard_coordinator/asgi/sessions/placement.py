@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import enum
 import hashlib
 import math
 import random
@@ -16,7 +17,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.exchange import OpenRequests
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.asgi.sessions.sticky import SessionId, tag_of
+from shard_coordinator.asgi.sessions.ids import SessionId, tag_of
 from shard_coordinator.router import Router
 
 Forward = Callable[[str, str], Awaitable[None]]
@@ -28,6 +29,13 @@ _SURVEYED_MAX: Final = 8  # a random sample keeps the cost independent of the fl
 _CPU_HALF_LIFE_S: Final = 2.0
 _BEGUN_HALF_LIFE_S: Final = 60.0  # the end of a session is not visible, so its weight fades
 _SPARE_CPU_MIN: Final = 0.02
+
+
+class Destination(enum.Enum):
+    """Where a request went."""
+
+    FORWARDED = enum.auto()  # another worker has served it
+    HERE = enum.auto()  # the caller must now serve it
 
 
 @dataclass(slots=True)
@@ -112,22 +120,25 @@ class Sessions:
         is_staying = self.is_listed and not self._worker.is_leaving
         return is_staying and self._router.executors()[self._worker.name].status == "active"
 
-    async def deliver(self, session: SessionId, forward: Forward) -> bool:
-        """Forward the request, or return True if it is to run here. Raises `Unavailable`."""
+    async def deliver(self, session: SessionId, forward: Forward) -> Destination:
+        """Forward the request, unless it is to run here. Raises `Unavailable`."""
         if not self._router.is_ready:
             raise errors.Unreachable("this worker has no routing table")
         address = self.find(session)
         if session.tags and address is None:
             await self._router.refresh()  # the worker may have just joined
             address = self.find(session)
-        if address is not None:
+        while address is not None:  # the client may have named several workers
             with contextlib.suppress(errors.Misdirected):
                 return await self._send(session, address, Control.EXISTING_SESSION, forward)
             # Only the coordinator can tell a worker that is gone from one that is slow.
             await self._router.refresh()
-            if self.find(session) == address:
+            failed, address = address, self.find(session)
+            if address == failed:
                 raise errors.Unassigned("the session's worker does not respond")
-            return await self.deliver(session, forward)
+        return await self._begin(session, forward)
+
+    async def _begin(self, session: SessionId, forward: Forward) -> Destination:
         for address in await self._candidates(session.value):
             if address in self._loads:
                 self._loads[address].sessions += 1
@@ -139,18 +150,19 @@ class Sessions:
 
     async def _send(
         self, session: SessionId, address: str, kind: Control, forward: Forward
-    ) -> bool:
-        is_here = address == self.address
-        if is_here and not self.admit(kind):
-            raise errors.Misdirected("this worker takes no new sessions")
+    ) -> Destination:
+        if address == self.address:
+            if not self.admit(kind):
+                raise errors.Misdirected("this worker takes no new sessions")
+            session.worker = tag_of(address)
+            return Destination.HERE
         session.worker = tag_of(address)
         try:
-            if not is_here:
-                await forward(address, kind)
+            await forward(address, kind)
         except errors.Misdirected:
             session.worker = None
             raise
-        return is_here
+        return Destination.FORWARDED
 
     def find(self, session: SessionId) -> str | None:
         """Return the address of the session's worker. It never comes from the client."""

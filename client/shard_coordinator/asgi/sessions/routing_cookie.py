@@ -1,5 +1,6 @@
 """The attributes of the cookie that keeps a browser on one worker (RFC 6265bis)."""
 
+import hashlib
 import re
 from dataclasses import dataclass, fields
 from typing import Final
@@ -14,6 +15,7 @@ from shard_coordinator.asgi.sessions.caching import (
 
 _PATH: Final = re.compile(r"/[!-:<-~]{0,1023}")
 _DOMAIN: Final = re.compile(r"\.?[\w-]{1,63}(\.[\w-]{1,63})*", re.ASCII)
+_COPY: Final = b"-partitioned"
 _SECURE_PREFIXES: Final = (b"__host-", b"__secure-", b"__http-")
 
 
@@ -56,11 +58,26 @@ class CookieAttributes:
 
 
 class RoutingCookie:
-    """`NAME-worker`. It is separate, so that a concurrent response cannot overwrite an id."""
+    """Names a browser's worker. It is separate, so that no concurrent response overwrites an id.
 
-    def __init__(self, id_cookie: bytes, attributes: CookieAttributes) -> None:
-        self.names: Final = id_cookie + b"-worker", id_cookie + b"-worker-partitioned"
+    Services on one host can have the same id cookie, so each has its own `NAME-worker-SERVICE`.
+    Workers before 0.5.0 know only `NAME-worker`, which is set too. Each has a partitioned copy.
+    """
+
+    def __init__(self, id_cookie: bytes, attributes: CookieAttributes, namespace: str) -> None:
+        shared = id_cookie + b"-worker"
+        own = b"%s-%s" % (shared, hashlib.sha256(namespace.encode()).hexdigest()[:8].encode())
+        self._bases: Final = shared, own
+        self.own_names: Final = own, own + _COPY
+        self.names: Final = *self.own_names, shared, shared + _COPY
+        """In the order of preference. A browser's tabs and frames do not all share a copy."""
+        self.has_lifetime: Final = attributes.max_age_s is not None
+        self._any_name: Final = re.compile(rb"%s-[0-9a-f]{8}(%s)?" % (re.escape(shared), _COPY))
         self._attributes: Final = attributes
+
+    def is_of_any_service(self, name: bytes) -> bool:
+        """Whether a cookie's name has the form of `own_names`."""
+        return self._any_name.fullmatch(name) is not None
 
     def headers(self, value: bytes, scope: Scope, request: Fields) -> Headers:
         """Return the response headers that set it."""
@@ -71,17 +88,21 @@ class RoutingCookie:
         if given.max_age_s is not None:
             common += f"; Max-Age={int(given.max_age_s)}"
         is_secure = self._is_secure(scope)
-        variants = [f"SameSite={self._same_site(scope)}{'; Secure' if is_secure else ''}"]
+        flags = f"{common}; HttpOnly; SameSite={self._same_site(scope)}"
+        if is_secure:
+            flags += "; Secure"
+        flags_by_suffix = {b"": flags}
         # Browsers send `Sec-Fetch-Site` only where they accept `Secure`, so it reveals TLS that
         # ends at a proxy.
         accepts_secure = is_secure or (given.secure is None and b"sec-fetch-site" in request)
         if given.partitioned and accepts_secure and _same_site(given) in {"", "None"}:
             # A copy, because some clients drop a cookie with this attribute, and because a frame
             # does not share such a cookie with the windows that it opens.
-            variants.append("SameSite=None; Secure; Partitioned")
+            flags_by_suffix[_COPY] = f"{common}; HttpOnly; SameSite=None; Secure; Partitioned"
         return [
-            (b"set-cookie", b"%s=%s; %s" % (name, value, f"{common}; HttpOnly; {rest}".encode()))
-            for name, rest in zip(self.names, variants, strict=False)
+            (b"set-cookie", b"%s%s=%s; %s" % (base, suffix, value, text.encode()))
+            for base in self._bases
+            for suffix, text in flags_by_suffix.items()
         ]
 
     def may_be_withheld(self, scope: Scope, request: Fields) -> bool:
