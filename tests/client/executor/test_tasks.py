@@ -88,21 +88,23 @@ async def test_a_task_that_ends_is_logged_reported_and_restarted(end, error, cap
 
 
 async def test_restarts_back_off_until_a_run_lasts():
+    """All shards fail, as with a shared database, so the leader moves none of them."""
     starts = []
 
-    async def run(_shard):
-        starts.append(cluster.now())
+    async def run(shard):
+        if shard.key == "0":
+            starts.append(cluster.now())
         if len(starts) == 10:
             await asyncio.sleep(RECOVERED_S + 10)
         raise OSError
 
-    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+    async with LocalCluster(shard_count=8) as cluster, task_executor(cluster, run) as a:
         await cluster.until(lambda: len(starts) == 10, within_s=300)
         delays = [after - before for before, after in itertools.pairwise(starts)]
         assert delays[0] <= 0.5
         assert 15 <= delays[-1] <= 30
         await cluster.advance(RECOVERED_S + 1)
-        assert failing(a) == {}
+        assert "0" not in failing(a)
         await cluster.until(lambda: len(starts) > 10)
         assert starts[10] - starts[9] <= RECOVERED_S + 10.5
 
