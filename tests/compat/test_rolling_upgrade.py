@@ -72,7 +72,7 @@ async def use_format(operator, number):
         for expires_in_s in (3600, 7200):
             await operator.cordon_host("jobs", "unused", expires_in_s=expires_in_s)
     if number >= 4:
-        await operator.change_policy("jobs", {"balancer": {"low_mark": 0.5}})
+        await operator.change_policy("jobs", {"balancer": {"high_mark": 0.8, "low_mark": 0.5}})
 
 
 async def write_until_snapshot(nodes: NodeProcesses, operator):

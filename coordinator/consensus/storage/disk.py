@@ -48,6 +48,11 @@ class Batch:
         """Whether the batch contains no changes."""
         return self == _EMPTY_BATCH
 
+    @property
+    def is_append(self) -> bool:
+        """Whether the batch adds entries, and changes nothing else."""
+        return bool(self.entries) and self == Batch(entries=self.entries)
+
 
 _EMPTY_BATCH = Batch()
 

@@ -14,6 +14,18 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.consensus.base.adapter import Entry
+from coordinator.consensus.storage.commit_record import (
+    CommitRecord,
+    create_record_table,
+    find_loss,
+    last_index,
+    read_stored_record,
+    read_synced_record,
+    store_next_record,
+    sum_entries,
+    sum_others,
+    write_synced_record,
+)
 from coordinator.consensus.storage.disk import (
     Batch,
     Chunk,
@@ -25,6 +37,8 @@ from coordinator.consensus.storage.disk import (
 from coordinator.consensus.storage.wal_check import find_wal_damage
 
 FILE_NAME: Final = "journal.sqlite"
+RECORD_NAME: Final = f"{FILE_NAME}-commit"
+"""The file with the `CommitRecord` of the last synced transaction."""
 LOCK_NAME: Final = "lock"
 APPLICATION_ID: Final = 0x53436A31
 """Stored in the file header to distinguish journals from other SQLite databases."""
@@ -34,6 +48,8 @@ CHECKPOINT_PAGES: Final = 1000
 """Checkpoint after 4 MB of WAL, which takes a few milliseconds."""
 WAL_BYTES_MAX: Final = 8 << 20
 """A WAL enlarged by a snapshot is truncated to this size at the next checkpoint."""
+ROWS_PER_INSERT_MAX: Final = 32
+"""Entries per statement. SQLite keeps a prepared statement for each number of rows."""
 BUSY_S: Final = 1.0
 """How long to wait at startup for another program, such as a backup, to release the file."""
 _RETRYABLE: Final = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY})
@@ -148,6 +164,8 @@ def _create(path: Path, node: str) -> None:
             raise JournalRefused(
                 f"{path}: is missing, but its write-ahead file exists; {RECOVERY_ADVICE}"
             )
+        if path.with_name(RECORD_NAME).exists():
+            raise JournalRefused(f"{path}: is missing, but {RECORD_NAME} exists; {RECOVERY_ADVICE}")
         temporary.unlink(missing_ok=True)
         with contextlib.closing(sqlite3.connect(temporary, isolation_level=None)) as db:
             _sync_every_commit(db)
@@ -204,6 +222,9 @@ class JournalFile:
         self._lock: int | None = lock
         self._db: sqlite3.Connection | None = None
         self._is_loaded = False
+        self._has_wal = False
+        self._record = CommitRecord(0, 0, 0, 0)
+        self._record_file: int | None = None
 
     # Opening.
 
@@ -211,13 +232,15 @@ class JournalFile:
         """Return the stored state. Raises JournalRefused if it cannot be trusted."""
         try:
             self._check_header()
-            has_wal = _sibling(self._file, "-wal").exists()
+            self._has_wal = _sibling(self._file, "-wal").exists()
             db = self._db = sqlite3.connect(self.path, timeout=BUSY_S, isolation_level=None)
             db.execute("pragma locking_mode = exclusive")
             _sync_every_commit(db)
-            self._check_identity(db, has_wal=has_wal)
+            self._check_identity(db)
             self._check_integrity(db)
             recovered = self._read(db)
+            self._check_records(db)
+            self._open_record_file()
             # From here on, committed data may exist only in the WAL.
             db.execute(f"pragma wal_autocheckpoint = {CHECKPOINT_PAGES}")
             db.execute("pragma journal_mode = wal")
@@ -263,7 +286,7 @@ class JournalFile:
         if reason := find_wal_damage(_sibling(self._file, "-wal")):
             raise self._damaged(f"its write-ahead file {reason}")
 
-    def _check_identity(self, db: sqlite3.Connection, *, has_wal: bool) -> None:
+    def _check_identity(self, db: sqlite3.Connection) -> None:
         (version,) = db.execute("pragma user_version").fetchone()
         if version > FORMAT:
             raise JournalRefused(
@@ -273,7 +296,7 @@ class JournalFile:
         notes = self._notes(db)
         if error := owner_error(notes, self._node):
             raise JournalRefused(f"{self.path}: {error}")
-        if notes.get("is_open") == "1" and not has_wal:
+        if notes.get("is_open") == "1" and not self._has_wal:
             raise self._damaged("its write-ahead file is missing, so the newest entries are lost")
 
     def _check_integrity(self, db: sqlite3.Connection) -> None:
@@ -281,8 +304,31 @@ class JournalFile:
         if verdict != "ok":
             raise self._damaged(f"is damaged ({str(verdict).splitlines()[-1][:120]})")
 
+    def _check_records(self, db: sqlite3.Connection) -> None:
+        stored = read_stored_record(db)
+        synced = read_synced_record(self._file.with_name(RECORD_NAME))
+        if stored is not None and (reason := find_loss(db, stored, synced)):
+            raise self._damaged(reason)
+        # The next generation must exceed that of the file, also if the table has no record.
+        generation = max((record.generation for record in (stored, synced) if record), default=0)
+        self._record = CommitRecord(generation, last_index(db), sum_entries(db), sum_others(db))
+
+    def _open_record_file(self) -> None:
+        path = self._file.with_name(RECORD_NAME)
+        try:
+            self._record_file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise JournalRefused(
+                f"{path}: cannot be written ({error.strerror}); free disk space or make it writable"
+            ) from error
+
     def _set_open(self, db: sqlite3.Connection, *, is_open: bool) -> None:
+        db.execute("begin immediate")
+        create_record_table(db)
         _write_note(db, "is_open", str(int(is_open)))
+        record = store_next_record(db, self._record)
+        db.execute("commit")
+        self._committed(record)
         # Checkpoint the flag into the main file, so that a missing WAL can be detected.
         db.execute("pragma wal_checkpoint(truncate)").fetchone()
 
@@ -341,9 +387,7 @@ class JournalFile:
         if db is None:
             raise DiskFailed(f"{self.path}: is closed")
         try:
-            db.execute("begin immediate")
-            _write(db, batch)
-            db.execute("commit")
+            self._committed(_commit(db, batch, self._record))
         except sqlite3.Error as error:
             reason = f"{self.path}: {error}"
             if _primary_code(error) not in _RETRYABLE or error.sqlite_errorcode == _MOVED:
@@ -358,6 +402,11 @@ class JournalFile:
             with contextlib.suppress(sqlite3.Error):  # the batch is already durable in the WAL
                 db.execute("pragma wal_checkpoint(passive)").fetchone()
 
+    def _committed(self, record: CommitRecord) -> None:
+        self._record = record
+        if self._record_file is not None:
+            write_synced_record(self._record_file, record)
+
     def close(self) -> None:
         """Checkpoint and remove the WAL, then release the lock."""
         db, self._db = self._db, None
@@ -368,9 +417,14 @@ class JournalFile:
                     self._set_open(db, is_open=False)
             with contextlib.suppress(sqlite3.Error):
                 db.close()
-        lock, self._lock = self._lock, None
-        if lock is not None:
-            os.close(lock)
+            if self._has_wal and not self._is_loaded:
+                # SQLite has checkpointed and removed the WAL, which must not count as its loss.
+                with contextlib.suppress(OSError):
+                    _sibling(self._file, "-wal").touch(0o600)
+        for descriptor in (self._record_file, self._lock):
+            if descriptor is not None:
+                os.close(descriptor)
+        self._record_file = self._lock = None
 
 
 def _find_stale_chunks(db: sqlite3.Connection, name: tuple[int, int] | None) -> list[Chunk]:
@@ -387,21 +441,55 @@ def _write_note(db: sqlite3.Connection, name: str, value: str) -> None:
     db.execute("insert or replace into note values (?, ?, ?)", row)
 
 
-def _write(db: sqlite3.Connection, batch: Batch) -> None:
-    if batch.delete_from == 0:
-        db.execute("delete from entry")
-    elif batch.delete_from is not None:
-        db.execute("delete from entry where number >= ?", (batch.delete_from,))
-    if batch.entries:
-        db.executemany(
-            "insert into entry values (?, ?, ?, ?)",
-            [
-                (index, term, _crc(command, index, term), command)
-                for command, index, term in batch.entries
-            ],
-        )
+def _commit(db: sqlite3.Connection, batch: Batch, record: CommitRecord) -> CommitRecord:
+    """Commit the batch to a journal that matches `record`, and return the new record."""
+    is_append = batch.is_append
+    if is_append and len(batch.entries) <= ROWS_PER_INSERT_MAX:
+        # One statement is a transaction by itself, and faster than three.
+        return record.after_append(batch.entries[-1][1], _insert_entries(db, batch.entries))
+    db.execute("begin immediate")
+    entries_change = _write_entries(db, batch)
+    if is_append:
+        record = record.after_append(batch.entries[-1][1], entries_change)
+    else:
+        others_before = sum_others(db)
+        _write_others(db, batch)
+        record = store_next_record(db, record, entries_change, sum_others(db) - others_before)
+    db.execute("commit")
+    return record
+
+
+def _insert_entries(db: sqlite3.Connection, entries: list[Entry]) -> int:
+    """Insert the entries with one statement, and return the sum of their checksums."""
+    values: list[int | bytes] = []
+    crc_sum = 0
+    for command, index, term in entries:
+        crc = _crc(command, index, term)
+        values += (index, term, crc, command)
+        crc_sum += crc
+    rows = ", ".join(["(?, ?, ?, ?)"] * len(entries))
+    db.execute(f"insert into entry values {rows}", values)  # noqa: S608 - only placeholders
+    return crc_sum
+
+
+def _write_entries(db: sqlite3.Connection, batch: Batch) -> int:
+    """Change the log, and return the change in the sum of its checksums."""
+    sum_change = 0
+    if batch.delete_from is not None:
+        sum_change -= sum_entries(db, first=batch.delete_from)
+        if batch.delete_from == 0:
+            db.execute("delete from entry")
+        else:
+            db.execute("delete from entry where number >= ?", (batch.delete_from,))
+    for start in range(0, len(batch.entries), ROWS_PER_INSERT_MAX):
+        sum_change += _insert_entries(db, batch.entries[start : start + ROWS_PER_INSERT_MAX])
     if batch.delete_before is not None:
+        sum_change -= sum_entries(db, last=batch.delete_before - 1)
         db.execute("delete from entry where number < ?", (batch.delete_before,))
+    return sum_change
+
+
+def _write_others(db: sqlite3.Connection, batch: Batch) -> None:
     if batch.term_and_vote is not None:
         term, vote = batch.term_and_vote
         db.execute(

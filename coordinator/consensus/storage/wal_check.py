@@ -2,7 +2,8 @@
 
 SQLite stops at the first frame with a bad checksum and silently drops the rest. That is correct
 after a crash, which can tear only the last transaction. If complete transactions follow the bad
-frame, synced data was damaged.
+frame, synced data was damaged. Unlike `commit_record`, this check also finds damage to the writes
+just before a power failure, and in the journals of earlier releases.
 
 File format: https://www.sqlite.org/fileformat2.html#the_write_ahead_log
 """
@@ -21,9 +22,7 @@ def find_wal_damage(path: Path) -> str | None:
     if not path.exists():
         return None
     data = path.read_bytes()
-    if not data:
-        return None
-    if len(data) < HEADER_BYTES:
+    if len(data) <= HEADER_BYTES:
         return None  # a crash while writing the header: nothing was synced yet
     magic, _, page_bytes = struct.unpack_from(">III", data)
     order = ">" if magic & 1 else "<"
@@ -31,19 +30,22 @@ def find_wal_damage(path: Path) -> str | None:
     if magic not in MAGIC or sums != struct.unpack_from(">II", data, 24):
         return "has a damaged header"
     salt = data[16:24]
+    # SQLite reuses the file from the start, and adds one to the salt's first half each time. Frames
+    # of the next use follow a header whose write was lost.
+    next_use = ((int.from_bytes(salt[:4]) + 1) & 0xFFFFFFFF).to_bytes(4)
     first_bad, later_commits = None, 0
     size = FRAME_HEADER_BYTES + page_bytes
     for number, offset in enumerate(range(HEADER_BYTES, len(data) - size + 1, size)):
-        if data[offset + 8 : offset + 16] != salt:
-            # SQLite reuses the file from the start. The remaining frames are from an earlier use.
-            break
+        frame_salt = data[offset + 8 : offset + 16]
         if first_bad is None:
             page = offset + FRAME_HEADER_BYTES
             sums = _checksum(data[offset : offset + 8], order, sums)
             sums = _checksum(data[page : page + page_bytes], order, sums)
-            if sums != struct.unpack_from(">II", data, offset + 16):
+            if frame_salt != salt or sums != struct.unpack_from(">II", data, offset + 16):
                 first_bad = number
-        if first_bad is not None and data[offset + 4 : offset + 8] != b"\0\0\0\0":
+        is_recent = frame_salt == salt or frame_salt[:4] == next_use
+        is_commit = data[offset + 4 : offset + 8] != b"\0\0\0\0"
+        if first_bad is not None and is_recent and is_commit:
             later_commits += 1
     # Allow one commit frame, which may belong to the torn transaction itself.
     return f"is damaged at frame {first_bad}" if later_commits > 1 else None

@@ -17,7 +17,7 @@ import pytest
 
 from coordinator.consensus.storage import sqlite, wal_check
 from coordinator.consensus.storage.disk import Batch, JournalRefused, RecoveredState
-from coordinator.consensus.storage.sqlite import FILE_NAME, FORMAT
+from coordinator.consensus.storage.sqlite import FILE_NAME, FORMAT, RECORD_NAME
 from tests.consensus.storage.journals import (
     copy_as_if_killed,
     journal_after_crash,
@@ -42,6 +42,7 @@ def refusal_message(folder, node="n1"):
 
 def test_a_torn_wal_recovers_only_complete_steps(ram_dir):
     crashed = journal_after_crash(ram_dir / "a")
+    (crashed / RECORD_NAME).unlink()  # it would prove that all six steps were synced
     wal = crashed / f"{FILE_NAME}-wal"
     content = wal.read_bytes()
     recovered_step_counts = set()
@@ -58,8 +59,9 @@ def test_a_torn_wal_recovers_only_complete_steps(ram_dir):
     assert recovered_step_counts == set(range(7))  # every prefix of the six steps occurred
 
 
-def test_a_damaged_last_step_is_dropped_and_a_damaged_middle_is_rejected(tmp_path):
+def test_without_a_commit_record_only_damage_before_the_last_step_is_noticed(tmp_path):
     crashed = journal_after_crash(tmp_path / "a")
+    (crashed / RECORD_NAME).unlink()
     wal = crashed / f"{FILE_NAME}-wal"
     content = bytearray(wal.read_bytes())
     frame_bytes = wal_check.FRAME_HEADER_BYTES + 4096  # a WAL frame holds one page
@@ -201,6 +203,28 @@ def test_a_lost_main_file_is_noticed(tmp_path):
     crashed = journal_after_crash(tmp_path / "a")
     (crashed / FILE_NAME).unlink()
     assert "is missing, but its write-ahead file exists" in refusal_message(crashed)
+
+
+def test_a_main_file_that_is_lost_after_a_clean_stop_is_noticed(tmp_path):
+    with opened_journal(tmp_path):
+        pass
+    (tmp_path / FILE_NAME).unlink()
+    assert f"is missing, but {RECORD_NAME} exists" in refusal_message(tmp_path)
+
+
+def test_a_start_under_the_wrong_name_after_a_crash_does_no_harm(tmp_path):
+    crashed = journal_after_crash(tmp_path / "a")
+    assert "belongs to node 'n1'" in refusal_message(crashed, "n2")
+    with opened_journal(crashed) as (_, recovered):
+        assert recovered.term == 6
+
+
+def test_an_unwritable_commit_record_is_refused(tmp_path):
+    with opened_journal(tmp_path):
+        pass
+    (tmp_path / RECORD_NAME).unlink()
+    (tmp_path / RECORD_NAME).mkdir()
+    assert f"{RECORD_NAME}: cannot be written" in refusal_message(tmp_path)
 
 
 def test_only_one_process_can_open_a_folder(tmp_path):

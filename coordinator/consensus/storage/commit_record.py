@@ -1,0 +1,138 @@
+"""Detect a journal that is well-formed, but lacks something that was committed.
+
+SQLite takes a damaged end of its WAL for an interrupted write, and cannot tell an outdated page
+from a current one. A `CommitRecord` describes the journal after a commit, and is kept twice:
+
+- In a table, by each transaction that changes more than the end of the log. A plain append leaves
+  it out, because a second page would slow it down. The other tables must match this record.
+- In a separate file, after each transaction is synced. The journal must have reached this record.
+  The file itself is not synced, so a power failure can leave an older record, but no newer one.
+"""
+
+import contextlib
+import os
+import sqlite3
+import zlib
+from pathlib import Path
+from struct import Struct
+from typing import Final, NamedTuple
+
+_FIELDS: Final = Struct("<qqqq")
+_CRC_BYTES: Final = 4
+_SCHEMA: Final = (
+    """create table if not exists commit_record (
+        one integer primary key check (one = 1),
+        generation integer not null,
+        last_index integer not null,
+        entries_sum integer not null,
+        others_sum integer not null
+    )""",
+    # Releases before 0.5.0 do not update the record, but set this note when they open the file.
+    """create trigger if not exists drop_commit_record after insert on note
+    when new.name = 'is_open' begin delete from commit_record; end""",
+)
+
+
+class CommitRecord(NamedTuple):
+    """The contents of a journal, without snapshot chunks, which have their own checksum."""
+
+    generation: int
+    """Rises each time that the record is stored in the table."""
+    last_index: int
+    entries_sum: int
+    """The sum of the checksums of the entries up to `last_index`."""
+    others_sum: int
+    """The same for the term, vote and notes, and for the name of the current snapshot."""
+
+    def after_append(self, index: int, added_sum: int) -> "CommitRecord":
+        """Return the record after a commit that has only added entries, up to `index`."""
+        entries_sum = self.entries_sum + added_sum
+        return CommitRecord(self.generation, index, entries_sum, self.others_sum)
+
+
+def last_index(db: sqlite3.Connection) -> int:
+    """Return the index of the last entry, or 0."""
+    return int(db.execute("select coalesce(max(number), 0) from entry").fetchone()[0])
+
+
+def sum_entries(db: sqlite3.Connection, first: int = 0, last: int = 2**63 - 1) -> int:
+    """Return the sum of the checksums of the entries with these indexes, inclusive."""
+    query = "select coalesce(sum(crc), 0) from entry where number between ? and ?"
+    return int(db.execute(query, (first, last)).fetchone()[0])
+
+
+def sum_others(db: sqlite3.Connection) -> int:
+    """Return the `others_sum` of the journal."""
+    query = """select coalesce(sum(crc), 0) from (
+        select crc from promise
+        union all select crc from note where name != 'is_open'
+        union all select snapshot + chunks from current
+    )"""
+    return int(db.execute(query).fetchone()[0])
+
+
+def create_record_table(db: sqlite3.Connection) -> None:
+    """Add the table unless the journal has it. Earlier releases can still use the journal."""
+    for statement in _SCHEMA:
+        db.execute(statement)
+
+
+def store_next_record(
+    db: sqlite3.Connection, previous: CommitRecord, entries_change: int = 0, others_change: int = 0
+) -> CommitRecord:
+    """Store and return the record of a transaction that has changed the sums by these amounts.
+
+    The sums are not read again, because the disk may have lost a write since the journal opened.
+    """
+    record = CommitRecord(
+        previous.generation + 1,
+        last_index(db),
+        previous.entries_sum + entries_change,
+        previous.others_sum + others_change,
+    )
+    db.execute("insert or replace into commit_record values (1, ?, ?, ?, ?)", record)
+    return record
+
+
+def read_stored_record(db: sqlite3.Connection) -> CommitRecord | None:
+    """Return the table's record, or None if the journal is new or an earlier release used it."""
+    if not db.execute("select 1 from sqlite_master where name = 'commit_record'").fetchone():
+        return None
+    row = db.execute("select * from commit_record").fetchone()
+    return None if row is None else CommitRecord(*row[1:])
+
+
+def find_loss(
+    db: sqlite3.Connection, stored: CommitRecord, synced: CommitRecord | None
+) -> str | None:
+    """Describe what the journal lacks, given the records in its table and in the separate file."""
+    records = [stored]
+    if synced is not None and synced.generation > stored.generation:
+        return "its newest changes are lost"
+    if synced is not None and synced.generation == stored.generation:
+        records.append(synced)
+    for record in records:
+        if sum_entries(db, last=record.last_index) != record.entries_sum:
+            return f"some of its entries up to {record.last_index} are lost"
+    if sum_others(db) != stored.others_sum:
+        return "its term, vote, notes or snapshot are outdated"
+    return None
+
+
+def read_synced_record(path: Path) -> CommitRecord | None:
+    """Return the separate file's record. A missing or damaged one proves no loss, and is None."""
+    try:
+        with path.open("rb") as file:
+            fields, crc = file.read(_FIELDS.size), file.read(_CRC_BYTES)
+    except OSError:
+        return None
+    if crc != zlib.crc32(fields).to_bytes(_CRC_BYTES):
+        return None
+    return CommitRecord(*_FIELDS.unpack(fields))
+
+
+def write_synced_record(descriptor: int, record: CommitRecord) -> None:
+    """Replace the separate file's record. Call it only once the commit is on disk."""
+    fields = _FIELDS.pack(*record)
+    with contextlib.suppress(OSError):  # the older record remains true
+        os.pwrite(descriptor, fields + zlib.crc32(fields).to_bytes(_CRC_BYTES), 0)
