@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 if sys.platform == "linux":
 
-    def _system_now_s() -> float:
+    def system_now_s() -> float:
+        """Return the lease clock, without a test's override. Other processes read the same time."""
         # The raw clock is not slewed, and the other two differ by the time asleep. Read in this
         # order, a pause between the readings still gives a time within the call.
         read = time.clock_gettime
@@ -19,13 +20,14 @@ if sys.platform == "linux":
 
 else:
 
-    def _system_now_s() -> float:
+    def system_now_s() -> float:
+        """Return the lease clock, without a test's override. Other processes read the same time."""
         # On macOS, the raw clock includes the time asleep.
         clock = getattr(time, "CLOCK_MONOTONIC_RAW", getattr(time, "CLOCK_BOOTTIME", None))
         return time.monotonic() if clock is None else time.clock_gettime(clock)
 
 
-_source: Callable[[], float] = _system_now_s
+_source: Callable[[], float] = system_now_s
 
 
 def lease_now_s() -> float:
@@ -36,4 +38,4 @@ def lease_now_s() -> float:
 def override_clock(source: Callable[[], float] | None) -> None:
     """For tests: replace the clock for the whole process. None restores the system clock."""
     global _source  # noqa: PLW0603 - one clock per process
-    _source = _system_now_s if source is None else source
+    _source = system_now_s if source is None else source

@@ -1,0 +1,273 @@
+"""`run_command`: the executor's side of a supervised command."""
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import weakref
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any, Final, TypedDict, Unpack
+
+from shard_coordinator._support.clock import system_now_s
+from shard_coordinator._support.forks import close_in_children
+from shard_coordinator.command import messages
+from shard_coordinator.command.messages import Channel
+from shard_coordinator.errors import LeaseLost
+from shard_coordinator.lease import LeaseState
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.command")
+
+# Default time between SIGTERM and SIGKILL. It fits within the default `leave_timeout_s`.
+STOP_TIMEOUT_S: Final = 10.0
+_LAUNCHER: Final = Path(__file__).with_name("launch.py")
+# Commands are killed this fraction of the lease before it ends. Stops begin at 10 %.
+_KILL_MARGIN_RATIO: Final = 0.02
+_KILL_MARGIN_MAX_S: Final = 0.2
+# The deadline is sent more often as it nears, so that a late renewal still reaches the supervisor.
+_CHECK_INTERVAL_MIN_S: Final = 0.01
+_CHECK_INTERVAL_MAX_S: Final = 0.25
+_DEADLINE_PRECISION_S: Final = 0.005
+# A supervisor that has not ended this long after its deadline is killed.
+_SUPERVISOR_PATIENCE_S: Final = 1.0
+
+_spawn_locks: Final = weakref.WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock]()
+
+Command = Sequence[str | os.PathLike[str]]
+
+
+class ProcessOptions(TypedDict, total=False):
+    """Options with the same meaning as in `subprocess.Popen`. Output needs a file, not a pipe."""
+
+    env: Mapping[str, str] | None
+    cwd: str | os.PathLike[str] | None
+    stdout: int | IO[Any] | None
+    stderr: int | IO[Any] | None
+
+
+async def run_command(
+    shard: Shard,
+    command: Command,
+    *,
+    stop_timeout_s: float = STOP_TIMEOUT_S,
+    **options: Unpack[ProcessOptions],
+) -> None:
+    """Run a program until it exits, the shard stops, or this call is cancelled.
+
+        @executor.task
+        async def transcode(shard):
+            await run_command(shard, ["ffmpeg", "-i", source_of(shard.key), ...])
+
+    All processes of the command end before the lease does, even if this process is killed or
+    frozen. They have also ended when this call does. The environment has `SHARD_NAMESPACE`,
+    `SHARD_KEY` and `SHARD_EPOCH`, and the command is restarted if the epoch rises. On Linux, its
+    CPU use in cores is added to the shard's load.
+
+    Args:
+        shard: The shard that the command works on.
+        command: The program and its arguments. No shell is used.
+        stop_timeout_s: The time between SIGTERM and SIGKILL, unless the lease ends earlier.
+        **options: `env`, `cwd`, `stdout` and `stderr`, as for `subprocess.Popen`.
+
+    Raises:
+        subprocess.CalledProcessError: The command failed without being asked to stop.
+        subprocess.TimeoutExpired: It was asked to stop, and had to be killed.
+        LeaseLost: The shard is not owned, or the lease ran out while this process was frozen.
+        OSError: The program could not be started.
+
+    """
+    if isinstance(command, str | bytes) or not command:
+        raise ValueError(f"command must be a list such as ['celery', 'beat'], got {command!r}")
+    if not stop_timeout_s > 0.0:
+        raise ValueError(f"stop_timeout_s must be more than 0 seconds, got {stop_timeout_s!r}")
+    if subprocess.PIPE in (options.get("stdout"), options.get("stderr")):
+        raise ValueError("nothing would read subprocess.PIPE: pass an open file instead")
+    shard.require_owned()
+    arguments = [os.fspath(argument) for argument in command]
+    while True:
+        # One per turn of the event loop, or hundreds of starts would delay the heartbeats.
+        async with _spawn_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+            await asyncio.sleep(0)
+            if not shard.may_act():
+                return
+            run = _Run(shard, arguments, stop_timeout_s, options)
+        await run.wait()
+        if not run.was_stopped:
+            return
+
+
+def _time_left_s(shard: Shard) -> float:
+    """Return how long the shard's command may run if this process does nothing more."""
+    state, now = shard._state, shard._clock()  # noqa: SLF001 - part of the kit
+    lease = state.lease
+    ends_at = lease.act_until
+    if lease.state(now) is LeaseState.CONTINUED:
+        ends_at = now + lease.ttl_s  # a frozen executor would not notice that the nodes are back
+    left_s = min(ends_at, state.ends_at) - now
+    return max(0.0, left_s - min(lease.ttl_s * _KILL_MARGIN_RATIO, _KILL_MARGIN_MAX_S))
+
+
+class _Run:
+    """One run of a command, under one epoch."""
+
+    def __init__(
+        self, shard: Shard, command: list[str], stop_timeout_s: float, options: ProcessOptions
+    ) -> None:
+        self._shard: Final = shard
+        self._epoch: Final = shard.epoch
+        self._command: Final = command
+        self._stop_timeout_s: Final = stop_timeout_s
+        self._reported: dict[str, float] = {}  # the supervisor's latest messages
+        self._cpu_s = 0.0
+        self._kill_at = -math.inf
+        self._terminated_at = math.inf  # when the processes got SIGTERM
+        self.was_stopped = False  # asked to stop before it exited by itself
+        self._is_abandoned = False  # cancelled twice, so the command gets no more time
+        self._readable: Final = asyncio.Event()
+        with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
+            connection, other = socket.socketpair()
+            own_ends.enter_context(connection)
+            other_ends.enter_context(other)
+            reader, writer = os.pipe()
+            own_ends.callback(os.close, writer)
+            other_ends.callback(os.close, reader)
+            close_in_children(self, (connection.fileno(), other.fileno(), reader, writer))
+            self._channel: Final = Channel(connection)
+            self._send_deadline()
+            self._supervisor: Final = self._spawn((other.fileno(), reader, writer), options)
+            self._own_ends: Final = own_ends.pop_all()
+
+    def _spawn(self, files: tuple[int, ...], options: ProcessOptions) -> subprocess.Popen[bytes]:
+        environment = options.get("env")
+        variables = {
+            "SHARD_NAMESPACE": self._shard.namespace,
+            "SHARD_KEY": self._shard.key,
+            "SHARD_EPOCH": str(self._epoch),
+        }
+        return subprocess.Popen(  # noqa: S603 - the user's own command
+            [sys.executable, "-I", "-S", _LAUNCHER, *map(str, files), *self._command],
+            env={**(os.environ if environment is None else environment), **variables},
+            cwd=options.get("cwd"),
+            stdin=subprocess.DEVNULL,
+            stdout=options.get("stdout"),
+            stderr=options.get("stderr"),
+            pass_fds=files,
+            start_new_session=True,  # Ctrl-C and Ctrl-Z then reach only the executor
+        )
+
+    async def wait(self) -> None:
+        """Wait until all processes have ended, even if cancelled. Raises as `run_command` does."""
+        loop, descriptor = asyncio.get_running_loop(), self._channel.socket.fileno()
+        cancellation: asyncio.CancelledError | None = None
+        with self._own_ends:  # closing them kills whatever is left
+            loop.add_reader(descriptor, self._readable.set)
+            try:
+                while not self._has_ended():
+                    try:
+                        await self._pause()
+                    except asyncio.CancelledError as error:
+                        self._is_abandoned = cancellation is not None
+                        cancellation = error
+                        self._stop()
+                    if self._channel.is_closed:
+                        loop.remove_reader(descriptor)
+            finally:
+                loop.remove_reader(descriptor)
+        waited_s = round(self._kill_at - self._terminated_at, 1)
+        if self._was_killed() and waited_s > 0.0 and not self._is_abandoned:
+            raise subprocess.TimeoutExpired(self._command, waited_s)
+        if cancellation is not None:
+            raise cancellation
+        if self._was_killed() or not self.was_stopped:
+            self._raise_failure()
+
+    async def _pause(self) -> None:
+        if self._channel.is_closed:  # the supervisor is exiting
+            await asyncio.sleep(_CHECK_INTERVAL_MIN_S)
+            return
+        delay_s = max((self._kill_at - system_now_s()) / 20, _CHECK_INTERVAL_MIN_S)
+        self._readable.clear()
+        timer = asyncio.get_running_loop().call_later(
+            min(delay_s, _CHECK_INTERVAL_MAX_S), self._readable.set
+        )
+        try:
+            await self._readable.wait()
+        finally:
+            timer.cancel()
+
+    def _has_ended(self) -> bool:
+        """Exchange messages with the supervisor, and return whether no process is left."""
+        has_exited = self._supervisor.poll() is not None  # first, so that no message is missed
+        self._reported |= self._channel.receive()
+        self._add_load()
+        if has_exited:
+            return messages.ENDED in self._reported or self._kill_group()
+        shard = self._shard
+        if messages.EXITED in self._reported or not shard.may_act():
+            self._stop()
+        elif shard.epoch != self._epoch and not shard.is_wanted_elsewhere and not self.was_stopped:
+            _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)
+            self._stop()
+        self._send_deadline()
+        if system_now_s() > self._kill_at + _SUPERVISOR_PATIENCE_S:
+            self._supervisor.kill()
+        return False
+
+    def _add_load(self) -> None:
+        # A measurement is too low if a process ends during it, and the next one makes up for that.
+        if (cpu_s := self._reported.get(messages.CPU, -1.0)) >= self._cpu_s:
+            self._shard.add_load(cpu_s - self._cpu_s)
+            self._cpu_s = cpu_s
+
+    def _stop(self) -> None:
+        if self._terminated_at == math.inf:
+            self._terminated_at = system_now_s()
+            self.was_stopped = messages.EXITED not in self._reported
+            self._channel.send(messages.TERMINATE)
+
+    def _send_deadline(self) -> None:
+        now = system_now_s()  # first, so that a pause here cannot make the deadline later
+        left_s = 0.0 if self._is_abandoned else _time_left_s(self._shard)
+        kill_at = min(now + left_s, self._terminated_at + self._stop_timeout_s)
+        if max(kill_at, self._kill_at) <= now and self._kill_at > -math.inf:
+            return  # the supervisor's patience counts from the first deadline that has passed
+        if abs(kill_at - self._kill_at) > _DEADLINE_PRECISION_S:
+            self._kill_at = kill_at
+            self._channel.send(messages.KILL_AT, kill_at)
+
+    def _kill_group(self) -> bool:
+        """Kill what a dead supervisor has left. Return False while that is not permitted."""
+        if messages.STARTED in self._reported:
+            try:
+                os.killpg(int(self._reported[messages.STARTED]), signal.SIGKILL)
+            except ProcessLookupError:
+                pass
+            except PermissionError:
+                return False
+        return True
+
+    def _was_killed(self) -> bool:
+        """Whether the command's first process got SIGKILL from the supervisor or the kernel."""
+        reported = self._reported
+        has_lost_supervisor = messages.STARTED in reported and messages.EXITED not in reported
+        return messages.KILLED in reported or has_lost_supervisor
+
+    def _raise_failure(self) -> None:
+        if messages.NOT_STARTED in self._reported:
+            number = int(self._reported[messages.NOT_STARTED])
+            raise OSError(number, os.strerror(number), self._command[0])
+        if messages.KILLED in self._reported:
+            raise LeaseLost(f"the command of {self._shard!r} was killed at the end of its lease")
+        if messages.EXITED not in self._reported:
+            raise ChildProcessError(
+                f"the supervisor of {self._command[0]!r} ended with status"
+                f" {self._supervisor.returncode}, so the command was killed"
+            )
+        if return_code := int(self._reported[messages.EXITED]):
+            raise subprocess.CalledProcessError(return_code, self._command)

@@ -1,0 +1,38 @@
+"""Stands in for an executor: renews a lease by itself, and runs the command in its arguments.
+
+Usage: holder.py LEASE_S FORKS COMMAND...
+"""
+
+import asyncio
+import os
+import sys
+import time
+
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.command.runner import run_command
+from shard_coordinator.lease import Lease
+from shard_coordinator.shard import HandleState, Shard
+
+
+def held_shard(lease_s=600.0, key="acme"):
+    state = HandleState(key=key, epoch=5, lease=Lease(), now=lease_now_s())
+    state.lease.renew(lease_now_s(), lease_s, lease_s / 5)
+    state.is_granted = True
+    return Shard("jobs", state, lease_now_s), state
+
+
+async def hold(lease_s, forks, command):
+    shard, state = held_shard(lease_s)
+    task = asyncio.create_task(run_command(shard, command))
+    await asyncio.sleep(0.1)
+    if forks and os.fork() == 0:
+        os.read(0, 1)  # until the test closes it
+        os._exit(0)
+    while not task.done():
+        state.lease.renew(lease_now_s(), lease_s, lease_s / 5)
+        os.write(1, f"{time.time() + shard.lease_left_s}\n".encode())
+        await asyncio.sleep(0.1)
+
+
+if __name__ == "__main__":
+    asyncio.run(hold(float(sys.argv[1]), sys.argv[2] == "forks", sys.argv[3:]))
