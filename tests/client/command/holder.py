@@ -4,9 +4,11 @@ Usage: holder.py LEASE_S FORKS COMMAND...
 """
 
 import asyncio
+import fcntl
 import os
 import sys
 import time
+from pathlib import Path
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.command.runner import run_command
@@ -26,7 +28,8 @@ async def hold(lease_s, forks, command):
     task = asyncio.create_task(run_command(shard, command))
     await asyncio.sleep(0.1)
     if forks and os.fork() == 0:
-        os.read(0, 1)  # until the test closes it
+        with Path("test.lock").open() as lock:  # noqa: ASYNC230
+            fcntl.flock(lock, fcntl.LOCK_SH)  # until the test ends
         os._exit(0)
     while not task.done():
         state.lease.renew(lease_now_s(), lease_s, lease_s / 5)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import signal
 import subprocess
@@ -254,10 +255,12 @@ async def test_the_command_ends_before_the_lease(to_executor, to_supervisor, lea
     # `timeout` leaves the process group, where only a working supervisor finds it.
     works = WORKS if to_supervisor is None else WORKS.replace("timeout", "timeout --foreground")
     script = works + " echo $PPID $$ $! > pids; wait"
+    lock = os.open("test.lock", os.O_CREAT)  # a forked child of the executor waits for it
+    fcntl.flock(lock, fcntl.LOCK_EX)
     with Path("leases").open("w") as leases:  # noqa: ASYNC230
         arguments = [holder.__file__, str(lease_s), forks, "sh", "-c", script]
         executor = await asyncio.create_subprocess_exec(
-            sys.executable, *arguments, stdin=subprocess.PIPE, stdout=leases
+            sys.executable, *arguments, stdout=leases
         )
     try:
         supervisor, pids = await started()
@@ -269,7 +272,7 @@ async def test_the_command_ends_before_the_lease(to_executor, to_supervisor, lea
         await until(lambda: not alive(pids))
         assert float(words("work")[-1]) < float(words("leases")[-1])
     finally:
-        executor.stdin.close()
+        os.close(lock)
         with contextlib.suppress(ProcessLookupError):
             executor.kill()
         await executor.wait()
