@@ -41,6 +41,7 @@ class ReachLog:
             elif old_text and not text:
                 log.info("workers_reachable namespace=%s", name)
             for executor in sorted(cut - old_cut):
-                log.warning("executor_cut_off namespace=%s executor=%s", name, executor)
+                template = "executor_cut_off namespace=%s executor=%s from=%s"
+                log.warning(template, name, executor, soft.cut_offs.cause(executor))
             for executor in sorted(old_cut - cut):
                 log.info("executor_cut_off_ended namespace=%s executor=%s", name, executor)

@@ -4,7 +4,9 @@
 their fields, and passes them their assignments. Times are in seconds on the world's clock.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from coordinator.core import commands
 from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
@@ -53,6 +55,8 @@ class SimExecutor:
     """The number of requests that belong to no shard; None if it never has any."""
     unreachable_since: dict[str, float] | None = None
     """Since when each other executor has not responded; None if it reports no traffic."""
+    report_store: Callable[[float], dict[str, Any]] = lambda _now: {}
+    """Returns the fields of its traffic that concern its store."""
     crashes_on_start: set[str] = field(default_factory=set)
     """Shards whose start kills the process."""
     keeps_running: set[str] = field(default_factory=set)
@@ -122,7 +126,7 @@ class SimExecutor:
         if self.unreachable_since is None:
             return None
         ages = {name: now - at for name, at in self.unreachable_since.items() if now - at >= 2.5}
-        return NO_TRAFFIC._replace(unreachable=ages)
+        return NO_TRAFFIC._replace(unreachable=ages, **self.report_store(now))
 
     def has_lease(self, now: float) -> bool:
         return self.is_alive and now < self.lease_end

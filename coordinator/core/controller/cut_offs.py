@@ -1,4 +1,4 @@
-"""Cuts off the workers that send heartbeats, but cannot exchange requests with the others.
+"""Cuts off the workers that send heartbeats, but cannot reach the others or their own store.
 
 The leader cordons such a worker, which tells routers and later leaders. Its shards leave by
 ordinary handoffs, so a wrong choice costs moves but cannot give a shard two owners.
@@ -9,7 +9,7 @@ from typing import Final
 
 from coordinator.core.commands import Command, EndCordon, StartCordon
 from coordinator.core.controller.messages import COORDINATOR
-from coordinator.core.model.actions import CUT_OFF_REASON, targets_of
+from coordinator.core.model.actions import CUT_OFF_REASON, NO_STORE_REASON, targets_of
 from coordinator.core.model.types import Executor, TargetKind
 from coordinator.core.planner.cover import cover
 from coordinator.core.rules import admin
@@ -22,6 +22,9 @@ DECISION_INTERVAL_S: Final = 0.5
 
 SETTLE_ROUNDS_MAX: Final = 3
 """The longest wait for the pairs to settle. Reports about busy workers may never end."""
+
+NO_STORE_CORDON_MS: Final = 3_600_000
+"""The life of a cordon that an older leader would not end. A current leader sets it again."""
 
 
 def round_s(namespace: NamespaceState) -> float:
@@ -49,14 +52,28 @@ def plan_cut_offs(
             namespace=name,
             kind=kind,
             target=worker,
-            reason=CUT_OFF_REASON,
+            reason=NO_STORE_REASON if cut.is_for_store else CUT_OFF_REASON,
+            until_ms=at_ms + NO_STORE_CORDON_MS if cut.is_for_store else None,
             by=COORDINATOR,
             at_ms=at_ms,
         )
-        for worker in sorted(state.workers)
+        for worker, cut in sorted(state.workers.items())
         if worker in namespace.executors and (kind, worker) not in cordons
     ]
     return ends + starts[: max(0, admin.TARGETS_MAX - len(cordons))]
+
+
+def gives_up_busy_shards(soft: SoftState, worker: str) -> bool:
+    """Whether even the shards with running work must leave a cut-off worker.
+
+    Unsaved changes count as work. The time limit of a move would discard them, so they stay until
+    the store works again.
+    """
+    traffic = soft.traffic.of(worker)
+    cannot_save = (
+        traffic is not None and traffic.store_failing_s is not None and traffic.unsaved_s > 0
+    )
+    return soft.cut_offs.must_be_emptied(worker) and not cannot_save
 
 
 def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -91,10 +108,26 @@ def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
         all_cut = state.workers.keys() & hosts
         if 2 * len(all_cut) > len(hosts) or _without_substitute(all_cut, live_pools):
             state.release(all_cut - needed, now)  # they make room for the new choice
+    for name in state.workers.keys() & needed:
+        state.workers[name].is_for_store = False
+    # A worker in a broken pair can take no shards, however well its store works.
+    comparable = {name: pool for name, pool in live_pools.items() if name not in needed}
+    _decide_on_stores(soft, comparable, now)
     over = [
         n for n, cut in state.workers.items() if now - cut.needed_at >= cut.rounds * one_round_s
     ]
     state.release(over, now)
+
+
+def _decide_on_stores(soft: SoftState, pools: dict[str, str], now: float) -> None:
+    """Cut off the workers whose store fails. Even a majority, because they can serve no new key."""
+    state = soft.cut_offs
+    known = {name for name, cut in state.workers.items() if cut.is_for_store}
+    state.without_store = soft.traffic.without_store(pools, known)
+    state.cut_off(state.without_store - state.workers.keys(), now)
+    for name in state.without_store:
+        state.workers[name].needed_at = now
+        state.workers[name].is_for_store = True
 
 
 def _has_settled(state: CutOffTracker, now: float, one_round_s: float, *, has_doubts: bool) -> bool:

@@ -13,6 +13,7 @@ from coordinator.core.commands import (
     MarkOverdue,
     SettleLease,
 )
+from coordinator.core.controller.cut_offs import gives_up_busy_shards
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.withdrawals import should_withdraw
 from coordinator.core.model.actions import Target, targets_of
@@ -75,7 +76,8 @@ def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[Ha
     """Choose the waiting moves to withdraw, and keep balancing from repeating them at once."""
     soft.work.expire_withdrawals(now)
     moves = soft.work.moves_with_work(namespace)
-    shards = [shard for shard in moves if should_withdraw(namespace, shard, soft.cut_offs)]
+    cut_off = {name for name in soft.cut_offs.workers if gives_up_busy_shards(soft, name)}
+    shards = [shard for shard in moves if should_withdraw(namespace, shard, cut_off)]
     for shard in shards:
         soft.work.record_withdrawal(shard.key, now)
         if shard.next_cause is Cause.BALANCE:  # the shard has not moved after all

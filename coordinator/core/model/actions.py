@@ -16,6 +16,9 @@ Target = tuple[TargetKind, str]
 CUT_OFF_REASON: Final = "cut off from other workers; this cordon ends by itself"
 """Identifies the leader's own cordons in stored state, so it must never change."""
 
+NO_STORE_REASON: Final = "cannot use its store, while other workers can; this cordon ends by itself"
+"""Likewise. Leaders of 0.4.0 and older take it for an operator's, so such a cordon also expires."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain:
@@ -50,7 +53,7 @@ class Cordon:
     @property
     def is_automatic(self) -> bool:
         """Whether the leader set it for a worker that is cut off."""
-        return self.reason == CUT_OFF_REASON and self.kind is TargetKind.EXECUTOR
+        return self.reason in (CUT_OFF_REASON, NO_STORE_REASON) and self.kind is TargetKind.EXECUTOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,6 +15,7 @@ from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.passes import base_plan_options
 from coordinator.core.controller.balancing.urgent import blocks_urgent_move
 from coordinator.core.controller.claim_window import window_ends_at
+from coordinator.core.controller.cut_offs import gives_up_busy_shards
 from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards
 from coordinator.core.controller.required_moves import hold_until
 from coordinator.core.model.events import Event, EventKind
@@ -188,8 +189,10 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
     record = namespace.executors.get(shard.executor)
     if record is not None and namespace.is_draining(record):
         why = f"{shard.executor} is draining or leaving"
-    elif shard.executor in soft.cut_offs:
-        why = f"{shard.executor} is cut off from other workers"
+    elif soft.cut_offs.must_be_emptied(shard.executor):
+        why = f"{shard.executor} is cut off from {soft.cut_offs.cause(shard.executor)}"
+        if soft.work.is_busy(shard, now) and not gives_up_busy_shards(soft, shard.executor):
+            return f"{why}, but the shard stays because it may have unsaved changes"
     elif (room := current_room(namespace)) and not room.serves(
         shard.executor, pool := namespace.pools.of_key(shard.key)
     ):

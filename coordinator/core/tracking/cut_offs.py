@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from coordinator.core.model.actions import NO_STORE_REASON
 from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
 
@@ -24,6 +25,8 @@ class CutOff:
     needed_at: float
     """When the worker last had to be cut off."""
     rounds: int = RETURN_ROUNDS
+    is_for_store: bool = False
+    """Whether it was last cut off for its store, and not for a broken pair."""
 
 
 class CutOffTracker:
@@ -31,7 +34,13 @@ class CutOffTracker:
 
     def __init__(self, namespace: NamespaceState, now: float) -> None:
         """Start with the choice of the previous leader, which its cordons show."""
-        self.workers = {c.target: CutOff(now) for c in namespace.cordons.values() if c.is_automatic}
+        self.workers = {
+            c.target: CutOff(now, is_for_store=c.reason == NO_STORE_REASON)
+            for c in namespace.cordons.values()
+            if c.is_automatic
+        }
+        self.without_store: set[str] = set()
+        """The workers whose store fails now, while another's works."""
         self.pairs: frozenset[Pair] = frozenset()
         """The confirmed pairs."""
         self.targets: dict[str, list[str]] = {}
@@ -49,6 +58,16 @@ class CutOffTracker:
 
     def __contains__(self, executor: object) -> bool:
         return executor in self.workers
+
+    def must_be_emptied(self, executor: str) -> bool:
+        """Whether its shards are better off elsewhere. Not so once all stores work, or all fail."""
+        cut = self.workers.get(executor)
+        return cut is not None and (not cut.is_for_store or executor in self.without_store)
+
+    def cause(self, executor: str) -> str:
+        """What the worker is cut off from, for messages."""
+        cut = self.workers.get(executor)
+        return "its store" if cut is not None and cut.is_for_store else "other workers"
 
     def record_pairs(self, pairs: frozenset[Pair], now: float) -> None:
         """Replace the confirmed pairs."""

@@ -1,11 +1,13 @@
-"""Tracks the requests that workers report, and which workers cannot reach each other.
+"""Tracks the requests that workers report, and which cannot reach each other or their store.
 
 A worker reports every other one that does not respond, also if that one is busy, frozen or dead. A
 report is confirmed only once both have sent timely heartbeats while the failure lasted.
 """
 
-from collections.abc import Container, Iterator
+from collections import Counter
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.planner.cover import Pair
@@ -18,6 +20,10 @@ RESPONSE_S: Final = 2.0
 LATE_S: Final = 1.0
 """A heartbeat this late, or with this much event loop lag, shows that its worker is busy."""
 
+STORE_GRACE_S: Final = 15.0
+"""How long a worker's store must fail while another's works. Workers notice the start and the end
+of a database outage some seconds apart."""
+
 RATE_WINDOW_S: Final = 10.0
 """Rates cover at least this period, and less than twice as much."""
 
@@ -28,6 +34,13 @@ class Rates(NamedTuple):
     local: float
     forwarded: float
     errors: float
+
+
+class RecentCounts(NamedTuple):
+    """A worker's keyed requests, and its errors by cause, in the period that its rates cover."""
+
+    requests: int
+    errors: Counter[str]
 
 
 class _Sample(NamedTuple):
@@ -58,6 +71,15 @@ class _Worker:
     timely_since: float
     """All heartbeats after this time were on time."""
     failures: dict[str, _Failure] = field(default_factory=dict)
+    store_works_since: float = inf
+    """All heartbeats from this time on reported a working store. Infinite if the last did not."""
+
+
+class _WorkingStore(NamedTuple):
+    """A period in which one worker is known to have used its store without a failure."""
+
+    since: float
+    until: float
 
 
 class TrafficTracker:
@@ -83,6 +105,10 @@ class TrafficTracker:
         if at - worker.window[1].at >= RATE_WINDOW_S:
             worker.window = (worker.window[1], sample)
         worker.last = sample
+        if traffic.store_worked_s is None or traffic.store_failing_s is not None:
+            worker.store_works_since = inf
+        else:
+            worker.store_works_since = min(worker.store_works_since, at)
         worker.failures = {
             other: _continued(worker.failures.get(other), worker, target, age_s)
             for other, age_s in traffic.unreachable.items()
@@ -112,10 +138,41 @@ class TrafficTracker:
         counts = (new.local - old.local, new.forwarded - old.forwarded, errors)
         return Rates(*(max(0, count) / (until - since) for count in counts))
 
+    def recent_counts(self, executor: str) -> RecentCounts:
+        """The recent counts of one of the workers in `reports`."""
+        worker = self._workers[executor]
+        old, new = worker.window[0].traffic, worker.last.traffic
+        requests = new.local + new.forwarded - old.local - old.forwarded
+        return RecentCounts(max(0, requests), Counter(new.errors) - Counter(old.errors))
+
     @property
     def has_failures(self) -> bool:
-        """Whether any worker reports another, with or without confirmation."""
-        return any(worker.failures for worker in self._workers.values())
+        """Whether any worker reports its store or another worker, confirmed or not."""
+        return any(
+            worker.failures or worker.last.traffic.store_failing_s is not None
+            for worker in self._workers.values()
+        )
+
+    def without_store(self, pools: Mapping[str, str], known: Container[str]) -> set[str]:
+        """The workers that cannot use their store, while another one of their pool can.
+
+        `pools` has the pool of each worker to compare. Those that are `known` need no new proof.
+        """
+        working: dict[str, list[_WorkingStore]] = {}
+        for name, worker in self._workers.items():
+            worked_s = worker.last.traffic.store_worked_s
+            if name in pools and worked_s is not None and worker.store_works_since < inf:
+                period = _WorkingStore(worker.store_works_since, worker.last.at - worked_s)
+                working.setdefault(pools[name], []).append(period)
+        found = set()
+        for name, worker in self._workers.items():
+            failing_s = worker.last.traffic.store_failing_s
+            if failing_s is None or name not in pools or pools[name] not in working:
+                continue
+            periods = working[pools[name]]
+            if name in known or any(_fails_alone(worker.last, failing_s, p) for p in periods):
+                found.add(name)
+        return found
 
     def pairs(self, live: Container[str]) -> dict[Pair, bool]:
         """The reported pairs of live workers, and whether each is confirmed."""
@@ -126,6 +183,17 @@ class TrafficTracker:
             for other, failure in worker.failures.items()
             if other in live
         }
+
+
+def _fails_alone(report: _Sample, failing_s: float, other: _WorkingStore) -> bool:
+    """Whether a store failed for long enough while another worker's store worked.
+
+    An idle worker may not have noticed an outage, so only its successful calls count.
+    """
+    began_at = report.at - failing_s
+    if report.traffic.store_worked_s is None and other.since <= began_at < other.until:
+        return True  # a new worker with wrong settings, which should get no shards at all
+    return min(report.at, other.until) - max(began_at, other.since) >= STORE_GRACE_S
 
 
 def _continued(
