@@ -23,6 +23,8 @@ _REFUSED_SHARE: Final = 0.05
 _TURNED_AWAY_PER_S: Final = 0.5
 _NEAR_LIMIT_SHARE: Final = 0.8
 _LEADERSHIPS: Final = 3
+_CHECK_ROUTES: Final = ("/leader", "/readyz")
+"""For a load balancer's checks, a 503 is an ordinary response."""
 
 
 class _Totals(NamedTuple):
@@ -82,14 +84,14 @@ def _find(period: _Totals, length_s: float, limit_use: float) -> Iterator[str]:
 
 
 def _read_totals(stats: NodeStats) -> _Totals:
-    responses = stats.responses.items()
+    responses = [(key, n) for key, n in stats.responses.items() if key[0] not in _CHECK_ROUTES]
     heartbeats = [(code, n) for (route, code), n in responses if route.endswith("/heartbeat")]
     return _Totals(
         ticks=sum(stats.loop_lag.counts),
         late_ticks=_count_above(stats.loop_lag, _LATE_LOOP_S),
         commits=sum(stats.commits.counts),
         slow_commits=_count_above(stats.commits, _SLOW_COMMIT_S),
-        requests=stats.responses.total(),
+        requests=sum(count for _, count in responses),
         failed_requests=sum(count for (_, code), count in responses if code >= 500),
         heartbeats=sum(count for _, count in heartbeats),
         refused_heartbeats=sum(count for code, count in heartbeats if 400 <= code < 500),

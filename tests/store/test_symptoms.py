@@ -28,6 +28,7 @@ class Node:
         for _ in range(periods):
             self.stats.limit_use = lambda: 0.5
             self.stats.responses[HEARTBEAT, 200] += 100
+            self.stats.responses["/leader", 503] += 100
             for _ in range(50):
                 self.stats.loop_lag.observe(0.25)
                 self.stats.commits.observe(0.5)
