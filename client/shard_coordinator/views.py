@@ -229,6 +229,7 @@ class DrainView(Struct, frozen=True):
     blocked: list[BlockedShard] = []
     shards_waiting: int = 0  # shards whose move waits for running work
     waiting: list[AwaitedWork] = []  # the 10 oldest
+    warnings: list[str] = []  # such as a host without executors, or stops that failed
 
 
 class DrainsPage(Struct, frozen=True):

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from shard_coordinator import errors, views
+from shard_coordinator._support.action_warnings import unreported_stops
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.session import Session, print_status
 
@@ -20,7 +21,6 @@ _CAUSES: Final = {
     "late": "its lease ended before its stop did",
     "unfinished": "the executor exited before its stop ended",
 }
-_REPORT_FORMAT: Final = 3  # the log format of `stop_failed` events
 # Events after which an executor's shards start again although it has not released them.
 _ENDINGS: Final = {
     "executor_lost": "its lease expired or its process died",
@@ -60,18 +60,10 @@ async def warn_if_unreported(session: Session) -> bool:
         cluster = await session.operator.cluster()
     except errors.Refused:  # a proxy may allow only the namespace's routes
         return False
-    lacking = [
-        f"{node.node} is {'an older version' if node.is_reachable else 'unreachable'}"
-        for node in cluster.nodes
-        if node.formats is None or node.formats[1] < _REPORT_FORMAT
-    ]
-    if cluster.format >= _REPORT_FORMAT or not lacking:
-        return False
-    print_status(
-        f"warning: failed stops are not reported while {' and '.join(lacking)};"
-        " look for `stop_failed` in the leader's log and `callback_failed` in the executors' logs"
-    )
-    return True
+    nodes = ((node.node, node.is_reachable, node.formats) for node in cluster.nodes)
+    warnings = unreported_stops(cluster.format, nodes)
+    session.warn(warnings)
+    return bool(warnings)
 
 
 async def report(

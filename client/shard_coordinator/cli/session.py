@@ -7,7 +7,7 @@ import os
 import ssl
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar
 
 import click
@@ -57,6 +57,13 @@ class Session:
     settings: Settings
     operator: Operator
     is_dry_run: bool = False
+    _warnings: set[str] = field(default_factory=set)
+
+    def warn(self, warnings: Iterable[str]) -> None:
+        """Print the warnings that this command has not printed yet."""
+        new = [warning for warning in warnings if warning not in self._warnings]
+        self._warnings.update(new)
+        print_warnings(new)
 
     @property
     def namespace(self) -> str:
@@ -124,7 +131,7 @@ class Session:
             raise
         result = decoded_answer(call, response)
         print_status(message if isinstance(message, str) else message(result))
-        print_warnings(response.warnings)
+        self.warn(response.warnings)
         if response.body and self.settings.output != "table":
             self.print_item(response.body, name)
         return result
@@ -138,7 +145,7 @@ class Session:
         else:
             for line in describe_dry_run(preview):
                 print_status(line)
-        print_warnings(response.warnings)
+        self.warn(response.warnings)
 
 
 def print_data(text: str) -> None:
@@ -340,6 +347,8 @@ def global_options_first(root: click.Group, arguments: list[str]) -> list[str]:
         elif isinstance(current, click.Group) and word in current.commands:
             current = current.commands[word]
             local_options = options_of(current)
+        elif option is None and not current.context_settings.get("allow_interspersed_args", True):
+            return [*first, *rest, *words]  # the remaining words belong to another program
     return first + rest
 
 

@@ -1,13 +1,13 @@
 """The executor, host or zone that a command applies to.
 
-The API accepts any host or zone, because executors may start later. Typos are detected here.
+The API accepts any host or zone, because executors may start later. Nodes up to 0.4.0 do not warn
+of a typo, so it is also detected here.
 """
 
-import difflib
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from shard_coordinator import errors, views
+from shard_coordinator._support.action_warnings import describe_location, no_executors
 from shard_coordinator.cli.session import Session, print_status
 
 _MEMBERSHIP_EVENTS: Final = tuple(
@@ -24,16 +24,7 @@ class Target(NamedTuple):
     @property
     def location(self) -> str:
         """Such as "on host 'a'", for messages."""
-        return f"{'in' if self.kind == 'zone' else 'on'} {self.kind} {self.name!r}"
-
-
-def closest_host(host: str, known: Iterable[str]) -> str | None:
-    """Return the host that was probably meant, ignoring case and a missing or extra domain."""
-    host, names = host.lower(), {name.lower(): name for name in sorted(known)}
-    matches = [
-        name for name in names if f"{name}.".startswith(f"{host}.") or host.startswith(f"{name}.")
-    ] or difflib.get_close_matches(host, names, n=1)
-    return names[matches[0]] if matches else None
+        return describe_location(self.kind, self.name)
 
 
 async def executors_of(session: Session, target: Target) -> list[views.ExecutorView]:
@@ -57,13 +48,7 @@ async def warn_if_no_executors(session: Session, target: Target) -> None:
         print_status(f"warning: could not list the executors {target.location}: {error}")
         return
     known = {getattr(view, target.kind) for view in executors}
-    if target.name not in known:
-        hint = f"check the {target.kind.upper()} column of `shardctl executor list -o wide`"
-        if match := closest_host(target.name, known):
-            hint = f"did you mean {match!r}?"
-        print_status(
-            f"warning: namespace {session.namespace!r} has no executor {target.location}; {hint}"
-        )
+    session.warn(no_executors(session.namespace, target.kind, target.name, known))
 
 
 async def require_seen(session: Session, target: Target, consequence: str) -> None:

@@ -1,7 +1,9 @@
 """Routes that supply the dashboard's placement and utilisation charts."""
 
+from collections import Counter
 from collections.abc import Mapping
 from heapq import nsmallest
+from itertools import islice
 from math import inf
 from typing import Final
 
@@ -20,7 +22,9 @@ from coordinator.api.http.encoding import JSON, encode
 from coordinator.api.http.query import INSTANT_PATTERN, instant_ms
 from coordinator.api.schemas.charts import (
     Cell,
+    CrashPoint,
     ExecutorColumn,
+    FailingShard,
     HeavyShard,
     PlacementResponse,
     SeriesPoint,
@@ -35,6 +39,13 @@ from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.pools import pooled_bound
+from coordinator.core.queries.restarts import restart_times, unclean_ends
+from coordinator.core.queries.shard_health import (
+    Health,
+    executor_health,
+    failing_keys,
+    namespace_health,
+)
 from coordinator.core.queries.status import current_baseline
 from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
@@ -45,6 +56,9 @@ routes: Final = RouteTable()
 CELLS_MAX: Final = 3_000  # Shards listed individually: about 100 KB, and more than a screen shows.
 CELLS_PER_EXECUTOR_MAX: Final = 400
 HEAVIEST_MAX: Final = 100
+FAILING_MAX: Final = 100
+CRASHES_MAX: Final = 100
+SERIES_MS: Final = 12 * 3600 * 1000
 _SORT_WORK: Final = 4  # Cost of sorting a shard by load, relative to counting it.
 
 
@@ -87,7 +101,13 @@ async def show_series(ctx: RequestContext[None]) -> web.Response:
         points = [point for point in replicated if point.at_ms > since_ms]
     else:
         points = soft.samples.recent.merged_with(replicated, since_ms)
-    return ctx.respond_read(SeriesResponse(points=list(map(_point_view, points))), namespace)
+    ends = list(unclean_ends(namespace, ctx.app.clock.wall_ms() - SERIES_MS))[-CRASHES_MAX:]
+    crashes = [
+        CrashPoint(at=timestamp(end.at_ms), executor=end.executor or "", shards=end.count)
+        for end in ends
+    ]
+    response = SeriesResponse(points=list(map(_point_view, points)), crashes=crashes)
+    return ctx.respond_read(response, namespace)
 
 
 def _point_view(point: BalancePoint) -> SeriesPoint:
@@ -114,7 +134,7 @@ def _build_placement(
     if len(soft.loads):
         hashed = yield from current_baseline(soft, loads.values(), capacities, BOUND_MAX)
     bound = yield from pooled_bound(inputs.executors, loads)
-    columns = yield from _build_columns(namespace, soft, inputs, now)
+    columns = yield from _build_columns(namespace, soft, inputs, now, at_ms)
     heaviest = yield from _heaviest_shards(inputs, columns)
     # Count the same executors as GET /balance.
     counted = {
@@ -130,6 +150,7 @@ def _build_placement(
     reserved = namespace.reserved_count
     unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)
+    health = namespace_health(namespace, soft, now)
     return PlacementResponse(
         at=timestamp(at_ms),
         hottest=stats.hottest_utilisation,
@@ -143,6 +164,7 @@ def _build_placement(
         static_hash_hottest=hashed.modulo.hottest_utilisation if hashed else None,
         start_gap=policy.start_gap,
         high_mark=policy.high_mark,
+        low_mark=policy.low_mark,
         quiet_mark=policy.quiet_mark,
         mode=policy.mode,
         pause=pause_view(namespace, at_ms),
@@ -155,6 +177,9 @@ def _build_placement(
         vacant=unassigned,
         reserved=reserved,
         parked=len(namespace.shards) - owned - unassigned,
+        starting=health[Health.STARTING],
+        failing=health[Health.FAILING],
+        failing_shards=_failing_shards(namespace, soft),
         pinned=len(namespace.pinned),
         in_flight=len(namespace.in_flight),
         cooling=holds.count(ShardHold.COOLDOWN),
@@ -166,12 +191,29 @@ def _build_placement(
     )
 
 
+def _failing_shards(namespace: NamespaceState, soft: SoftState) -> list[FailingShard]:
+    views = []
+    for key in sorted(islice(failing_keys(namespace, soft), FAILING_MAX)):
+        shard, error = namespace.shards[key], soft.errors.get(key)
+        series = soft.tasks.of_shard(shard)
+        views.append(
+            FailingShard(
+                key=key,
+                executor=shard.executor,
+                failures=0 if series is None else series.count,
+                error="" if error is None else error.text,
+            )
+        )
+    return views
+
+
 def _build_columns(
-    namespace: NamespaceState, soft: SoftState, inputs: PlannerInput, now: float
+    namespace: NamespaceState, soft: SoftState, inputs: PlannerInput, now: float, at_ms: int
 ) -> Incremental[list[ExecutorColumn]]:
     cells_max = max(1, min(CELLS_PER_EXECUTOR_MAX, CELLS_MAX // max(1, len(inputs.executors))))
     ttl_s = namespace.info.policy.lease_ttl_s
     backoffs = backed_off(namespace, soft, now)
+    restarts = restart_times(namespace, at_ms)
     columns: list[ExecutorColumn] = []
     for member in inputs.executors:
         name = member.name
@@ -181,6 +223,7 @@ def _build_columns(
         shards = inputs.holdings.by_executor[name]
         cells = _heaviest_cells(shards, inputs.holdings.holds, cells_max)
         usage = live_limits(namespace).usage[name]
+        health = executor_health(namespace, soft, name, now) or Counter()
         column = ExecutorColumn(
             executor=name,
             host=executor.profile.host,
@@ -189,6 +232,9 @@ def _build_columns(
             load=shards.total,
             utilisation=shards.total / member.capacity,
             shards=len(shards.keys),
+            starting=health[Health.STARTING],
+            failing=health[Health.FAILING],
+            restarts=len(restarts[name]),
             pool=usage.pool,
             max_shards=None if usage.max_shards == inf else int(usage.max_shards),
             max_memory=None if usage.max_memory == inf else int(usage.max_memory),

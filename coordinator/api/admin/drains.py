@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from coordinator.api.admin.action_warnings import drain_warnings, no_executors, unreported_stops
 from coordinator.api.admin.awaited_work import awaits_other_work, oldest, work_of_executor
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
@@ -92,7 +93,11 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         respond,
         would=would,
         preview=lambda: preview_drain(ctx, drained),
-        warnings=_other_expiry(existing, command, "drain"),
+        warnings=[
+            *no_executors(namespace, target),
+            *unreported_stops(ctx),
+            *_other_expiry(existing, command, "drain"),
+        ],
     )
 
 
@@ -128,7 +133,10 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
         replaces_expiry=_replaces_expiry(ctx, existing, until_ms),
     )
     would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
-    warnings = _other_expiry(existing, command, "cordon")
+    warnings = [
+        *no_executors(ctx.namespace, (kind, name)),
+        *_other_expiry(existing, command, "cordon"),
+    ]
     return await submit_command(
         ctx,
         command,
@@ -214,7 +222,7 @@ def _other_expiry(
 
 
 def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str) -> Iterator[str]:
-    """Warn if the target has no such action, or if others keep its executors closed.
+    """Warn if the target has no such action or no executors, or if others keep them closed.
 
     Raises ApiError for an unknown executor without the action.
     """
@@ -227,6 +235,7 @@ def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str
         yield f"{kind} {name} had no {what} of its own"
     elif active is namespace.cordons and namespace.cordons[ended].is_automatic:
         yield f"{name} is cut off, so the leader will cordon it again"
+    yield from no_executors(namespace, ended)
     closed = [
         executor.id
         for executor in namespace.covered(ended)
@@ -310,6 +319,7 @@ def _drain_view(ctx: RequestContext[Any], drain: Drain) -> DrainView:
         blocked=sorted(blocked, key=lambda shard: shard.key)[:BLOCKED_LISTED_MAX],
         shards_waiting=sum(work.key is not None for work in waiting),
         waiting=oldest(waiting),
+        warnings=drain_warnings(ctx, drain),
     )
 
 

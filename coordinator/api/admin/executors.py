@@ -100,6 +100,12 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
     name, force = ctx.executor, ctx.body.force
     incarnation = ctx.body.incarnation or (running.incarnation if running else "")
     command = EvictExecutor(**action_fields(ctx), executor=name, incarnation=incarnation)
+    warning = (
+        "its shards are reassigned immediately: if the process is still running, they have two"
+        f" owners for up to {ctx.namespace.info.lease_bound_s:g} s"
+    )
+    record = ctx.namespace.executors.get(name)
+    skips_lease = force and record is not None and record.predecessor is None
 
     def respond(_: Applied) -> web.Response:
         after = _registered_view(ctx)
@@ -108,10 +114,6 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
         # No warning is needed if the executor was restarting, or if it stays registered until a
         # predecessor's lease ends.
         if force and running and after is None:
-            warning = (
-                "its shards were reassigned immediately: if the process is still running, they"
-                f" have two owners for up to {ctx.namespace.info.lease_bound_s:g} s"
-            )
             view = msgspec.structs.replace(view, warning=warning)
         return ctx.respond(view, 200 if after is None else 202)
 
@@ -121,6 +123,7 @@ async def evict(ctx: RequestContext[EvictRequest]) -> web.Response:
         respond,
         would=f"evict executor {name}" + (" and reassign its shards immediately" if force else ""),
         preview=lambda: preview_drain(ctx, {name}),
+        warnings=[warning] if skips_lease else [],
         execute=lambda entry: ctx.app.leader.departures.evict(
             command.namespace, name, entry, force=force
         ),

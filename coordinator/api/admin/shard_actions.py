@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from coordinator.api.admin.action_warnings import unreported_stops
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.previews import preview_move, preview_park
 from coordinator.api.admin.route_table import RouteTable
@@ -80,6 +81,7 @@ async def move(ctx: RequestContext[MoveRequest]) -> web.Response:
         lambda _: _respond(ctx),
         would=f"move shard {ctx.key} to executor {ctx.body.to}",
         preview=lambda: preview_move(ctx, ctx.body.to),
+        warnings=unreported_stops(ctx),
     )
 
 
@@ -94,7 +96,7 @@ async def pin(ctx: RequestContext[PinRequest]) -> web.Response:
         lambda _: _respond(ctx),
         would=f"pin shard {ctx.key} to executor {body.executor}",
         preview=lambda: preview_move(ctx, body.executor),
-        warnings=_pin_warnings(ctx.namespace, ctx.key, body.executor),
+        warnings=[*_pin_warnings(ctx.namespace, ctx.key, body.executor), *unreported_stops(ctx)],
     )
 
 
@@ -141,6 +143,7 @@ async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
         would=f"park shard {ctx.key}",
         preview=lambda: preview_park(ctx),
         execute=execute,
+        warnings=unreported_stops(ctx),
     )
 
 
@@ -168,7 +171,8 @@ async def retire(ctx: RequestContext[None]) -> web.Response:
 
     command = RetireShard(**origin_fields(ctx), key=ctx.key)
     would = f"delete shard {ctx.key} once its owner has stopped it"
-    return await submit_command(ctx, command, respond, would=would, shards=1)
+    warnings = unreported_stops(ctx)
+    return await submit_command(ctx, command, respond, would=would, shards=1, warnings=warnings)
 
 
 def being_deleted(namespace: NamespaceState, keys: Iterable[str]) -> list[str]:

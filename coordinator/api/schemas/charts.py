@@ -22,6 +22,9 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     utilisation: float  #: Load divided by capacity.
     has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
     shards: int  #: Number of its shards.
+    starting: int  #: How many of those that it owns have not started.
+    failing: int  #: How many of those that it owns have a failing task.
+    restarts: int  #: How often, in the last 24 hours, a process of this name ended without leaving.
     pool: str  #: The pool that its zone and labels select.
     max_shards: int | None  #: Its shard ceiling.
     max_memory: int | None  #: Its memory ceiling.
@@ -49,6 +52,15 @@ class HeavyShard(Struct, frozen=True, kw_only=True):
     hold: str  #: Why it cannot move, as in `cells`.
 
 
+class FailingShard(Struct, frozen=True, kw_only=True):
+    """A shard whose task is failing, or that waits for another attempt to start."""
+
+    key: str  #: Shard key.
+    executor: str | None  #: Its owner; null between attempts.
+    failures: int  #: Consecutive failures of its task on that owner.
+    error: str  #: Its last error; empty if this leader has seen none.
+
+
 class PlacementResponse(Struct, frozen=True, kw_only=True):
     """The current placement of shards on executors."""
 
@@ -64,6 +76,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     static_hash_hottest: float | None  #: Highest utilisation under static hashing, last computed.
     start_gap: float  #: The utilisation gap that starts a pass, as a fraction of the mean.
     high_mark: float | None  #: The policy's `balancer.high_mark`.
+    low_mark: float | None  #: The policy's `balancer.low_mark`.
     quiet_mark: float | None  #: The policy's `balancer.quiet_mark`.
     mode: BalancerMode  #: The policy's `balancer.mode`.
     pause: PauseView | None  #: The active balancer pause.
@@ -76,6 +89,9 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     vacant: int  #: Number of unassigned shards, including reserved ones.
     reserved: int  #: Number of shards reserved for restarting executors.
     parked: int  #: Number of parked shards.
+    starting: int  #: Number of assigned shards that have not started.
+    failing: int  #: Number of failing shards.
+    failing_shards: list[FailingShard]  #: Up to 100 of them, sorted by key.
     pinned: int  #: Number of pinned shards.
     in_flight: int  #: Number of handoffs in progress.
     cooling: int  #: Number of shards in cooldown after a move.
@@ -99,6 +115,14 @@ class SeriesPoint(Struct, frozen=True, kw_only=True):
     executors: int  #: Number of executors.
 
 
+class CrashPoint(Struct, frozen=True, kw_only=True):
+    """An executor that ended without leaving."""
+
+    at: str  #: When its lease expired, or a new process took its name.
+    executor: str  #: Executor name.
+    shards: int  #: Number of shards that it owned.
+
+
 class SeriesResponse(Struct, frozen=True, kw_only=True):
     """Utilisation over time.
 
@@ -107,3 +131,4 @@ class SeriesResponse(Struct, frozen=True, kw_only=True):
     """
 
     points: list[SeriesPoint]  #: Up to 1,440 points, oldest first.
+    crashes: list[CrashPoint]  #: The last 100 in 12 hours, oldest first. `since` does not apply.

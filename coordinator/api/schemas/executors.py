@@ -172,6 +172,9 @@ class DrainView(Struct, frozen=True, kw_only=True):
     blocked: list[BlockedShard]  #: Up to 100 shards that cannot move.
     shards_waiting: int  #: Number of shards whose move waits for running work.
     waiting: list[AwaitedWork]  #: The work that it waits for: the 10 oldest. Needs a leader.
+    warnings: list[str]
+    """Why `drained` may not be the intended result, such as a host without executors or stops that
+    failed. A script should check that this is empty."""
 
 
 class DrainsResponse(Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """Tells operators whether assigned shards are starting, running or failing."""
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from enum import StrEnum
 from typing import Final
 
@@ -60,6 +60,13 @@ def namespace_health(namespace: NamespaceState, soft: SoftState, now: float) -> 
     for executor in namespace.executors:
         counts.update(executor_health(namespace, soft, executor, now))
     return counts
+
+
+def failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
+    """Yield the shards that wait for another attempt, and those whose task is failing."""
+    yield from namespace.strikes.failed
+    for executor in sorted(soft.tasks.executors):
+        yield from soft.tasks.failing(namespace, executor)
 
 
 def _has_current_report(

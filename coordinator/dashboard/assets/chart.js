@@ -1,7 +1,7 @@
-// The SVG chart of load over time, with moves below it and a readout for pointer and keyboard.
+// The SVG chart of load over time, with crashes, moves, and a readout for pointer and keyboard.
 
 import { formatCount, formatMinute, formatNumber, formatTick, formatTime } from "./format.js";
-import { byId, el, renderList, setText, svg } from "./dom.js";
+import { byId, el, renderList, setText, setVisible, svg } from "./dom.js";
 
 const WIDTH_MIN = 320;
 const HEIGHT = 260;
@@ -29,6 +29,7 @@ export class Chart {
   #readout = byId("chart-readout");
   #points = [];
   #moves = [];
+  #crashes = [];
   #thresholds = {};
   #spanMs = 15 * 60000;
   #nowMs = Date.now();
@@ -48,6 +49,12 @@ export class Chart {
           el("dd", { id: `now-${name}` }, "–")),
       );
     }
+    legend.append(
+      el("div", { id: "chart-crashes", class: "legend", title: "executors that ended without leaving", hidden: true },
+        el("span", { class: "swatch crash", "aria-hidden": "true" }),
+        el("dt", {}, "Crashes"),
+        el("dd")),
+    );
   }
 
   set spanMs(spanMs) {
@@ -56,9 +63,10 @@ export class Chart {
     this.draw();
   }
 
-  /** Replace the data. `points` are sorted by time, and `moves` are `{ms, count}`. */
-  show(points, moves, thresholds, nowMs) {
-    [this.#points, this.#moves, this.#thresholds, this.#nowMs] = [points, moves, thresholds, nowMs];
+  /** Replace the data. `points` are sorted by time, `moves` are `{ms, count}`, and `crashes` have `ms`. */
+  show({ points, moves, crashes }, thresholds, nowMs) {
+    [this.#points, this.#moves, this.#crashes] = [points, moves, crashes];
+    [this.#thresholds, this.#nowMs] = [thresholds, nowMs];
     this.draw();
   }
 
@@ -76,15 +84,19 @@ export class Chart {
     const visible = this.#points.filter((point) => point.ms >= fromMs);
     const newest = this.#points.at(-1);
     for (const [name] of LINES) setText(byId(`now-${name}`), formatNumber(newest?.[name]));
+    const crashes = this.#crashes.filter((crash) => crash.ms >= fromMs && crash.ms <= this.#nowMs);
+    setVisible(byId("chart-crashes"), crashes.length > 0);
+    setText(byId("chart-crashes").lastChild, crashes.length);
     const upper = axisMax(visible, this.#thresholds);
     const x = (ms) => LEFT + ((ms - fromMs) / spanMs) * (width - LEFT - RIGHT);
     const y = (value) => TOP + (1 - value / upper) * (HEIGHT - TOP - BOTTOM);
     this.#svg.replaceChildren(
       svg("title", { id: "chart-title" }, "Load over time"),
-      svg("desc", { id: "chart-text" }, describe(visible, this.#moves, fromMs)),
+      svg("desc", { id: "chart-text" }, describe(visible, this.#moves, fromMs) + describeCrashes(crashes)),
       ...drawGrid(upper, fromMs, spanMs, x, y),
       ...drawThresholds(this.#thresholds, newest, x, y, fromMs, this.#nowMs),
       ...LINES.map(([name]) => svg("path", { class: `line ${name}`, d: linePath(visible, name, x, y, upper) })),
+      ...crashes.map((crash) => drawCrash(crash, x)),
       ...drawMoves(this.#moves, fromMs, spanMs, x),
       svg("g", { id: "chart-cursor" }),
       ...(newest?.hottest ? [] : [svg("text", { class: "axis", x: width / 2, y: HEIGHT / 2,
@@ -192,7 +204,7 @@ function drawGrid(upper, fromMs, spanMs, x, y) {
   return lines;
 }
 
-function drawThresholds({ high, quiet, startGap }, newest, x, y, fromMs, nowMs) {
+function drawThresholds({ high, low, quiet, startGap }, newest, x, y, fromMs, nowMs) {
   const drawn = [];
   const across = { x1: LEFT, x2: width - RIGHT };
   if (newest && startGap) {
@@ -205,7 +217,27 @@ function drawThresholds({ high, quiet, startGap }, newest, x, y, fromMs, nowMs) 
     drawn.push(svg("line", { class: "mark", ...across, y1: y(value), y2: y(value) }),
       svg("text", { class: "axis", x: LEFT + 6, y: y(value) - 5 }, name));
   }
+  // Its label is below the line, because the two marks can be close together.
+  if (low) {
+    drawn.push(svg("line", { class: "mark low", ...across, y1: y(low), y2: y(low) }),
+      svg("text", { class: "axis", x: LEFT + 6, y: y(low) + 14 }, "low mark"));
+  }
   return drawn;
+}
+
+function drawCrash({ ms, executor, shards }, x) {
+  const left = x(ms);
+  return svg("g", { class: "crash" },
+    svg("title", {}, `${formatTime(new Date(ms))}: ${executor} ended with ${formatCount(shards, "shard")}`),
+    svg("line", { class: "crash-line", x1: left, x2: left, y1: TOP, y2: HEIGHT - BOTTOM }),
+    svg("path", { d: `M${left - 6} ${TOP - 10}h12l-6 10z` }));
+}
+
+function describeCrashes(crashes) {
+  if (crashes.length === 0) return "";
+  const last = crashes.at(-1);
+  return ` ${formatCount(crashes.length, "crash", "crashes")}, the last of ${last.executor} ` +
+    `at ${formatTime(new Date(last.ms))}.`;
 }
 
 function drawMoves(moves, fromMs, spanMs, x) {

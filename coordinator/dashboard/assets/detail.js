@@ -56,6 +56,10 @@ function renderShard(shard, pool) {
       ["Host", shard.host],
       ["Pool", pool],
       ["State", humanize(shard.state)],
+      ["Health", shard.health],
+      ["Failures in a row", shard.failures || null],
+      ["Last error", shard.last_error &&
+        `${shard.last_error.error} (on ${shard.last_error.executor} at ${formatTime(new Date(shard.last_error.at))})`],
       ["Next owner", shard.next],
       ["Waiting for", shard.waiting && formatWork(shard.waiting)],
       ["Load", shard.load === null ? "not measured" : formatNumber(shard.load)],
@@ -95,6 +99,8 @@ function renderExecutor(executor, pool) {
         : executor.utilisation === null ? formatNumber(executor.load)
         : `${formatNumber(executor.load)} of ${formatNumber(executor.capacity)}`],
       ["Shards", formatCount(executor.shards, "shard") +
+        (executor.failing ? `, ${executor.failing} failing` : "") +
+        (executor.starting ? `, ${executor.starting} starting` : "") +
         (executor.releasing ? `, ${executor.releasing} being released` : "")],
       ["Shard ceiling", executor.max_shards && formatInteger(executor.max_shards)],
       ["Memory", executor.memory || executor.max_memory ? formatUse(executor.memory, executor.max_memory) : null],
@@ -104,6 +110,8 @@ function renderExecutor(executor, pool) {
       ["Backlog", process.backlog === undefined ? null : formatNumber(process.backlog)],
       ...(executor.traffic ? trafficFields(executor.traffic) : []),
       ["Joined", formatTime(new Date(executor.joined_at))],
+      ["Restarts in 24 h", executor.restarts
+        ? `${formatInteger(executor.restarts)}, the last at ${formatTime(new Date(executor.restarted_at))}` : null],
       ["Drain", executor.drain],
     ]),
     executor.waiting?.length ? renderSection("Waiting for", executor.waiting.map(formatPlacedWork)) : null,

@@ -185,7 +185,7 @@ export class Feed {
     if (signal.aborted) return;
     this.#seriesAt = performance.now();
     this.#since = body.points.at(-1)?.at ?? this.#since;
-    this.#emit("series", body.points);
+    this.#emit("series", body);
   }
 
   async #calculate(isRequested) {

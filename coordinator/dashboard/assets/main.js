@@ -4,6 +4,7 @@ import { Api, ApiError, PAGE_URL, UnreachableError } from "./api.js";
 import { Chart } from "./chart.js";
 import { Detail } from "./detail.js";
 import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
+import { showFailing } from "./failing.js";
 import { Feed, isCutOff } from "./feed.js";
 import {
   formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
@@ -22,7 +23,7 @@ const HISTORY_MS = 13 * 3600000;
 const REPORT_KEPT_MS = 60000; // behind a load balancer, a node responds only now and then
 
 const state = {
-  points: new Map(), events: [], placement: null, cluster: null, reports: new Map(),
+  points: new Map(), crashes: [], events: [], placement: null, cluster: null, reports: new Map(),
   updatedAt: 0, leaderContactAt: 0, error: null,
 };
 
@@ -47,6 +48,7 @@ const handlers = {
   placement(placement) {
     placement.pools ??= []; // a leader of an older version sends none
     placement.heaviest ??= [];
+    placement.failing_shards ??= [];
     state.placement = placement;
     state.updatedAt = Date.now();
     state.error = null;
@@ -57,11 +59,13 @@ const handlers = {
     heaviest.show(placement);
     showTiles(placement);
     showHolds(placement.holds ?? []);
+    showFailing(placement, open);
     showPools(placement.pools, open);
     showStatus();
     drawChart();
   },
-  series(points) {
+  series({ points, crashes = [] }) {
+    state.crashes = crashes.map((crash) => ({ ...crash, ms: Date.parse(crash.at) }));
     addPoints(points);
     drawChart();
   },
@@ -107,15 +111,20 @@ function showNamespaces(namespaces) {
   setVisible(select.parentElement, names.length > 0);
   setVisible(byId("fleet"), names.length > 0);
   if (names.length > 0 && !names.includes(namespace())) {
-    history.replaceState(null, "", `#ns=${encodeURIComponent(names[0])}`);
+    history.replaceState(null, "", `#ns=${encodeURIComponent(busiest(namespaces).namespace)}`);
     switchNamespace();
   }
   select.value = namespace();
 }
 
+// The namespace with the most executors, and among equals with the most shards.
+function busiest(namespaces) {
+  return [...namespaces].sort((a, b) => b.executors - a.executors || b.shards - a.shards)[0];
+}
+
 function switchNamespace() {
   state.points.clear();
-  Object.assign(state, { events: [], placement: null });
+  Object.assign(state, { crashes: [], events: [], placement: null });
   document.title = namespace() ? `${namespace()} – Shard Coordinator` : "Shard Coordinator";
   feed.follow(namespace());
 }
@@ -137,8 +146,8 @@ function drawChart() {
     .map(([ms, point]) => ({ ...point, ms }));
   const moves = state.events.filter((event) => MOVES.has(event.kind))
     .map((event) => ({ ms: Date.parse(event.at), count: event.count }));
-  const { high_mark: high, quiet_mark: quiet, start_gap: startGap } = state.placement ?? {};
-  chart.show(points, moves, { high, quiet, startGap }, nowMs || Date.now());
+  const { high_mark: high, low_mark: low, quiet_mark: quiet, start_gap: startGap } = state.placement ?? {};
+  chart.show({ points, moves, crashes: state.crashes }, { high, low, quiet, startGap }, nowMs || Date.now());
 }
 
 function showTiles(placement) {
@@ -152,11 +161,13 @@ function showTiles(placement) {
   const waiting = placement.pools.reduce((sum, pool) => sum + pool.waiting, 0);
   setText(byId("tile-shards-more"), [
     `${formatInteger(placement.vacant)} unassigned${waiting ? ` (${formatInteger(waiting)} without room)` : ""}`,
+    placement.failing ? `${formatInteger(placement.failing)} failing` : "",
+    placement.starting ? `${formatInteger(placement.starting)} starting` : "",
     placement.in_flight ? `${formatInteger(placement.in_flight)} moving` : "",
     placement.parked ? `${formatInteger(placement.parked)} parked` : "",
     placement.pinned ? `${formatInteger(placement.pinned)} pinned` : "",
   ].filter(Boolean).join(", "));
-  byId("tile-shards-more").classList.toggle("bad", placement.vacant > 0);
+  byId("tile-shards-more").classList.toggle("bad", placement.vacant > 0 || placement.failing > 0);
   setText(byId("tile-spread"), formatPercent(placement.spread));
   setText(byId("tile-spread-more"), `best possible ${formatPercent(placement.best_possible)}`);
   const held = placement.skipped ?? placement.blocked;

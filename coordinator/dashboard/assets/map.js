@@ -21,6 +21,7 @@ export class PlacementMap {
   #columns = [];
   #groups = new Map();
   #placement = null;
+  #failing = new Set();
   #cells = [];
   #selected = null;
   #open;
@@ -37,6 +38,8 @@ export class PlacementMap {
 
   show(placement) {
     this.#placement = placement;
+    this.#failing = new Set(placement.failing_shards.map((shard) => shard.key));
+    setText(byId("map-warm"), placement.high_mark === null ? "over 10 % above the best possible" : "above the high mark");
     this.#columns = [...placement.executors].sort((a, b) =>
       compare(a.pool, b.pool) || b.utilisation - a.utilisation || compare(a.executor, b.executor));
     this.#groups = groupByPool(this.#columns, placement);
@@ -135,6 +138,7 @@ export class PlacementMap {
       const cell = { columnIndex, key, load, mark, shards, left, width, top: bottom - height, height };
       this.#cells.push(cell);
       ctx.fillStyle = isClosed ? closedColour : this.#cellColour(palette, executor, key === null ? 0 : shards);
+      if (mark === "failing") ctx.fillStyle = palette.failing;
       ctx.globalAlpha = key === null ? 0.45 : 1; // the lightest shards share one paler cell
       const line = height > CELL_MIN_PX && width > CELL_MIN_PX ? LINE_PX : 0;
       ctx.fillRect(left, cell.top, width, Math.max(0, height - line));
@@ -142,15 +146,23 @@ export class PlacementMap {
       if (height > CELL_MIN_PX && width > CELL_MIN_PX) drawMark(ctx, palette, mark, cell);
       bottom -= height;
     };
-    executor.cells.forEach(([key, load, mark], index) => drawCell(key, load, mark, index));
+    executor.cells.forEach(([key, load, mark], index) =>
+      drawCell(key, load, this.#isFailing(executor, key) ? "failing" : mark, index));
     // An empty executor gets an empty cell, so that it can be selected.
     if (executor.rest > 0 || executor.shards === 0) drawCell(null, executor.rest_load, "", executor.rest);
     if (isClosed && width > CELL_MIN_PX) hatch(ctx, palette.paper, left, bottom, width, HEIGHT - bottom);
   }
 
-  // Warm is above the best possible, cool is below the mean. Adjacent cells alternate shades.
+  // The leader names only some of many failing shards, so also compare the executor's counts.
+  #isFailing(executor, key) {
+    return this.#failing.has(key) || executor.failing >= executor.shards;
+  }
+
+  // Warm is above the high mark, or without one above the best possible. Cool is below the mean.
+  // Adjacent cells alternate shades.
   #cellColour(palette, executor, index) {
-    const isHot = executor.utilisation > 1.1 * this.#placement.best_possible_hottest;
+    const { high_mark: highMark, best_possible_hottest: best } = this.#placement;
+    const isHot = executor.utilisation > (highMark ?? 1.1 * best);
     const isCold = executor.utilisation < 0.9 * this.#groups.get(executor.pool).mean;
     return (isHot ? palette.warm : isCold ? palette.cool : palette.even)[index % 2];
   }
@@ -272,7 +284,7 @@ function drawPoolLabel(ctx, palette, pool, left, right) {
   ctx.restore();
 }
 
-// A ring marks a cooldown, hatching a pin, and a bar a handoff.
+// A ring marks a cooldown, hatching a pin, a bar a handoff, and a slash a failing shard.
 function drawMark(ctx, palette, mark, { left, top, width, height }) {
   if (mark === "cooldown") {
     ctx.strokeStyle = palette.ring;
@@ -281,6 +293,12 @@ function drawMark(ctx, palette, mark, { left, top, width, height }) {
     ctx.lineWidth = 1;
   } else if (mark === "pinned") {
     hatch(ctx, palette.paper, left, top, width, height);
+  } else if (mark === "failing") {
+    ctx.strokeStyle = palette.paper;
+    ctx.beginPath();
+    ctx.moveTo(left, top);
+    ctx.lineTo(left + width, top + height);
+    ctx.stroke();
   } else if (mark === "in_flight") {
     ctx.fillStyle = palette.moving;
     ctx.fillRect(left, top, Math.min(width, 5), height - LINE_PX);
@@ -312,6 +330,7 @@ function readPalette() {
     cool: [cssColour("cool"), cssColour("cool-2")],
     closed: cssColour("closed"),
     drained: cssColour("drained"),
+    failing: cssColour("lost"),
     ring: cssColour("paper"),
     moving: cssColour("best"),
     mean: cssColour("mean"),

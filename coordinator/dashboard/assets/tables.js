@@ -13,7 +13,11 @@ const UNSAVED_S = 60; // as in the alert
 
 /** An executor's most serious health problem, or else its status. */
 export function displayStatus(executor) {
-  return ["silent", "cut_off", "backed_off", "saturated"].find((flag) => executor[flag]) ?? executor.status;
+  const problem = ["silent", "cut_off", "backed_off", "saturated"].find((flag) => executor[flag]);
+  if (problem) return problem;
+  if (executor.status !== "active") return executor.status;
+  if (2 * executor.failing > executor.shards) return "failing";
+  return executor.shards > 0 && executor.starting >= executor.shards ? "starting" : "active";
 }
 
 export class ExecutorsTable {
@@ -35,6 +39,8 @@ export class ExecutorsTable {
     this.hasMemory = placement.executors.some((executor) => executor.max_memory);
     this.hasTraffic = placement.executors.some((executor) => executor.traffic);
     for (const heading of document.querySelectorAll("[data-traffic]")) setVisible(heading, this.hasTraffic);
+    this.hasRestarts = placement.executors.some((executor) => executor.restarts);
+    setVisible(byId("executors-restarts"), this.hasRestarts);
     setVisible(byId("executors-pool"), this.hasPools);
     setVisible(byId("executors-memory"), this.hasMemory);
     byId("executors-filter").placeholder = `name, ${this.hasPools ? "pool" : "host"} or status`;
@@ -65,7 +71,7 @@ export class ExecutorsTable {
   }
 
   #createRow() {
-    const row = blankRow("name", "", "", "", "meter", ...Array(9).fill("number"));
+    const row = blankRow("name", "", "", "", "meter", ...Array(10).fill("number"));
     row.cells[0].append(el("button", {
       type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
     }));
@@ -76,7 +82,7 @@ export class ExecutorsTable {
 
   #updateRow(row, executor) {
     row.dataset.executor = executor.executor;
-    const [name, host, pool, status, utilisation, load, shards, memory, heartbeat, ...traffic] = row.cells;
+    const [name, host, pool, status, utilisation, load, shards, memory, heartbeat, restarts, ...traffic] = row.cells;
     setText(name.firstChild, executor.executor);
     setText(host, executor.host || "–");
     setVisible(pool, this.hasPools);
@@ -92,10 +98,13 @@ export class ExecutorsTable {
     utilisation.classList.toggle("bad", executor.has_capacity && executor.utilisation > this.highMark);
     setText(value, executor.has_capacity ? formatNumber(executor.utilisation) : "–");
     setText(load, formatNumber(executor.load));
-    showUse(shards, executor.shards, executor.max_shards);
+    showShards(shards, executor);
     setVisible(memory, this.hasMemory);
     showUse(memory, executor.memory, executor.max_memory);
     setText(heartbeat, formatDuration(executor.heartbeat_age_s));
+    setVisible(restarts, this.hasRestarts);
+    setText(restarts, formatInteger(executor.restarts));
+    restarts.classList.toggle("bad", executor.restarts > 0);
     for (const cell of traffic) setVisible(cell, this.hasTraffic);
     showTraffic(traffic, executor.traffic);
   }
@@ -109,6 +118,13 @@ function showTraffic([local, forwarded, errors, keys, unsaved], traffic) {
   setText(keys, traffic ? formatInteger(traffic.keys) : "–");
   setText(unsaved, formatDuration(traffic?.unsaved_s || null));
   unsaved.classList.toggle("bad", traffic?.unsaved_s >= UNSAVED_S);
+}
+
+function showShards(cell, { shards, max_shards: ceiling, failing, starting }) {
+  const notes = [failing && `${formatInteger(failing)} failing`, starting && `${formatInteger(starting)} starting`]
+    .filter(Boolean).join(", ");
+  setText(cell, formatUse(shards, ceiling) + (notes && ` (${notes})`));
+  cell.classList.toggle("bad", failing > 0 || shards > (ceiling ?? Infinity));
 }
 
 function showUse(cell, used, ceiling) {

@@ -11,9 +11,9 @@ import re
 
 import pytest
 
+from shard_coordinator._support.action_warnings import closest_host
 from shard_coordinator.cli import awaited_work
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli.targets import closest_host
 from shard_coordinator.views import AwaitedWork
 from tests.waiting import until
 

@@ -76,7 +76,7 @@ async def test_a_forced_eviction_warns_and_ends_the_executor(shardctl, new_execu
     await has_joined.wait()
     evicted = await shardctl("executor evict e1 --reason sick --force --yes")
     assert evicted.status == 0
-    assert "warning: its shards were reassigned" in evicted.err
+    assert "warning: its shards are reassigned" in evicted.err
     with pytest.raises(errors.IncarnationClosed):
         await running
 

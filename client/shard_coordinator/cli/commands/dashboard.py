@@ -6,6 +6,7 @@ import hmac
 import secrets
 import socket
 from typing import Final
+from urllib.parse import quote
 
 import click
 from aiohttp import web
@@ -31,8 +32,10 @@ async def dashboard(session: Session, port: int) -> None:
 
     That URL is read-only, and contains a secret that keeps other users out.
     """
+    namespace = session.settings.namespace
+    fragment = f"#ns={quote(namespace, safe='')}" if namespace else ""
     if LOCAL not in session.settings.endpoints:
-        print_data(f"{session.settings.endpoints[0]}/")
+        print_data(f"{session.settings.endpoints[0]}/{fragment}")
         return
     await session.fetch(calls.cluster())
     prefix, transport = f"/{secrets.token_urlsafe()}/", default_transport([LOCAL], None)
@@ -64,6 +67,6 @@ async def dashboard(session: Session, port: int) -> None:
         await runner.setup()
         resources.push_async_callback(runner.cleanup)
         await web.SockSite(runner, listening).start()
-        print_data(f"http://127.0.0.1:{listening.getsockname()[1]}{prefix}")
+        print_data(f"http://127.0.0.1:{listening.getsockname()[1]}{prefix}{fragment}")
         print_status("serving the dashboard; press Ctrl-C to stop")
         await asyncio.Event().wait()

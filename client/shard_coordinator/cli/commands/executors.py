@@ -257,4 +257,4 @@ async def evict(
     )
     result = await session.change(call, "executor", f"{target} is evicted")
     if result is not None and result.warning:
-        print_status(f"warning: {result.warning}")
+        session.warn([result.warning])
