@@ -28,6 +28,7 @@ from coordinator.core.planner import (
     ScenarioResult,
     StopReason,
 )
+from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries.holds import list_holds, remedy
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
@@ -192,7 +193,7 @@ def capacity_row(result: ScenarioResult, high_mark: float | None) -> CapacityRow
         if result.unplaced
         else None
         if high_mark is None
-        else after.hottest_utilisation <= high_mark,
+        else is_within(after.hottest_utilisation, high_mark),
     )
 
 

@@ -33,16 +33,16 @@ from coordinator.api.schemas.plans import (
     ZoneLossView,
 )
 from coordinator.config.policy import PolicyFields, contradictions, merged
+from coordinator.core.controller.balancing.capacity import simulation_options, update_capacity
 from coordinator.core.controller.balancing.passes import plan_options, why_held_up, why_not_tuning
-from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
+from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
     has_work,
     urgent_inputs,
 )
 from coordinator.core.controller.fleet import build_fleet, is_by_count
-from coordinator.core.model.policy import BalanceBy, Policy
+from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import (
     MoveBudget,
     Plan,
@@ -53,21 +53,19 @@ from coordinator.core.planner import (
     StopReason,
     list_rejections,
 )
+from coordinator.core.planner.capacity import simulate_sizes
 from coordinator.core.planner.whatif import (
-    executors_needed,
     largest_zone,
     resized,
     simulate_scenario,
-    simulate_sizes,
     without_executors,
     without_limits,
     without_temporary_holds,
 )
-from coordinator.core.queries.pools import pool_statuses, total_needed
+from coordinator.core.queries.pools import executors_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs, replay_plan
-from coordinator.core.tracking.soft_state import SoftState
-from coordinator.leader.plan_worker import WORK_MAX
+from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
 
 routes: Final = RouteTable()
 
@@ -152,7 +150,8 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     current, waiting = Scenario(inputs.executors, inputs.holdings), _waiting_keys(namespace)
     balancer, now = policy.balancer, ctx.app.clock.monotonic()
     tuning = replace(
-        without_limits(_simulation_options(policy, soft, inputs), current.shards),
+        without_limits(simulation_options(soft, balancer, now), current.shards),
+        is_urgent=False,
         quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
     )
     stop_gap = 0.0 if by_count else balancer.stop_gap
@@ -209,19 +208,18 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     scenario = Scenario(inputs.executors, inputs.holdings)
     capacities = [member.capacity for member in scenario.open_executors]
     sizes = _parse_sizes(ctx.query.get("executors"), max(1, len(capacities)), scenario.shards)
-    options = _simulation_options(namespace.info.policy, soft, inputs)
+    now = ctx.app.clock.monotonic()
+    options = simulation_options(soft, namespace.info.policy.balancer, now)
     high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
     full = 1.0 if soft.has_known_capacities(namespace) else None
-    needed = None if high_mark is None else executors_needed(scenario, high_mark)
-    if namespace.has_limits:
-        fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
-        needed = total_needed(pool_statuses(namespace, soft, fleet))
+    await run_cooperatively(update_capacity(namespace, soft, now))
+    needed = executors_needed(namespace, soft, build_fleet(namespace, soft, now))
 
     def simulate() -> tuple[list[CapacityRow], ZoneLossView | None]:
         settled = _at_rest(scenario, waiting)
         results = simulate_sizes(settled, sizes, options)
         rows = [capacity_row(result, high_mark) for result in results]
-        return rows, _zone_loss(settled, options, high_mark or full)
+        return rows, _zone_loss(settled, replace(options, is_urgent=False), high_mark or full)
 
     rows, zone_loss = await run_simulation(ctx, simulate)
     saturated = [name for name in sorted(namespace.executors) if soft.is_saturated(namespace, name)]
@@ -360,19 +358,6 @@ def _parse_sizes(text: str | None, current: int, shards: int) -> list[int]:
     if upper - lower >= rows_max:
         raise invalid("executors", f"with {shards} shards, request at most {rows_max} fleet sizes")
     return list(range(lower, upper + 1))
-
-
-def _simulation_options(policy: Policy, soft: SoftState, inputs: PlannerInput) -> PlanOptions:
-    """Take the gaps and costs from a policy. Its rate limits do not affect the final placement."""
-    balancer = policy.balancer
-    return PlanOptions(
-        start_gap=balancer.start_gap,
-        stop_gap=balancer.stop_gap,
-        budget=len(inputs.executors),
-        load_cost=balancer.load_cost,
-        quiet_mark=balancer.quiet_mark,
-        marks=water_marks(soft, balancer),
-    )
 
 
 def _count_required_moves(before: Scenario, after: Scenario) -> int:

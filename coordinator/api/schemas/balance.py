@@ -79,7 +79,8 @@ class HoldView(Struct, frozen=True, kw_only=True):
     namespace: str  #: Namespace name.
     kind: str
     """`failover`, `starts_failing`, `skipped`, `blocked`, `parked`, `backed_off`, `saturated`,
-    `no_room`, `misplaced`, `import`, `join_refused`, `unreachable`, `unsaved` or `restart`."""
+    `capacity`, `no_room`, `misplaced`, `import`, `join_refused`, `unreachable`, `unsaved` or
+    `restart`."""
     reason: str  #: Machine-readable cause.
     message: str  #: Explanation of the hold.
     remedy: str  #: The setting or command that ends it.

@@ -45,6 +45,7 @@ SKIPS: Final[Mapping[str, str]] = {
 
 BLOCKS: Final[Mapping[str, str]] = {
     BlockedReason.FLOOR: "its shards are too heavy for any move to help; use larger executors",
+    BlockedReason.CAPACITY: "the other executors are too full to take any of its shards",
     BlockedReason.PINNED: "its shards are pinned",
     BlockedReason.COOLDOWN: "its shards were moved recently and are in cooldown",
     BlockedReason.BUSY: "its shards have running work, which balancing never interrupts",

@@ -5,8 +5,16 @@ retries those sources, because the coldest targets may have changed.
 """
 
 from collections.abc import Callable, Generator
+from statistics import median_high
 
-from coordinator.core.planner.model import BlockedExecutor, BlockedReason, ShardHold, StopReason
+from coordinator.core.planner.model import (
+    BlockedExecutor,
+    BlockedReason,
+    Holdings,
+    PlanExecutor,
+    ShardHold,
+    StopReason,
+)
 from coordinator.core.planner.steps import CostModel, Step, best_step, preferred_step
 from coordinator.core.planner.working_state import WorkingState
 
@@ -113,7 +121,21 @@ def explain_blocked(
     unlimited.room = None
     if state.room is not None and _find_step(descent, unlimited, threshold):
         return BlockedExecutor(executor, BlockedReason.CEILING)
+    if _would_use_new_executor(descent, threshold):
+        return BlockedExecutor(executor, BlockedReason.CAPACITY)
     return BlockedExecutor(executor, BlockedReason.FLOOR)
+
+
+def _would_use_new_executor(descent: GreedySearch, threshold: float) -> bool:
+    """Whether the hottest source would give a shard to an empty executor of median capacity."""
+    state = descent.state
+    source = state.sources[-1][1]
+    name, capacity = state.executors[source].name, median_high(state.capacities)
+    pair = WorkingState(
+        [state.executors[source], PlanExecutor(f"{name}+", capacity)],
+        Holdings({name: state.shard_loads[source]}),
+    )
+    return _find_step(descent, pair, threshold) is not None
 
 
 def _any_hold(_: ShardHold | None) -> bool:

@@ -46,7 +46,8 @@ class StopReason(StrEnum):
 class BlockedReason(StrEnum):
     """Why the hottest executor stays overloaded."""
 
-    FLOOR = "floor"  # its shards would overload any other executor
+    FLOOR = "floor"  # its shards are so heavy that even another executor would not relieve it
+    CAPACITY = "capacity"  # the other executors are too full, and another one would relieve it
     PINNED = "pinned"
     COOLDOWN = "cooldown"
     BUDGET = "budget"  # the move budget or a handoff limit is exhausted

@@ -3,7 +3,7 @@
 No function changes its input, so they are safe to run in a thread.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, fsum, inf
 from typing import Final
@@ -31,7 +31,7 @@ ADDED_PREFIX: Final = "+"
 """Name prefix of added executors. It is invalid in a real executor name."""
 
 PASSES_MAX: Final = 20
-"""Passes simulated under ceilings, where one pass cannot use the room that its own moves free."""
+"""Passes simulated. One pass moves a shard only once, and cannot use the room that it frees."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,8 +166,8 @@ def _recounted(executors: Sequence[PlanExecutor], holdings: Holdings) -> Holding
     return replace(holdings, limits=replace(limits, usage=usage, unrestricted=empty))
 
 
-def resized(scenario: Scenario, executors: int) -> Scenario:
-    """Resize the fleet.
+def resized(scenario: Scenario, executors: int, pool_name: str | None = None) -> Scenario:
+    """Resize the fleet. Pass `pool_name` if the scenario has only that pool.
 
     Closed executors are always removed. If more must go, the least loaded go first. Added executors
     have the median capacity and ceilings of their pool.
@@ -186,10 +186,11 @@ def resized(scenario: Scenario, executors: int) -> Scenario:
     pools = by_pool(by_load)
     removed: set[str] = set()
     added: list[PlanExecutor] = []
-    for name, size in _pool_sizes(scenario, executors).items():
+    sizes = _pool_sizes(scenario, executors) if pool_name is None else {pool_name: executors}
+    for name, size in sizes.items():
         pool = pools.get(name, [])
         removed.update(executor.name for executor in pool[: max(0, len(pool) - size)])
-        capacity = _median(executor.capacity for executor in pool)
+        capacity = median(executor.capacity for executor in pool)
         for _ in range(size - len(pool)):
             added.append(PlanExecutor(f"{ADDED_PREFIX}{len(added) + 1}", capacity, pool=name))
     return without_executors(replace(scenario, executors=(*scenario.executors, *added)), removed)
@@ -211,7 +212,7 @@ def _pool_sizes(scenario: Scenario, total: int) -> dict[str, int]:
         pool, memory = members.get(name, []), sum(map(limits.memory_of, loads))
         needed = executors_for_ceilings(len(loads), memory, typical_ceilings(limits, pool))
         sizes[name], fewest[name] = len(pool), needed or min(1, len(loads))
-        demand[name] = fsum(loads.values()) / _median(executor.capacity for executor in pool)
+        demand[name] = fsum(loads.values()) / median(executor.capacity for executor in pool)
 
     def pressure(name: str, size: int) -> tuple[bool, float]:
         return size < fewest[name], demand[name] / max(size, 0.5)
@@ -247,20 +248,6 @@ def without_limits(options: PlanOptions, shards: int) -> PlanOptions:
     )
 
 
-def simulate_sizes(
-    scenario: Scenario, counts: Iterable[int], options: PlanOptions
-) -> Iterator[ScenarioResult]:
-    """Yield the result for each number of executors in `counts`."""
-    scenario = without_temporary_holds(scenario)
-    for executors in counts:
-        changed = resized(scenario, executors)
-        yield simulate_scenario(
-            changed,
-            without_limits(options, changed.shards),
-            displaced=_count_displaced(scenario, changed),
-        )
-
-
 def simulate_scenario(
     scenario: Scenario, options: PlanOptions, *, displaced: int = 0
 ) -> ScenarioResult:
@@ -287,17 +274,11 @@ def simulate_scenario(
     )
 
 
-def _count_displaced(before: Scenario, after: Scenario) -> int:
+def count_displaced(before: Scenario, after: Scenario) -> int:
     """Count the shards of removed executors."""
     remaining = {executor.name for executor in after.executors}
     by_executor = before.holdings.by_executor
     return sum(len(owned.keys) for name, owned in by_executor.items() if name not in remaining)
-
-
-def executors_needed(scenario: Scenario, high_mark: float) -> int | None:
-    """Apply `executors_for_load` to the scenario's shards and open executors."""
-    capacities = [executor.capacity for executor in scenario.open_executors]
-    return executors_for_load(scenario.load, scenario.heaviest, capacities, high_mark)
 
 
 def executors_for_load(
@@ -307,7 +288,7 @@ def executors_for_load(
 
     Returns None if the heaviest shard alone exceeds `high_mark`.
     """
-    max_load = high_mark * _median(capacities)
+    max_load = high_mark * median(capacities)
     if heaviest > max_load:
         return None
     return max(1, ceil(load / max_load - 1e-9))
@@ -325,12 +306,12 @@ def typical_ceilings(limits: Limits, executors: Iterable[PlanExecutor]) -> Usage
     real = [limits.usage[e.name] for e in executors if not e.name.startswith(ADDED_PREFIX)]
     usages = real or [limits.new_executor]
     return Usage(
-        max_shards=_median(usage.max_shards for usage in usages),
-        max_memory=_median(usage.max_memory for usage in usages),
+        max_shards=median(usage.max_shards for usage in usages),
+        max_memory=median(usage.max_memory for usage in usages),
     )
 
 
-def _median(values: Iterable[float]) -> float:
+def median(values: Iterable[float]) -> float:
     """Return the median, or 1 if there are none."""
     ordered = sorted(values)
     return ordered[len(ordered) // 2] if ordered else 1.0

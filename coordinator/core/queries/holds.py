@@ -25,7 +25,8 @@ from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, StopReason
-from coordinator.core.queries.pools import pool_statuses
+from coordinator.core.planner.capacity import is_within
+from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
@@ -67,6 +68,8 @@ _REMEDIES: Final = {
     "below_high_mark": "No action is needed: moves start when an executor passes"
     " balancer.high_mark. To level the load once, run `{ctl} balance now`.",
     "floor": "Split the dominant shards in `{ctl} balance status`, or add a larger executor.",
+    "capacity": "If it is too busy, add an executor: see `{ctl} balance capacity`.",
+    "too_few": "Add executors: see `{ctl} balance capacity`.",
     "pinned": "Run `{ctl} shard unpin KEY`.",
     "cooldown": "Wait, or lower balancer.cooldown_s.",
     "busy": "Wait for the work to end. `{ctl} shard move` moves a shard even if it is busy.",
@@ -125,6 +128,7 @@ class HoldKind(StrEnum):
     JOIN_REFUSED = "join_refused"
     UNREACHABLE = "unreachable"
     UNSAVED = "unsaved"
+    CAPACITY = "capacity"
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +167,7 @@ def list_holds(
         *_limits(namespace, soft, fleet),
         *_failing_starts(namespace, soft, now),
         *_passes(namespace, soft, fleet, now, at_ms),
+        *_capacity(namespace, soft, fleet),
         *_parks(namespace, soft, now),
         *_backoffs(namespace, soft, now),
         *_saturation(namespace, soft, fleet),
@@ -315,6 +320,19 @@ def _passes(
     elif plan is not None and plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, fleet):
         message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
         yield NamespaceHold(HoldKind.SKIPPED, plan.stop.value, message, needs_attention=False)
+
+
+def _capacity(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> Iterator[NamespaceHold]:
+    """Yield a hold if an executor is above the high mark, and stays there without more of them."""
+    mark, available = namespace.info.policy.balancer.high_mark, len(fleet.open_executors)
+    if mark is None or is_within(load_distribution(fleet).figures.hottest_utilisation, mark):
+        return
+    needed = executors_needed(namespace, soft, fleet)
+    if needed is not None and needed > available:
+        message = (
+            f"Staying within the high mark of {mark:g} takes {needed} executors (now {available})."
+        )
+        yield NamespaceHold(HoldKind.CAPACITY, "too_few", message)
 
 
 def _is_uneven(namespace: NamespaceState, fleet: Fleet) -> bool:

@@ -1,6 +1,6 @@
 """Reports each pool's size, waiting shards and need for executors, from totals and indexes."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import fsum
 from typing import Final
@@ -10,11 +10,8 @@ from coordinator.core.model.eligibility import Obstacle, Room
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
 from coordinator.core.planner import PlanExecutor, by_pool
-from coordinator.core.planner.whatif import (
-    executors_for_ceilings,
-    executors_for_load,
-    typical_ceilings,
-)
+from coordinator.core.planner.capacity import executors_for_capacity
+from coordinator.core.planner.whatif import executors_for_ceilings, typical_ceilings
 from coordinator.core.state.limits import accepting, live_limits
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.limits import UnassignedShards
@@ -82,7 +79,13 @@ def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> l
                 may_run_outside=pool in room.limits.unrestricted,
                 over_ceiling=sum(room.usage(name).is_over for name in names),
                 needed=_needed(
-                    namespace, soft, fleet, executors, [*groups, reserved[pool]], outside=outside
+                    namespace,
+                    soft,
+                    fleet,
+                    executors,
+                    [*groups, reserved[pool]],
+                    pool=pool,
+                    outside=outside,
                 ),
             )
         )
@@ -94,6 +97,30 @@ def total_needed(statuses: list[PoolStatus]) -> int | None:
     if all(status.needed is None for status in statuses):
         return None
     return max(1, sum(s.available if s.needed is None else s.needed for s in statuses))
+
+
+def executors_needed(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> int | None:
+    """The fewest executors with which the balancer stays within `high_mark` and the ceilings.
+
+    None if neither is set. Without limits, also None if no number of executors is enough.
+    """
+    mark = namespace.info.policy.balancer.high_mark
+    if namespace.has_limits:
+        return total_needed(pool_statuses(namespace, soft, fleet))
+    if mark is None:
+        return None
+    until_first_pass = _lower_bound(fsum(fleet.loads.values()), fleet.open_executors.values(), mark)
+    return _estimates(soft, mark).get(DEFAULT_POOL, until_first_pass)
+
+
+def _estimates(soft: SoftState, mark: float) -> Mapping[str, int | None]:
+    estimate = soft.balancer.capacity
+    return estimate.needed if estimate is not None and estimate.high_mark == mark else {}
+
+
+def _lower_bound(load: float, executors: Iterable[PlanExecutor], mark: float) -> int:
+    capacities = sorted((executor.capacity for executor in executors), reverse=True)
+    return executors_for_capacity(load / mark, capacities)
 
 
 def placement_warnings(namespace: NamespaceState, policy: Policy) -> Iterator[str]:
@@ -145,6 +172,7 @@ def _needed(
     executors: list[PlanExecutor],
     unassigned: list[UnassignedShards],
     *,
+    pool: str,
     outside: int,
 ) -> int | None:
     room, mark = (
@@ -168,6 +196,6 @@ def _needed(
         load = fsum(fleet.loads[executor.name] for executor in executors) + (
             absent and absent * soft.loads.mean()
         )
-        capacities = [executor.capacity for executor in executors]
-        needs.append(executors_for_load(load, 0.0, capacities, mark) if shards else 0)
+        needs.append(_lower_bound(load, executors, mark) if shards else 0)
+        needs.append(_estimates(soft, mark).get(pool))
     return max((need for need in needs if need is not None), default=None)

@@ -1,5 +1,6 @@
 """The balancer's state between passes, and samples of the fleet's balance."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -33,6 +34,16 @@ class BalancePass:
     """The plan levels the shards that a restart displaced, so even a dry run carries it out."""
 
 
+@dataclass(frozen=True, slots=True)
+class CapacityEstimate:
+    """How many executors the balancer needs to keep all of them within `high_mark`."""
+
+    high_mark: float
+    needed: Mapping[str, int | None]
+    """By pool, for those with shards. None if no number of executors is enough."""
+    renew_at: float
+
+
 @dataclass(slots=True)
 class BalancerState:
     """What the balancer keeps from one pass to the next."""
@@ -45,6 +56,7 @@ class BalancerState:
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
     last_pass: BalancePass | None = None
+    capacity: CapacityEstimate | None = None
     is_descending: bool = False
     """A budget or a limit cut the last pass short, and the next one continues its work."""
     shedding: frozenset[str] = frozenset()

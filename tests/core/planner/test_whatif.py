@@ -19,18 +19,16 @@ from coordinator.core.planner import (
     ShardHold,
     plan_pass,
 )
+from coordinator.core.planner.capacity import simulate_sizes
 from coordinator.core.planner.whatif import (
-    executors_needed,
     resized,
     simulate_scenario,
-    simulate_sizes,
     without_executors,
     without_limits,
     without_temporary_holds,
 )
 from tests.core.planner.fleets import (
     Fleet,
-    bound_for_equal_executors,
     fleet_with_loads,
     fleet_with_shards,
     hashed_fleet,
@@ -135,30 +133,9 @@ def test_each_simulated_size_is_balanced_between_the_best_possible_and_hashing(
     assert on_12.displaced == 0
 
 
-def test_the_executors_needed_are_the_total_load_over_the_high_mark(
-    tenants_on_12: Scenario,
-) -> None:
-    assert executors_needed(tenants_on_12, high_mark=75.0) == 8  # 566 / 75, rounded up
-
-
 def test_a_shrunk_fleet_is_balanced_to_near_its_mean_load(tenants_on_12: Scenario) -> None:
     (on_8,) = simulate_sizes(tenants_on_12, [8], OPTIONS)
     assert on_8.plan.after.hottest_utilisation <= 80.0  # the mean is 566 / 8, or about 71
-
-
-@given(
-    loads=st.lists(st.floats(0.01, 10.0), min_size=1, max_size=30), high_mark=st.floats(0.5, 30.0)
-)
-def test_the_needed_executor_count_is_minimal(loads: list[float], high_mark: float) -> None:
-    needed = executors_needed(scenario_of(fleet_with_loads(a=loads)), high_mark)
-    if needed is None:  # no number of executors is enough
-        assert max(loads) > high_mark
-    else:
-        # With `needed` executors, the best possible is within the mark. With one fewer, even the
-        # mean load is above it.
-        load_by_key = {f"s{index}": load for index, load in enumerate(loads)}
-        assert bound_for_equal_executors(load_by_key, needed).max <= high_mark * (1 + 1e-6)
-        assert needed == 1 or sum(loads) / (needed - 1) > high_mark * (1 - 1e-6)
 
 
 def test_a_simulation_without_ceilings_is_a_single_pass_of_the_planner() -> None:

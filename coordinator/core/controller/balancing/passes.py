@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from coordinator.core.commands import Command, StartHandoffs
 from coordinator.core.controller.balancing.baseline import start_baseline
+from coordinator.core.controller.balancing.capacity import update_capacity
 from coordinator.core.controller.balancing.effects import measure_effects
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
@@ -218,6 +219,8 @@ def _pass(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> Incremental[BalancePass]:
     """The whole pass, in slices: a refill or an urgent plan if needed, otherwise fine tuning."""
+    if soft.balancer.capacity is None or now >= soft.balancer.capacity.renew_at:
+        yield from update_capacity(namespace, soft, now)
     skipped = why_stopped(namespace, soft, now, at_ms)
     if skipped:
         return BalancePass(at_ms, None, skipped)

@@ -1,0 +1,119 @@
+"""Keeps the leader's estimate of how many executors each pool needs to stay within `high_mark`.
+
+The metrics, the holds and the API all read this one estimate.
+"""
+
+from dataclasses import replace
+from itertools import chain
+from math import fsum
+from typing import Final
+
+from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.controller.balancing.quiet import water_marks
+from coordinator.core.controller.balancing.urgent import has_work
+from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.model.policy import BalancerPolicy
+from coordinator.core.planner import Incremental, PlanOptions, PlanShard, Scenario, by_pool
+from coordinator.core.planner.capacity import executors_for_capacity, executors_needed, is_within
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancer import CapacityEstimate
+from coordinator.core.tracking.soft_state import SoftState
+
+SIMULATED_SHARDS_MAX: Final = 5_000
+"""A larger namespace is estimated from its totals. Resizing a fleet does not run in slices."""
+
+WORK_PER_S: Final = 30_000
+"""The average rate of work, which sets the time between estimates: about 1 % of a core."""
+
+
+def simulation_options(soft: SoftState, balancer: BalancerPolicy, now: float) -> PlanOptions:
+    """The gaps, costs and marks of a policy, for a simulation that sets its own budget."""
+    urgency = soft.balancer.urgency
+    return PlanOptions(
+        start_gap=balancer.start_gap,
+        stop_gap=balancer.stop_gap,
+        budget=0,
+        load_cost=balancer.load_cost,
+        quiet_mark=balancer.quiet_mark,
+        marks=water_marks(soft, balancer),
+        is_urgent=urgency.trigger is not None or urgency.has_changed(now),
+    )
+
+
+def update_capacity(namespace: NamespaceState, soft: SoftState, now: float) -> Incremental[None]:
+    """Renew `soft.balancer.capacity`."""
+    balancer = namespace.info.policy.balancer
+    if balancer.high_mark is None:
+        soft.balancer.capacity = None
+        return
+    needed: dict[str, int | None] = {}
+    work = 0
+    if len(namespace.shards) > SIMULATED_SHARDS_MAX:
+        needed = _from_totals(namespace, soft, balancer.high_mark, now)
+    else:
+        for done in _simulate(namespace, soft, balancer.high_mark, now, needed):
+            work += done
+            yield done
+    pause_s = max(balancer.interval_s / 2, work / WORK_PER_S)
+    soft.balancer.capacity = CapacityEstimate(balancer.high_mark, needed, now + pause_s)
+
+
+def _simulate(
+    namespace: NamespaceState,
+    soft: SoftState,
+    mark: float,
+    now: float,
+    needed: dict[str, int | None],
+) -> Incremental[None]:
+    """Fill in `needed` for each pool that has shards."""
+    snapshot = yield from build_planner_input(namespace, soft, now)
+    options = simulation_options(soft, namespace.info.policy.balancer, now)
+    members, waiting = by_pool(snapshot.executors), waiting_shards(namespace, soft)
+    pools = namespace.pools
+    for pool in pools.names:
+        executors = tuple(members.get(pool, ()))
+        owned = {one.name: snapshot.holdings.by_executor[one.name] for one in executors}
+        scenario = Scenario(
+            executors,
+            replace(snapshot.holdings, by_executor=owned),
+            tuple(shard for shard in waiting if pools.of_key(shard.key) == pool),
+        )
+        if scenario.shards or scenario.waiting:
+            needed[pool] = yield from executors_needed(scenario, pool, options, mark)
+
+
+def waiting_shards(namespace: NamespaceState, soft: SoftState) -> tuple[PlanShard, ...]:
+    """The unassigned and reserved shards, with their last known loads."""
+    reserved = map(namespace.reserved, namespace.reservations)
+    keys = chain(namespace.placeable, *namespace.imported.values(), *reserved)
+    mean = soft.loads.mean()
+    return tuple(PlanShard(key, soft.load_of(namespace.shards[key], mean)) for key in keys)
+
+
+def _from_totals(
+    namespace: NamespaceState, soft: SoftState, mark: float, now: float
+) -> dict[str, int | None]:
+    """Allow for the tolerance of urgent moves, and correct the result by what the fleet shows."""
+    fleet, plan = build_fleet(namespace, soft, now), soft.stats.plan
+    tolerance = 1.0 + namespace.info.policy.balancer.stop_gap / 2
+    dominant = plan.bound.dominant if plan and not soft.stats.is_by_count else ()
+    is_at_rest = plan is not None and not (has_work(plan) or plan.held_back)
+    # With limits, the pools' statuses count the shards that have no owner.
+    absent = 0 if namespace.has_limits else namespace.unassigned_count + namespace.reserved_count
+    needed: dict[str, int | None] = {}
+    for pool, executors in by_pool(fleet.executors).items():
+        capacities = sorted(one.capacity for one in executors if one.is_open)
+        load = fsum(fleet.loads[one.name] for one in executors)
+        load += absent and absent * soft.loads.mean()
+        if not load:
+            continue
+        size = executors_for_capacity(load * tolerance / mark, capacities)
+        hottest = max(fleet.loads[one.name] / one.capacity for one in executors)
+        if not is_within(hottest, mark):
+            size = max(size, len(capacities) + 1) if is_at_rest else size
+        elif not absent and len(capacities) == len(executors):
+            size = min(size, len(capacities))
+        heavy = (one.load for one in dominant if namespace.pools.of_key(one.key) == pool)
+        fits = is_within(max(heavy, default=0.0) / max(capacities, default=1.0), mark)
+        needed[pool] = size if fits else None
+    return needed

@@ -1,0 +1,160 @@
+"""Finds how many executors the balancer needs to keep all of them within a utilisation.
+
+Total load divided by the mark is only a lower bound: shards are indivisible, and the balancer
+accepts small gaps. Each fleet size is therefore tested by planning the moves that would follow.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from math import ceil, fsum
+from typing import Final
+
+from coordinator.core.planner.hash_baseline import compute_hash_baseline
+from coordinator.core.planner.incremental import Incremental, run_to_completion
+from coordinator.core.planner.marks import find_shedding
+from coordinator.core.planner.model import Move, Plan, PlanOptions, ShardHold
+from coordinator.core.planner.rebalance import plan_incrementally
+from coordinator.core.planner.whatif import (
+    PASSES_MAX,
+    Scenario,
+    ScenarioResult,
+    after_moves,
+    count_displaced,
+    executors_for_ceilings,
+    median,
+    resized,
+    typical_ceilings,
+    without_temporary_holds,
+)
+
+SIZES_MAX: Final = 40
+"""Fleet sizes tried. The last is at least three times the first, or 40 executors more."""
+
+_SIZE_STEP_RATIO: Final = 1 / 32
+"""In a large fleet, consecutive sizes differ by this fraction."""
+
+_ROUNDING: Final = 1.0 + 1e-9
+
+_SHARD_WORK: Final = 10
+"""Work (see incremental.py) per shard of resizing a scenario."""
+
+
+def is_within(utilisation: float, mark: float) -> bool:
+    """Whether a utilisation is at most the mark, apart from rounding errors."""
+    return utilisation <= mark * _ROUNDING
+
+
+def executors_needed(
+    scenario: Scenario, pool: str, options: PlanOptions, mark: float
+) -> Incremental[int | None]:
+    """Return the fewest executors with which one pool gets within `mark`; None if none would do.
+
+    If the current executors are too few, the result is higher than their number, even if a smaller
+    fleet happened to be placed better.
+    """
+    scenario = without_temporary_holds(scenario)
+    capacities = sorted((one.capacity for one in scenario.open_executors), reverse=True)
+    if _exceeds_any_fleet(scenario, mark):
+        return None
+
+    def is_enough(size: int) -> Incremental[bool]:
+        changed = resized(scenario, size, pool)
+        yield _SHARD_WORK * changed.shards
+        plan = yield from balance_fully(changed, _options_for(scenario, changed, options), mark)
+        return not changed.unplaced and is_within(plan.after.hottest_utilisation, mark)
+
+    load = scenario.load + fsum(shard.load for shard in scenario.waiting)
+    size = max(executors_for_capacity(load / mark, capacities), _fewest_for_ceilings(scenario))
+    current = len(capacities)
+    is_current_enough = size <= current and (yield from is_enough(current))
+    if not is_current_enough:
+        size = max(size, current + 1)
+    for _ in range(SIZES_MAX):
+        if is_current_enough and size >= current:
+            break
+        if (yield from is_enough(size)):
+            return size
+        size += ceil(size * _SIZE_STEP_RATIO)
+    return current if is_current_enough else None
+
+
+def executors_for_capacity(needed: float, capacities: Sequence[float]) -> int:
+    """How many executors have this capacity in total: the given ones in order, then median ones."""
+    needed /= _ROUNDING
+    for count, capacity in enumerate(capacities, 1):
+        needed -= capacity
+        if needed <= 0.0:
+            return count
+    return max(1, len(capacities) + ceil(needed / median(capacities)))
+
+
+def _exceeds_any_fleet(scenario: Scenario, mark: float) -> bool:
+    """Whether one shard, or the shards pinned to one executor, exceed the mark."""
+    largest = max((one.capacity for one in scenario.open_executors), default=1.0)
+    holds = scenario.holdings.holds
+    for executor in scenario.open_executors if holds else ():
+        owned = scenario.holdings.by_executor[executor.name]
+        shards = zip(owned.keys, owned.loads, strict=True)
+        pinned = fsum(load for key, load in shards if holds.get(key) is ShardHold.PINNED)
+        if not is_within(pinned / executor.capacity, mark):
+            return True
+    return not is_within(scenario.heaviest / largest, mark)
+
+
+def _fewest_for_ceilings(scenario: Scenario) -> int:
+    limits = scenario.holdings.limits
+    if limits is None:
+        return 0
+    keys = [key for owned in scenario.holdings.by_executor.values() for key in owned.keys]
+    keys += [shard.key for shard in scenario.waiting]
+    typical = typical_ceilings(limits, scenario.executors)
+    return executors_for_ceilings(len(keys), sum(map(limits.memory_of, keys)), typical) or 0
+
+
+def _options_for(before: Scenario, after: Scenario, options: PlanOptions) -> PlanOptions:
+    """A change of the fleet allows urgent moves."""
+    return replace(options, is_urgent=options.is_urgent or before.executors != after.executors)
+
+
+def balance_fully(scenario: Scenario, options: PlanOptions, goal: float = 0.0) -> Incremental[Plan]:
+    """Combine the balancer's passes until it rests, or every executor is within `goal`.
+
+    With `options.is_urgent`, urgent moves come before fine tuning. Rate limits are left out.
+    """
+    options = replace(options, budget=2 * scenario.shards + 2, per_executor=None, ramps={})
+    tuning = replace(options, is_urgent=False)
+    moves: list[Move] = []
+    first = plan = yield from plan_incrementally(scenario.executors, scenario.holdings, options)
+    for _ in range(PASSES_MAX):
+        is_at_rest = not plan.moves and not options.is_urgent
+        if is_at_rest or is_within(plan.after.hottest_utilisation, goal):
+            break
+        marks = options.marks
+        if marks is not None:
+            shedding = find_shedding(scenario.executors, scenario.holdings, marks)
+            marks = replace(marks, shedding=shedding)
+        # An urgent rebalance that has started continues until nothing is left to move.
+        continues = options.is_urgent and plan.moves
+        options = replace(replace(options, start_gap=0.0) if continues else tuning, marks=marks)
+        moves += plan.moves
+        scenario = after_moves(scenario, plan.moves)
+        yield scenario.shards
+        plan = yield from plan_incrementally(scenario.executors, scenario.holdings, options)
+    return replace(plan, moves=(*moves, *plan.moves), before=first.before)
+
+
+def simulate_sizes(
+    scenario: Scenario, counts: Iterable[int], options: PlanOptions
+) -> Iterator[ScenarioResult]:
+    """Yield the result for each number of executors in `counts`."""
+    scenario = without_temporary_holds(scenario)
+    for executors in counts:
+        changed = resized(scenario, executors)
+        capacities = {executor.name: executor.capacity for executor in changed.open_executors}
+        yield ScenarioResult(
+            len(capacities),
+            run_to_completion(balance_fully(changed, _options_for(scenario, changed, options))),
+            count_displaced(scenario, changed),
+            compute_hash_baseline(changed.holdings.by_executor.values(), capacities),
+            changed.unplaced,
+        )
