@@ -11,6 +11,7 @@ from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
+from coordinator.core.controller.cut_offs import gives_up_busy_shards
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
@@ -137,7 +138,7 @@ def plan_required_moves(
     leaving_room = limit - soft.active_handoffs(namespace, *REQUIRED_CAUSES)
     pending = [
         move
-        for move in _shards_to_move(namespace, soft)
+        for move in _shards_to_move(namespace, soft, now)
         if not is_withheld(namespace, soft, namespace.executors[move[0].executor or ""], now)
     ]
     if room < leaving_room and (leaving := [move for move in pending if move[1] is Cause.LEAVING]):
@@ -213,7 +214,11 @@ def _start_handoffs(
         placements.sort(key=lambda placement: turns.get(placement.key, inf))
     moves = [
         _start(
-            namespace, namespace.shards[placement.key], placement.executor, causes[placement.key]
+            namespace,
+            soft,
+            namespace.shards[placement.key],
+            placement.executor,
+            causes[placement.key],
         )
         for placement in first_chunk(placements)[:count]
         if causes[placement.key] is not Cause.PIN
@@ -233,24 +238,33 @@ def _stop_turns(soft: SoftState, pending: list[tuple[Shard, Cause]]) -> dict[str
     return {shard.key: turns.get(shard.key, -1) for shard, _ in pending if shard.executor in orders}
 
 
-def _start(namespace: NamespaceState, shard: Shard, target: str, cause: Cause) -> HandoffStart:
+def _start(
+    namespace: NamespaceState, soft: SoftState, shard: Shard, target: str, cause: Cause
+) -> HandoffStart:
     """Build a handoff, with a note for the event log."""
     source = shard.executor or ""
     reason = ""
     if cause is Cause.DRAIN:
         drain = namespace.drain_of(namespace.executors[source])
-        reason = "it was cut off from other workers" if drain is None else drain.reason
+        reason = (
+            f"it was cut off from {soft.cut_offs.cause(source)}" if drain is None else drain.reason
+        )
     note = messages.describe_required_move(cause, source, target, reason)
     return HandoffStart(shard.key, shard.epoch, target, cause, note=note)
 
 
-def _shards_to_move(namespace: NamespaceState, soft: SoftState) -> Iterator[tuple[Shard, Cause]]:
+def _shards_to_move(
+    namespace: NamespaceState, soft: SoftState, now: float
+) -> Iterator[tuple[Shard, Cause]]:
     """Yield each owned shard that must move, with the cause."""
     sources = {record.id: record for record in soft.roster.refreshed(namespace).draining}
-    for name in sorted(soft.cut_offs.workers):
+    keep_busy_shards = set()
+    for name in filter(soft.cut_offs.must_be_emptied, sorted(soft.cut_offs.workers)):
         record = namespace.executors.get(name)
         # One that is restarting keeps its shards, unless it is still cut off afterwards.
         if record is not None and is_expected(record) and not namespace.accepts(record):
+            if name not in sources and not gives_up_busy_shards(soft, name):
+                keep_busy_shards.add(name)
             sources[name] = record
     for record in sources.values():
         if record.predecessor is not None or record.evicted:
@@ -259,6 +273,8 @@ def _shards_to_move(namespace: NamespaceState, soft: SoftState) -> Iterator[tupl
         ignores_pins = is_leaving or record.id in soft.cut_offs
         for key in sorted(namespace.owned(record.id)):
             shard = namespace.shards[key]
+            if record.id in keep_busy_shards and soft.work.is_busy(shard, now):
+                continue
             # A pin to a drained executor wins, and the drain shows as blocked.
             if shard.state is ShardState.OWNED and (ignores_pins or shard.pin != record.id):
                 yield shard, Cause.LEAVING if is_leaving else Cause.DRAIN

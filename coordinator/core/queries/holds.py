@@ -1,4 +1,4 @@
-"""Lists the conditions that delay failover, assignment or balancing, and how to end each.
+"""Lists faults, and the conditions that delay failover, assignment or balancing, with remedies.
 
 Read-only. It uses executor totals and the last pass, so it is cheap enough for every scrape.
 """
@@ -26,7 +26,9 @@ from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, StopReason
 from coordinator.core.planner.capacity import is_within
+from coordinator.core.queries import faults
 from coordinator.core.queries.pools import executors_needed, pool_statuses
+from coordinator.core.queries.shard_health import describe_failing, describe_slow_starts
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
@@ -40,9 +42,6 @@ join, a loss or an election."""
 
 REFUSED_JOIN_S: Final = 60.0
 """How long a refused join is reported. The kit retries at least every 15 s."""
-
-UNSAVED_S: Final = 60.0
-"""The age at which an unsaved change needs attention."""
 
 _REMEDIES: Final = {
     "recovering": "Wait one lease. This is normal in a new namespace.",
@@ -96,6 +95,20 @@ _REMEDIES: Final = {
     " Workers return by themselves after the repair.",
     "too_wide": "Allow TCP connections between all workers: check firewalls, routes and the"
     " addresses that the workers advertise.",
+    "store_failing": "Repair the database, or those workers' settings or connection to it. Do not"
+    " restart a worker with unsaved changes. Cut-off workers return by themselves.",
+    "requests_failing": "See `{ctl} executor list -o wide`, and the causes under"
+    " ShardCoordinatorWorkerRequestsFailing in the runbook.",
+    "failing": "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried.",
+    "slow_start": "Find out what the start waits for: see `{ctl} shard list --health starting` and"
+    " the owner's log.",
+    "executors_lost": "See `{ctl} executor list` and those executors' logs.",
+    "stray": "Restart those executors.",
+    "stop_failed": "See `{ctl} events list --kind stop_failed -o wide`, and repair those shards'"
+    " data.",
+    "unassigned": "Start, undrain or uncordon executors. `{ctl} shard show KEY` gives the reason.",
+    "handoff_stuck": "See `{ctl} shard list --state releasing -o wide`. If a stop hangs, restart"
+    " its executor.",
     "returning": "No action is needed.",
     "unsaved": "Fix the save error in the worker's log. Do not restart it before the save succeeds:"
     " the changes would be lost.",
@@ -129,6 +142,15 @@ class HoldKind(StrEnum):
     UNREACHABLE = "unreachable"
     UNSAVED = "unsaved"
     CAPACITY = "capacity"
+    STORE_FAILING = "store_failing"
+    REQUESTS_FAILING = "requests_failing"
+    FAILING = "failing"
+    SLOW_START = "slow_start"
+    EXECUTORS_LOST = "executors_lost"
+    STRAY = "stray"
+    STOP_FAILED = "stop_failed"
+    UNASSIGNED = "unassigned"
+    HANDOFF_STUCK = "handoff_stuck"
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +183,7 @@ def list_holds(
     return [
         *_failover(namespace, soft, now, at_ms),
         *_unreachable(namespace, soft),
-        *_unsaved(soft),
+        *_faults(namespace, soft, now, at_ms),
         *_imports(namespace, at_ms),
         *_refused_joins(soft, now),
         *_limits(namespace, soft, fleet),
@@ -231,7 +253,8 @@ def _failover(
 
 def _unreachable(namespace: NamespaceState, soft: SoftState) -> Iterator[NamespaceHold]:
     hosts = unreachable_hosts(namespace, soft)
-    cut_off = list_names(soft.cut_offs.workers.keys() & namespace.executors.keys())
+    names = soft.cut_offs.workers.keys() & namespace.executors.keys()
+    cut_off = list_names(names - soft.cut_offs.without_store)
     if hosts:
         message, reason = describe_unreachable(hosts), "no_response"
         if cut_off:
@@ -245,13 +268,22 @@ def _unreachable(namespace: NamespaceState, soft: SoftState) -> Iterator[Namespa
         yield NamespaceHold(HoldKind.UNREACHABLE, "returning", message, needs_attention=False)
 
 
-def _unsaved(soft: SoftState) -> Iterator[NamespaceHold]:
-    ages = {name: t.unsaved_s for name, t in soft.traffic.reports() if t.unsaved_s >= UNSAVED_S}
-    if ages:
-        message = (
-            f"Changes have been unsaved for up to {max(ages.values()):.0f} s on {list_names(ages)}."
-        )
-        yield NamespaceHold(HoldKind.UNSAVED, "unsaved", message)
+def _faults(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> Iterator[NamespaceHold]:
+    described = {
+        HoldKind.FAILING: describe_failing(namespace, soft),
+        HoldKind.SLOW_START: describe_slow_starts(soft, at_ms),
+        HoldKind.STORE_FAILING: faults.describe_failing_stores(namespace, soft, now),
+        HoldKind.UNSAVED: faults.describe_unsaved(soft),
+        HoldKind.REQUESTS_FAILING: faults.describe_failing_requests(namespace, soft, now),
+        HoldKind.STRAY: faults.describe_strays(namespace, soft, now),
+        HoldKind.STOP_FAILED: faults.describe_failed_stops(namespace, at_ms),
+        HoldKind.EXECUTORS_LOST: faults.describe_crashes(namespace, at_ms),
+        HoldKind.UNASSIGNED: faults.describe_unassigned(namespace, soft, now),
+        HoldKind.HANDOFF_STUCK: faults.describe_stuck_handoff(soft, now),
+    }
+    return (NamespaceHold(kind, kind.value, text) for kind, text in described.items() if text)
 
 
 def _imports(namespace: NamespaceState, at_ms: int) -> Iterator[NamespaceHold]:

@@ -193,7 +193,7 @@ def test_a_shard_stays_if_it_would_make_a_small_executor_the_hottest() -> None:
     # One shard would put `small` at a utilisation of 2.5, above the 2.0 of `large`.
     plan = plan_tuning(fleet)
     assert plan.moves == ()
-    assert plan.blocked == BlockedExecutor("large", BlockedReason.FLOOR)
+    assert plan.blocked == BlockedExecutor("large", BlockedReason.CAPACITY)
 
 
 def test_a_plan_for_equal_loads_does_not_depend_on_the_order_of_the_input() -> None:
