@@ -144,7 +144,7 @@ class ConsensusNode:
             on_moved=self._raft.members_moved,
         )
         links.is_restarting = self.is_restarting
-        links.cluster_id = self._cluster_id and _origin(self._cluster_id)
+        links.peers.cluster_id = self._cluster_id and _origin(self._cluster_id)
         links.set_format(self._format_in_force)
         self._link_members(links)
         self._raft.is_upgraded = lambda peer: links.supports(peer, 2)
@@ -237,7 +237,7 @@ class ConsensusNode:
         committed, latest = lists = self._raft.quorum.committed, self._raft.quorum.latest
         if lists == self._linked:
             return
-        self._linked, links.committed = lists, committed
+        self._linked, links.peers.committed = lists, committed
         stored = {**committed.addresses, **latest.addresses}
         addresses = {name: self.config.peers.get(name, stored[name]) for name in stored}
         links.set_members(addresses, committed.version + latest.version)
@@ -574,7 +574,7 @@ def _build_peer_status(raft: RaftMember, links: LinkPool | None, peer: str) -> P
     match_index = engine.match_index.get(raft.members[peer]) if engine.is_leader else None
     hello = None if links is None else links.hello_of(peer)
     address = raft.config.peers.get(peer, raft.quorum.latest.addresses[peer])
-    if links is not None and peer in links.members.addresses:
+    if links is not None and peer in links.peers.members.addresses:
         address = links.addresses.lookup(peer)
     return PeerStatus(
         name=peer,

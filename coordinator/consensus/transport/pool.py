@@ -1,11 +1,9 @@
-"""Maintain one TCP link to each peer: listen, dial, ping and reconnect.
+"""Maintain one TCP link to each peer: listen, ping, and pass messages on.
 
-Both members of a pair dial while they have no link, because after a restart at a new address only
-one of them may be able to resolve the other. The higher name dials first, and its link wins a tie.
+`peers` decides which nodes get a link, and `dialler` opens the outgoing ones.
 """
 
 import asyncio
-import itertools
 import random
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -13,31 +11,22 @@ from typing import Final
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Malformed, Message, pack
 from coordinator.consensus.base.interface import ConsensusConfig, ConsensusError
-from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.transport.addresses import (
-    Addresses,
     MemberList,
     Moved,
     decode_members,
     decode_moved,
 )
 from coordinator.consensus.transport.connection import Link, LinkPolicy
-from coordinator.consensus.transport.handshake import (
-    TEXT_MAX,
-    Hello,
-    Rejection,
-    check_formats,
-    check_hello,
-)
-from coordinator.consensus.transport.resolver import Resolver
+from coordinator.consensus.transport.dialler import Dialler
+from coordinator.consensus.transport.handshake import Hello, Rejection
+from coordinator.consensus.transport.peers import KnownPeers
 from coordinator.consensus.transport.streams import Multiplexer, Services
 from coordinator.consensus.transport.tls import RELOAD_INTERVAL_S, Certificates, TlsSession
 from coordinator.runtime.addresses import is_loopback, listen_host, split_address_lenient
 
 PING: Final = pack({"type": "ping"})
 
-MEMBERSHIP_MESSAGES: Final = 2
-"""The first message set of versions that follow membership entries."""
 REMOVAL_LINGER_S: Final = 1.0
 """Time for a removed member to read the message that tells it so."""
 
@@ -59,19 +48,10 @@ class LinkPool:
         on_moved: Callable[[str, list[str]], None],
     ) -> None:
         self.config = config
-        self.addresses = Addresses(config.name, config.peers, stored_moves)
-        self.addresses.claim_own_address()
-        self.members = MemberList(0, config.peers)
-        self.committed = Membership(0, config.peers)
-        """The list that a removed member receives when it dials."""
-        self._announced: dict[str, MemberList] = {}
-        """By peer, its member list if that is newer than this node's."""
-        self._accepted: Mapping[str, str] = config.peers
-        """This node, its members, and those in the announced lists."""
-        self.format_in_force = 0
+        self.peers = KnownPeers(config, policy, stored_moves)
+        self.addresses = self.peers.addresses
         self.policy = policy
         self.loop = asyncio.get_running_loop()
-        self.cluster_id: str | None = None
         self.is_restarting: Callable[[], bool] = bool
         self.api_urls: dict[str, str] = {}
         self.up: dict[str, Link] = {}
@@ -80,10 +60,6 @@ class LinkPool:
         self.services: Services = {}
         self.handlers: dict[str, Callable[[str, Message], None]] = {"streams": self._on_streams}
         """By type, the handlers of messages that do not go to `on_message`."""
-        self.foreign: set[str] = set()
-        """Peers that were last seen in another cluster."""
-        self._claimed_by: set[str] = set()
-        """Nodes of another cluster that count this node as a member, unknown to its settings."""
         self.on_foreign_majority: Callable[[], None] = lambda: None
         """Called when a majority of the members is in another cluster."""
         self.on_refusal: Callable[[], None] = lambda: None
@@ -140,47 +116,33 @@ class LinkPool:
     # Membership.
 
     def set_members(self, members: Mapping[str, str], revision: int) -> None:
-        """Replace the member list, open and close links to match, and inform the peers.
-
-        Links are also kept to the members in a peer's list with a higher revision. Otherwise a node
-        that missed a change could never hear from a leader that the change added.
-        """
-        if (revision, members) == self.members:
+        """Replace the member list, open and close links to match, and inform the peers."""
+        if (revision, members) == self.peers.members:
             return
-        self.members = MemberList(revision, dict(members))
+        self.peers.members = MemberList(revision, dict(members))
         self._update_peers()
         self._recheck_links()
         self._announce()
 
     def _announce(self) -> None:
         """Send the peers this node's links and, if they ever changed, its members."""
-        members = {"members": self.members} if self.members.revision else {}
+        members = {"members": self.peers.members} if self.peers.members.revision else {}
         ping = pack({"type": "ping", "links": list(self.up), **members})
         self.send({peer: [ping] for peer in self.up if self.supports(peer, 2)})
 
     def _learn_members(self, peer: str, members: MemberList | None) -> None:
-        self._announced[peer] = members or MemberList(0, {})
+        self.peers.note_announced(peer, members)
         self._update_peers()
 
     def _update_peers(self) -> None:
-        own_name = self.config.name
-        self._announced = {
-            peer: members
-            for peer, members in self._announced.items()
-            if members.revision > self.members.revision
-        }
-        accepted = {own_name: self.config.peers[own_name], **self.members.addresses}
-        for members in sorted(self._announced.values(), key=lambda members: members.revision):
-            accepted.update(members.addresses)
-        previous, self._accepted = self._accepted, accepted
-        self.addresses.set_members(accepted)
-        for peer in sorted(previous.keys() - accepted.keys()):
+        for peer in self.peers.update_accepted():
             self._remove_peer(peer)
         if self._server is None:
             return
         self._tasks = [task for task in self._tasks if not task.done()]
-        for peer in sorted(accepted.keys() - self._diallers.keys() - {own_name}):
-            self._diallers[peer] = self.loop.create_task(self._dial(peer), name=f"dial {peer}")
+        for peer in sorted(self.peers.accepted.keys() - self._diallers.keys() - {self.config.name}):
+            dialler = Dialler(peer, self, self.peers, self.up, self._rng)
+            self._diallers[peer] = self.loop.create_task(dialler.run(), name=f"dial {peer}")
             self._tasks.append(self._diallers[peer])
 
     def _remove_peer(self, peer: str) -> None:
@@ -189,73 +151,8 @@ class LinkPool:
         if peer in self.up:
             self._tasks.append(self.loop.create_task(asyncio.sleep(REMOVAL_LINGER_S)))
             self.up[peer].close_when(self._tasks[-1])
-        self.foreign.discard(peer)
         self.api_urls.pop(peer, None)
         self._heard_at.pop(peer, None)
-
-    # Dialling.
-
-    async def _dial(self, peer: str) -> None:
-        policy = self.policy
-        dials_first = self.config.name > peer
-        delay_s = shortest_s = policy.redial_min_s if dials_first else policy.redial_max_s
-        if not dials_first:
-            await asyncio.sleep(delay_s)
-        resolvers: dict[bool, Resolver] = {}
-        try:
-            for is_second in itertools.cycle((False, True)):
-                # Without a majority, nobody may be left to report that a moved member was edited.
-                is_isolated = (len(self.up) + 1) * 2 <= len(self.members.addresses)
-                listed = self.addresses.alternative(peer) if is_second and is_isolated else None
-                host, port = split_address_lenient(listed or self.addresses.lookup(peer))
-                resolver = resolvers.setdefault(listed is None, Resolver(host))
-                if host != resolver.host:
-                    resolver.close()
-                    resolver = resolvers[listed is None] = Resolver(host)
-                if await self._hold_link(peer, resolver, port) > policy.redial_max_s:
-                    delay_s = shortest_s
-                await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
-                delay_s = min(delay_s * 2, policy.redial_max_s)
-        finally:
-            for resolver in resolvers.values():
-                resolver.close()
-
-    async def _hold_link(self, peer: str, resolver: Resolver, port: int) -> float:
-        """Connect unless a link exists, wait until it closes, and return how long it lasted."""
-        try:
-            link = self.up.get(peer) or await self._connect(peer, await resolver.resolve(), port)
-        except OSError as error:
-            self.warn("link_unreachable", peer, str(error) or type(error).__name__)
-            return 0.0
-        started_s = self.loop.time()
-        try:
-            await link.closed
-        finally:
-            link.abort()
-        return self.loop.time() - started_s
-
-    async def _connect(self, peer: str, hosts: list[str], port: int) -> Link:
-        failure = OSError()
-        for host in hosts:
-            if peer in self.up:  # the peer dialled in the meantime
-                return self.up[peer]
-            try:
-                return await self._connect_to(peer, host, port)
-            except OSError as error:
-                failure = error
-        raise failure
-
-    async def _connect_to(self, peer: str, host: str, port: int) -> Link:
-        link = Link(self, peer)
-        try:
-            async with asyncio.timeout(self.policy.connect_s):
-                await self.loop.create_connection(lambda: link, host, port)
-        except OSError:
-            # On a busy node the timeout can fire after `connection_made`. uvloop then closes the
-            # transport without `connection_lost`, and every write to the link would raise.
-            link.abort()
-            raise
-        return link
 
     # The LinkOwner interface.
 
@@ -265,13 +162,13 @@ class LinkPool:
         return Hello(
             config.name,
             peer,
-            self.cluster_id,
+            self.peers.cluster_id,
             config.api_url,
             address=config.peers[config.name],
             moved=self.addresses.moved,
             formats=config.formats,
             is_restarting=self.is_restarting(),
-            members=self.members if self.members.revision else None,
+            members=self.peers.members if self.peers.members.revision else None,
         )
 
     def create_session(self, *, is_server: bool) -> TlsSession | None:
@@ -281,14 +178,9 @@ class LinkPool:
 
     def check_names(self, names: frozenset[str], dialled: str | None) -> Rejection | None:
         """Reject a certificate whose DNS names match no expected peer."""
-        if dialled is None and len(self._accepted) == 1:
-            return None  # `_note_claim` needs the hello
-        known = {*self._accepted, *self.committed.removed}
-        expected = known - {self.config.name} if dialled is None else {dialled}
-        if any(self._is_named(peer, names) for peer in expected):
-            return None
-        presented = ", ".join(sorted(names))[:TEXT_MAX] or "no DNS name"
-        return Rejection(f"its certificate is for {presented}, not for {dialled or 'a peer'}")
+        if self._certificates is None:
+            return Rejection("this node has no certificates")
+        return self.peers.check_certificate(self._certificates, names, dialled)
 
     def _is_named(self, peer: str, names: frozenset[str]) -> bool:
         return self._certificates is not None and self._certificates.name_of(peer) in names
@@ -301,44 +193,15 @@ class LinkPool:
             return Rejection("the certificate does not match the name in the hello")
         if dialled is not None and hello.name != dialled:
             return Rejection(f"{hello.name} answers at the address of {dialled}")
-        if not self.policy.checks_cluster and hello.name in self._accepted:
+        if not self.policy.checks_cluster and hello.name in self.peers.accepted:
             return None
-        rejection = check_hello(
-            hello,
-            own_name=self.config.name,
-            members=self._accepted,
-            cluster_id=self.cluster_id,
-        )
+        rejection = self.peers.check_membership(hello)
         if rejection is not None:
-            self._note_claim(hello)
-            return self._removal_notice(hello) or rejection
-        self.learn_moves(hello.moved)  # learn moves first: the peer may report its own
-        if self.policy.checks_addresses:
-            error = self.addresses.check(hello.name, hello.address)
-            if error is not None:
-                return Rejection(error)
-        rejection = check_formats(hello, self.format_in_force)
-        if rejection is None and self.members.revision and hello.messages < MEMBERSHIP_MESSAGES:
-            # A restarted node holds membership entries before it knows the format in force.
-            return Rejection(f"the members have changed: {hello.name} needs a newer version")
-        return rejection
-
-    def _note_claim(self, hello: Hello) -> None:
-        """Detect that this node lost its journal, and founded a cluster from outdated settings."""
-        name, members = self.config.name, hello.members.addresses if hello.members else {}
-        if len(self._accepted) > 1 or self.members.revision or hello.to != name:
-            return
-        if self.cluster_id and hello.cluster_id not in (None, self.cluster_id) and name in members:
-            self._claimed_by = {*self._claimed_by, hello.name}.intersection(members)
-            if len(self._claimed_by) * 2 > len(members):
+            if self.peers.note_claim(hello):
                 self.on_foreign_majority()
-
-    def _removal_notice(self, hello: Hello) -> Rejection | None:
-        """Return the rejection for a former member of this cluster, which makes it exit."""
-        is_ours = hello.cluster_id is not None and hello.cluster_id == self.cluster_id
-        if not is_ours or hello.name in self._accepted or hello.name not in self.committed.removed:
-            return None
-        return Rejection(f"{hello.name} was removed", members=self.committed.to_json())
+            return rejection
+        self.learn_moves(hello.moved)  # learn moves first: the peer may report its own
+        return self.peers.check_address_and_version(hello)
 
     def is_redundant(self, link: Link, peer: str) -> bool:
         """Return whether the lower name dialled `link`, and the higher one the established link."""
@@ -348,16 +211,13 @@ class LinkPool:
     def on_rejected(self, peer: str, rejection: Rejection) -> None:
         """Log the rejection, learn of a removal, and track which peers are in another cluster."""
         self.warn("link_refused", peer, rejection.reason)
-        if peer not in self.members.addresses:
+        if peer not in self.peers.members.addresses:
             return
         self.on_refusal()
         if rejection.members is not None:
             self._on_message(peer, {"type": "members", "members": rejection.members})
-        # Another cluster may use a former address of the peer, and the same names.
-        if rejection.is_foreign and peer not in self.up and not self.addresses.alternative(peer):
-            self.foreign.add(peer)
-            if len(self.foreign) * 2 > len(self.members.addresses):
-                self.on_foreign_majority()
+        if rejection.is_foreign and peer not in self.up and self.peers.note_foreign(peer):
+            self.on_foreign_majority()
 
     def add_unidentified(self, link: Link) -> None:
         """Register an inbound connection, closing the oldest unidentified one at the limit."""
@@ -374,7 +234,7 @@ class LinkPool:
         if previous is not None:
             previous.abort()
         self.up[peer] = link
-        self.foreign.discard(peer)
+        self.peers.foreign.discard(peer)
         self.api_urls[peer] = hello.api_url
         logger.info("link_up node=%s peer=%s", self.config.name, peer)
         if self.supports(peer, 2):
@@ -428,7 +288,7 @@ class LinkPool:
         reports = [link.peer_links for link in self.up.values()]
         return tuple(
             member
-            for member in self.members.addresses
+            for member in self.peers.members.addresses
             if member != self.config.name
             and member not in self.up
             and any(links is None or member in links for links in reports)
@@ -458,7 +318,7 @@ class LinkPool:
 
     def set_cluster_id(self, cluster_id: str) -> None:
         """Set the cluster id and close links to other clusters."""
-        self.cluster_id = cluster_id
+        self.peers.cluster_id = cluster_id
         self._recheck_links()
 
     def _recheck_links(self) -> None:
@@ -470,8 +330,8 @@ class LinkPool:
 
     def set_format(self, in_force: int) -> None:
         """Raise the entry format in use and close links to peers that cannot read it."""
-        if in_force > self.format_in_force:
-            self.format_in_force = in_force
+        if in_force > self.peers.format_in_force:
+            self.peers.format_in_force = in_force
             self._recheck_links()
 
     def learn_moves(self, moved: Moved) -> None:
@@ -514,7 +374,7 @@ class LinkPool:
 
     def warn(self, event: str, peer: str, reason: str) -> None:
         """Log a warning, at most once in five seconds per event and peer."""
-        if peer not in self._accepted and peer not in self.committed.removed:
+        if not self.peers.is_known(peer):
             peer = "unidentified"  # do not log or store an untrusted name
         now = self.loop.time()
         if now - self._warned_at.get((event, peer), -5.0) >= 5.0:

@@ -15,6 +15,7 @@ import pytest
 from coordinator.consensus import ConsensusConfig
 from coordinator.consensus.base.codec import pack
 from coordinator.consensus.transport.connection import LinkPolicy
+from coordinator.consensus.transport.dialler import Dialler
 from coordinator.consensus.transport.handshake import MESSAGES
 from coordinator.consensus.transport.pool import LinkPool
 from tests.dns import StubDns
@@ -132,8 +133,12 @@ async def test_of_two_simultaneous_links_the_one_dialled_by_the_later_name_is_ke
     pools.dns.records.clear()  # so that only the test dials
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
     # These coroutines start only in `gather`, in the order of its arguments.
-    dial_of_a = a._connect("b", ["127.0.0.1"], pools.ports["b"])
-    dial_of_b = b._connect("a", ["127.0.0.1"], pools.ports["a"])
+    dial_of_a = Dialler("b", a, a.peers, a.up, random.Random())._connect(
+        ["127.0.0.1"], pools.ports["b"]
+    )
+    dial_of_b = Dialler("a", b, b.peers, b.up, random.Random())._connect(
+        ["127.0.0.1"], pools.ports["a"]
+    )
     if first == "a":
         link_of_a, link_of_b = await asyncio.gather(dial_of_a, dial_of_b)
     else:

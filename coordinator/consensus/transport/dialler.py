@@ -1,0 +1,96 @@
+"""Dial one peer whenever there is no link to it.
+
+Both members of a pair dial while they have no link, because after a restart at a new address only
+one of them may be able to resolve the other. The higher name dials first, and its link wins a tie.
+"""
+
+import asyncio
+import itertools
+import random
+from collections.abc import Mapping
+
+from coordinator.consensus.transport.connection import Link, LinkOwner
+from coordinator.consensus.transport.peers import KnownPeers
+from coordinator.consensus.transport.resolver import Resolver
+from coordinator.runtime.addresses import split_address_lenient
+
+
+class Dialler:
+    """Connects to one peer. `up` has the pool's established links, whichever side dialled them."""
+
+    def __init__(
+        self,
+        peer: str,
+        owner: LinkOwner,
+        peers: KnownPeers,
+        up: Mapping[str, Link],
+        rng: random.Random,
+    ) -> None:
+        self._peer = peer
+        self._owner = owner
+        self._peers = peers
+        self._up = up
+        self._rng = rng
+
+    async def run(self) -> None:
+        """Connect, and reconnect with a backoff, until the task is cancelled."""
+        policy, addresses = self._owner.policy, self._peers.addresses
+        dials_first = self._peers.own_name > self._peer
+        delay_s = shortest_s = policy.redial_min_s if dials_first else policy.redial_max_s
+        if not dials_first:
+            await asyncio.sleep(delay_s)
+        resolvers: dict[bool, Resolver] = {}
+        try:
+            for is_second in itertools.cycle((False, True)):
+                # Without a majority, nobody may be left to report that a moved member was edited.
+                is_isolated = (len(self._up) + 1) * 2 <= len(self._peers.members.addresses)
+                listed = addresses.alternative(self._peer) if is_second and is_isolated else None
+                host, port = split_address_lenient(listed or addresses.lookup(self._peer))
+                resolver = resolvers.setdefault(listed is None, Resolver(host))
+                if host != resolver.host:
+                    resolver.close()
+                    resolver = resolvers[listed is None] = Resolver(host)
+                if await self._hold_link(resolver, port) > policy.redial_max_s:
+                    delay_s = shortest_s
+                await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
+                delay_s = min(delay_s * 2, policy.redial_max_s)
+        finally:
+            for resolver in resolvers.values():
+                resolver.close()
+
+    async def _hold_link(self, resolver: Resolver, port: int) -> float:
+        """Connect unless a link exists, wait until it closes, and return how long it lasted."""
+        try:
+            link = self._up.get(self._peer) or await self._connect(await resolver.resolve(), port)
+        except OSError as error:
+            self._owner.warn("link_unreachable", self._peer, str(error) or type(error).__name__)
+            return 0.0
+        started_s = self._owner.loop.time()
+        try:
+            await link.closed
+        finally:
+            link.abort()
+        return self._owner.loop.time() - started_s
+
+    async def _connect(self, hosts: list[str], port: int) -> Link:
+        failure = OSError()
+        for host in hosts:
+            if self._peer in self._up:  # the peer dialled in the meantime
+                return self._up[self._peer]
+            try:
+                return await self._connect_to(host, port)
+            except OSError as error:
+                failure = error
+        raise failure
+
+    async def _connect_to(self, host: str, port: int) -> Link:
+        link = Link(self._owner, self._peer)
+        try:
+            async with asyncio.timeout(self._owner.policy.connect_s):
+                await self._owner.loop.create_connection(lambda: link, host, port)
+        except OSError:
+            # On a busy node the timeout can fire after `connection_made`. uvloop then closes the
+            # transport without `connection_lost`, and every write to the link would raise.
+            link.abort()
+            raise
+        return link
