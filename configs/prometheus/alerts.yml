@@ -3,6 +3,10 @@
 # Severity "page": users are affected now or within minutes. Severity "ticket": act within days.
 # Leader-only series are aggregated over all nodes, so the rules keep working after an election.
 #
+# A rate stays high for its whole window after a fault. So that a repaired fault fires nothing, `for`
+# is longer than the window, or the rule also needs an error in the last minute. (`irate` stands in
+# for that minute where Prometheus scrapes only once in it.)
+#
 # The labels `job` and `cluster` identify a cluster: give each its own job, or its own `cluster`
 # target label. A target counts as a node for a day after it last served a node's metrics, and always
 # if its job name ends in "shard-coordinator".
@@ -81,14 +85,14 @@ groups:
           runbook: docs/runbook.md#shardcoordinatorcertificateends
       - alert: ShardCoordinatorLoopLate
         expr: histogram_quantile(0.99, rate(shard_coordinator_loop_lag_seconds_bucket[5m])) > 0.2
-        for: 5m
+        for: 10m
         labels: { severity: ticket }
         annotations:
           summary: "Event loop lag on {{ $labels.instance }} is {{ $value | humanizeDuration }} (p99). A 0.5 s stall can cause an election."
           runbook: docs/runbook.md#shardcoordinatorlooplate
       - alert: ShardCoordinatorCommitsSlow
         expr: histogram_quantile(0.99, rate(shard_coordinator_raft_commit_seconds_bucket[5m])) > 0.5
-        for: 5m
+        for: 10m
         labels: { severity: ticket }
         annotations:
           summary: "Commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }} (p99)."
@@ -101,15 +105,22 @@ groups:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of its connection, long poll or open file limit."
           runbook: docs/runbook.md#shardcoordinatornearlimit
       - alert: ShardCoordinatorRequestsFailing
-        expr: sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{code=~"5.."}[5m])) / sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total[5m])) > 0.02
-        for: 5m
+        # For a load balancer's checks, a 503 is an ordinary response.
+        expr: >-
+          sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[5m]))
+          / sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{route!~"/leader|/readyz"}[5m])) > 0.02
+          and sum by (job, cluster, instance) (
+            rate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[1m])
+            or irate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[2m])
+          ) > 0
+        for: 3m
         labels: { severity: page }
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.instance }} return 5xx."
           runbook: docs/runbook.md#shardcoordinatorrequestsfailing
       - alert: ShardCoordinatorHeartbeatsRefused
         expr: sum by (job, cluster) (rate(shard_coordinator_heartbeats_total{outcome!="ok"}[5m])) / sum by (job, cluster) (rate(shard_coordinator_heartbeats_total[5m])) > 0.05
-        for: 5m
+        for: 10m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanizePercentage }} of heartbeats are rejected."
@@ -175,6 +186,19 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} have no owner."
           runbook: docs/runbook.md#shardcoordinatorunassigned
+      - alert: ShardCoordinatorShardsFailing
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"}) == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "Tasks in {{ $labels.namespace }} keep failing. `shardctl shard list --health failing` shows their errors."
+          runbook: docs/runbook.md#shardcoordinatorshardsfailing
+      - alert: ShardCoordinatorStartSlow
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="slow_start"}) == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "A shard in {{ $labels.namespace }} has been starting for over 5 minutes."
+          runbook: docs/runbook.md#shardcoordinatorstartslow
       - alert: ShardCoordinatorMassFailure
         expr: max by (job, cluster, namespace) (shard_coordinator_mass_failure) == 1
         labels: { severity: page }
@@ -182,10 +206,10 @@ groups:
           summary: "Many executors in {{ $labels.namespace }} are unresponsive, and failover is held. Run `shardctl cluster check`."
           runbook: docs/runbook.md#shardcoordinatormassfailure
       - alert: ShardCoordinatorExecutorsLost
-        expr: sum by (job, cluster, namespace) (increase(shard_coordinator_lease_expirations_total[15m])) > 2
+        expr: sum by (job, cluster, namespace) (increase(shard_coordinator_executor_crashes_total[15m])) > 2
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value | humanize }} executor leases in {{ $labels.namespace }} expired in 15 minutes."
+          summary: "{{ $value | humanize }} executors in {{ $labels.namespace }} crashed or lost their leases in 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorexecutorslost
       - alert: ShardCoordinatorHeartbeatsLate
         expr: min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4
@@ -224,12 +248,24 @@ groups:
           summary: "Workers of {{ $labels.namespace }} on {{ $labels.from_hosts }} cannot connect to {{ $labels.host }} at {{ $labels.addresses }}, although its workers are running. Allow TCP to these addresses in the firewalls at both ends, inbound and outbound, and check the routes. Workers that were cut off return by themselves."
           runbook: docs/runbook.md#shardcoordinatorworkersunreachable
       - alert: ShardCoordinatorWorkerRequestsFailing
-        expr: sum by (job, cluster, namespace, cause) (rate(shard_coordinator_worker_errors_total{cause!~"invalid_key|not_found"}[5m])) / ignoring (cause) group_left sum by (job, cluster, namespace) (rate(shard_coordinator_worker_requests_total[5m])) > 0.01
-        for: 5m
+        expr: >-
+          sum by (job, cluster, namespace, cause) (rate(shard_coordinator_worker_errors_total{cause!~"invalid_key|not_found"}[5m]))
+          / ignoring (cause) group_left sum by (job, cluster, namespace) (rate(shard_coordinator_worker_requests_total[5m])) > 0.01
+          and sum by (job, cluster, namespace, cause) (
+            rate(shard_coordinator_worker_errors_total[1m]) or irate(shard_coordinator_worker_errors_total[2m])
+          ) > 0
+        for: 3m
         labels: { severity: page }
         annotations:
           summary: "{{ $value | humanizePercentage }} of keyed requests in {{ $labels.namespace }} fail in the middleware: {{ $labels.cause }}. `shardctl executor list -o wide` shows the workers."
           runbook: docs/runbook.md#shardcoordinatorworkerrequestsfailing
+      - alert: ShardCoordinatorStoreFailing
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "Workers in {{ $labels.namespace }} cannot use their database. `shardctl cluster check` names them and the error."
+          runbook: docs/runbook.md#shardcoordinatorstorefailing
       - alert: ShardCoordinatorChangesUnsaved
         expr: max by (job, cluster, namespace, executor) (shard_coordinator_worker_unsaved_seconds) >= 60
         labels: { severity: page }
@@ -279,7 +315,7 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "The hottest executor in {{ $labels.namespace }} has shards that would make any other executor as hot. Adding executors will not help."
+          summary: "The hottest executor in {{ $labels.namespace }} has a shard that would make any other executor as hot. More executors of the same size will not relieve it."
           runbook: docs/runbook.md#shardcoordinatorblockedbyfloor
       - alert: ShardCoordinatorBlocked
         expr: max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data"}) == 1

@@ -74,7 +74,7 @@ async def test_policy_examples_change_the_policy(shell, page, namespace, fields)
 
 async def test_the_first_commands_of_the_runbook_show_the_cluster_and_its_events(shell):
     await shell.run("shardctl namespace create orders")
-    export, check, status, watch = commands("runbook.md")
+    export, check, status, watch = commands("runbook.md")[:4]
     await shell.run(export)
     await shell.run(f"{check}\n(( $? <= 1 ))")  # a development node is worth a warning
     await shell.run(status)

@@ -97,12 +97,12 @@ SCENARIOS: Final = {
         labels=N1_LABELS,
     ),
     "LoopLate": Scenario(
-        fires_after_minutes=6,
+        fires_after_minutes=11,
         increase_per_minute=histogram("loop_lag_seconds", duration_s=0.25, labels='instance="n1",'),
         labels=N1_LABELS,
     ),
     "CommitsSlow": Scenario(
-        fires_after_minutes=6,
+        fires_after_minutes=11,
         increase_per_minute=histogram(
             "raft_commit_seconds", duration_s=1.0, labels='instance="n1",'
         ),
@@ -117,15 +117,15 @@ SCENARIOS: Final = {
         labels=N1_LABELS,
     ),
     "RequestsFailing": Scenario(
-        fires_after_minutes=6,
+        fires_after_minutes=4,
         increase_per_minute={
-            f'{P}http_requests_total{{instance="n1",route="/leader",code="200"}}': 97,
-            f'{P}http_requests_total{{instance="n1",route="/leader",code="503"}}': 3,
+            f'{P}http_requests_total{{instance="n1",route="/v1/cluster",code="200"}}': 97,
+            f'{P}http_requests_total{{instance="n1",route="/v1/cluster",code="503"}}': 3,
         },
         labels=N1_LABELS,
     ),
     "HeartbeatsRefused": Scenario(
-        fires_after_minutes=6,
+        fires_after_minutes=11,
         increase_per_minute={
             f'{P}heartbeats_total{{outcome="ok"}}': 90,
             f'{P}heartbeats_total{{outcome="incarnation_closed"}}': 10,
@@ -171,6 +171,16 @@ SCENARIOS: Final = {
         },
         labels=ORDERS_LABELS,
     ),
+    "ShardsFailing": Scenario(
+        fires_after_minutes=1,
+        constant={f'{P}hold{{namespace="orders",kind="failing"}}': 1},
+        labels=ORDERS_LABELS,
+    ),
+    "StartSlow": Scenario(
+        fires_after_minutes=0,
+        constant={f'{P}hold{{namespace="orders",kind="slow_start"}}': 1},
+        labels=ORDERS_LABELS,
+    ),
     "MassFailure": Scenario(
         fires_after_minutes=0,
         constant={f"{P}mass_failure{ORDERS_SELECTOR}": 1},
@@ -178,7 +188,7 @@ SCENARIOS: Final = {
     ),
     "ExecutorsLost": Scenario(
         fires_after_minutes=3,
-        increase_per_minute={f"{P}lease_expirations_total{ORDERS_SELECTOR}": 1},
+        increase_per_minute={f"{P}executor_crashes_total{ORDERS_SELECTOR}": 1},
         labels=ORDERS_LABELS,
     ),
     "HeartbeatsLate": Scenario(
@@ -211,7 +221,7 @@ SCENARIOS: Final = {
         | {"host": "web-c", "from_hosts": "web-a", "addresses": "10.0.0.3:7100"},
     ),
     "WorkerRequestsFailing": Scenario(
-        fires_after_minutes=6,
+        fires_after_minutes=4,
         increase_per_minute={
             f'{P}worker_requests_total{{namespace="orders",handled="local"}}': 40,
             f'{P}worker_requests_total{{namespace="orders",handled="forwarded"}}': 50,
@@ -219,6 +229,11 @@ SCENARIOS: Final = {
             f'{P}worker_errors_total{{namespace="orders",cause="invalid_key"}}': 30,
         },
         labels=ORDERS_LABELS | {"cause": "timeout"},
+    ),
+    "StoreFailing": Scenario(
+        fires_after_minutes=1,
+        constant={f'{P}hold{{namespace="orders",kind="store_failing"}}': 1},
+        labels=ORDERS_LABELS,
     ),
     "ChangesUnsaved": Scenario(
         fires_after_minutes=1,

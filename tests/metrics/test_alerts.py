@@ -42,6 +42,7 @@ def test_referenced_label_values_exist() -> None:
         "outcome": {"ok", *(reason.value for reason in Reason)},
         "job": {".*shard-coordinator"},
         "code": {"5.."},
+        "route": {"/leader", "/readyz"},
         "level": {"error", "critical"},
     }
     text = " ".join(rule["expr"] for rule in RULES.values())
@@ -158,6 +159,33 @@ def test_the_alert_for_a_firewall_names_hosts_and_ports_and_outlasts_an_election
     ]
     inputs = [{"series": series, "values": "1 1 stale"}]
     test = {"interval": "15s", "input_series": inputs, "alert_rule_test": checks}
+    suite = {"rule_files": [str(ALERTS_FILE)], "evaluation_interval": "15s", "tests": [test]}
+    assert_rule_tests_pass(tmp_path, suite)
+
+
+@needs_promtool
+@pytest.mark.parametrize("scrape_s", [15, 30, 60])
+@pytest.mark.parametrize(("fault_minutes", "pages"), [(1, False), (6, True)])
+def test_failing_requests_page_only_while_they_fail(tmp_path, scrape_s, fault_minutes, pages):
+    per_minute = 60 // scrape_s
+    failing = 100 * fault_minutes * per_minute
+    errors = f"0x{5 * per_minute} 100+100x{failing // 100 - 1} {failing}x{10 * per_minute}"
+    series = {
+        'worker_errors_total{cause="store"}': errors,
+        "worker_requests_total": f"0+100x{25 * per_minute}",
+        'http_requests_total{code="503"}': errors,
+        'http_requests_total{code="200"}': f"0+100x{25 * per_minute}",
+    }
+    firing = 'ALERTS{alertname=~".*RequestsFailing",alertstate="firing"}'
+    both = [{"labels": "{}", "value": 2}] if pages else []
+    end = 5 + fault_minutes
+    checks = [
+        {"expr": f"count(max_over_time({firing}[1h]))", "eval_time": "20m", "exp_samples": both},
+        {"expr": f"count({firing})", "eval_time": f"{end}m", "exp_samples": both},
+        {"expr": firing, "eval_time": f"{end + 2}m15s", "exp_samples": []},
+    ]
+    inputs = [{"series": PREFIX + name, "values": values} for name, values in series.items()]
+    test = {"interval": f"{scrape_s}s", "input_series": inputs, "promql_expr_test": checks}
     suite = {"rule_files": [str(ALERTS_FILE)], "evaluation_interval": "15s", "tests": [test]}
     assert_rule_tests_pass(tmp_path, suite)
 
