@@ -2,6 +2,7 @@
 
     Executor      runs the shards assigned to this process; its callbacks receive a `Shard`
     LoadRecorder  measures the CPU use of each shard
+    run_command   runs a program for a shard, and ends it before the lease does
     Router        looks up a shard's `Owner` in a local routing table
     Switchboard   handles a request locally or forwards it to the shard's owner
     Stored        loads, saves and drops state per key; `SqlStore` is one for a SQL table
@@ -10,6 +11,7 @@
 See also the `blocking`, `errors`, `fencing` and `testing` modules.
 """
 
+from shard_coordinator.command.runner import run_command
 from shard_coordinator.connection import Access
 from shard_coordinator.errors import (
     BadAnswer,
@@ -86,5 +88,6 @@ __all__ = [
     "Unauthenticated",
     "Unavailable",
     "Unreachable",
+    "run_command",
     "shard_for",
 ]

@@ -88,6 +88,7 @@ class Activity:
         "saves",
         "scope",
         "was_requested",
+        "was_unlisted",
     )
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -113,6 +114,8 @@ class Activity:
         """The current run of the shard's task, if it has one."""
         self.is_restarting = False
         """Whether the shard's generator has failed, and no new one has reached its `yield`."""
+        self.was_unlisted = False
+        """Whether a `KeyList` has finished the shard. If that is refused, its task must go on."""
         self.was_requested = False
         """Whether `Executor.owned` has ever returned the shard."""
 

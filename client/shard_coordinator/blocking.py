@@ -23,14 +23,16 @@ import os
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from types import FrameType, TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from types import TracebackType
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack
 
 import shard_coordinator
+from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.keys import Key, key_text
 from shard_coordinator.activity import Block
+from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
 from shard_coordinator.executor.executor import TaskT
 from shard_coordinator.executor.generators import ShardGenerator
 from shard_coordinator.protocol import RoutedExecutor
@@ -380,8 +382,18 @@ class Executor(_Facade[shard_coordinator.Executor]):
         trace: TracebackType | None,
     ) -> None:
         if self._future is not None and self._leave is not None:
-            self._loop_thread.run(_call(self._leave.set))
-            self._future.result()
+            with self._leaving():
+                self._loop_thread.run(_call(self._leave.set))
+                self._future.result()
+
+    @contextlib.contextmanager
+    def _leaving(self) -> Iterator[None]:
+        """Keep SIGTERM from cutting the exit short. The loop's thread cannot set a handler."""
+        exit_signals.hold(self)
+        try:
+            yield
+        finally:
+            exit_signals.release(self)
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the executor ends. Return False on timeout."""
@@ -389,9 +401,12 @@ class Executor(_Facade[shard_coordinator.Executor]):
         return self._has_ended.wait(timeout_s)
 
     def run_until_signalled(
-        self, signals: Sequence[signal.Signals] = (signal.SIGTERM, signal.SIGINT)
+        self, signals: Sequence[signal.Signals] = exit_signals.EXIT_SIGNALS
     ) -> signal.Signals | None:
-        """Wait for a signal and return it, or None if the executor ends. Main thread only."""
+        """Wait for a signal and return it, or None if the executor ends. Main thread only.
+
+        Further signals are treated as in `shard_coordinator.Executor.run_until_signalled`.
+        """
         if self._future is None:
             _log.warning(
                 "executor_not_started executor=%s hint=%s",
@@ -399,18 +414,10 @@ class Executor(_Facade[shard_coordinator.Executor]):
                 "no shards will run; call run_until_signalled() inside `with executor:`",
             )
         received: list[signal.Signals] = []
-
-        def receive(number: int, frame: FrameType | None) -> None:  # noqa: ARG001 - a callback
-            received.append(signal.Signals(number))
-
-        previous = {signum: signal.signal(signum, receive) for signum in signals}
-        try:
+        holder = None if self._future is None or self._has_ended.is_set() else self
+        with exit_signals.listening(signals, received.append, holder):
             while not received and not self._has_ended.wait(_SIGNAL_POLL_S):
                 pass
-        finally:
-            for signum, handler in previous.items():
-                # None means a handler installed outside Python, which cannot be restored.
-                signal.signal(signum, signal.SIG_DFL if handler is None else handler)
         return received[0] if received else None
 
     def task(self, function: TaskT) -> TaskT:
@@ -426,7 +433,8 @@ class Executor(_Facade[shard_coordinator.Executor]):
 
     def leave(self, *, back_within_s: float | None = None) -> None:
         """Leave before the `with` block ends. Do not call this from a shard callback."""
-        self._loop_thread.run(self._inner.leave(back_within_s=back_within_s))
+        with self._leaving():
+            self._loop_thread.run(self._inner.leave(back_within_s=back_within_s))
 
     @property
     def name(self) -> str:
@@ -474,6 +482,22 @@ class Executor(_Facade[shard_coordinator.Executor]):
     def running(self) -> dict[str, int]:
         """Return the epoch of each shard that has started and has not finished stopping."""
         return self._loop_thread.run(_call(self._inner.running))
+
+
+def run_command(
+    shard: Shard,
+    command: Command,
+    *,
+    stop_timeout_s: float = STOP_TIMEOUT_S,
+    **options: Unpack[ProcessOptions],
+) -> None:
+    """Run a program from a task's thread until it exits; see `shard_coordinator.run_command`.
+
+    Raises `LeaseLost` if the shard stops first.
+    """
+    asyncio.run(
+        shard_coordinator.run_command(shard, command, stop_timeout_s=stop_timeout_s, **options)
+    )
 
 
 class Switchboard(_Facade[shard_coordinator.Switchboard]):

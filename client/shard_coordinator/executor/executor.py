@@ -1,17 +1,20 @@
 """The public `Executor` class: joining, leaving and supervising the background tasks."""
 
 import asyncio
+import contextlib
 import logging
 import os
 import random
 import signal
 import socket
+import threading
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from types import TracebackType
 from typing import Final, Self, TypeVar, Unpack
 
 from shard_coordinator import errors
+from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.keys import Key, optional_key_text
@@ -19,6 +22,7 @@ from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
 from shard_coordinator.executor.generators import GeneratorCallbacks, ShardGenerator
+from shard_coordinator.executor.key_list import KeyList, KeySource, router_access
 from shard_coordinator.executor.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.process_monitor import BacklogCallback
 from shard_coordinator.executor.profile import ExecutorProfile
@@ -30,6 +34,7 @@ from shard_coordinator.executor.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
+from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 from shard_coordinator.traffic import Traffic
 from shard_coordinator.transport import Transport
@@ -68,6 +73,11 @@ class Executor:
         endpoints: The nodes' addresses, as a list or comma-separated. See `Access` for the default.
         namespace: The namespace to join.
         name: Identifies the executor across restarts. Only one live process may use it.
+        keys: The keys of all shards of an open namespace, or a function that returns them or rows
+            with one column. It is called every 3 s. New keys get a shard, and other shards end. An
+            error changes nothing, and neither does the removal of most keys.
+        router_token_file: With `keys`, a token with the router role, which may create shards.
+            Without `endpoints`, it defaults to `SHARDCTL_ROUTER_TOKEN_FILE`.
         on_start: Starts a shard. If it raises it must clean up, because no `on_stop` follows.
         on_stop: Stops a shard. Also called for a prepared shard that was assigned elsewhere.
         on_prepare: Warms up a shard before this executor owns it. Must clean up if it raises.
@@ -111,6 +121,7 @@ class Executor:
     _user_task: asyncio.Task[object] | None = None
     _failure: BaseException | None = None
     _has_cancelled_user_task = False
+    _pid = 0  # of the process that entered
     _is_entered = False
     _is_leaving = False  # never reset
 
@@ -120,6 +131,8 @@ class Executor:
         *,
         namespace: str,
         name: str,
+        keys: KeySource | None = None,
+        router_token_file: str | os.PathLike[str] | None = None,
         on_start: ShardCallback | None = None,
         on_stop: ShardCallback | None = None,
         on_prepare: ShardCallback | None = None,
@@ -195,6 +208,14 @@ class Executor:
             on_lease_state=self._notify_lease_state,
             on_error=self._fail,
         )
+        self._key_list: KeyList | None = None
+        if keys is not None:
+            access = router_access(access, router_token_file, reads_environment=endpoints is None)
+            self._router = Router(
+                endpoints, namespace=namespace, transport=transport, rng=rng, clock=clock, **access
+            )
+            started = self._components.runner.started
+            self._key_list = KeyList(keys, self._router, started, is_complete=True)
         self._on_lease: Final = _require_sync(on_lease)
         self._tasks: list[asyncio.Task[None]] = []
         self._has_failed, self._has_left = asyncio.Event(), asyncio.Event()
@@ -228,7 +249,7 @@ class Executor:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the coordinator moves all shards away, because of `Traffic.unreachable`."""
+        """Whether the coordinator moves its shards away, because of a fault in its `Traffic`."""
         return self._components.heartbeats.is_cut_off
 
     @property
@@ -295,7 +316,8 @@ class Executor:
         self._generators.require_configured()
         if self._components.lock is not None:
             self._components.lock.take()
-        self._user_task = asyncio.current_task()
+        self._user_task, self._pid = asyncio.current_task(), os.getpid()
+        exit_signals.reset_in_children(self)
         for work in (
             self._components.heartbeats.run(),
             self._components.poller.run(),
@@ -315,8 +337,14 @@ class Executor:
         except BaseException:
             await self._shut_down(self._shutdown.stop_all())  # shards may have started already
             raise
+        if self._key_list is not None:
+            self._spawn(self._follow_keys(self._key_list))
         self._is_entered = True
         return self
+
+    async def _follow_keys(self, key_list: KeyList) -> None:
+        async with self._router:
+            await key_list.run()
 
     async def __aexit__(
         self,
@@ -324,6 +352,8 @@ class Executor:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if os.getpid() != self._pid:
+            return  # a forked child must not stop or deregister its parent's shards
         await self._leave_once(self._back_within_s)
         self._raise_failure(error)
 
@@ -348,10 +378,12 @@ class Executor:
             return
         self._is_entered, self._is_leaving = False, True
         self._generators.stop_restarting()
+        exit_signals.hold(self)
         try:
             await self._shut_down(self._shutdown.run(back_within_s))
         finally:
             self._has_left.set()
+            exit_signals.release(self)
 
     async def _shut_down(self, stops: Coroutine[object, object, None]) -> None:
         """Await `stops`, deregister and cancel the background tasks."""
@@ -368,9 +400,13 @@ class Executor:
             await self._cancel_tasks()
 
     async def run_until_signalled(
-        self, signals: Sequence[signal.Signals] = (signal.SIGTERM, signal.SIGINT)
+        self, signals: Sequence[signal.Signals] = exit_signals.EXIT_SIGNALS
     ) -> signal.Signals:
-        """Wait for one of the signals and return it. Call this inside the `async with` block."""
+        """Wait for one of the signals and return it. Call this inside the `async with` block.
+
+        From then until the executor has left, a second SIGTERM is ignored, so that the shards are
+        saved. A second Ctrl-C is not. By default, a SIGHUP that would end the process counts too.
+        """
         if self._user_task is None:
             _log.warning(
                 "executor_not_started executor=%s hint=%s",
@@ -384,13 +420,17 @@ class Executor:
             if not received.done():
                 received.set_result(signum)
 
-        for signum in signals:
-            loop.add_signal_handler(signum, receive, signum)
-        try:
-            return await received
-        finally:
+        def notify(signum: signal.Signals) -> None:
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(receive, signum)
+
+        if threading.current_thread() is not threading.main_thread():
+            raise RuntimeError("run_until_signalled() works only in the main thread")
+        with contextlib.suppress(NotImplementedError):  # on Windows
             for signum in signals:
-                loop.remove_signal_handler(signum)
+                loop.remove_signal_handler(signum)  # the loop would call it as well
+        with exit_signals.listening(signals, notify, self if self._is_entered else None):
+            return await received
 
     async def _join(self) -> None:
         joined = asyncio.create_task(self._components.heartbeats.joined.wait())

@@ -21,7 +21,7 @@ from shard_coordinator.executor.runner import ShardRunner
 from shard_coordinator.executor.sampling import LoadSampler
 from shard_coordinator.executor.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
-from shard_coordinator.traffic import Traffic, bounded
+from shard_coordinator.traffic import Traffic, bounded, without_store
 
 _log: Final = logging.getLogger("client.heartbeats")
 
@@ -90,6 +90,7 @@ class HeartbeatSender:
         self._sends_waiting = False  # likewise
         self._sends_traffic = False  # likewise
         self.reports_failures = False  # likewise
+        self._sends_store = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -238,6 +239,7 @@ class HeartbeatSender:
         self._sends_waiting = renewal.accepts_waiting
         self._sends_traffic = renewal.accepts_traffic
         self.reports_failures = renewal.accepts_failing
+        self._sends_store = renewal.accepts_store
         self.is_cut_off = renewal.is_cut_off
         self.reports_stops = renewal.release_timeout_s is not None
         self.continues_on_loss = renewal.on_lease_loss == "continue"
@@ -286,7 +288,8 @@ class HeartbeatSender:
         if self._traffic is None or not self._sends_traffic:
             return UNSET
         try:
-            return bounded(self._traffic())
+            traffic = bounded(self._traffic())
+            return traffic if self._sends_store else without_store(traffic)
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")
             return UNSET

@@ -191,7 +191,7 @@ class Supervisor:
         if self._is_stopping:
             return
         error = self._run.failure()
-        if error is None and self._shard.is_finished:
+        if error is None and self._shard.is_finished and not self._shard.activity.was_unlisted:
             self._failures.forget(self._shard)
             return
         delay_s = _POLL_S
