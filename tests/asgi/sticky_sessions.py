@@ -45,7 +45,7 @@ async def start_sticky_worker(workers: WebWorkers, name, key=BY_HEADER, **option
             response.set_cookie("sid", new_id)
         return {"worker": name, "id": session_id, "is_known": is_known}
 
-    app.add_middleware(ShardMiddleware, key=key, **workers.join_options(name), **options)
+    app.add_middleware(ShardMiddleware, key=key, **workers.join_options(name) | options)
     await workers.serve(name, app)
 
 

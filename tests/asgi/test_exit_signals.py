@@ -71,6 +71,21 @@ async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_sec
         assert signal.SIGTERM in server_signals
 
 
+async def test_a_server_with_a_lifespan_gets_repeated_sigterms_once_and_when_told(server_signals):
+    notified = [asyncio.Event(), asyncio.Event()]  # of two middlewares
+    with (
+        contextlib.closing(ExitSignals(notify=notified[0].set, has_lifespan=True)) as first,
+        contextlib.closing(ExitSignals(notify=notified[1].set, has_lifespan=True)),
+    ):
+        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
+            signal.raise_signal(number)
+        await asyncio.gather(*(one.wait() for one in notified))
+        assert server_signals == [signal.SIGINT]
+        first.stop_server()
+        assert server_signals == [signal.SIGINT, signal.SIGTERM]
+    assert len(server_signals) == 2
+
+
 async def test_a_forked_child_delays_no_signal(server_signals, monkeypatch):
     with contextlib.closing(ExitSignals(notify=pytest.fail, has_lifespan=False)):
         with monkeypatch.context() as patch:

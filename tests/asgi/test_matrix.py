@@ -7,7 +7,7 @@ increments. The application records each load and save of a counter, and each ar
 poll, in a file, the *journal*.
 
 The second test plays the same scenes with and without the middleware, and compares what each client
-gets. `scenes.py` explains its terms.
+gets. `scenes.py` explains its terms. `test_comparisons.py` has the cases that need another set-up.
 """
 
 import asyncio

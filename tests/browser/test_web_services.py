@@ -5,6 +5,7 @@ lost its routing cookie can return to its worker by chance, so each test uses se
 """
 
 import contextlib
+import re
 from typing import NamedTuple
 
 import pytest
@@ -153,7 +154,7 @@ async def test_a_session_that_has_only_its_id_keeps_its_worker_after_a_logout(si
     for page in pages:
         worker = await visit(page, site.url("http://app.test"))
         await page.evaluate(FETCH, "/login")
-        await page.context.clear_cookies(name="sid-worker")
+        await page.context.clear_cookies(name=re.compile("sid-worker.*"))
         assert await page.evaluate(FETCH, "/logout") == worker
         assert await workers_of(page) == {worker}
 

@@ -51,6 +51,9 @@ OUTAGE_S: Final = 3.0  # without a current lease for this long; longer than an e
 _RETRY_S: Final = 1.0
 # A server still accepts requests just after a signal, and there may be no other worker for them.
 _LAST_REQUESTS_S: Final = 0.5
+# A supervisor's port stays open until its workers have exited, and connections that no worker has
+# accepted are then reset. So the server gets SIGTERM only after the handoff, or after this long.
+_HANDOFF_S: Final = 3.0
 _LOCAL_START_S: Final = 20.0  # gunicorn replaces a worker whose startup takes 30 s
 _WITHOUT_LEASE: Final = {LeaseState.LOST, LeaseState.CONTINUED}
 _MISCONFIGURED: Final = (errors.Unauthenticated, errors.Forbidden, errors.Invalid)
@@ -114,7 +117,7 @@ class Worker:
         self._resources: Final = contextlib.AsyncExitStack()
         self._resources.push_async_callback(self.peers.close)
         self._resources.push_async_callback(self._repair.close)
-        self._signals: Final = ExitSignals(self._leave, has_lifespan="type" in lifespan)
+        self._signals: Final = ExitSignals(self._on_signal, has_lifespan="type" in lifespan)
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
         self._task.add_done_callback(self._release_signals)
@@ -254,6 +257,22 @@ class Worker:
             self._number.close()
             self._signals.close()
 
+    def _on_signal(self) -> None:
+        self._leave()
+        self._stop_server_if_due()
+
+    def _stop_server_if_due(self) -> None:
+        if not self._signals.is_holding:
+            return
+        # The workers of this machine have probably got the same signal.
+        has_successor = any(
+            row.status == "active" and name.rpartition("-")[0] != self._prefix
+            for name, row in self.router.executors().items()
+        )
+        is_late = lease_now_s() >= self._left_at + _HANDOFF_S
+        if is_late or not has_successor or not self.is_connected:
+            self._signals.stop_server()
+
     def _leave(self) -> None:
         if not self._should_leave.is_set():
             self._should_leave.set()
@@ -280,6 +299,7 @@ class Worker:
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
             if self._should_leave.is_set():  # the server is waiting for its responses to end
+                self._stop_server_if_due()
                 self.relays.disconnect(is_forwarding=True)
                 self.sessions.requests.disconnect()
                 begun_by = self._settings.limits.endless_if_begun_by(self._left_at, lease_now_s())
@@ -320,6 +340,7 @@ class Worker:
             if self._settings.has_sessions:
                 self.sessions.address = address
             await self._stay_joined(address)
+            self._signals.stop_server()
             self.sessions.address = ""
             await self.sessions.requests.finish(self._left_at + self._settings.limits.sessions_s)
         except Exception as error:
@@ -395,8 +416,9 @@ class Worker:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
                 self._is_member = True
                 await self._should_leave.wait()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._is_stopped.wait(), _LAST_REQUESTS_S)
+                if not self._signals.is_holding:
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(self._is_stopped.wait(), _LAST_REQUESTS_S)
         finally:
             self._is_member = False
 

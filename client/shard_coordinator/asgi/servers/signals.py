@@ -16,9 +16,10 @@ _DELAYS: Final = "delays_exit_signals"  # marks a handler, for a second middlewa
 class ExitSignals:
     """Calls `notify` on the event loop at SIGTERM and SIGINT, in addition to the server's handlers.
 
-    A server with a lifespan waits for the shards to stop, so its handler runs at once. Otherwise,
-    or if there is no handler, the signal takes effect at `release`. A second Ctrl-C does not wait.
-    SIGHUP, which a closing terminal sends, counts only if it would end the process.
+    A server with a lifespan waits for the shards to stop. It gets SIGINT at once, and SIGTERM at
+    `stop_server`. Otherwise, or if there is no handler, the signal takes effect at `release`. A
+    second Ctrl-C does not wait. SIGHUP, which a closing terminal sends, counts only if it would
+    end the process.
     """
 
     def __init__(self, notify: Callable[[], None], *, has_lifespan: bool) -> None:
@@ -28,6 +29,9 @@ class ExitSignals:
         self._handlers: Final[dict[int, tuple[Any, Any]]] = {}  # the original, and its wrapper
         self._delayed: Final[set[int]] = set()
         self._is_released = False
+        self._may_hold = True
+        self.is_holding = False
+        """Whether a SIGTERM is waiting for `stop_server`, so that the server still accepts."""
         if threading.current_thread() is threading.main_thread():
             if os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn"):
                 _make_quick_exits_orderly(self._loop)
@@ -37,8 +41,16 @@ class ExitSignals:
             if on_hangup is signal.SIG_DFL or getattr(on_hangup, _DELAYS, False):
                 self._wrap(signal.SIGHUP, has_lifespan=has_lifespan)
 
+    def stop_server(self) -> None:
+        """Pass on the SIGTERM of a server with a lifespan, and hold no further one."""
+        self._may_hold = False
+        if self.is_holding:
+            self.is_holding = False
+            self._pass_on(signal.SIGTERM, None)
+
     def release(self) -> None:
         """Let the delayed signals take effect, and delay no more."""
+        self.stop_server()
         self._is_released = True
         while self._delayed:
             self._pass_on(self._delayed.pop(), None)
@@ -55,6 +67,8 @@ class ExitSignals:
         if original in (None, signal.SIG_IGN):
             return
         delays = not has_lifespan or not callable(original) or getattr(original, _DELAYS, False)
+        # Of several middlewares, only the first holds the signal, so that all leave at once.
+        holds = number == signal.SIGTERM and not hasattr(original, _DELAYS)
 
         # Libraries find the server through `__self__`.
         @functools.wraps(original, assigned=("__self__", "__module__"), updated=())
@@ -64,8 +78,11 @@ class ExitSignals:
                 with contextlib.suppress(RuntimeError):  # the loop has closed
                     self._loop.call_soon_threadsafe(self._notify)
             is_forced = number == signal.SIGINT and number in self._delayed
-            if is_active and delays and self._loop.is_running() and not is_forced:
+            can_wait = is_active and self._loop.is_running() and not is_forced
+            if can_wait and delays:
                 self._delayed.add(number)
+            elif can_wait and holds and self._may_hold:
+                self.is_holding = True
             else:
                 self._pass_on(number, frame)
 
