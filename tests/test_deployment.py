@@ -206,9 +206,13 @@ SYSTEMD_ANALYZE = shutil.which("systemd-analyze") or ""
 
 
 @pytest.mark.skipif(not SYSTEMD_ANALYZE, reason="systemd-analyze is not installed")
-def test_systemd_accepts_the_unit_and_rates_it_hardened(tmp_path: Path) -> None:
-    path = tmp_path / UNIT.name
-    path.write_text(re.sub(r"/opt/shard-coordinator/bin/\S+", "/bin/true", UNIT.read_text()))
+@pytest.mark.parametrize(
+    "unit", [UNIT, UNIT.parents[1] / "web/counts.service"], ids=["node", "web"]
+)
+def test_systemd_accepts_the_unit_and_rates_it_hardened(tmp_path: Path, unit: Path) -> None:
+    assert re.search(r"^LimitNOFILE=\d{5}", unit.read_text(), re.MULTILINE)
+    path = tmp_path / unit.name
+    path.write_text(re.sub(r"/opt/[\w-]+/bin/\S+", "/bin/true", unit.read_text()))
     verified = subprocess.run(
         [SYSTEMD_ANALYZE, "verify", str(path)], capture_output=True, text=True, check=False
     )

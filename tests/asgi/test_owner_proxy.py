@@ -5,7 +5,9 @@ A request was forwarded if the process that received it differs from the one tha
 
 import asyncio
 import shutil
+import tempfile
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from websockets.asyncio.client import connect
@@ -63,7 +65,12 @@ class Site:
 
 
 @pytest.fixture
-async def site(servers, dev_node, http):
+def admin_socket():
+    return Path(tempfile.gettempdir()) / "admin"  # a socket's path must be short
+
+
+@pytest.fixture
+async def site(servers, dev_node, http, admin_socket):
     await dev_node.create_namespace(NAMESPACE, kind="open")
     await dev_node.change_policy(NAMESPACE, {"balancer": {"mode": "off"}})
     port, *ports = free_ports(4)
@@ -75,7 +82,9 @@ async def site(servers, dev_node, http):
             for name, port in port_by_server.items()
         )
     )
-    await start_proxy(servers, "proxy", port, port_by_server, key_prefix="/k/")
+    await start_proxy(
+        servers, "proxy", port, port_by_server, key_prefix="/k/", admin_socket=admin_socket
+    )
     name_by_pid = {servers.processes.running[name].pid: name for name in port_by_server}
     return Site(f"http://127.0.0.1:{port}", http, dev_node, name_by_pid)
 
@@ -95,6 +104,20 @@ async def test_requests_follow_the_owner_through_a_move_and_a_crash(site, server
         _, owner = await site.increment(key)
         assert owner != new
         assert [await site.increment(key) for _ in range(3)] == [(owner, owner)] * 3
+
+
+async def test_a_server_that_the_proxy_drains_gets_no_requests_for_its_keys(site, admin_socket):
+    async def set_state(server, state):
+        reader, writer = await asyncio.open_unix_connection(admin_socket)
+        writer.write(f"set server workers/{server} state {state}\n".encode())
+        assert not (await reader.read()).strip()
+        writer.close()
+
+    _, owner = await site.increment(KEYS[0])
+    await set_state(owner, "drain")
+    assert owner not in [(await site.increment(KEYS[0]))[0] for _ in range(4)]
+    await set_state(owner, "ready")
+    assert [await site.increment(KEYS[0]) for _ in range(3)] == [(owner, owner)] * 3
 
 
 async def test_websockets_teach_the_proxy_their_rooms_owner(site):

@@ -22,21 +22,32 @@ async def start_proxy(
     port_by_server: Mapping[str, int],
     *,
     key_prefix: str | None,
+    admin_socket: Path | None = None,
 ) -> None:
     """Start the proxy in front of running servers, which become `web1`, `web2` and so on.
 
     Keys follow `key_prefix` in the path. With None, the proxy only uses round robin.
     """
-    text = re.sub(r"(?m)^ +server .*\n", "", EXAMPLE.read_text())
+    # The lines of web1 are the pattern for those of every server.
+    text = re.sub(r"(?m)^(backend| +server) web[23]\b.*\n", "", EXAMPLE.read_text())
+
+    def for_each_server(found: re.Match[str]) -> str:
+        lines = ""
+        for number, (server, server_port) in enumerate(port_by_server.items(), start=1):
+            pid = launcher.processes.running[server].pid
+            line = found[0].replace("web1.example:8000", f"127.0.0.1:{server_port} id {pid}")
+            lines += line.replace("web1", f"web{number}")
+        return lines
+
+    text = re.sub(r"(?m)^(backend web1\n)? +server web1 .*\n", for_each_server, text)
+    if admin_socket is not None:
+        text = f"global\n    stats socket {admin_socket} level admin\n{text}"
     text = re.sub(r"(?m)^( +bind) .*", rf"\1 127.0.0.1:{port}", text)
     if key_prefix is None:
         text = re.sub(r"(?m)^.*(gpt0|track-sc0|x-shard-owner).*\n", "", text)
     else:
         text = text.replace("/rooms/", key_prefix)
     text += f"    http-response set-header {RECEIVER_HEADER} %[srv_id]\n"
-    for number, (server, server_port) in enumerate(port_by_server.items(), start=1):
-        pid = launcher.processes.running[server].pid
-        text += f"    server web{number} 127.0.0.1:{server_port} id {pid}\n"
     config = launcher.folder / f"{name}.cfg"
     config.write_text(text)
     # Stay in the foreground, and accept at most 400 connections.

@@ -104,6 +104,13 @@ async def test_the_page_installs_a_service(site: Site):
     assert all(f"{host}-{number}" in output for host in HOSTS for number in (0, 1))
 
 
+async def test_the_application_knows_that_its_client_used_https(site: Site):
+    await site.arrange()
+    url = "https://lb.example/login/"
+    async with site.http.get(url, ssl=site.tls, allow_redirects=False) as response:
+        assert response.headers["location"] == "https://lb.example/login"
+
+
 async def is_assigning(site: Site):
     return not (await site.operator.namespace(NAMESPACE)).recovering
 
@@ -302,6 +309,34 @@ async def test_a_rolling_deploy_fails_no_request(site: Site, record, script, ser
 
 
 @slow
+async def test_a_host_is_restarted_only_after_the_requests_that_it_forwards(site: Site):
+    await site.arrange()
+    async with running_traffic(site) as traffic:
+        (key,) = (key for key, worker in traffic.owners.items() if worker == "web2-0")
+
+    async def set_others(state):
+        for host in ("web2", "web3"):
+            await site.tell_haproxy(f"set server counts_hosts/{host} state {state}")
+
+    async def has_request():
+        return "\ncounts_hosts,web1,0,0,1," in await site.tell_haproxy("show stat")
+
+    async def post():
+        url = f"https://lb.example/count/{key}/slow?seconds=15"
+        async with site.http.post(url, ssl=site.tls) as response:
+            return response.status, "Shutting down" in site.servers.read_log("web1")
+
+    (site.folder / "web1.log").write_text("")
+    await set_others("drain")
+    request = asyncio.create_task(post())
+    await eventually(has_request)
+    await set_others("ready")
+    script = page_script("Deploy a new version", "haproxy_state")
+    await site.run(script.replace("web1 web2 web3", "web1"))
+    assert await request == (200, False)
+
+
+@slow
 async def test_a_rollout_in_the_order_of_kubernetes_fails_no_request(site: Site, record):
     """HAProxy stands for a Service: it checks nothing, and learns of a deletion 2 s late."""
     spec = pod_spec()
@@ -381,6 +416,20 @@ async def test_routes_without_a_key_outlast_the_majority(site: Site, record):
         await site.repair()
         record("recovered_s", await traffic.recovery(time.monotonic()))
     assert [one for one in traffic.failures() if one.key is None] == []
+
+
+@slow
+async def test_hosts_that_start_during_an_outage_serve_routes_without_a_key(site: Site):
+    async def is_served_without_ready_hosts():
+        async with site.http.get("https://lb.example/login", ssl=site.tls) as response:
+            return response.status == 200 and not await site.balanced_hosts()
+
+    await site.arrange()
+    await asyncio.gather(*map(site.stop_host, HOSTS))
+    for node in NODES:
+        await site.servers.processes.kill(node)
+    await site.start_host("web1", Server())
+    await eventually(is_served_without_ready_hosts)
 
 
 @slow

@@ -41,15 +41,20 @@ HOSTS = ("web1", "web2", "web3")
 WAIT_S = 90
 BIN = Path(sys.executable).parent
 BLOCKING_ROUTE = """
-import time
+import asyncio, time
 
 async def block(request):
     time.sleep(float(request.query_params["seconds"]))
     return JSONResponse({})
 
+async def slow(request):
+    await asyncio.sleep(float(request.query_params["seconds"]))
+    return JSONResponse({})
+
 app.app.add_route("/count/{name}/block", block, methods=["POST"])
+app.app.add_route("/count/{name}/slow", slow, methods=["POST"])
 """
-"""Added to the application, to make a worker's event loop busy."""
+"""Added to the application, to make a worker's event loop busy or a request slow."""
 
 
 class Server(NamedTuple):
@@ -291,7 +296,16 @@ class Site:
         return output
 
     async def _run_remotely(self, machine, command):
-        if machine == "lb":
+        if waits_for := re.fullmatch(r"timeout .* grep -qx (\S+); .*", command):
+
+            async def is_idle():
+                rows = (
+                    row.split(",") for row in (await self.tell_haproxy("show stat")).splitlines()
+                )
+                return waits_for[1] in [",".join(row[:2] + row[4:5]) for row in rows]
+
+            await eventually(is_idle)
+        elif machine == "lb":
             pattern = r"echo (.*) \| socat - /run/haproxy/admin.sock"
             assert not await self.tell_haproxy(re.fullmatch(pattern, command)[1])
         else:
