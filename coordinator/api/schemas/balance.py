@@ -79,8 +79,9 @@ class HoldView(Struct, frozen=True, kw_only=True):
     namespace: str  #: Namespace name.
     kind: str
     """`failover`, `starts_failing`, `skipped`, `blocked`, `parked`, `backed_off`, `saturated`,
-    `capacity`, `no_room`, `misplaced`, `import`, `join_refused`, `unreachable`, `unsaved` or
-    `restart`."""
+    `capacity`, `no_room`, `misplaced`, `import`, `join_refused`, `unreachable`, `unsaved`,
+    `store_failing`, `requests_failing`, `unassigned`, `stray`, `stop_failed`, `handoff_stuck`,
+    `failing`, `slow_start`, `executors_lost` or `restart`."""
     reason: str  #: Machine-readable cause.
     message: str  #: Explanation of the hold.
     remedy: str  #: The setting or command that ends it.

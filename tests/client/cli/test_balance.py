@@ -27,6 +27,31 @@ async def test_balancing_is_shown_paused_and_resumed(shardctl, new_executor):
         assert (await shardctl("balance resume -o json")).json["paused"] is False
 
 
+async def test_the_status_fits_a_terminal_and_lists_the_last_moves(
+    shardctl, new_executor, operator, namespace, monkeypatch
+):
+    async def has_moves():
+        return "lists more moves" in (await shardctl("balance status")).out
+
+    monkeypatch.setenv("COLUMNS", "80")
+    await operator.declare_shards(namespace, [f"tenant-{number}" for number in range(30)])
+    async with new_executor("e1") as executor:
+        await until(lambda: len(executor.running()) == 30)
+        async with new_executor("e2"):
+            settings = ("mode=dry_run", "interval_s=0.1", "max_in_flight_per_executor=20")
+            options = " ".join(f"--set balancer.{setting}" for setting in settings)
+            await shardctl(f"namespace update {namespace} {options} --set heartbeat_interval_s=0.1")
+            await until(has_moves)
+            status, wide = (
+                await shardctl("balance status"),
+                await shardctl("balance status -o wide"),
+            )
+    # Only a command may exceed the width, because it must stay whole to be copied.
+    assert max(len(line) for line in status.lines if "`shardctl" not in line) <= 80
+    assert f"`shardctl namespace update {namespace} --set balancer.mode=on`" in status.out
+    assert (status.out.count("tenant-"), wide.out.count("tenant-")) == (10, 15)
+
+
 async def test_plan_what_if_and_capacity_print_their_simulations(
     shardctl, new_executor, operator, namespace
 ):

@@ -1,6 +1,9 @@
 """`shardctl balance`: inspect, simulate and control load balancing."""
 
-from typing import Literal
+import re
+import shutil
+import textwrap
+from typing import Final, Literal
 
 import click
 import msgspec
@@ -13,6 +16,10 @@ from shard_coordinator.cli.output import Column, TableLayout, field_column
 from shard_coordinator.cli.session import Session, command, print_data, print_status
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.operator import CALCULATION_TIMEOUT_S
+
+_WIDTH_MAX: Final = 100
+_LAST_MOVES_SHOWN: Final = 10
+_NO_BREAK_SPACE: Final = "\N{NO-BREAK SPACE}"
 
 CAPACITY = TableLayout(
     "table",
@@ -29,9 +36,6 @@ CAPACITY = TableLayout(
         field_column("spread", wide=True),
     ),
 )
-HOLDS = TableLayout(
-    "holds", "kind", (field_column("kind", "HOLD"), field_column("message"), field_column("remedy"))
-)
 MOVES = TableLayout(
     "moved",
     "key",
@@ -43,6 +47,17 @@ MOVES = TableLayout(
         field_column("why"),
         field_column("reason", wide=True),
         field_column("gain", wide=True),
+    ),
+)
+LAST_MOVES = TableLayout(
+    "moved",
+    "key",
+    (
+        field_column("key", "LAST-PASS-MOVE"),
+        field_column("source", "FROM"),
+        field_column("target", "TO"),
+        field_column("load"),
+        field_column("why", wide=True),
     ),
 )
 REJECTED = TableLayout(
@@ -101,14 +116,41 @@ async def status(session: Session) -> None:
     if not session.is_table:
         session.print_item(body, "mode")
         return
-    session.print_item(body, "mode", without=("executors", "dominant", "holds"))
-    session.print_list(body, HOLDS, before="\n")
+    view = msgspec.json.decode(body)
+    moves = (view.get("last_pass") or {}).pop("moved", [])
+    lists = ("executors", "dominant", "holds")
+    fields = output.format_item(msgspec.json.encode(view), "mode", "table", without=lists)
+    for line in fields.splitlines():
+        value = line.split(maxsplit=1)[-1]
+        print_data(_wrap(line.removesuffix(value), value))
+    for hold in view.get("holds", []):
+        print_data("\n" + _wrap("HOLD    ", f"{hold['kind']}: {hold['message']}"))
+        print_data(_wrap("REMEDY  ", hold["remedy"]))
     session.print_list(body, output.SHARES, before="\n")
-    dominant = msgspec.json.decode(body).get("dominant", [])
-    if dominant:
+    shown = moves if session.settings.output == "wide" else moves[:_LAST_MOVES_SHOWN]
+    session.print_list(msgspec.json.encode({"moved": shown}), LAST_MOVES, before="\n")
+    if len(shown) < len(moves):
+        print_data("... `-o wide` lists more moves, with their reasons")
+    if dominant := view.get("dominant"):
         rows = [["DOMINANT-SHARD", "LOAD"]]
         rows += [[str(row["key"]), f"{row['load']:.4g}"] for row in dominant]
         print_data("\n" + output.align_columns(rows))
+
+
+def _wrap(label: str, text: str) -> str:
+    """Fit text to the terminal, indented after its label. A command in backticks stays whole."""
+    width = min(_WIDTH_MAX, shutil.get_terminal_size((_WIDTH_MAX, 0)).columns)
+    text = cli_errors.printable(text)
+    text = re.sub(r"`[^`]*`", lambda quoted: quoted[0].replace(" ", _NO_BREAK_SPACE), text)
+    wrapped = textwrap.fill(
+        text,
+        width,
+        initial_indent=label,
+        subsequent_indent=" " * len(label),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return wrapped.replace(_NO_BREAK_SPACE, " ")
 
 
 @command(balance, "now", is_change=True)
@@ -222,6 +264,11 @@ async def capacity(session: Session, executors: str | None) -> None:
         print_status(
             "estimating the number of executors requires balancer.high_mark: set it with"
             f" `shardctl namespace update {session.namespace} --set balancer.high_mark=0.75`"
+        )
+    elif estimate.needed is None:
+        print_status(
+            "no number of executors stays within balancer.high_mark: split the heaviest shard,"
+            " unpin shards, or use larger executors"
         )
 
 

@@ -1,0 +1,156 @@
+"""The capacity advice is true: each test follows it in a `World`, and checks the outcome.
+
+Executors have a capacity of 1, and the high mark is 0.75.
+"""
+
+import random
+
+import pytest
+
+from coordinator.core.controller.balancing import capacity
+from coordinator.core.model.policy import BalancerMode, BalancerPolicy, BudgetScope, Policy
+from coordinator.core.planner import BlockedReason
+from coordinator.core.queries.pools import executors_needed
+from tests.core import command_builders as cmd
+from tests.core.controller.deploys import shut_down_gracefully
+from tests.core.controller.test_quiet import attention_by_hold
+from tests.core.controller_world import World
+from tests.core.planner.fleets import read_loads
+
+HIGH = 0.75
+WITH_AND_WITHOUT_LOW_MARK = pytest.mark.parametrize("low_mark", [0.65, None])
+
+
+def world_with(loads, executors, **balancer):
+    """A fleet that has had time to balance. Its budget and cooldown only make it faster."""
+    fast = {"smoothing_horizon_s": 20.0, "interval_s": 2.0, "budget_window_s": 1.0}
+    policy = BalancerPolicy(high_mark=HIGH, budget_scope=BudgetScope.TUNING, **fast, **balancer)
+    world = World(
+        executors=executors,
+        shards=len(loads),
+        policy=Policy(balancer=policy),
+        load_of=lambda key: loads[int(key)],
+    )
+    return world.run_until_settled().run_for(seconds=35)
+
+
+def needed(world):
+    return executors_needed(world.namespace, world.soft_state, world.fleet_totals())
+
+
+def hottest(world):
+    return round(max(world.fleet_totals().loads.values()), 6)
+
+
+def blocked(world):
+    executor = world.soft_state.stats.plan.blocked
+    return executor and executor.reason
+
+
+def resize(world, size):
+    loads = world.fleet_totals().loads
+    for number in range(size - len(loads)):
+        world.add_executor(f"added-{len(loads) + number}")
+    for name in sorted(loads, key=lambda name: (loads[name], name))[: max(0, len(loads) - size)]:
+        world.executors[name].announce_leaving()
+    world.run_for(seconds=3)
+
+
+def check_advice(world):
+    size, before, reason = needed(world), hottest(world), blocked(world)
+    if size is not None:
+        assert (size > len(world.executors)) == (before > HIGH)
+        resize(world, size)
+        world.run_until(lambda w: hottest(w) <= HIGH, within_s=60)
+    if size is None or reason is BlockedReason.FLOOR:
+        resize(world, 2 * len(world.executors))
+        after = hottest(world.run_for(seconds=25))
+        assert size is not None or after > HIGH
+        # Urgent moves may still take away a few very light shards.
+        assert reason is not BlockedReason.FLOOR or after > 0.95 * before
+
+
+def scaled(loads, total):
+    factor = total / sum(loads)
+    return [load * factor for load in loads]
+
+
+@WITH_AND_WITHOUT_LOW_MARK
+@pytest.mark.parametrize("seed", range(25))
+def test_the_advice_is_true_for_random_loads(seed, low_mark):
+    rng = random.Random(seed)
+    executors, skew = rng.randint(2, 8), rng.choice([0.1, 0.5, 1.0, 1.3])
+    loads = [rng.lognormvariate(0, skew) for _ in range(rng.randint(2, 12) * executors)]
+    loads = scaled(loads, executors * rng.uniform(0.45, 1.0))
+    check_advice(world_with(loads, executors, low_mark=low_mark))
+
+
+@WITH_AND_WITHOUT_LOW_MARK
+@pytest.mark.parametrize(
+    ("file_name", "executors", "mean"),
+    [
+        ("mergify_like.csv", 8, 0.7075),
+        ("mergify_like.csv", 6, 0.94),
+        ("mergify_like.csv", 12, 0.47),
+        ("flights_routes_week.csv.gz", 10, 0.74),
+        ("flights_carrier_dest_airtime_month.csv.gz", 12, 0.8),
+        ("flights_carrier_dest_airtime_month.csv.gz", 20, 0.73),
+        pytest.param("npm_packages_2000.csv.gz", 4, 0.74, marks=pytest.mark.long),
+    ],
+)
+def test_the_advice_is_true_for_recorded_loads(file_name, executors, mean, low_mark):
+    loads = scaled([*read_loads(file_name).values()], executors * mean)
+    check_advice(world_with(loads, executors, low_mark=low_mark))
+
+
+def test_a_full_fleet_whose_mean_is_under_the_mark_needs_another_executor():
+    world = world_with([0.1] * 22 + [0.03], 3, low_mark=0.65)
+    assert (hottest(world), needed(world), blocked(world)) == (0.8, 4, BlockedReason.CAPACITY)
+    assert attention_by_hold(world)["too_few"]
+    check_advice(world)
+    assert "too_few" not in attention_by_hold(world)
+
+
+@WITH_AND_WITHOUT_LOW_MARK
+def test_no_fleet_is_enough_for_a_shard_above_the_mark(low_mark):
+    world = world_with([0.9, 0.1, 0.1], 3, low_mark=low_mark)
+    assert (needed(world), blocked(world)) == (None, BlockedReason.FLOOR)
+    check_advice(world)
+
+
+def test_no_fleet_is_enough_for_pinned_shards_above_the_mark():
+    world = world_with([0.4] * 3, 3)
+    world.apply_command(cmd.pin("0", "e1"))
+    assert needed(world.run_for(seconds=5)) == 3
+    world.apply_command(cmd.pin("1", "e1"))
+    assert needed(world.run_for(seconds=5)) is None
+
+
+def test_one_large_executor_can_be_enough():
+    world = world_with([2.0, 0.1, 0.1], 3)
+    world.executors["e1"].capacity = 4.0
+    assert needed(world.run_for(seconds=20)) <= 3
+
+
+def test_the_reserved_shards_of_a_restarting_executor_count():
+    world = world_with([0.1] * 21, 3, mode=BalancerMode.OFF)
+    shut_down_gracefully(world, "e1", back_within_s=30)
+    assert needed(world.run_for(seconds=5)) == 3
+
+
+@pytest.mark.parametrize(
+    ("loads", "size"),
+    [
+        ([0.01] * 100, 2),
+        ([0.01] * 222, 3),  # too close to the mark for a new placement, but it fits now
+        ([0.01] * 295, 5),
+        ([0.4] * 4, 4),
+        ([0.9, 0.1], None),
+        ([0.0] * 3, 1),
+    ],
+)
+def test_a_large_namespace_is_estimated_from_its_totals(loads, size, monkeypatch):
+    monkeypatch.setattr(capacity, "SIMULATED_SHARDS_MAX", 0)
+    world = world_with(loads, 3)
+    assert needed(world) == size
+    check_advice(world)
