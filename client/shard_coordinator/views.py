@@ -456,6 +456,7 @@ class ClusterView(Struct, frozen=True):
     tokens_id: str | None = None  # equal on nodes whose tokens have the same labels
     has_fast_path: bool = True  # false with an untested aiohttp release
     config_notes: list[str] = []  # differences between `node.peers` and the members
+    warnings: list[str] = []  # lasting trouble, such as slow commits or failing requests
 
 
 # Balancing and previews
