@@ -12,9 +12,8 @@ from coordinator.core.controller.strays import find_strays
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import ShardState
 from coordinator.core.planner import BlockedReason
-from coordinator.core.planner.whatif import executors_for_load
 from coordinator.core.queries.holds import HoldKind, list_holds
-from coordinator.core.queries.pools import pool_statuses, total_needed
+from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.shard_health import namespace_health
 from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
 from coordinator.core.state.namespace import NamespaceState
@@ -173,10 +172,8 @@ def _add_balance(
         }
         families.add_by_label("fleet_static_hash_spread_ratio", spreads, name)
     plan = soft.stats.plan
-    heaviest = 0.0
     by_count = soft.stats.is_by_count
     if plan is not None and not by_count:  # otherwise its bound is a number of shards
-        heaviest = max((shard.load for shard in plan.bound.dominant), default=0.0)
         families.add("fleet_load_floor", plan.bound.max, name)
         families.add("fleet_best_possible_spread_ratio", plan.bound.spread, name)
         gap = 0.0 if is_quiet(namespace, soft, fleet) else figures.spread - plan.bound.spread
@@ -186,24 +183,18 @@ def _add_balance(
         families.add_by_label(
             "balance_blocked", {reason: reason is blocked for reason in BlockedReason}, name
         )
-    mark = namespace.info.policy.balancer.high_mark
-    if mark is not None and not namespace.has_limits:
-        capacities = list(distribution.open_capacities.values())
-        executors = executors_for_load(figures.total, heaviest, capacities, mark)
-        if executors is not None:
-            families.add("executors_needed", executors, name)
 
 
 def _add_limits(
     families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState, fleet: Fleet
 ) -> None:
-    """Add the waiting shards, and the executors needed under pools and ceilings."""
+    """Add the waiting shards, and the executors needed."""
     if soft.limits.is_indexing:
         return  # partial counts could make an autoscaler remove executors
     pools = pool_statuses(namespace, soft, fleet) if namespace.has_limits else []
     waiting = {why.value: sum(p.waiting for p in pools if p.obstacle is why) for why in Obstacle}
     families.add_by_label("shards_waiting", waiting, name)
-    if (needed := total_needed(pools)) is not None:
+    if (needed := executors_needed(namespace, soft, fleet)) is not None:
         families.add("executors_needed", needed, name)
     if namespace.info.policy.pools:
         by_pool = {pool.name: pool.needed for pool in pools if pool.needed is not None}

@@ -253,11 +253,11 @@ function describeNeed(report, hasLimits) {
   if (report.needed === null) {
     return report.high_mark === null
       ? "Set balancer.high_mark to see how many executors are needed."
-      : `The heaviest shard alone exceeds ${mark}, so more executors do not help.`;
+      : `No number of executors stays within ${mark}: see the heaviest and the pinned shards.`;
   }
   const limits = [report.high_mark !== null && mark, hasLimits && "the pools and ceilings"].filter(Boolean);
   return `Staying within ${limits.join(" and ")} takes ` +
-    `${formatCount(report.needed_planned ?? report.needed, "executor")} (now ${report.executors}).`;
+    `${formatCount(report.needed, "executor")} (now ${report.executors}).`;
 }
 
 function describeZoneLoss(loss) {
