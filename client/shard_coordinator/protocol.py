@@ -110,6 +110,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     interrupted: int = 0  # requests and jobs, since the last successful heartbeat
     traffic: Traffic | UnsetType = UNSET
     failing: dict[str, Failures] | UnsetType = UNSET  # by key in `shards`, and sent only with it
+    warning: str = ""  # for operators, in every heartbeat while it holds
 
 
 class EpochRef(Struct, frozen=True):
@@ -177,7 +178,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_traffic: bool = False  # older nodes reject `Heartbeat.traffic`
     accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
     is_cut_off: bool = False  # other executors cannot reach this one, or it cannot reach them
-    accepts_failing: bool = False  # older nodes reject `Heartbeat.failing` and `fence_epoch`
+    accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
 
 

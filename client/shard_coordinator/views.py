@@ -186,6 +186,7 @@ class ExecutorView(Struct, frozen=True):
     failing: int | None = None  # shards whose task is failing
     restarts: int = 0  # processes of this name that ended without leaving, in the last 24 hours
     restarted_at: str | None = None
+    problem: str = ""  # a warning that the executor itself reports
 
 
 class ReturningExecutor(Struct, frozen=True):

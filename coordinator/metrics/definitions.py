@@ -100,7 +100,7 @@ LEADER_GAUGES: Final[Definitions] = {
         _BY_NAMESPACE,
     ),
     "executors_needed": (
-        "Fewest executors balanced within high_mark and the ceilings; absent if unset or unreachable",
+        "Fewest executors balanced within high_mark and ceilings; absent if unset or unreachable",
         _BY_NAMESPACE,
     ),
     "pool_executors_needed": (

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.table import Column
 
 from shard_coordinator import errors
 from shard_coordinator.cli import awaited_work, failed_stops
@@ -29,7 +30,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 POLL_S: Final = 0.5  # poll interval, short enough for a progress display
 
 ProgressCallback = Callable[[str, int, int], None]
-"""Progress callback: state, shards moved, total shards."""
+"""Progress callback: state, shards moved, total shards. Without a total, no count is shown."""
+
+
+def _describe_progress(state: str, done: int, total: int) -> str:
+    return f"{state}, {done} of {total} moved" if total else state
 
 
 @contextlib.contextmanager
@@ -40,7 +45,7 @@ def progress(name: str) -> Iterator[ProgressCallback]:
 
         def print_line(state: str, done: int, total: int) -> None:
             nonlocal last
-            text = f"{name}: {state}, {done} of {total} moved"
+            text = f"{name}: {_describe_progress(state, done, total)}"
             if text != last:
                 print_status(text)
             last = text
@@ -48,20 +53,22 @@ def progress(name: str) -> Iterator[ProgressCallback]:
         yield print_line
         return
     columns = (
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        TextColumn("{task.completed}/{task.total} moved"),
+        # The description may name the awaited work, so wrap it instead of cutting it off.
+        TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold")),
+        BarColumn(bar_width=20),
+        TextColumn("{task.fields[count]}"),
         TimeElapsedColumn(),
     )
     with Progress(*columns, console=Console(stderr=True)) as bars:
-        bar = bars.add_task(cli_errors.printable(name), total=None)
+        bar = bars.add_task(cli_errors.printable(name), total=None, count="")
 
         def redraw(state: str, done: int, total: int) -> None:
             bars.update(
                 bar,
                 description=cli_errors.printable(f"{name}: {state}"),
                 completed=done,
-                total=total,
+                total=total or None,
+                count=f"{done}/{total} moved" if total else "",
             )
 
         yield redraw
@@ -196,7 +203,7 @@ async def wait_parked(
     async def poll(show: ProgressCallback) -> bool:
         view = await session.operator.shard(session.namespace, key)
         is_parked = view.state == "parked"
-        show(view.state, int(is_parked), 1)
+        show(view.state, 0, 0)
         if view.parked is None:
             raise errors.Conflict(f"{key} was unparked while waiting", reason="conflict")
         return is_parked
@@ -216,7 +223,7 @@ async def wait_deleted(session: Session, key: str, timeout_s: float, period: Per
             ).state == "releasing"
         except errors.NotFound:
             is_stopping = False
-        show("releasing" if is_stopping else "deleted", int(not is_stopping), 1)
+        show("releasing" if is_stopping else "deleted", 0, 0)
         return not is_stopping
 
     return await _wait_for_shard(
@@ -263,7 +270,7 @@ async def _poll_until_done(
 
             def show(status: str, done: int, total: int) -> None:
                 nonlocal state
-                state = f"{status}, {done} of {total} moved"
+                state = _describe_progress(status, done, total)
                 display(status, done, total)
 
             while True:

@@ -208,6 +208,7 @@ def _executor_view(
         shards=len(owned),
         starting=None if health is None else health[Health.STARTING],
         failing=None if health is None else health[Health.FAILING],
+        problem="" if soft is None else soft.reports.warnings.get(executor.id, ""),
         restarts=len(restarts_ms),
         restarted_at=timestamp(restarts_ms[-1]) if restarts_ms else None,
         releasing=sum(s.state is ShardState.RELEASING for s in namespace.outgoing(executor.id)),

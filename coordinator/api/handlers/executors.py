@@ -40,6 +40,7 @@ from coordinator.core.model.types import (
 from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.assignments import release_cause
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
+from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES, Heartbeat, Traffic, Work
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.leader.heartbeats import ConfirmedTerm, HeartbeatResult
@@ -140,6 +141,7 @@ def _to_heartbeat(
         other_work=None if body.other_work is None else _work(body.other_work),
         interrupted=body.interrupted,
         traffic=None if body.traffic is None else _traffic(body.traffic),
+        warning=body.warning and one_line(body.warning, ERROR_CHARS_MAX),
         memory=body.memory,
         declares_capacity=body.capacity is not UNSET,
         process=_signals(body),
@@ -152,15 +154,7 @@ def _to_heartbeat(
 
 
 def _work(work: RunningWork) -> Work:
-    return Work(work.count, work.oldest_s, _one_line(work.what), work.left_s)
-
-
-def _one_line(text: str) -> str:
-    """Shorten and clean a description. Rejecting the heartbeat instead would cost the lease."""
-    text = text[:WORK_CHARS_MAX]
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else " " for char in text)
+    return Work(work.count, work.oldest_s, one_line(work.what, WORK_CHARS_MAX), work.left_s)
 
 
 def _traffic(report: TrafficReport) -> Traffic:
@@ -178,7 +172,7 @@ def _traffic(report: TrafficReport) -> Traffic:
         unreachable=report.unreachable,
         store_worked_s=report.store_worked_s,
         store_failing_s=report.store_failing_s,
-        store_error=_one_line(report.store_error),
+        store_error=one_line(report.store_error, WORK_CHARS_MAX),
     )
 
 

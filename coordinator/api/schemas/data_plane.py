@@ -134,6 +134,9 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """By key in `shards`, the tasks that failed and have not run for two minutes since. An executor
     that restarts tasks sends it with every `shards`, even if it is empty. Send it only after a
     response with `accepts_failing`: older nodes reject the field."""
+    warning: str = ""
+    """A problem that needs an operator, in every heartbeat while it lasts. The first 256 characters
+    are kept. It needs `accepts_failing`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -164,8 +167,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     this."""
     accepts_traffic: bool = True  #: Heartbeats may include `traffic`. Older nodes omit this.
     accepts_failing: bool = True
-    """Heartbeats may include `failing`, and acknowledgements `fence_epoch`. Older nodes omit
-    this."""
+    """Heartbeats may include `failing` and `warning`, and acknowledgements `fence_epoch`. Older
+    nodes omit this."""
     give_up: list[ClaimRecord] | UnsetType = UNSET
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
     accepts_store: bool = True  #: `traffic` may include `store_*`. Older nodes omit this.

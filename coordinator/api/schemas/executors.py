@@ -96,6 +96,7 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     failing: int | None  #: How many of them have a failing task; null if it is silent.
     restarts: int  #: How often, in the last 24 hours, a process of this name ended without leaving.
     restarted_at: str | None  #: When the last of these ends was noticed.
+    problem: str  #: The `warning` in its last heartbeat; empty if it sent none.
     releasing: int  #: Number of shards it has been asked to stop.
     waiting: list[AwaitedWork]  #: The work that its moves and its drain wait for: the 10 oldest.
     heartbeat_age_s: float | None  #: Seconds since its last heartbeat.

@@ -39,13 +39,12 @@ def judge_task_failures(namespace: NamespaceState, soft: SoftState, now: float) 
         return
     fleet = _count_tasks(namespace, soft, now)
     broken = _broken_executors(namespace, fleet)
-    are_few = _are_few(namespace, fleet)
     is_stable = namespace.info.window is None and namespace.info.mass_failure is None
+    tasks.is_outage = not (is_stable and (broken or _are_few(namespace, fleet)))
     for executor in tasks.executors:
-        is_isolated = is_stable and (are_few or executor in broken)
         for key, series in tasks.of_executor(executor).items():
             soft.failures.remember(key, now)
-            if not is_isolated:
+            if tasks.is_outage:
                 series.excuse(now)
             elif series.is_at_fault:
                 tasks.given_up[key] = GivenUp(series.epoch, blames_executor=executor in broken)

@@ -89,6 +89,7 @@ def explain(
     return Explanation(
         here=_describe_owner(namespace, shard, events, move),
         stays=_describe_pending(namespace, soft, shard, now)
+        or _describe_failing(soft, shard)
         or _describe_no_move(soft, why_idle(namespace, soft, now, at_ms), elsewhere),
         elsewhere=elsewhere,
         events=events,
@@ -97,11 +98,12 @@ def explain(
 
 
 def _events_of(namespace: NamespaceState, key: str) -> tuple[Event, ...]:
-    """The shard's own events, and the removals of its previous owners."""
+    """The shard's own events, and the removals and restarts of its owners."""
     kept = list(namespace.events)
     result = [event for event in kept if event.shard == key]
-    ends = [event for event in kept if event.kind in messages.REMOVALS]
-    result += _owner_removals(namespace.tenures.of(key), ends)
+    history = namespace.tenures.of(key)
+    result += _owner_removals(history, [e for e in kept if e.kind in messages.REMOVALS])
+    result += _owner_restarts(history, [e for e in kept if e.kind is EventKind.SHARDS_INHERITED])
     return tuple(nlargest(EVENTS_MAX, result, key=attrgetter("id")))
 
 
@@ -124,6 +126,21 @@ def _owner_removals(history: list[OwnershipRecord], ends: list[Event]) -> Iterat
                 )
 
 
+def _owner_restarts(history: list[OwnershipRecord], restarts: list[Event]) -> Iterator[Event]:
+    """Yield the events in which a new process replaced an owner that had not stopped the shard."""
+    for earlier, later in pairwise(history):
+        for event in restarts:
+            is_during = earlier.since_ms < event.at_ms <= later.since_ms
+            if event.executor == earlier.executor and is_during:
+                yield replace(
+                    event,
+                    shard=earlier.key,
+                    epoch=later.epoch or None,
+                    target=later.executor,
+                    detail=f"{event.executor} was restarted without leaving",
+                )
+
+
 def _move_of(decision: Decision, shard: Shard) -> Move | None:
     """The decision's move of a shard, if that is what brought it to its owner."""
     if decision.is_dry or shard.cause is not Cause.BALANCE:
@@ -142,7 +159,7 @@ def _describe_owner(
         case ShardState.VACANT if shard.reserved is not None:
             return f"{shard.reserved} is restarting, and the shard is reserved for it"
         case ShardState.VACANT if shard.cause is Cause.FAILED:
-            return f"it failed to start on {shard.previous}; see that executor's log"
+            return f"it failed on {shard.previous}; see `last_error` and that executor's log"
         case ShardState.VACANT:
             return "it is waiting to be assigned"
         case _:
@@ -201,6 +218,16 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
         return ""
     wait = describe_wait(namespace, shard.key)
     return f"{why}, but {wait}" if wait else f"{why}, so the shard will be moved"
+
+
+def _describe_failing(soft: SoftState, shard: Shard) -> str:
+    """What happens to a shard whose task is failing; empty if it is not."""
+    series = soft.tasks.of_shard(shard)
+    if series is None or not series.is_failing:
+        return ""
+    if soft.tasks.is_outage:
+        return "its task is restarted here, because too few other shards run to blame this one"
+    return "its task is restarted here, and the shard is tried elsewhere if it keeps failing"
 
 
 def _assignment_wait(namespace: NamespaceState, soft: SoftState, shard: Shard, now: float) -> str:

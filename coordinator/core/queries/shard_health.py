@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import Final
 
 from coordinator.core.model.shard import Shard
-from coordinator.core.queries.traffic import list_names
+from coordinator.core.queries.traffic import NAMES_MAX, list_names
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -109,3 +109,14 @@ def describe_slow_starts(soft: SoftState, at_ms: int) -> str:
         return ""
     minutes = SLOW_START_S // 60
     return f"{len(keys)} shard(s) have been starting for over {minutes} min: {list_names(keys)}."
+
+
+def describe_warnings(soft: SoftState) -> str:
+    """Quote the first few distinct warnings of executors. Empty if there are none."""
+    senders: dict[str, list[str]] = {}
+    for executor, warning in soft.reports.warnings.items():
+        senders.setdefault(warning, []).append(executor)
+    return " ".join(
+        f"Warning from {list_names(senders[warning])}: {warning.rstrip('.')}."
+        for warning in sorted(senders)[:NAMES_MAX]
+    )

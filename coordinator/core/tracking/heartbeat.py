@@ -131,6 +131,8 @@ class Heartbeat:
     interrupted: int = 0
     """Requests and jobs that were cut short since the last successful heartbeat."""
     traffic: Traffic | None = None
+    warning: str = ""
+    """A problem of the executor that needs an operator."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     declares_capacity: bool = False

@@ -45,6 +45,8 @@ class ExecutorReports:
         """`Heartbeat.stopping` of each executor that this leader has heard from."""
         self.connected: dict[str, frozenset[str]] = {}
         """By executor, the shards that had open connections in its last report."""
+        self.warnings: dict[str, str] = {}
+        """`Heartbeat.warning` of the executors that have one."""
         self.unused: dict[str, UnusedShards] = {}
         self.totals = ExecutorTotals(loads, self.steady)
 
@@ -54,6 +56,10 @@ class ExecutorReports:
         is_repeated = self.sequences.get(name) == heartbeat.sequence
         self.sequences[name] = heartbeat.sequence
         self.stopping[heartbeat.executor] = heartbeat.stopping
+        if heartbeat.warning:
+            self.warnings[heartbeat.executor] = heartbeat.warning
+        else:
+            self.warnings.pop(heartbeat.executor, None)
         if heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.leaving.add(name)
         if heartbeat.process is not None:
@@ -83,6 +89,7 @@ class ExecutorReports:
         self.steady.pop(executor, None)
         self.stopping.pop(executor, None)
         self.connected.pop(executor, None)
+        self.warnings.pop(executor, None)
         self.unused.pop(executor, None)
         self._strays.forget(executor)
 
@@ -121,11 +128,15 @@ class ExecutorReports:
         shards, owned = heartbeat.shards or {}, namespace.owned(heartbeat.executor)
         values = [held.load for held in shards.values()]
         values = self._loads.fill_idle(heartbeat.executor, shards, values, heartbeat.received_at)
-        if heartbeat.starting or heartbeat.failing:  # a shard that does not serve is not idle
-            failing = self._tasks.failing(namespace, heartbeat.executor)
-            down = {*heartbeat.starting, *failing}
+        if heartbeat.starting:  # a shard that does not serve yet is not idle
             pairs = zip(shards, values, strict=True)
-            values = [None if key in down else load for key, load in pairs]
+            values = [None if key in heartbeat.starting else load for key, load in pairs]
+        if heartbeat.failing:
+            # A failing shard keeps its load, so that an outage does not look like an imbalance.
+            failing = self._tasks.failing(namespace, heartbeat.executor)
+            kept = {key: self._loads.smoothed(key) for key in failing}
+            pairs = zip(shards, values, strict=True)
+            values = [kept.get(key) or load for key, load in pairs]
         if self._try_fast_path(
             namespace, heartbeat.executor, shards, values, heartbeat.received_at
         ):

@@ -89,6 +89,7 @@ function renderExecutor(executor, pool) {
     renderFields([
       ["Status", executor.status + (executor.leaving ? ", leaving" : "") + (executor.evicted ? ", evicted" : "") +
         (executor.cut_off ? ", cut off from other workers or its store" : "")],
+      ["Problem", executor.problem],
       ["Host", executor.host],
       ["Zone", executor.zone],
       ["Pool", pool],

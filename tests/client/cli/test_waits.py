@@ -53,7 +53,7 @@ async def test_wait_follows_a_move_a_pin_a_drain_and_an_undrain_to_their_end(
             for target in ("e1", "--host h1", "--hostname h1"):
                 undrained = await shardctl(f"executor undrain {target} --wait")
                 assert undrained.status == 0
-                assert "active, 0 of 0 moved" in undrained.err
+                assert ": active\n" in undrained.err
 
 
 async def test_wait_exits_with_a_conflict_if_the_move_is_cancelled():

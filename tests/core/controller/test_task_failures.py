@@ -11,11 +11,15 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.shard import ShardState
+from coordinator.core.queries.explain import explain
+from coordinator.core.queries.holds import why_idle
 from coordinator.core.queries.shard_health import (
     SLOW_START_S,
     Health,
     describe_failing,
     describe_slow_starts,
+    describe_warnings,
+    failing_keys,
     health_of,
     namespace_health,
 )
@@ -100,6 +104,10 @@ class TaskWorld(World):
     def backed_off(self):
         return set(backed_off(self.namespace, self.soft_state, self.now))
 
+    def why_no_move(self, key):
+        shard = self.namespace.shards[key]
+        return explain(self.namespace, self.soft_state, shard, self.now, self.wall_ms).stays
+
     def is_parked(self, key):
         return self.namespace.shards[key].state is ShardState.PARKED
 
@@ -112,6 +120,8 @@ def test_a_task_that_fails_briefly_is_shown_and_stays():
     assert world.health("0") is Health.FAILING
     assert world.counts == {Health.FAILING: 1, Health.RUNNING: 11}
     assert world.soft_state.errors.get("0").text == ERROR
+    assert list(failing_keys(world.namespace, world.soft_state)) == ["0"]
+    assert "tried elsewhere if it keeps failing" in world.why_no_move("0")
     assert world.warning == ""
     world.run_for(25)
     assert world.counts == {Health.RUNNING: 12}
@@ -142,7 +152,7 @@ def test_a_task_that_fails_everywhere_is_parked_with_its_error_and_retried(broke
         assert not world.backed_off
         return world.is_parked("0")
 
-    world.run_until(is_parked, within_s=150 + 9 * attempt_s)
+    world.run_until(is_parked, within_s=150 + 13 * attempt_s)
     shard = world.namespace.shards["0"]
     assert {strike.executor for strike in shard.strikes} == {"e1", "e2", "e3"}
     assert shard.is_auto_parked
@@ -191,7 +201,9 @@ def test_an_outage_of_every_task_moves_nothing(executors, shards, spread_s, atte
     world.run_for(120)
     assert world.counts == {Health.FAILING: shards}
     assert world.warning.startswith(f"{shards} of {shards} shard(s) keep failing")
+    assert "too few other shards run" in world.why_no_move("0")
     assert world.soft_state.loads.smoothed("0") == pytest.approx(1.0)
+    assert why_idle(world.namespace, world.soft_state, world.now, world.wall_ms) == ""
     world.run_for(130)
     assert world.counts == {Health.RUNNING: shards}
     assert world.warning == ""
@@ -265,6 +277,31 @@ def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s):
     world.run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=500)
 
 
+def test_a_broken_task_is_tried_elsewhere_also_while_a_host_is_broken():
+    world = TaskWorld(executors=4, shards=24)
+    key = world.keys_owned_by("e2")[0]
+    world.fails = lambda executor, other: executor == "e1" or other == key
+    world.run_until(lambda w: w.owners[key] != "e2", within_s=45)
+
+
+def test_a_healthy_shard_is_not_parked_after_it_failed_only_on_broken_executors():
+    world = TaskWorld(executors=6, shards=18)
+    broken, key = ("e1", "e2", "e3"), world.keys_owned_by("e1")[0]
+    world.fails = lambda executor, _key: executor in broken
+    for executor in broken[1:]:
+        world.run_until(lambda w: w.owners[key] not in (None, *broken), within_s=120)
+        world.apply_command(cmd.move_shard(key, target=executor))
+        world.run_for(1)
+    world.run_until(lambda w: w.owners[key] not in (None, *broken), within_s=120)
+    assert len(world.namespace.shards[key].strikes) >= 3
+
+
+def test_a_broken_task_is_parked_also_if_each_executor_has_one_shard():
+    world = TaskWorld(executors=4, shards=3)
+    world.fails = lambda _executor, key: key == "0"
+    world.run_until(lambda w: w.is_parked("0"), within_s=250)
+
+
 def test_failures_of_shards_that_the_executor_does_not_hold_are_ignored():
     world = TaskWorld()
     own, other = world.keys_owned_by("e1")[0], world.keys_owned_by("e2")[0]
@@ -323,6 +360,16 @@ def test_the_shards_of_a_silent_or_restarted_executor_are_not_shown_as_running()
     assert world.run_for(1).health(key) is Health.STARTING
     assert world.counts == {Health.RUNNING: 8, Health.STARTING: 4}
     assert world.soft_state.unstarted.oldest_ms() is None
+
+
+def test_executors_warnings_are_grouped_and_last_as_long_as_they_are_sent():
+    world = TaskWorld()
+    for name, warning in [("e1", "No table."), ("e2", "No table."), ("e3", "403")]:
+        heartbeat = replace(world._next_heartbeat(world.executors[name]), warning=warning)
+        world.soft_state.record_heartbeat(world.namespace, heartbeat)
+    expected = "Warning from e3: 403. Warning from e1, e2: No table."
+    assert describe_warnings(world.soft_state) == expected
+    assert describe_warnings(world.run_for(3).soft_state) == ""
 
 
 def test_errors_are_short_single_lines_and_their_number_is_limited(monkeypatch):

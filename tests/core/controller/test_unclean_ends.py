@@ -1,7 +1,10 @@
 """Every end of an executor without a deregistration is counted once, with its downtime."""
 
+from dataclasses import replace
+
 import pytest
 
+from coordinator.core.queries.explain import explain
 from coordinator.core.queries.restarts import RESTARTS_WINDOW_MS, restart_times
 from coordinator.core.tracking import stats
 from tests.core import command_builders as cmd
@@ -42,6 +45,24 @@ def test_each_crash_of_a_loop_that_is_faster_than_the_lease_is_counted():
     world.run_for(30)
     assert world.soft_state.stats.crashes_total == 3
     assert len(restart_times(world.namespace, world.wall_ms)["e1"]) == 3
+
+
+def test_a_shards_history_has_each_restart_of_its_owner_once():
+    world = World(policy=replace(NO_BALANCING, poison_threshold=None)).run_until_settled()
+    own, other = world.keys_owned_by("e1")[0], world.keys_owned_by("e2")[0]
+    for _ in range(2):
+        world.run_for(5).executors["e1"].restart()
+        world.run_until_settled()
+    world.apply_command(cmd.move_shard(other, target="e3"))
+    world.run_until_settled()
+
+    def restarts_of(key):
+        shard = world.namespace.shards[key]
+        events = explain(world.namespace, world.soft_state, shard, world.now, world.wall_ms).events
+        return [(event.target, event.detail) for event in events if "restart" in event.detail]
+
+    assert restarts_of(own) == [("e1", "e1 was restarted without leaving")] * 2
+    assert restarts_of(other) == []
 
 
 def test_leaving_and_eviction_are_no_crashes():

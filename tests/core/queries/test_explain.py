@@ -156,7 +156,7 @@ def test_an_unassigned_shard_reports_its_failed_start() -> None:
     world = World(executors=1, shards=1, policy=fast_balancing_policy())
     world.executors["e1"].fails_to_start.add("0")
     explanation = explain_shard(world.run_for(seconds=30), "0")
-    assert explanation.here == "it failed to start on e1; see that executor's log"
+    assert explanation.here == "it failed on e1; see `last_error` and that executor's log"
     assert explanation.stays == "its start is retried automatically, with backoff"
 
 

@@ -16,6 +16,7 @@ from shard_coordinator.cli.times import DURATION, TIMESTAMP
 from shard_coordinator.cli.waits import wait_deleted, wait_moved, wait_options, wait_parked
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.operator import PAGE_LIMIT
+from shard_coordinator.views import ShardView
 
 HISTORY: Final = output.TableLayout(
     "history",
@@ -241,7 +242,11 @@ async def drain(
     target = _resolve_key(key, key_option)
     call = calls.shard_verb(session.namespace, target, "drain", {"reason": reason})
     period = await failed_stops.from_now(session, wait=wait)
-    result = await session.change(call, "key", f"{target} is parked")
+
+    def describe(view: ShardView) -> str:
+        return f"{target} is parked" + ("" if view.state == "parked" else " once it has stopped")
+
+    result = await session.change(call, "key", describe)
     if result is None or not wait:
         return 0
     return await wait_parked(session, target, timeout_s, period)

@@ -8,6 +8,14 @@ ERRORS_MAX: Final = 10_000
 """Shards whose last error is kept, in up to 5 MB."""
 
 
+def one_line(text: str, chars_max: int) -> str:
+    """Shorten and clean an executor's text. Rejecting its heartbeat would cost the lease."""
+    text = text[:chars_max]
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else " " for char in text)
+
+
 class ShardError(NamedTuple):
     """The error of a failed start or task."""
 
@@ -26,10 +34,7 @@ class LastErrors:
         """Replace a shard's error, unless the new one is empty. It is kept as one short line."""
         if not text:
             return
-        text = text[:ERROR_CHARS_MAX]
-        if not text.isprintable():
-            text = "".join(char if char.isprintable() else " " for char in text)
-        self._errors[key] = ShardError(text, executor, at_ms)
+        self._errors[key] = ShardError(one_line(text, ERROR_CHARS_MAX), executor, at_ms)
         self._errors.move_to_end(key)
         if len(self._errors) > ERRORS_MAX:
             self._errors.popitem(last=False)

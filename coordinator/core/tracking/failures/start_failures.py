@@ -4,8 +4,8 @@ A shard that fails to start is tried on the other executors at once. If it fails
 the shard is broken or a shared dependency is down, and its retries back off. The two cases differ
 in whether other shards start meanwhile. Epochs only grow, so they order the attempts.
 
-A shard that was given up after its task kept failing is retried in the same way. It is already
-known to be at fault.
+A shard that was given up after its task kept failing is retried in the same way. Other shards are
+already known to run.
 """
 
 import re
@@ -61,8 +61,8 @@ class _Failures:
     last_epoch: int = 0
     success_epoch: float = inf
     """The epoch of another shard's successful start after `first_epoch`."""
-    is_given_up: bool = False
-    """Whether the last failure was that of its task, while other shards ran."""
+    is_task_at_fault: bool = False
+    """Whether it was last given up by an executor that is not itself at fault."""
     delay_s: float = 0.0
     retry_at: float = -inf
 
@@ -96,18 +96,12 @@ class StartFailureTracker:
         known = self._shards.setdefault(shard.key, _Failures(now))
         if self.is_recorded(shard) or shard.previous is None:
             return
-        known.is_given_up = order is not None and order.epoch == shard.epoch
-        known.first_epoch = 0 if known.is_given_up else known.first_epoch or shard.epoch
         known.last_epoch, known.last_at = shard.epoch, now
         known.executors[shard.previous] = None
-        if order is not None and known.is_given_up:
-            if order.blames_executor and not known.delay_s:
-                self._backoff.record_failed_task(shard.previous, shard.key, now)
+        if order is not None and order.epoch == shard.epoch:
+            self._record_given_up(shard.key, shard.previous, order, now)
         else:
-            if self._success_epoch > known.first_epoch:
-                known.success_epoch = min(known.success_epoch, self._success_epoch)
-            if not known.delay_s:
-                self._backoff.record_failed_start(shard.previous, shard.key, shard.epoch, now)
+            self._record_failed_start(shard.key, shard.previous, now)
         choices = [shard.pin] if shard.pin in open_names else open_names
         is_exhausted = all(name in known.executors for name in choices)
         if known.delay_s or is_exhausted or len(known.executors) >= TRIED_MAX:
@@ -117,6 +111,22 @@ class StartFailureTracker:
                 self._backoff.excuse(executor, shard.key)
         if is_exhausted:
             known.executors.clear()
+
+    def _record_failed_start(self, key: str, executor: str, now: float) -> None:
+        known = self._shards[key]
+        known.is_task_at_fault = False
+        known.first_epoch = known.first_epoch or known.last_epoch
+        if self._success_epoch > known.first_epoch:
+            known.success_epoch = min(known.success_epoch, self._success_epoch)
+        if not known.delay_s:
+            self._backoff.record_failed_start(executor, key, known.last_epoch, now)
+
+    def _record_given_up(self, key: str, executor: str, order: GivenUp, now: float) -> None:
+        known = self._shards[key]
+        if order.blames_executor and not known.delay_s:
+            self._backoff.record_failed_task(executor, key, now)
+        is_backed_off = self._backoff.probe_at(executor) is not None
+        known.is_task_at_fault = not (order.blames_executor and is_backed_off)
 
     def record_aborted_warmup(self, key: str, executor: str, epoch: int, now: float) -> None:
         """Record a failed or timed-out warm-up. `epoch` is the newest that the executor owns."""
@@ -163,9 +173,11 @@ class StartFailureTracker:
         return sum(known.first_epoch > self._success_epoch for known in self._shards.values())
 
     def is_at_fault(self, key: str) -> bool:
-        """Whether the shard was given up, or failed both before and after another one started."""
+        """Whether its task is at fault, or it failed both before and after another one started."""
         known = self._shards.get(key)
-        return known is not None and (known.is_given_up or known.success_epoch < known.last_epoch)
+        if known is None:
+            return False
+        return known.is_task_at_fault or known.success_epoch < known.last_epoch
 
     def ready(self, vacant: Iterable[Shard], now: float) -> list[Shard]:
         """The given shards whose retry delay, if any, is over."""

@@ -69,6 +69,8 @@ class TaskFailureTracker:
         self.reporters: set[str] = set()
         """The executors that report failures. The silence of the others proves nothing."""
         self.given_up: dict[str, GivenUp] = {}
+        self.is_outage = False
+        """Whether the failures were last judged to have a common cause."""
         self.failures_total = 0
         self.next_decision_at = -inf
 
