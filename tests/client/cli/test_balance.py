@@ -27,6 +27,7 @@ async def test_balancing_is_shown_paused_and_resumed(shardctl, new_executor):
         assert (await shardctl("balance resume -o json")).json["paused"] is False
 
 
+@pytest.mark.parametrize("lease_ttl_s", [4.0])  # the first pass runs after one lease
 async def test_the_status_fits_a_terminal_and_lists_the_last_moves(
     shardctl, new_executor, operator, namespace, monkeypatch
 ):
@@ -38,9 +39,15 @@ async def test_the_status_fits_a_terminal_and_lists_the_last_moves(
     async with new_executor("e1") as executor:
         await until(lambda: len(executor.running()) == 30)
         async with new_executor("e2"):
-            settings = ("mode=dry_run", "interval_s=0.1", "max_in_flight_per_executor=20")
+            settings = (
+                "mode=dry_run",
+                "interval_s=0.1",
+                "move_budget_ratio=1",
+                "budget_window_s=0.1",
+                "max_in_flight_per_executor=20",
+            )
             options = " ".join(f"--set balancer.{setting}" for setting in settings)
-            await shardctl(f"namespace update {namespace} {options} --set heartbeat_interval_s=0.1")
+            await shardctl(f"namespace update {namespace} {options}")
             await until(has_moves)
             status, wide = (
                 await shardctl("balance status"),
