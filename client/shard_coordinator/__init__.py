@@ -11,6 +11,7 @@
 See also the `blocking`, `errors`, `fencing` and `testing` modules.
 """
 
+from shard_coordinator._support.loggers import link_loggers as _link_loggers
 from shard_coordinator.command.runner import run_command
 from shard_coordinator.connection import Access
 from shard_coordinator.errors import (
@@ -91,3 +92,5 @@ __all__ = [
     "run_command",
     "shard_for",
 ]
+
+_link_loggers()

@@ -330,7 +330,7 @@ class Block(Use):
                 task.get_loop().call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
-        if self.scope is None or self.scope.task.done():
+        if self.scope is None or self.scope.has_returned:
             self.cancel_task()
         elif self._task is not None and not self.scope.is_cancelled:
             # The shard's task gets one cancellation, and passes it on to the tasks that it awaits.

@@ -224,7 +224,7 @@ class Shard:
             activity.close_if_no_work()
         with block:
             # A pause does not apply, because a request that was admitted may be starting a job.
-            has_run_ended = block.scope is not None and block.scope.task.done()
+            has_run_ended = block.scope is not None and block.scope.has_returned
             if not (activity.is_stopping or has_run_ended) and self._is_owned():
                 if (notify := on_job.get()) is not None:
                     notify(self, block)

@@ -9,12 +9,15 @@ import contextlib
 import contextvars
 import logging
 from collections.abc import Callable
+from types import FrameType
 from typing import Any, Final
 
 _log: Final = logging.getLogger("client.bodies")
 
 OWN_END_S: Final = 5.0  # how long code that has seen the stop may take to end by itself
 _POLL_S: Final = 0.05
+# The functions whose caller awaits the tasks that they create.
+_AWAITING_CODE: Final = (asyncio.gather.__code__, asyncio.TaskGroup.create_task.__code__)
 
 current_scope: Final = contextvars.ContextVar["TaskScope | None"]("task_scope", default=None)
 """The scope of the running code. The tasks and threads that it starts inherit it."""
@@ -24,6 +27,7 @@ class TaskScope:
     """One run of an async `@executor.task` function, and the tasks that it has started."""
 
     task: asyncio.Task[Any]
+    frame: FrameType | None = None  # of the function
 
     def __init__(
         self,
@@ -35,13 +39,63 @@ class TaskScope:
     ) -> None:
         self.owner: Final = owner  # the shard's `Activity`
         self.is_cancelled = False
+        self.has_returned = False  # the function has ended, and `task` only awaits the children
         self._key: Final = key
         self._has_work: Final = has_work
         self._lease_left_s: Final = lease_left_s
         self._loop: Final = asyncio.get_running_loop()
         self._ending: Final[set[asyncio.Task[Any]]] = set()  # those that have seen the stop
+        self._refused: Final[set[asyncio.Task[Any]]] = set()  # children that `refuse_work` ended
+        self._children: Final[set[asyncio.Task[Any]]] = set()
         self._ended_at: float | None = None  # the first call of `end`
         self._timer: asyncio.TimerHandle | None = None
+
+    def note_new_task(self, task: asyncio.Task[Any], factory_frame: FrameType | None) -> None:
+        """Make a new task a child if it is part of the shard's work, so that it ends with the run.
+
+        That excludes what other functions start with `create_task`, such as a connection pool's
+        tasks, which all shards may share.
+        """
+        parent = _current_task()
+        if parent is None or not (parent is self.task or parent in self._children):
+            return
+        frame = None if factory_frame is None else factory_frame.f_back
+        while frame is not None and frame.f_globals.get("__name__", "").startswith("asyncio."):
+            if frame.f_code is asyncio.shield.__code__:
+                return
+            if frame.f_code in _AWAITING_CODE:
+                break
+            frame = frame.f_back
+        else:
+            own_frames = (self.frame, getattr(parent.get_coro(), "cr_frame", None))
+            if frame is None or frame not in own_frames:
+                return
+        self._children.add(task)
+        task.add_done_callback(self._children.discard)
+
+    async def end_children(self, *, waits_for_work: bool) -> Exception | None:
+        """Cancel the children that the function has left running. Return an error of theirs.
+
+        `asyncio.gather` leaves children behind if one fails, and does not await their clean-up.
+        """
+        self.has_returned, self.frame = True, None
+        error, cancelled = None, set(self._refused)
+        while children := {child for child in self._children if not child.done()}:
+            if not (waits_for_work and self._has_work()):
+                for child in children - cancelled:
+                    if not child.cancelling():
+                        child.cancel()
+                cancelled |= children
+            try:
+                done, _ = await asyncio.wait(children, timeout=_POLL_S)
+            except asyncio.CancelledError:
+                for child in children:
+                    child.cancel()
+                raise
+            for child in done:
+                if not child.cancelled() and isinstance(child.exception(), Exception):
+                    error = child.exception()
+        return error if isinstance(error, Exception) else None
 
     def note_stop_seen(self) -> None:
         """Note that the current task knows of the stop, so it may be cleaning up from now on."""
@@ -77,6 +131,7 @@ class TaskScope:
                 return
             self.is_cancelled = True
         else:
+            self._refused.add(task)
             self.note_stop_seen()
             self.end()
         raise asyncio.CancelledError
@@ -95,15 +150,17 @@ class TaskScope:
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._ending.discard(task)
+        self._refused.discard(task)
         self._review()
 
     def _review(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self._ended_at is None or self.is_cancelled or self.task.done():
+        if self._ended_at is None or self.is_cancelled or self.has_returned:
             return
-        is_in_time = self._loop.time() < self._ended_at + OWN_END_S and self._lease_left_s() > 0
-        if self._has_work() or (self._ending and is_in_time):
+        is_in_time = self._loop.time() < self._ended_at + OWN_END_S
+        is_cleaning_up = self._refused or (self._ending and is_in_time)
+        if self._has_work() or (is_cleaning_up and self._lease_left_s() > 0):
             self._timer = self._loop.call_later(_POLL_S, self._review)
             return
         if self._ending:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.task_scope import current_scope
 
 T = TypeVar("T")
 
@@ -85,9 +86,7 @@ class ThreadCpu:
         the thread's CPU clock. All of the shard's steps are then measured on that clock, until
         `take`.
         """
-        loop = asyncio.get_running_loop()
-        if type(factory := loop.get_task_factory()) is not _TaskFactory:
-            loop.set_task_factory(_TaskFactory(_create_task, factory))
+        install_task_factory()
         thread, account = _current.thread, (self, name)
         step: Callable[[Any], Any] = inner.send
         value: Any = None
@@ -190,6 +189,13 @@ class Measured(Coroutine[Any, Any, T], Generator[Any, Any, T]):
         return getattr(self._inner, attribute)  # task reprs and stack dumps read `cr_frame`
 
 
+def install_task_factory() -> None:
+    """Let new tasks on this loop inherit the account and the `TaskScope` of their creator."""
+    loop = asyncio.get_running_loop()
+    if type(factory := loop.get_task_factory()) is not _TaskFactory:
+        loop.set_task_factory(_TaskFactory(_create_task, factory))
+
+
 class _TaskFactory(functools.partial[Any]):
     """A loop's previous task factory, wrapped by `_create_task`."""
 
@@ -201,5 +207,9 @@ def _create_task(
     if account is not None and isinstance(work, Coroutine) and not isinstance(work, Measured):
         work = Measured(*account, work)
     if previous is None:
-        return asyncio.Task(work, loop=loop, **options)
-    return previous(loop, work, **options)
+        task = asyncio.Task(work, loop=loop, **options)
+    else:
+        task = previous(loop, work, **options)
+    if (scope := current_scope.get()) is not None:
+        scope.note_new_task(task, inspect.currentframe())
+    return task

@@ -8,15 +8,13 @@ does not predict a tenant's cost, so a `LoadRecorder` measures it.
 """
 
 import asyncio
-import contextlib
 import hashlib
 import math
 import time
-from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Final
 
-from shard_coordinator import Executor, LoadRecorder, Operator, Router, Shard, ShardCoordinatorError
+from shard_coordinator import Executor, LoadRecorder, Operator, Shard
 from shard_coordinator.examples.frontend import Arguments, main, until_signalled
 
 NAMESPACE: Final = "tenants"
@@ -31,42 +29,31 @@ class TenantJobs:
 
     def __init__(self, folder: Path) -> None:
         self._folder: Final = folder
-        self.recorder: Final = LoadRecorder()
         self._waiting: Final[dict[str, int]] = {}
 
-    async def run_tenant(self, shard: Shard) -> AsyncGenerator[None, None]:
-        """Process a tenant's jobs while this process owns it."""
-        async with asyncio.TaskGroup() as tasks:
-            work = tasks.create_task(self.recorder.measure(shard, self._process_jobs(shard)))
-            yield
-            work.cancel()
-        self._waiting.pop(shard.key, None)
+    def tenants(self) -> list[str]:
+        """Return the names of the tenants' folders. The executor keeps a shard for each."""
+        return [inbox.name for inbox in self._folder.iterdir() if inbox.is_dir()]
 
-    async def _process_jobs(self, shard: Shard) -> None:
+    async def run_tenant(self, shard: Shard) -> None:
+        """Process a tenant's jobs until the executor cancels this task."""
         inbox = self._folder / shard.key
-        while True:
-            jobs = sorted(inbox.glob("*.job"))
-            for done, job in enumerate(jobs):
-                self._waiting[shard.key] = len(jobs) - done
-                await _work(float(job.read_text()) / 1000)
-                if not shard.may_act():
-                    return  # the next owner will repeat the job
-                job.rename(job.with_suffix(".done"))
-            self._waiting[shard.key] = 0
-            await asyncio.sleep(SCAN_INTERVAL_S)
+        try:
+            while True:
+                jobs = sorted(inbox.glob("*.job"))
+                for done, job in enumerate(jobs):
+                    self._waiting[shard.key] = len(jobs) - done
+                    with shard.in_use():  # a move waits for the job
+                        await _work(float(job.read_text()) / 1000)
+                        job.rename(job.with_suffix(".done"))
+                self._waiting[shard.key] = 0
+                await asyncio.sleep(SCAN_INTERVAL_S)
+        finally:
+            self._waiting.pop(shard.key, None)
 
     def backlog(self) -> int:
         """Return the number of queued jobs, which grows when the process is overloaded."""
         return sum(self._waiting.values())
-
-    async def discover_tenants(self, router: Router) -> None:
-        """Look up each new tenant folder, which creates its shard. Runs until cancelled."""
-        while True:
-            for inbox in self._folder.iterdir():
-                if inbox.is_dir() and router.owner(inbox.name) is None:
-                    with contextlib.suppress(ShardCoordinatorError):  # retried in the next scan
-                        await router.lookup(inbox.name)
-            await asyncio.sleep(SCAN_INTERVAL_S)
 
     async def run(self, options: Arguments) -> None:
         """Run until SIGTERM or SIGINT."""
@@ -76,17 +63,13 @@ class TenantJobs:
             options.endpoints,
             namespace=NAMESPACE,
             name=options.name,
-            recorder=self.recorder,
-            capacity=1.0,  # one core
+            keys=self.tenants,
+            recorder=LoadRecorder(),
             backlog=self.backlog,
         )
-        executor.shard(self.run_tenant)
-        async with executor, Router(options.endpoints, namespace=NAMESPACE) as router:
-            discovery = asyncio.create_task(self.discover_tenants(router))
-            try:
-                await until_signalled(executor, "-")
-            finally:
-                discovery.cancel()
+        executor.task(self.run_tenant)
+        async with executor:
+            await until_signalled(executor, "-")
 
 
 async def _work(seconds: float) -> None:

@@ -214,8 +214,8 @@ class Executor:
             self._router = Router(
                 endpoints, namespace=namespace, transport=transport, rng=rng, clock=clock, **access
             )
-            started = self._components.runner.started
-            self._key_list = KeyList(keys, self._router, started, is_complete=True)
+            shards = self._components.runner.granted
+            self._key_list = KeyList(keys, self._router, shards, is_complete=True)
         self._on_lease: Final = _require_sync(on_lease)
         self._tasks: list[asyncio.Task[None]] = []
         self._has_failed, self._has_left = asyncio.Event(), asyncio.Event()

@@ -82,6 +82,10 @@ class KeyList:
         self._threads: Final = threading.Semaphore(_THREADS_MAX)
         self._problems: Final[dict[str, tuple[str, float]]] = {}  # by kind: text, time logged
 
+    def __contains__(self, key: object) -> bool:
+        """Whether the last list that was read has the key."""
+        return key in self._listed
+
     @property
     def problem(self) -> str:
         """Why the shards do not follow the list at the moment, or nothing."""

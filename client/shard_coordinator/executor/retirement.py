@@ -97,7 +97,8 @@ class RetirementReporter:
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""
         activity = shard.activity
-        if activity.finished_at is None or not self._runner.is_started(shard):
+        is_removed = activity.was_unlisted and shard.may_act()  # its start may never return
+        if activity.finished_at is None or not (is_removed or self._runner.is_started(shard)):
             return False
         grace_s = FINISH_GRACE_S if activity.awaited_requests() else 0.0
         return self._clock() >= activity.finished_at + grace_s

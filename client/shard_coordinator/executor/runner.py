@@ -287,6 +287,10 @@ class ShardRunner:
             s.handle for s in self._shards.values() if s.handle and s.is_started and s.is_granted
         ]
 
+    def granted(self) -> list[Shard]:
+        """Like `started`, but with the shards whose start is in progress."""
+        return [s.handle for s in self._shards.values() if s.handle and s.is_granted]
+
     def stopping(self, *, is_leaving: bool) -> list[str]:
         """Return the keys for a heartbeat's `stopping`, in the order in which they stop."""
         others = self.started() if is_leaving else ()

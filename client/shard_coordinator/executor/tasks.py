@@ -11,6 +11,7 @@ from typing import Any, Final
 from shard_coordinator._support import pacing
 from shard_coordinator._support.callbacks import CallbackThread, is_async
 from shard_coordinator._support.task_scope import TaskScope, current_scope
+from shard_coordinator._support.thread_cpu import install_task_factory
 from shard_coordinator.activity import Block
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.restarts import should_run
@@ -98,6 +99,7 @@ class TaskRun:
 
     async def _run(self) -> None:
         shard = self._shard
+        await asyncio.sleep(0)  # an eager task factory would run this before `task` is set
         try:
             if shard.may_act():
                 await self._call()
@@ -108,15 +110,23 @@ class TaskRun:
         finally:
             current_scope.set(None)
             self._was_stop_near = shard.is_finished or not should_run(shard)
-            for use in shard.activity.requests():
-                if isinstance(use, Block) and use.scope is self._scope:
-                    use.cancel_task()  # of a task that the call has left behind
+            await self._end_remaining_work()
+
+    async def _end_remaining_work(self) -> None:
+        error = await self._scope.end_children(waits_for_work=self._was_stop_near)
+        if error is not None and self._error is None:
+            self._error = _without_refusals(error)
+        for use in self._shard.activity.requests():
+            if isinstance(use, Block) and use.scope is self._scope:
+                use.cancel_task()  # a task that is no child, but works on the shard
 
     async def _call(self) -> None:
         is_plain = not is_async(self._function)
         result = await self._call_in_thread() if is_plain else self._function(self._shard)
         if isinstance(result, Coroutine):  # also from a lambda, or from a decorator's wrapper
+            install_task_factory()
             current_scope.set(self._scope)
+            self._scope.frame = getattr(result, "cr_frame", None)
             if self._recorder is not None:
                 result = self._recorder.measure(self._shard, result)
             await pacing.paced(result)

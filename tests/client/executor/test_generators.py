@@ -8,6 +8,7 @@ an executor in a `LocalCluster`. The others call the adapter `GeneratorCallbacks
 import asyncio
 import contextlib
 import contextvars
+import functools
 import itertools
 import sqlite3
 import threading
@@ -237,3 +238,53 @@ async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(ca
     # The other stops moved to another thread, with a warning. Only the hung shard is unsaved.
     assert "stop_changes_thread" in caplog.text
     assert "shards_not_saved executor=a keys=['0']" in caplog.text
+
+
+async def in_a_task_group(work, _shard):
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(work())
+        yield
+        task.cancel()
+
+
+async def in_a_bare_task(work, _shard):
+    task = asyncio.create_task(work())
+    yield
+    task.cancel()
+
+
+class FailsOnce:
+    def __init__(self):
+        self.calls = 0
+
+    async def __call__(self):
+        self.calls += 1
+        await asyncio.sleep(1 if self.calls == 1 else 1000)
+        raise ConnectionResetError
+
+
+@pytest.mark.parametrize("generate", [in_a_task_group, in_a_bare_task])
+async def test_a_generator_whose_work_fails_is_logged_and_restarted(generate, caplog):
+    work = FailsOnce()
+    run = functools.partial(generate, work)
+
+    async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run) as a:
+        await cluster.until(lambda: "ConnectionResetError" in caplog.text)
+        assert a.owned("0") is None  # its state is gone
+        await cluster.until(lambda: work.calls == 2)
+        assert a.owned("0") is not None
+
+
+async def test_the_failure_of_a_bare_task_does_not_restart_a_shard_that_serves(caplog):
+    work = FailsOnce()
+
+    async def run(_shard):
+        warm_up = asyncio.create_task(work())
+        yield
+        warm_up.cancel()
+
+    async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run) as a:
+        await cluster.until(lambda: a.owned("0"))
+        await cluster.advance(60)
+        assert work.calls == 1
+        assert "shard_task_failed shard=0" in caplog.text

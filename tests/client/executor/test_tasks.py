@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import threading
 
@@ -142,7 +143,11 @@ async def job_loop_in_a_group(shard, log):
         tasks.create_task(forever())
 
 
-@pytest.mark.parametrize("loop", [job_loop, job_loop_in_a_group])
+async def job_loop_in_gather(shard, log):
+    await asyncio.gather(job_loop(shard, log), forever())
+
+
+@pytest.mark.parametrize("loop", [job_loop, job_loop_in_a_group, job_loop_in_gather])
 @pytest.mark.parametrize("limit_s", [None, 1])
 async def test_a_job_ends_first_within_its_limit_and_the_clean_up_is_not_cut(loop, limit_s):
     log = []
@@ -376,7 +381,7 @@ async def test_a_poller_that_holds_its_stored_cursor_is_balanced_and_saved(kind)
         return saved.get(key, 0)
 
     async def save(_shard, key, value):
-        await asyncio.sleep(SAVE_S)
+        await asyncio.sleep(0.1)
         saved[key] = value
 
     cursors = Stored(load, save)
@@ -413,4 +418,51 @@ async def test_a_poller_that_holds_its_stored_cursor_is_balanced_and_saved(kind)
         assert await failed_stops(cluster) == []
 
 
-SAVE_S = 0.1
+async def with_gather(worker, other):
+    await asyncio.gather(worker(), other())
+
+
+async def with_create_task(worker, other):
+    task = asyncio.create_task(worker())  # noqa: F841, RUF006
+    await other()
+
+
+@pytest.mark.parametrize("combine", [with_gather, with_create_task])
+@pytest.mark.parametrize("recorder", [None, LoadRecorder])
+async def test_the_tasks_that_a_run_leaves_behind_end_before_the_next_run(combine, recorder):
+    log = []
+
+    async def worker():
+        log.append("began")
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(3)
+            log.append("saved")
+
+    async def fail_once():
+        await asyncio.sleep(1)
+        if log == ["began"]:
+            raise OSError
+        await forever()
+
+    async with LocalCluster(shard_count=1) as cluster:
+        run = functools.partial(combine, worker, fail_once)
+        async with task_executor(cluster, lambda _shard: run(), recorder=recorder and recorder()):
+            await cluster.until(lambda: log.count("began") == 2)
+        assert log == ["began", "saved"] * 2
+
+
+async def test_a_task_that_a_library_starts_for_all_shards_outlives_the_run():
+    shared = []
+
+    def connect():
+        shared.append(asyncio.create_task(forever()))
+
+    async def run(_shard):
+        connect()
+        await forever()
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run):
+        await cluster.until(lambda: shared)
+    assert shared[0].cancel()
