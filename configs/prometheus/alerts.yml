@@ -199,6 +199,13 @@ groups:
         annotations:
           summary: "A shard in {{ $labels.namespace }} has been starting for over 5 minutes."
           runbook: docs/runbook.md#shardcoordinatorstartslow
+      - alert: ShardCoordinatorExecutorWarning
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "An executor in {{ $labels.namespace }} reports a problem. `shardctl cluster check` quotes it."
+          runbook: docs/runbook.md#shardcoordinatorexecutorwarning
       - alert: ShardCoordinatorMassFailure
         expr: max by (job, cluster, namespace) (shard_coordinator_mass_failure) == 1
         labels: { severity: page }
@@ -287,7 +294,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "An executor in {{ $labels.namespace }} receives no shards after failed starts or crashes."
+          summary: "An executor in {{ $labels.namespace }} receives no shards after failed starts, failing tasks or crashes."
           runbook: docs/runbook.md#shardcoordinatorexecutorbackedoff
       - alert: ShardCoordinatorShardsWaiting
         expr: max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0

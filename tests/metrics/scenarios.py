@@ -181,6 +181,11 @@ SCENARIOS: Final = {
         constant={f'{P}hold{{namespace="orders",kind="slow_start"}}': 1},
         labels=ORDERS_LABELS,
     ),
+    "ExecutorWarning": Scenario(
+        fires_after_minutes=5,
+        constant={f'{P}hold{{namespace="orders",kind="executor_warning"}}': 1},
+        labels=ORDERS_LABELS,
+    ),
     "MassFailure": Scenario(
         fires_after_minutes=0,
         constant={f"{P}mass_failure{ORDERS_SELECTOR}": 1},

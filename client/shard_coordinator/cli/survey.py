@@ -65,7 +65,7 @@ class Survey:
                 warnings.append(f"{name} cannot write its journal: {view.storage_fault}")
             elif not view.has_quorum or view.leader is None:
                 warnings.append(f"node {name} reports no quorum")
-            warnings += [f"{name}: {fault}" for fault in view.config_faults]
+            warnings += [f"{name}: {fault}" for fault in (*view.config_faults, *view.warnings)]
         by_tokens: dict[str, list[str]] = {}
         for name, view in sorted(self.views.items()):
             if view.tokens_id is not None:

@@ -28,7 +28,11 @@ from coordinator.core.planner import BlockedReason, StopReason
 from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries import faults
 from coordinator.core.queries.pools import executors_needed, pool_statuses
-from coordinator.core.queries.shard_health import describe_failing, describe_slow_starts
+from coordinator.core.queries.shard_health import (
+    describe_failing,
+    describe_slow_starts,
+    describe_warnings,
+)
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
@@ -84,7 +88,7 @@ _REMEDIES: Final = {
     "lacks_room": "Start more executors, or accept the overload with `{proceed}`.",
     "indefinite": "If the silent executors are dead, run `{proceed}`.",
     "poison": "Fix the cause. To retry at once, run `{ctl} shard undrain KEY`.",
-    "failed_starts": "Fix the start error in the executor's log. A successful probe ends the hold.",
+    "failed_starts": "Fix the error in the executor's log. A successful probe ends the hold.",
     "crashes": "Fix the crash in the executor's log. A successful probe ends the hold.",
     "no_relief": "Add executors or split the heaviest shards: see `{ctl} balance capacity`.",
     "restoring": "If `shardctl backup restore` was interrupted, run it again."
@@ -103,6 +107,7 @@ _REMEDIES: Final = {
     "slow_start": "Find out what the start waits for: see `{ctl} shard list --health starting` and"
     " the owner's log.",
     "executors_lost": "See `{ctl} executor list` and those executors' logs.",
+    "executor_warning": "See that executor's log.",
     "stray": "Restart those executors.",
     "stop_failed": "See `{ctl} events list --kind stop_failed -o wide`, and repair those shards'"
     " data.",
@@ -147,6 +152,7 @@ class HoldKind(StrEnum):
     FAILING = "failing"
     SLOW_START = "slow_start"
     EXECUTORS_LOST = "executors_lost"
+    EXECUTOR_WARNING = "executor_warning"
     STRAY = "stray"
     STOP_FAILED = "stop_failed"
     UNASSIGNED = "unassigned"
@@ -274,6 +280,7 @@ def _faults(
     described = {
         HoldKind.FAILING: describe_failing(namespace, soft),
         HoldKind.SLOW_START: describe_slow_starts(soft, at_ms),
+        HoldKind.EXECUTOR_WARNING: describe_warnings(soft),
         HoldKind.STORE_FAILING: faults.describe_failing_stores(namespace, soft, now),
         HoldKind.UNSAVED: faults.describe_unsaved(soft),
         HoldKind.REQUESTS_FAILING: faults.describe_failing_requests(namespace, soft, now),
