@@ -114,6 +114,7 @@ class Router:
         self._writing: asyncio.Task[None] | None = None
         self._refreshed_at: float | None = None
         self._wants_snapshot = False
+        self._wants_other_node = False
 
     async def __aenter__(self) -> Self:
         if self._file is not None:
@@ -140,7 +141,7 @@ class Router:
         await self._connection.close()
 
     def owner(self, key: Key) -> Owner | None:
-        """Return the shard's owner from the local table, or None if it has no entry."""
+        """Return the shard's owner from the local table or a `lookup`, or None if it is unknown."""
         return self._table.owner(key)
 
     def owners(self) -> dict[str, Owner]:
@@ -212,7 +213,7 @@ class Router:
                 f"shard {key!r} has no owner in the routing table,"
                 f" and the lookup found none within {timeout_s:g} s"
             ) from error
-        return Owner(
+        owner = Owner(
             key=response.key,
             executor=response.executor,
             epoch=response.epoch,
@@ -222,6 +223,11 @@ class Router:
             moving_to=None if response.next is None else response.next.executor,
             moving_to_address="" if response.next is None else response.next.address,
         )
+        # Nodes can delay the update that has a new shard, and its requests must not wait for that.
+        with contextlib.suppress(ValueError):  # a response without a cursor
+            if self._table.add_looked_up(owner, Cursor.parse(response.cursor)):
+                self._changes.wake(key)
+        return owner
 
     async def _request_owner(self, key: str, deadline: float) -> OwnerAnswer:
         call = calls.owner(self._namespace, key)
@@ -253,6 +259,7 @@ class Router:
         refresh, and there is at most one per `REFRESH_EVERY_S`.
         """
         while not _has_new_target(owner := self._table.owner(key), epoch):
+            self._wants_other_node = True  # the current node may be the one that is behind
             self._expect(key_text(key))
             refresh, applied = self._start_refresh(), asyncio.ensure_future(self._applied.wait())
             try:
@@ -268,12 +275,17 @@ class Router:
 
         Callers share refreshes as in `misdirected`. After a failure, the table stays as it is.
         """
-        self._wants_snapshot = True
+        self._wants_snapshot = self._wants_other_node = True
         return asyncio.shield(self._start_refresh())
 
     def _expect(self, key: str) -> None:
-        if self._table.owner(key) is not None:  # a new key gets its owner from the lookup
+        """Fetch changes early, because a request waits for this shard."""
+        if self._table.has_entry(key):  # a new key gets its owner from the lookup
             self._move_awaited.set()
+        owner = self._table.owner(key)
+        is_polling = self._task is not None and not self._task.done()
+        if is_polling and owner is not None and owner.moving_to is None:
+            self._start_refresh()  # the shard may have ended, which nodes can report late
 
     def _start_refresh(self) -> asyncio.Task[None]:
         if self._refresh is None or self._refresh.done():
@@ -311,8 +323,9 @@ class Router:
         if self._refreshed_at is not None:
             await asyncio.sleep(max(0.0, self._refreshed_at + REFRESH_EVERY_S - now))
         self._refreshed_at = self._clock()
-        # The current node may be the one that is behind.
-        self._connection.move_on()
+        if self._wants_other_node:
+            self._wants_other_node = False
+            self._connection.move_on()
         is_whole, self._wants_snapshot = self._wants_snapshot, False
         with contextlib.suppress(errors.ShardCoordinatorError):  # keep the current table
             await self._poll(0.0, is_whole=is_whole)

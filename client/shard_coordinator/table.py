@@ -13,6 +13,7 @@ from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
 _UNKNOWN: Final = RoutedExecutor()
 # Departed executors that any table may hold, in addition to an allowance that grows with its size.
 DEPARTED_MAX: Final = 256
+LOOKED_UP_MAX: Final = 10_000  # several seconds of new keys, in case no update arrives
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +45,14 @@ class RoutingTable:
         self._moving: dict[str, str] = {}
         self._parked: set[str] = set()
         self._cache: dict[str, Owner] = {}
+        # Owners from lookups, each until the table has reached the revision beside it.
+        self._looked_up: dict[str, tuple[Owner, int]] = {}
         self._snapshot_executors = 0
         # Held while applying an update or filling the cache, so that no outdated owner is cached.
         self._lock: Final = threading.Lock()
 
     def __len__(self) -> int:
-        return len(self._owners)
+        return len(self._owners) + sum(key not in self._owners for key in list(self._looked_up))
 
     def owner(self, key: Key) -> Owner | None:
         """Return the shard's owner, or None if it is unknown or parked.
@@ -69,7 +72,25 @@ class RoutingTable:
     def owners(self) -> dict[str, Owner]:
         """Return a new dictionary of all owned shards."""
         # Copy the keys atomically, because another thread may apply an update.
-        return {key: owner for key in list(self._owners) if (owner := self.owner(key)) is not None}
+        keys = list(self._looked_up) + list(self._owners)
+        return {key: owner for key in keys if (owner := self.owner(key)) is not None}
+
+    def has_entry(self, key: str) -> bool:
+        """Whether the updates so far give the shard an owner."""
+        return key in self._owners
+
+    def add_looked_up(self, owner: Owner, cursor: Cursor) -> bool:
+        """Use a lookup's result until an update has the shard. Return whether it was added."""
+        if self._fleet is not None or len(self._looked_up) >= LOOKED_UP_MAX:
+            return False
+        if self.cursor is None or self.cursor.cluster_id != cursor.cluster_id:
+            return False
+        _, known_revision = self._looked_up.get(owner.key, (None, self.cursor.revision))
+        is_listed = owner.key in self._owners or owner.key in self._parked
+        if is_listed or cursor.revision <= known_revision:
+            return False
+        self._looked_up[owner.key] = owner, cursor.revision
+        return True
 
     def executors(self) -> Mapping[str, RoutedExecutor]:
         """Return the executors by name. Updates do not report departures, so some may have left."""
@@ -98,6 +119,11 @@ class RoutingTable:
             else:
                 self._merge(answer)
             self.cursor = cursor
+            self._looked_up = {
+                key: (owner, revision)
+                for key, (owner, revision) in self._looked_up.items()
+                if is_same_cluster and revision > cursor.revision
+            }
         return True
 
     def _replace(self, answer: RoutingAnswer) -> None:
@@ -138,6 +164,8 @@ class RoutingTable:
 
     def _build(self, key: str) -> Owner | None:
         with self._lock:
+            if key in self._looked_up:
+                return self._looked_up[key][0]
             row = self._owners.get(key)
             if self._fleet is not None and (row is None or row[0] not in self._fleet):
                 return self._fallback(key, self._fleet)

@@ -9,12 +9,17 @@ from itertools import chain
 from typing import Final
 
 from coordinator.core.state_machine import ClusterState
+from coordinator.store.router_pauses import RouterPauses
 
 Topic = tuple[str, str | None]
-"""A namespace and what to watch in it: an executor's assignments, `EVENTS`, or None for all."""
+"""A namespace and what to watch in it: an executor's name, `ROUTES`, `EVENTS`, or None for all."""
 
 EVENTS: Final = "/events"
 """The topic of a namespace's events. Executor names cannot contain a slash."""
+ROUTES: Final = "/routes"
+"""The topic of a namespace's routing table."""
+_SHARED: Final = (None, ROUTES, EVENTS)
+"""The topics that belong to no executor."""
 DELTA: Final = "/delta"
 """Follows the executor's name in the topic of a poll that accepts a delta."""
 
@@ -72,6 +77,11 @@ class Watches:
         """Callbacks waiting for a batch, with the weight of each in it."""
         self._delayed: dict[_Queue, asyncio.TimerHandle] = {}
         """Queues whose first batch is delayed by a failover."""
+        self._checked: dict[str, int] = {}
+        """For each namespace that has had a watch, its revision at the last `wake`."""
+        self._state = ClusterState()
+        """The state at the last `wake`."""
+        self.router_pauses = RouterPauses(self._wake_routers)
         self._closed = False
 
     @property
@@ -86,6 +96,7 @@ class Watches:
         """
         watch = Watch(self, topic, timeout_s)
         self._waiting.setdefault(topic, {})[watch] = seen
+        self._checked.setdefault(topic[0], -1)
         return watch
 
     def drop(self, watch: Watch) -> None:
@@ -107,9 +118,40 @@ class Watches:
 
     def wake(self, state: ClusterState) -> None:
         """Start waking the watches whose topic has changed."""
+        self._state = state
+        topics: list[Topic] = []
+        for name in list(self._checked):
+            topics += self._take_changed_topics(name)
+        self._wake_topics(topics)
+
+    def _take_changed_topics(self, name: str) -> list[Topic]:
+        """Return the namespace's topics that may have changed since the last call."""
+        namespace, checked = self._state.namespaces.get(name), self._checked[name]
+        executors = None
+        if namespace is None:
+            del self._checked[name]
+        elif namespace.revision == checked:
+            return []
+        else:
+            self._checked[name] = namespace.revision
+            executors = namespace.reassigned_since(checked)
+        if executors is None:
+            return [topic for topic in self._waiting if topic[0] == name]
+        subjects = (*_SHARED, *executors, *(executor + DELTA for executor in executors))
+        return [(name, subject) for subject in subjects]
+
+    def _wake_routers(self, name: str) -> None:
+        if name in self._state.namespaces:
+            self._wake_topics([(name, ROUTES)])
+
+    def _wake_topics(self, topics: list[Topic]) -> None:
+        state = self._state
         in_progress = self._due.keys() - self._delayed.keys()
-        for topic, waiting in list(self._waiting.items()):
-            revision = _revision(state, topic)
+        for topic in topics:
+            waiting = self._waiting.get(topic)
+            if waiting is None:
+                continue
+            revision = self._revision(topic)
             # Deleting a namespace also wakes its waiters.
             outdated = [
                 watch for watch, seen in waiting.items() if revision is None or revision > seen
@@ -133,13 +175,25 @@ class Watches:
                     FAILOVER_DELAY_MAX_S, self._wake_batch, queue
                 )
 
+    def _revision(self, topic: Topic) -> int | None:
+        namespace = self._state.namespaces.get(topic[0])
+        if namespace is None:
+            return None
+        if topic[1] is None:
+            return namespace.revision
+        if topic[1] == ROUTES:
+            return self.router_pauses.due_revision(namespace)
+        if topic[1] == EVENTS:
+            return namespace.events.last_revision
+        return namespace.assignments_revision(topic[1].removesuffix(DELTA))
+
     def defer(self, topic: Topic, resume: Callable[[], None]) -> bool:
         """Queue `resume` behind routers that are yet to be woken. Returns False if there are none.
 
         A woken router polls again at once. Serving that poll first doubled the delay for the last
         of 8,000 routers.
         """
-        due = self._due.get(_queue(topic)) if topic[1] is None else None
+        due = self._due.get(_queue(topic)) if topic[1] == ROUTES else None
         if not due:
             return False
         due[resume] = 1
@@ -170,13 +224,13 @@ class Watches:
 
 
 def _queue(topic: Topic) -> _Queue:
-    return topic[0], topic[1] not in (None, EVENTS)
+    return topic[0], topic[1] not in _SHARED
 
 
 def _size(state: ClusterState, topic: Topic, seen: int) -> int:
     """Return a waiter's weight in a batch: 1 for a router, the response size for an executor."""
     namespace = state.namespaces.get(topic[0])
-    if topic[1] is None or topic[1] == EVENTS:
+    if topic[1] is None or topic[1] in _SHARED:
         return 1
     if namespace is None:
         return RESPONSE_SHARDS
@@ -184,14 +238,3 @@ def _size(state: ClusterState, topic: Topic, seen: int) -> int:
     changes = None if executor == topic[1] else namespace.assignment_log.since(executor, seen)
     shards = len(namespace.owned(executor)) if changes is None else sum(map(len, changes))
     return RESPONSE_SHARDS + shards
-
-
-def _revision(state: ClusterState, topic: Topic) -> int | None:
-    namespace = state.namespaces.get(topic[0])
-    if namespace is None:
-        return None
-    if topic[1] is None:
-        return namespace.revision
-    if topic[1] == EVENTS:
-        return namespace.events.last_revision
-    return namespace.assignments_revision(topic[1].removesuffix(DELTA))

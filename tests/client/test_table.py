@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
+from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import Owner, RoutingTable
 
 E1 = RoutedExecutor("10.0.0.1:1", "h1", "z1")
@@ -193,3 +193,28 @@ def test_owners_can_be_listed_while_another_thread_updates_them():
         sys.setswitchinterval(switch_interval_s)
         writer.join()
     assert len(table) == 200 + len(range(2, 400))
+
+
+def test_a_looked_up_owner_counts_until_the_table_has_reached_its_revision():
+    table, owner = RoutingTable(), Owner("new", "e2", 9)
+    assert not table.add_looked_up(owner, Cursor("c1", 8))  # before the first table
+    table.apply(snapshot(5))
+    assert not table.add_looked_up(owner, Cursor("c1", 5))  # the table knows better
+    assert not table.add_looked_up(owner, Cursor("c2", 8))
+    assert table.add_looked_up(owner, Cursor("c1", 8))
+    assert not table.add_looked_up(Owner("new", "e1", 3), Cursor("c1", 7))  # a late response
+    table.apply(delta(7, owners={"new": ("e1", 3)}))
+    assert (table.owner("new"), len(table)) == (owner, 1)
+    table.apply(delta(9, removed=["new"]))
+    assert table.owner("new") is None
+
+
+def test_looked_up_owners_are_bounded_and_end_with_their_cluster(monkeypatch):
+    monkeypatch.setattr("shard_coordinator.table.LOOKED_UP_MAX", 2)
+    table = RoutingTable()
+    table.apply(snapshot(5))
+    for key in "abc":
+        table.add_looked_up(Owner(key, "e1", 9), Cursor("c1", 8))
+    assert table.owners().keys() == {"a", "b"}
+    table.apply(snapshot(1, cluster_id="c2"))
+    assert table.owners() == {}

@@ -15,14 +15,25 @@ import pytest
 from coordinator.core.commands import DeleteNamespace
 from coordinator.core.rules.removal import BATCH_SHARDS
 from coordinator.core.state_machine import ClusterState
-from coordinator.store.watches import EVENTS, SHARDS_MAX, WOKEN_MAX, Topic, Watch, Watches
+from coordinator.store.codec import encode_snapshot
+from coordinator.store.watches import (
+    DELTA,
+    EVENTS,
+    ROUTES,
+    SHARDS_MAX,
+    WOKEN_MAX,
+    Topic,
+    Watch,
+    Watches,
+)
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, start_handoff, state_with
 from tests.core.command_builders import NS
+from tests.store.encoding import decode_snapshot
 
 LONG_TIMEOUT_S = 60.0
-ROUTERS: Topic = (NS, None)
-"""Routers watch the whole namespace. An executor's topic has its name in place of None."""
+ROUTERS: Topic = (NS, ROUTES)
+"""An executor's topic has its name in place of `ROUTES`."""
 
 
 def begin_watch(watches: Watches, topic: Topic, state: ClusterState) -> Watch:
@@ -154,3 +165,29 @@ async def test_executor_wakeups_wait_until_a_failover_ends_or_a_short_delay_pass
     assert await asyncio.wait_for(executor.result, LONG_TIMEOUT_S / 4)
     # No queued watch or timer is left behind.
     assert (watches._due, watches._delayed) == ({}, {})
+
+
+async def test_a_change_reads_only_the_topics_of_the_executors_that_it_affects(monkeypatch) -> None:
+    state, watches = state_with(executors=50, shards=50), Watches()
+    polls = {f"e{n}": begin_watch(watches, (NS, f"e{n}{DELTA}"), state) for n in range(1, 51)}
+    watches.wake(state)
+    read, revision_of = [], watches._revision
+    monkeypatch.setattr(watches, "_revision", lambda t: read.append(t[1]) or revision_of(t))
+    start_handoff(state, "0", target="e2")
+    watches.wake(state)
+    assert sorted(read) == [f"e1{DELTA}", f"e2{DELTA}"]
+    assert {name for name, watch in polls.items() if watch.result.done()} == {"e1", "e2"}
+    # A removed executor has no revision any more.
+    apply_ok(state, cmd.close_incarnation("e9"))
+    watches.wake(state)
+    assert polls["e9"].result.done()
+    assert not polls["e10"].result.done()
+
+
+async def test_a_state_from_a_snapshot_wakes_routers_and_executors() -> None:
+    state, watches = state_with(executors=2, shards=2), Watches()
+    polls = [begin_watch(watches, topic, state) for topic in (ROUTERS, (NS, "e1"), (NS, "e2"))]
+    watches.wake(state)
+    apply_ok(state, cmd.close_incarnation("e2"))
+    watches.wake(decode_snapshot(encode_snapshot(state.image())))
+    assert count_woken(polls) == 3

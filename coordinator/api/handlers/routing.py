@@ -26,6 +26,7 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.routing import is_routable
+from coordinator.store.watches import ROUTES
 
 OWNER_WAIT_S: Final = 2.0
 """How long a lookup waits for a shard to be assigned, which normally takes milliseconds."""
@@ -153,8 +154,14 @@ def routing(ctx: BaseContext) -> Result:
             return catch_up(cursor)
         if app.leader.restart_checks.is_ambiguous(cursor.revision) and not ctx.wait_s:
             position = CursorPosition.NEW  # a router's first poll after an error does not wait
+        if position is CursorPosition.BEHIND and ctx.wait_s:
+            pauses = app.store.watches.router_pauses
+            if cursor.revision < pauses.due_revision(namespace):
+                pauses.count_response(namespace)
+            else:
+                position = CursorPosition.CURRENT  # no route has changed, or the change can wait
         if position is CursorPosition.CURRENT:
-            return Wait((namespace.info.name, None), cursor.revision, ctx.wait_s, namespace)
+            return Wait((namespace.info.name, ROUTES), cursor.revision, ctx.wait_s, namespace)
         if position is CursorPosition.BEHIND:
             after = cursor.revision
     elif ctx.wait_s:

@@ -3,11 +3,12 @@
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Final
 
 from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.events import Event
-from coordinator.core.model.shard import Shard
+from coordinator.core.model.shard import Fate, Shard, ShardChange
 from coordinator.core.model.types import CloseCause, Executor, Namespace, Reservation
 
 RING_NAMES_MAX: Final = 65_536
@@ -48,24 +49,73 @@ class ChangeSet:
         )
 
 
-class ChangeRing:
-    """A bounded log of which shards and executors changed in each revision."""
+class RouteChange(Enum):
+    """What a commit does to the routing table."""
 
-    __slots__ = ("_changes", "_floor", "_names", "_names_max")
+    NONE = auto()
+    MINOR = auto()
+    """Shards got their first owner, or ended. A router that lacks a shard can look it up."""
+    URGENT = auto()
+    """Anything else. A router that misses it sends requests to the wrong place."""
+
+
+def classify_route_change(rows: Iterable[ShardChange]) -> RouteChange:
+    """Return what these updates of shards mean to routers."""
+    result = RouteChange.NONE
+    for _, old, new in rows:
+        if _route(old) == _route(new):
+            continue
+        is_first = old is None or old.epoch == 0
+        is_ended = new is None or new.marks.fate is Fate.RETIRED
+        if not (is_first or is_ended):
+            return RouteChange.URGENT
+        result = RouteChange.MINOR
+    return result
+
+
+def _route(shard: Shard | None) -> object:
+    """Return a value that differs if the shard's entry in the routing table does."""
+    if shard is None:
+        return None
+    fate = shard.marks.fate
+    if fate is None and shard.executor is not None:
+        return shard.executor, shard.epoch, shard.marks.target
+    return fate if fate is Fate.PARKED else None
+
+
+class ChangeRing:
+    """A bounded log of the shards and executors in each revision that changed the routes."""
+
+    __slots__ = ("_changes", "_floor", "_names", "_names_max", "revision", "urgent_revision")
 
     def __init__(self, floor: int, names_max: int = RING_NAMES_MAX) -> None:
         self._changes: deque[tuple[int, tuple[str, ...], tuple[str, ...]]] = deque()
         self._floor = floor
         self._names = 0
         self._names_max = names_max
+        self.revision = floor
+        """The last revision that changed the routes."""
+        self.urgent_revision = floor
+        """The last revision whose change was `RouteChange.URGENT`."""
 
     @property
     def floor(self) -> int:
         """The oldest revision from which a delta is available."""
         return self._floor
 
-    def add(self, revision: int, shards: Iterable[str], executors: Iterable[str]) -> None:
+    def add(
+        self,
+        revision: int,
+        shards: Iterable[str],
+        executors: Iterable[str],
+        kind: RouteChange = RouteChange.URGENT,
+    ) -> None:
         """Record a revision's changes, dropping the oldest beyond the limit."""
+        if kind is RouteChange.NONE:
+            return
+        self.revision = revision
+        if kind is RouteChange.URGENT:
+            self.urgent_revision = revision
         change = (revision, tuple(shards), tuple(executors))
         self._changes.append(change)
         self._names += len(change[1]) + len(change[2]) + 1

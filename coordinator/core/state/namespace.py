@@ -7,6 +7,7 @@ the job of the rules.
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Final, Literal
 from weakref import WeakSet
 
@@ -31,7 +32,7 @@ from coordinator.core.state.assignments import (
     build_assignments,
     changed_keys,
 )
-from coordinator.core.state.changes import ChangeRing, ChangeSet
+from coordinator.core.state.changes import ChangeRing, ChangeSet, RouteChange, classify_route_change
 from coordinator.core.state.indexes import KeyOrder, index_add, index_remove
 from coordinator.core.state.memory import ShardMemory
 from coordinator.core.state.strike_index import StrikeIndex
@@ -75,6 +76,7 @@ class NamespaceState:
         "_incoming",
         "_observers",
         "_owned",
+        "_removal_revision",
         "_reserved",
         "_with_ceiling",
         "assignment_log",
@@ -138,6 +140,9 @@ class NamespaceState:
         self._incoming: dict[str, dict[str, None]] = {}
         self._reserved: dict[str, dict[str, None]] = {}
         self._assignment_revisions: dict[str, int] = {}
+        """By executor, in the order of the revisions."""
+        self._removal_revision = revision
+        """No executor was removed after this revision."""
         self._observers: WeakSet[ShardObserver] = WeakSet()
 
     def owned(self, executor: str) -> Mapping[str, int]:
@@ -271,6 +276,16 @@ class NamespaceState:
         """
         return self._assignment_revisions.get(executor, self.revision)
 
+    def reassigned_since(self, revision: int) -> list[str] | None:
+        """Return the executors whose `assignments_revision` is above `revision`.
+
+        Returns None if these may include executors that are no longer registered.
+        """
+        if revision < self._removal_revision:
+            return None
+        newest_first = reversed(self._assignment_revisions.items())
+        return [name for name, _ in takewhile(lambda item: item[1] > revision, newest_first)]
+
     def overdue_of(self, executor: str) -> list[str]:
         """Return the sorted keys of the executor's shards whose leases are not renewed."""
         if not self.in_flight:  # this runs on every heartbeat
@@ -310,7 +325,8 @@ class NamespaceState:
             self.closed[executor, incarnation] = cause
         while len(self.closed) > CLOSED_MAX:
             del self.closed[next(iter(self.closed))]
-        affected = changed_keys(self._commit_shards(changes))
+        rows = self._commit_shards(changes)
+        affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
         changed_executors = dict.fromkeys(changes.executors)
         for target in (*changes.drains, *changes.cordons):
@@ -319,7 +335,13 @@ class NamespaceState:
         merge(self.drains, changes.drains)
         merge(self.cordons, changes.cordons)
         merge(self.reservations, changes.reservations)
-        self.ring.add(revision, changes.shards, changed_executors)
+        # Deltas omit removed executors. `info` has the lease and the claim window, which routers
+        # learn from a response's headers and status.
+        if changes.info is not None or any(name in self.executors for name in changed_executors):
+            route_change = RouteChange.URGENT
+        else:
+            route_change = classify_route_change(rows)
+        self.ring.add(revision, changes.shards, changed_executors, route_change)
         if changes.events:
             self.events.add(revision, changes.events)
         self.revision = revision
@@ -338,12 +360,14 @@ class NamespaceState:
             if record is None:
                 self.assignment_log.forget(executor)
                 self._assignment_revisions.pop(executor, None)
+                self._removal_revision = revision
             elif record.ending is not None:
                 self.ending.add(executor)
         merge(self.executors, changes.executors)
-        self._assignment_revisions.update(
-            (name, revision) for name in affected if name in self.executors
-        )
+        for name in affected:
+            if name in self.executors:
+                self._assignment_revisions.pop(name, None)  # so that it goes to the end
+                self._assignment_revisions[name] = revision
 
     def _commit_shards(self, changes: ChangeSet) -> list[ShardChange]:
         """Write shards. Each index gets all changes at once, which saves many calls per shard."""

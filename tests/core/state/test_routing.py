@@ -12,7 +12,7 @@ h1.
 import pytest
 
 from coordinator.core.model.types import NamespaceKind, TargetKind
-from coordinator.core.state.changes import ChangeRing
+from coordinator.core.state.changes import ChangeRing, RouteChange
 from coordinator.core.state.routing import changes_after, is_routable, snapshot_slices
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -166,3 +166,34 @@ def test_one_change_larger_than_the_ring_leaves_it_empty_and_consistent() -> Non
     assert ring.since(1) == ([], [])
     ring.add(2, shards=["e"], executors=[])
     assert ring.since(1) == (["e"], [])
+
+
+def test_first_owners_and_ends_are_minor_changes_and_a_declaration_is_none():
+    state = state_with(executors=2, shards=1, kind=NamespaceKind.OPEN)
+    namespace = namespace_of(state)
+
+    def change_by(command):
+        apply_ok(state, command)
+        ring = namespace.ring
+        if ring.urgent_revision == namespace.revision:
+            return RouteChange.URGENT
+        return RouteChange.MINOR if ring.revision == namespace.revision else RouteChange.NONE
+
+    assert change_by(cmd.declare_shards("new", "ends")) is RouteChange.NONE
+    assert change_by(cmd.assign_shards(("new", "e1"), ("ends", "e1"))) is RouteChange.MINOR
+    assert change_by(cmd.pin("new", "e1")) is RouteChange.NONE
+    assert change_by(cmd.retire("ends")) is RouteChange.MINOR
+    assert change_by(cmd.move_shard("0", "e2")) is RouteChange.URGENT
+    assert change_by(cmd.cordon("e2")) is RouteChange.URGENT
+    assert change_by(cmd.park("new")) is RouteChange.URGENT
+
+
+def test_reassigned_executors_are_known_back_to_the_last_removal():
+    state = state_with(executors=3, shards=3)
+    namespace = namespace_of(state)
+    revision = namespace.revision
+    start_handoff(state, "0", target="e2")
+    assert sorted(namespace.reassigned_since(revision)) == ["e1", "e2"]
+    apply_ok(state, cmd.close_incarnation("e3"))
+    assert namespace.reassigned_since(revision) is None
+    assert namespace.reassigned_since(namespace.revision) == []
