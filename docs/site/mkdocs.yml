@@ -67,6 +67,7 @@ nav:
       - docs/recipes.md
       - docs/queue-consumer.md
       - docs/client.md
+      - docs/commands.md
       - docs/fencing.md
       - docs/curl-tour.md
       - docs/protocol.md

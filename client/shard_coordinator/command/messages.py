@@ -5,6 +5,7 @@ import socket
 
 # From the executor. Times are those of `system_now_s`.
 KILL_AT = "kill_at"  # replaces the previous deadline
+TIMER_AT = "timer_at"  # when the kernel steps in, in case the supervisor is frozen
 TERMINATE = "terminate"
 # From the supervisor.
 STARTED = "started"  # with the ID of the process group

@@ -28,8 +28,8 @@ _log: Final = logging.getLogger("client.command")
 STOP_TIMEOUT_S: Final = 10.0
 _LAUNCHER: Final = Path(__file__).with_name("launch.py")
 # Commands are killed this fraction of the lease before it ends. Stops begin at 10 %.
-_KILL_MARGIN_RATIO: Final = 0.02
-_KILL_MARGIN_MAX_S: Final = 0.2
+_KILL_MARGIN_RATIO: Final = 0.04
+_KILL_MARGIN_MAX_S: Final = 0.4
 # The deadline is sent more often as it nears, so that a late renewal still reaches the supervisor.
 _CHECK_INTERVAL_MIN_S: Final = 0.01
 _CHECK_INTERVAL_MAX_S: Final = 0.25
@@ -58,7 +58,7 @@ async def run_command(
     stop_timeout_s: float = STOP_TIMEOUT_S,
     **options: Unpack[ProcessOptions],
 ) -> None:
-    """Run a program until it exits, the shard stops, or this call is cancelled.
+    """Run a program, and return if it exits with status 0. A stop or a cancellation ends it.
 
         @executor.task
         async def transcode(shard):
@@ -78,7 +78,7 @@ async def run_command(
     Raises:
         subprocess.CalledProcessError: The command failed without being asked to stop.
         subprocess.TimeoutExpired: It was asked to stop, and had to be killed.
-        LeaseLost: The shard is not owned, or the lease ran out while this process was frozen.
+        LeaseLost: The shard stopped or lost its lease, and this call was not cancelled.
         OSError: The program could not be started.
 
     """
@@ -88,29 +88,33 @@ async def run_command(
         raise ValueError(f"stop_timeout_s must be more than 0 seconds, got {stop_timeout_s!r}")
     if subprocess.PIPE in (options.get("stdout"), options.get("stderr")):
         raise ValueError("nothing would read subprocess.PIPE: pass an open file instead")
-    shard.require_owned()
     arguments = [os.fspath(argument) for argument in command]
     while True:
         # One per turn of the event loop, or hundreds of starts would delay the heartbeats.
         async with _spawn_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
             await asyncio.sleep(0)
-            if not shard.may_act():
-                return
+            if not _is_owned(shard):
+                raise LeaseLost(f"{shard!r} is not owned: its lease expired or it was released")
             run = _Run(shard, arguments, stop_timeout_s, options)
         await run.wait()
         if not run.was_stopped:
             return
 
 
-def _time_left_s(shard: Shard) -> float:
-    """Return how long the shard's command may run if this process does nothing more."""
+def _is_owned(shard: Shard) -> bool:
+    # A task that has seen a false `may_act` would get its cancellation late.
+    return shard._is_owned()  # noqa: SLF001 - part of the kit
+
+
+def _lease_left_and_margin_s(shard: Shard) -> tuple[float, float]:
+    """Return how long the shard is safe without a renewal, and how much earlier to kill."""
     state, now = shard._state, shard._clock()  # noqa: SLF001 - part of the kit
     lease = state.lease
     ends_at = lease.act_until
     if lease.state(now) is LeaseState.CONTINUED:
         ends_at = now + lease.ttl_s  # a frozen executor would not notice that the nodes are back
-    left_s = min(ends_at, state.ends_at) - now
-    return max(0.0, left_s - min(lease.ttl_s * _KILL_MARGIN_RATIO, _KILL_MARGIN_MAX_S))
+    margin_s = min(lease.ttl_s * _KILL_MARGIN_RATIO, _KILL_MARGIN_MAX_S)
+    return min(ends_at, state.ends_at) - now, margin_s
 
 
 class _Run:
@@ -125,7 +129,7 @@ class _Run:
         self._stop_timeout_s: Final = stop_timeout_s
         self._reported: dict[str, float] = {}  # the supervisor's latest messages
         self._cpu_s = 0.0
-        self._kill_at = -math.inf
+        self._kill_at = self._timer_at = -math.inf
         self._terminated_at = math.inf  # when the processes got SIGTERM
         self.was_stopped = False  # asked to stop before it exited by itself
         self._is_abandoned = False  # cancelled twice, so the command gets no more time
@@ -139,7 +143,7 @@ class _Run:
             other_ends.callback(os.close, reader)
             close_in_children(self, (connection.fileno(), other.fileno(), reader, writer))
             self._channel: Final = Channel(connection)
-            self._send_deadline()
+            self._send_deadlines()
             self._supervisor: Final = self._spawn((other.fileno(), reader, writer), options)
             self._own_ends: Final = own_ends.pop_all()
 
@@ -209,12 +213,12 @@ class _Run:
         if has_exited:
             return messages.ENDED in self._reported or self._kill_group()
         shard = self._shard
-        if messages.EXITED in self._reported or not shard.may_act():
+        if messages.EXITED in self._reported or not _is_owned(shard):
             self._stop()
-        elif shard.epoch != self._epoch and not shard.is_wanted_elsewhere and not self.was_stopped:
+        elif shard.epoch != self._epoch and not shard.activity.is_wanted and not self.was_stopped:
             _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)
             self._stop()
-        self._send_deadline()
+        self._send_deadlines()
         if system_now_s() > self._kill_at + _SUPERVISOR_PATIENCE_S:
             self._supervisor.kill()
         return False
@@ -231,14 +235,21 @@ class _Run:
             self.was_stopped = messages.EXITED not in self._reported
             self._channel.send(messages.TERMINATE)
 
-    def _send_deadline(self) -> None:
-        now = system_now_s()  # first, so that a pause here cannot make the deadline later
-        left_s = 0.0 if self._is_abandoned else _time_left_s(self._shard)
-        kill_at = min(now + left_s, self._terminated_at + self._stop_timeout_s)
+    def _send_deadlines(self) -> None:
+        now = system_now_s()  # first, so that a pause here cannot make a deadline later
+        left_s, margin_s = _lease_left_and_margin_s(self._shard)
+        lease_kill_at = now + max(0.0, left_s - margin_s)
+        kill_at = min(lease_kill_at, self._terminated_at + self._stop_timeout_s)
+        if self._is_abandoned:
+            kill_at = now
         if max(kill_at, self._kill_at) <= now and self._kill_at > -math.inf:
             return  # the supervisor's patience counts from the first deadline that has passed
-        if abs(kill_at - self._kill_at) > _DEADLINE_PRECISION_S:
-            self._kill_at = kill_at
+        # The supervisor gets the first try, because it also finds processes outside the group.
+        timer_at = lease_kill_at + margin_s / 2
+        change_s = max(abs(kill_at - self._kill_at), abs(timer_at - self._timer_at))
+        if change_s > _DEADLINE_PRECISION_S:
+            self._kill_at, self._timer_at = kill_at, timer_at
+            self._channel.send(messages.TIMER_AT, timer_at)
             self._channel.send(messages.KILL_AT, kill_at)
 
     def _kill_group(self) -> bool:

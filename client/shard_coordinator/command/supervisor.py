@@ -20,9 +20,6 @@ from shard_coordinator.command.messages import Channel
 _CHECK_INTERVAL_S = 0.5
 _CPU_INTERVAL_S = 0.4  # a little shorter, so that each idle check measures
 _KILL_INTERVAL_S = 0.02
-# The kernel's timer fires this long after the deadline. The supervisor gets the first try, because
-# it also finds the processes that have left the group.
-_TIMER_DELAY_S = 0.1
 # Meant for the executor or the command, as when systemd signals a whole control group.
 _IGNORED = (
     signal.SIGHUP,
@@ -47,7 +44,7 @@ class Supervisor:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._timer = kernel.KillTimer()
-        self._kill_at = 0.0
+        self._kill_at = self._timer_at = 0.0
         self._must_terminate = False
         self._group = 0  # also the ID of the command's first process
         self._has_exited = False  # that process
@@ -115,8 +112,9 @@ class Supervisor:
         received = self._channel.receive()
         self._kill_at = received.get(messages.KILL_AT, self._kill_at)
         self._must_terminate |= messages.TERMINATE in received
-        if (left_s := self._time_left_s()) > 0.0:
-            self._timer.set(left_s + _TIMER_DELAY_S)
+        self._timer_at = received.get(messages.TIMER_AT, self._timer_at)
+        if (delay_s := self._timer_at - system_now_s()) > 0.0:
+            self._timer.set(delay_s)
 
     def _time_left_s(self) -> float:
         # A dead executor's shards can be granted at once, for example with `lock_dir`.

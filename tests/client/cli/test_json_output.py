@@ -92,6 +92,7 @@ def test_the_list_of_read_commands_is_complete():
         "pool show",
         "shard export",
         "shard lookup",
+        "run",
         "status",
         "cluster check",
         "dashboard",

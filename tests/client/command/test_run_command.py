@@ -7,11 +7,12 @@ import os
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from shard_coordinator import LeaseLost
+from shard_coordinator import Executor, LeaseLost, blocking
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.command.runner import run_command
 from tests.client.command import holder
@@ -119,7 +120,7 @@ async def test_a_stop_waits_for_the_commands_own_clean_up(is_cancelled):
     else:
         state.is_granted = False
     await asyncio.wait([task])
-    assert task.cancelled() if is_cancelled else task.result() is None
+    assert task.cancelled() if is_cancelled else isinstance(task.exception(), LeaseLost)
     assert words("saved") == ["done"]
     assert not alive([supervisor, *pids])
 
@@ -247,8 +248,8 @@ WORKS = "trap '' TERM; timeout 100 sh -c 'while sleep 0.02; do date +%s.%N >> wo
         (KILL, KILL, 600, "no"),
         (KILL, STOP, 600, "no"),
         (STOP, KILL, 600, "no"),
-        (STOP, None, 4, "no"),
-        (STOP, STOP, 4, "no"),
+        (STOP, None, 10, "no"),
+        (STOP, STOP, 10, "no"),
     ],
 )
 async def test_the_command_ends_before_the_lease(to_executor, to_supervisor, lease_s, forks):
@@ -259,9 +260,7 @@ async def test_the_command_ends_before_the_lease(to_executor, to_supervisor, lea
     fcntl.flock(lock, fcntl.LOCK_EX)
     with Path("leases").open("w") as leases:  # noqa: ASYNC230
         arguments = [holder.__file__, str(lease_s), forks, "sh", "-c", script]
-        executor = await asyncio.create_subprocess_exec(
-            sys.executable, *arguments, stdout=leases
-        )
+        executor = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdout=leases)
     try:
         supervisor, pids = await started()
         await until(lambda: words("work") and words("leases"))
@@ -278,3 +277,18 @@ async def test_the_command_ends_before_the_lease(to_executor, to_supervisor, lea
         await executor.wait()
     if to_supervisor == STOP and alive([supervisor]):
         os.kill(supervisor, KILL)
+
+
+@pytest.mark.asyncio(loop_scope="session")
+@pytest.mark.parametrize("is_in_thread", [False, True])
+async def test_a_tasks_command_ends_with_its_shard(cluster, operator, namespace, is_in_thread):
+    command = ["sh", "-c", SLEEPS]
+    executor = Executor(cluster.endpoints, namespace=namespace, name="a")
+    executor.task(partial(blocking.run_command if is_in_thread else run_command, command=command))
+    async with executor:
+        await operator.declare_shards(namespace, ["acme"])
+        _, pids = await started()
+        await operator.retire_shard(namespace, "acme")
+        await until(lambda: not executor.running())
+        assert not alive(pids)
+    assert "stop_failed" not in {event.kind for event in (await operator.events(namespace)).events}

@@ -23,6 +23,7 @@ from shard_coordinator.cli.commands import (
     status,
     transfer,
 )
+from shard_coordinator.cli.commands.run import run as run_executor
 from shard_coordinator.cli.output import FORMATS, Format
 from shard_coordinator.cli.session import (
     DEFAULT_TIMEOUT_S,
@@ -163,6 +164,7 @@ for subcommand in (
     mass_failure.mass_failure,
     cluster.cluster,
     transfer.backup,
+    run_executor,
     *events.TOP_LEVEL_COMMANDS,
     profiles.profile,
     completion.completion,

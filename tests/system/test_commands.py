@@ -1,0 +1,191 @@
+"""`shardctl run` as real processes, with real `celery beat` and the signals of a machine."""
+
+import contextlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from shard_coordinator import Operator
+from tests.system.cluster import NodeProcesses
+from tests.waiting import until
+
+pytestmark = [
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+]
+
+NAMESPACE = "jobs"
+POLICY = {"lease_ttl_s": 5.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.5}
+PATIENCE_S = 60.0
+CELERY_APP = """
+import os
+from celery import Celery, signals
+
+app = Celery(broker="memory://")
+app.conf.beat_schedule = {"tick": {"task": "tick", "schedule": 0.1}}
+app.conf.beat_max_loop_interval = 0.1
+
+@signals.after_task_publish.connect
+def note(**_):
+    with open("ticks", "a") as ticks:
+        ticks.write(f"{os.environ['REPLICA']} {os.environ['SHARD_EPOCH']}\\n")
+"""
+# Notes its start, and the end of a clean-up that takes some time.
+SERVICE = """
+trap 'sleep 0.3; echo "$SHARD_KEY stop" >> notes; exit' TERM
+sleep 300 &
+echo "$SHARD_KEY start" >> notes
+wait
+"""
+
+
+class Replicas:
+    """Starts `shardctl run` processes, each with its name in REPLICA."""
+
+    def __init__(self, processes, urls, operator):
+        self.processes, self.urls, self.operator = processes, urls, operator
+
+    async def start(self, name, *arguments):
+        shardctl = [sys.executable, "-m", "shard_coordinator.cli.main"]
+        options = ["--endpoints", ",".join(self.urls), "run", "-n", NAMESPACE, "--name", name]
+        return await self.processes.start(
+            name, ["/usr/bin/env", f"REPLICA={name}", *shardctl, *options, *arguments]
+        )
+
+    async def have_joined(self, *names):
+        return set(names) <= {view.executor for view in await self.operator.executors(NAMESPACE)}
+
+
+@pytest.fixture
+async def replicas(tmp_path, processes, monkeypatch):
+    async with (
+        NodeProcesses(tmp_path, processes, size=1) as nodes,
+        Operator(nodes.urls, timeout_s=PATIENCE_S) as operator,
+    ):
+        await operator.create_namespace(NAMESPACE, policy=POLICY)
+        monkeypatch.chdir(tmp_path)
+        yield Replicas(processes, nodes.urls, operator)
+
+
+def lines(name):
+    return Path(name).read_text().split("\n")[:-1] if Path(name).exists() else []
+
+
+def with_descendants(pid):
+    family = [pid]
+    for parent in family:
+        for path in Path(f"/proc/{parent}/task").glob("*/children"):
+            with contextlib.suppress(OSError):
+                family.extend(map(int, path.read_text().split()))
+    return family
+
+
+async def test_celery_beat_runs_once_through_sigterm_sigkill_and_sigstop(replicas, tmp_path):
+    pytest.importorskip("celery")
+    (tmp_path / "shop.py").write_text(CELERY_APP)
+    running = replicas.processes.running
+
+    async def start(name):
+        beat = [sys.executable, "-m", "celery", "-A", "shop", "beat", "-s", f"{name}.schedule"]
+        await replicas.start(name, "--shard", "beat", "--", *beat)
+        await until(lambda: replicas.have_joined(name), PATIENCE_S)
+
+    async def next_owner(previous):
+        """Wait until another replica has sent ten tasks in a row."""
+
+        def owner():
+            names = [line.split()[0] for line in lines("ticks")[-10:]]
+            return len(names) == 10 and len({previous, *names}) == 2 and previous not in names
+
+        await until(owner, PATIENCE_S)
+        return lines("ticks")[-1].split()[0]
+
+    await start("first")
+    owner = await next_owner(None)
+    for signum in (signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP):
+        await start(f"spare-{signum.name.lower()}")
+        signalled = running[owner]
+        signalled.send_signal(signum)
+        owner = await next_owner(owner)
+        if signum is signal.SIGTERM:
+            assert await signalled.wait() == 0
+
+    signalled.send_signal(signal.SIGCONT)
+    await until(lambda: replicas.have_joined("spare-sigkill"), PATIENCE_S)
+    sent = len(lines("ticks"))
+    await until(lambda: len(lines("ticks")) > sent + 20, PATIENCE_S)
+    # A second scheduler would have sent a task under an older epoch, or under the same one.
+    ticks = [(int(epoch), name) for name, epoch in map(str.split, lines("ticks"))]
+    assert ticks == sorted(ticks)
+    assert len(set(ticks)) == len({epoch for epoch, _ in ticks}) >= 4
+
+
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGHUP])
+async def test_a_terminals_signal_stops_all_commands_in_order(replicas, signum):
+    keys = [f"tenant {number}" for number in range(20)]
+    options = [f"--shard={key}" for key in keys]
+    process = await replicas.start("a", *options, "--", "sh", "-c", SERVICE)
+    await until(lambda: len(lines("notes")) == len(keys), PATIENCE_S)
+    os.killpg(process.pid, signum)
+    assert await process.wait() == 0
+    assert sorted(lines("notes")) == sorted(f"{k} {e}" for k in keys for e in ("start", "stop"))
+
+
+async def test_sigterm_to_the_whole_control_group_restarts_nothing(replicas):
+    script = 'echo "$SHARD_KEY" >> notes; exec sleep 300'
+    process = await replicas.start("a", "--shard", "x", "--shard", "y", "sh", "-c", script)
+    await until(lambda: len(lines("notes")) == 2, PATIENCE_S)
+    for pid in with_descendants(process.pid):  # the main process first, as systemd does
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+    assert await process.wait() == 0
+    assert sorted(lines("notes")) == ["x", "y"]
+    assert not [line for line in lines("a.log") if "ERROR" in line]
+
+
+async def test_commands_follow_a_list_of_keys(replicas, tmp_path):
+    (tmp_path / "keys").write_bytes("\ufeffa\r\n\r\n b \r\nc\nd\né".encode())
+    await replicas.start("a", "--shards-from", "cat keys", "--", "sh", "-c", SERVICE)
+    await until(lambda: len(lines("notes")) == 5, PATIENCE_S)
+    (tmp_path / "keys").unlink()
+    await until(lambda: "exited with status 1" in "".join(lines("a.log")), PATIENCE_S)
+    (tmp_path / "next").write_text("b\nc\nd\né\nf\n")
+    (tmp_path / "next").rename("keys")
+    await until(lambda: len(lines("notes")) == 7, PATIENCE_S)
+    assert sorted(lines("notes")) == sorted([*(f"{key} start" for key in "abcdéf"), "a stop"])
+
+
+async def test_only_the_listed_shard_runs_the_command(replicas):
+    await replicas.operator.declare_shards(NAMESPACE, ["other"])
+    await replicas.start("a", "--shard", "beat", "--", "sh", "-c", SERVICE)
+    await until(lambda: lines("notes") and "not in --shard" in "".join(lines("a.log")), PATIENCE_S)
+    assert lines("notes") == ["beat start"]
+
+
+async def test_a_command_that_exits_is_restarted_and_shown_as_failing(replicas):
+    script = 'echo "$SHARD_KEY" >> notes; exit "$SHARD_KEY"'
+    await replicas.start("a", "--shard", "0", "--shard", "3", "--", "sh", "-c", script)
+    await until(lambda: min(map(lines("notes").count, "03")) >= 2, PATIENCE_S)
+
+    async def are_errors_shown():
+        views = [await replicas.operator.shard(NAMESPACE, key) for key in "03"]
+        return all(f"status {view.key}" in str(view.last_error) for view in views)
+
+    await until(are_errors_shown, PATIENCE_S)
+    assert "Traceback" not in "".join(lines("a.log"))
+
+
+async def test_the_cpu_of_a_command_is_its_shards_load(replicas):
+    script = 'if [ "$SHARD_KEY" = busy ]; then while :; do :; done; fi; exec sleep 300'
+    await replicas.start("a", "--shard", "busy", "--shard", "idle", "--", "sh", "-c", script)
+    await until(lambda: replicas.have_joined("a"), PATIENCE_S)
+
+    async def has_loads():
+        loads = {view.key: view.load async for view in replicas.operator.shards(NAMESPACE)}
+        busy, idle = loads.get("busy"), loads.get("idle")
+        return busy is not None and idle is not None and idle < 0.02 < busy < 1.5
+
+    await until(has_loads, PATIENCE_S)
