@@ -9,10 +9,17 @@ import asyncio
 
 import pytest
 
+from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.executor import key_list
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def frequent_reads(monkeypatch):
+    monkeypatch.setattr(key_list, "READ_EVERY_S", 0.2)
 
 
 @pytest.mark.long
@@ -45,8 +52,33 @@ async def test_an_always_key_is_recreated_after_a_deletion_but_stays_parked(work
     workers.events.clear()
     await workers.operator.drain_shard(NAMESPACE, "cron", reason="test")  # parks it
     await workers.wait_for_event("shard stopped")
-    await asyncio.sleep(1)  # the worker checks for missing `always` shards every 0.25 s
+    await asyncio.sleep(1)  # several rounds of creating the missing shards
     assert workers.events == ["shard stopped"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_stored", [False, True], ids=["generator", "stored"])
+async def test_the_keys_of_a_function_start_and_end_and_others_are_left_alone(
+    workers: WebWorkers, is_stored, tmp_path, caplog
+):
+    def tenants():
+        if not table:
+            raise ConnectionError("the database is down")
+        return table
+
+    def running():
+        return workers["a"].executor.running()
+
+    table = ["t1", "t2"]
+    options = {"state": SqlStore(f"sqlite:///{tmp_path}/db", default={})} if is_stored else {}
+    await workers.start("a", always=tenants, owning_key="requested", **options)
+    await until(lambda: running().keys() == {"t1", "t2", "requested"})
+    epoch = running()["t2"]
+    table = []
+    await until(lambda: "the database is down" in caplog.text)
+    table = ["t2", "t3"]
+    await until(lambda: running().keys() == {"t2", "t3", "requested"})
+    assert running()["t2"] == epoch
 
 
 @pytest.mark.parametrize(
@@ -54,6 +86,7 @@ async def test_an_always_key_is_recreated_after_a_deletion_but_stays_parked(work
     [
         ({"always": "cron"}, r"such as \['cron'\]"),
         ({"always": [""]}, "1 to 256 bytes"),
+        ({"always": list, "shard_count": 4}, "shard_count"),
         ({"always": ["cron"], "shard_count": 4}, "shard_count"),
     ],
 )

@@ -13,6 +13,7 @@ import socket
 
 import pytest
 
+from shard_coordinator.asgi.servers import signals as exit_signals
 from shard_coordinator.asgi.servers.listeners import find_listeners
 from shard_coordinator.asgi.servers.signals import ExitSignals
 
@@ -55,10 +56,11 @@ def server_signals():
         signal.signal(number, original)
 
 
-async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_second_ctrl_c(
-    server_signals,
+async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_later_ctrl_c(
+    server_signals, monkeypatch
 ):
     """`ExitSignals` notifies the worker at once, which calls `release` after its shards stop."""
+    monkeypatch.setattr(exit_signals, "DUPLICATE_S", 0)
     notified = asyncio.Event()
     with contextlib.closing(ExitSignals(notify=notified.set, has_lifespan=False)) as signals:
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
@@ -71,13 +73,16 @@ async def test_without_a_lifespan_signals_are_delayed_until_release_except_a_sec
         assert signal.SIGTERM in server_signals
 
 
-async def test_a_server_with_a_lifespan_gets_repeated_sigterms_once_and_when_told(server_signals):
+async def test_a_server_with_a_lifespan_gets_repeated_signals_once_and_sigterm_when_told(
+    server_signals, monkeypatch
+):
+    monkeypatch.setattr(exit_signals, "DUPLICATE_S", 3600)
     notified = [asyncio.Event(), asyncio.Event()]  # of two middlewares
     with (
         contextlib.closing(ExitSignals(notify=notified[0].set, has_lifespan=True)) as first,
         contextlib.closing(ExitSignals(notify=notified[1].set, has_lifespan=True)),
     ):
-        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGINT, signal.SIGINT, signal.SIGTERM, signal.SIGTERM):
             signal.raise_signal(number)
         await asyncio.gather(*(one.wait() for one in notified))
         assert server_signals == [signal.SIGINT]

@@ -6,53 +6,51 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from shard_coordinator import errors
 from shard_coordinator._support.keys import Key, is_valid_key, key_text
+from shard_coordinator.executor.key_list import KeyList, KeySource
 from shard_coordinator.router import Router
-from shard_coordinator.switchboard import Switchboard
+from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.asgi")
 
-_INTERVAL_S: Final = 0.25  # shorter than any useful `idle_shard_ttl_s`
 _RETRY_S: Final = 1.0
 _LOOKUPS_MAX: Final = 1024
 
 
-def read_always(keys: Iterable[Key], shard_count: int | None) -> tuple[str, ...]:
-    """Return the keys as text. Raises TypeError or ValueError."""
+class Always:
+    """The keys of the option `always`."""
+
+    def __init__(self, source: KeySource, shard_count: int | None) -> None:
+        """Raises TypeError or ValueError."""
+        self._constant: Final = () if callable(source) else _read_constant(source)
+        self._source: Final = source if callable(source) else self._constant
+        self._followed: KeyList | None = None
+        self.is_used: Final = callable(source) or bool(self._constant)
+        if self.is_used and shard_count is not None:
+            raise ValueError(
+                "always cannot be combined with shard_count, whose shards all run anyway"
+            )
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._constant or (self._followed is not None and key in self._followed)
+
+    async def follow(self, router: Router, local_shards: Callable[[], Iterable[Shard]]) -> None:
+        """Create the listed shards, keep them from being idle, and end the removed ones."""
+        # Requests create shards too, so the list does not name all of them.
+        self._followed = KeyList(self._source, router, local_shards, is_complete=False)
+        await self._followed.run()
+
+
+def _read_constant(keys: Iterable[Key]) -> tuple[str, ...]:
     if isinstance(keys, str | bytes):
-        raise TypeError(f"always must be a list of keys, such as [{keys!r}]")
-    texts = tuple(dict.fromkeys(map(key_text, keys)))
-    if texts and shard_count is not None:
-        raise ValueError("always cannot be combined with shard_count, whose shards all run anyway")
-    if invalid := [key for key in texts if not is_valid_key(key)]:
-        raise ValueError(
-            f"always: {invalid[0]!r:.80} must be 1 to 256 bytes long, without control characters"
-        )
+        raise TypeError(f"always must be a function or a list of keys, such as [{keys!r}]")
+    texts = tuple(map(key_text, keys))
+    for key in texts:
+        if not is_valid_key(key):
+            raise ValueError(
+                f"always: {key!r:.80} must be 1 to 256 bytes long, without control characters"
+            )
     return texts
-
-
-async def keep_running(
-    keys: tuple[str, ...], router: Router, switchboard: Callable[[], Switchboard | None]
-) -> None:
-    """Create the missing shards and mark the local ones as used, until cancelled.
-
-    A lookup needs no operator token, and repeating it survives a cluster that lost its state.
-    """
-
-    async def keep(key: str) -> None:
-        while True:
-            current = switchboard()
-            is_missing = current is not None and current.find(key) is None  # `find` marks a use
-            if is_missing and router.owner(key) is None and not router.is_parked(key):
-                try:
-                    await router.lookup(key)
-                except errors.ShardCoordinatorError as error:
-                    _log.warning("always_key_not_running shard=%r error=%s", key, error)
-                    await asyncio.sleep(_RETRY_S)
-            await asyncio.sleep(_INTERVAL_S)
-
-    await asyncio.gather(*map(keep, keys))
 
 
 async def start_all(shard_count: int, router: Router, is_needed: Callable[[], bool]) -> None:

@@ -14,6 +14,7 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, with_header
 from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_rejection
 from shard_coordinator.asgi.responses import respond
+from shard_coordinator.asgi.servers.signals import let_children_be_terminated
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.executor.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
@@ -54,6 +55,7 @@ class LocalShards:
 
     async def run_shard(self, shard: Shard) -> AsyncGenerator[None, None]:
         """The executor's shard generator."""
+        let_children_be_terminated()
         async with contextlib.AsyncExitStack() as stack:
             try:
                 state = await stack.enter_async_context(self._open_state(shard))
@@ -66,6 +68,10 @@ class LocalShards:
                 yield
             finally:
                 del self._states[shard]
+
+    def running(self) -> list[Shard]:
+        """Return the shards that have started and not yet begun to save."""
+        return list(self._states)
 
     def memory(self) -> tuple[int, float]:
         """Return the number of keys in memory, and the age of the oldest unsaved change."""

@@ -5,12 +5,12 @@ import functools
 import logging
 import os
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Unpack
 
 from shard_coordinator._support.callbacks import is_async
-from shard_coordinator._support.keys import Key, is_valid_key
-from shard_coordinator.asgi.always import read_always
+from shard_coordinator._support.keys import is_valid_key
+from shard_coordinator.asgi.always import Always
 from shard_coordinator.asgi.cors import is_preflight
 from shard_coordinator.asgi.delivery import INVALID_KEY, TEST_ADVICE, Delivery, is_test_client
 from shard_coordinator.asgi.exchange import LONG_POLL
@@ -52,6 +52,7 @@ from shard_coordinator.asgi.sessions.sticky import Sticky
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX
+from shard_coordinator.executor.key_list import KeySource
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.stored import Stored
@@ -83,7 +84,8 @@ class ShardMiddleware:
         state: A `Stored`, which keeps a value per key. Or a generator function that takes the
             `Shard`, yields its state and then saves it. Loading can raise `Reject`, or the
             framework's `HTTPException`, for a key that is unknown.
-        always: Keys that run without a request, such as that of a scheduler.
+        always: Keys that run without a request, such as that of a scheduler. Or a function that
+            returns them, which every worker calls every 3 s. A key that it no longer returns ends.
         shard_count: Hashes the keys into this many shards. Required for a fixed namespace.
         ready_path: A path at which to answer readiness checks.
         endpoints: The coordinator's nodes. See `Access` for the default.
@@ -117,7 +119,7 @@ class ShardMiddleware:
         namespace: str,
         key: str | KeyFunction | Sticky,
         state: Stored[Any] | StateGenerator | None = None,
-        always: Iterable[Key] = (),
+        always: KeySource = (),
         shard_count: int | None = None,
         ready_path: str | None = None,
         endpoints: str | Sequence[str] | None = None,
@@ -140,9 +142,12 @@ class ShardMiddleware:
             _check_options(shard_count, executor_options)
             _check_owner_header(owner_header, key)
             address = read_address(address, os.environ)
-            self._always = read_always(always, shard_count)
+            self._always = Always(always, shard_count)
             self._read_key = _reader(
-                key, namespace, shard_count, has_unused_state=bool(state and not self._always)
+                key,
+                namespace,
+                shard_count,
+                has_unused_state=bool(state and not self._always.is_used),
             )
             recorder = executor_options.pop("recorder", None) or LoadRecorder()
             concurrency = executor_options.get("max_concurrent_callbacks", CONCURRENT_CALLBACKS_MAX)

@@ -21,7 +21,7 @@ from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.endpoints import LOCAL, parse_endpoints
 from shard_coordinator._support.environment import read_endpoints
-from shard_coordinator.asgi.always import keep_running, start_all
+from shard_coordinator.asgi.always import Always, start_all
 from shard_coordinator.asgi.exchange import OpenRequests
 from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.limits import TimeLimits
@@ -39,6 +39,7 @@ from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
 from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
+from shard_coordinator.executor.key_list import router_access
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
 from shard_coordinator.router import Router
@@ -211,19 +212,16 @@ class Worker:
         is_usable = is_listed or not self._settings.has_sessions
         return has_polled and is_usable and self.switchboard is not None
 
-    def keep_running(self, keys: tuple[str, ...], shard_count: int | None) -> None:
-        """Keep the shards that need no request running in the fleet, until this worker leaves."""
-
-        def switchboard() -> Switchboard | None:
-            return None if self._should_leave.is_set() else self.switchboard
+    def keep_running(self, always: Always, shard_count: int | None) -> None:
+        """Keep the shards that need no request running in the fleet, until this worker closes."""
 
         def needs_all() -> bool:
             continues = self.executor is not None and self.executor.continues_on_lease_loss
             return continues and self.is_connected and self.router.is_ready and not self.is_leaving
 
-        if shard_count is None:
-            self._spawn(keep_running(keys, self.router, switchboard))
-        else:
+        if always.is_used:
+            self._spawn(always.follow(self.router, self.shards.running))
+        if shard_count is not None:
             self._spawn(start_all(shard_count, self.router, needs_all))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -425,16 +423,7 @@ class Worker:
 
 def _create_router(settings: WorkerSettings) -> Router:
     options = settings.executor_options
-    access = {name: options.get(name) for name in ("token", "token_file", "tls")}
-    token_file = settings.router_token_file
-    if token_file is None and settings.endpoints is None:
-        token_file = os.environ.get("SHARDCTL_ROUTER_TOKEN_FILE")
-    if token_file:
-        access |= {"token": None, "token_file": token_file}
-    return Router(
-        settings.endpoints,
-        namespace=settings.namespace,
-        token=access["token"],
-        token_file=access["token_file"],
-        tls=access["tls"],
-    )
+    access: Any = {name: options.get(name) for name in ("token", "token_file", "tls")}
+    reads_environment = settings.endpoints is None
+    access = router_access(access, settings.router_token_file, reads_environment=reads_environment)
+    return Router(settings.endpoints, namespace=settings.namespace, **access)

@@ -6,10 +6,15 @@ import functools
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
 
+from shard_coordinator._support.signals import DUPLICATE_S
+
+_is_in_shard: Final = ContextVar("is_in_shard", default=False)
 _DELAYS: Final = "delays_exit_signals"  # marks a handler, for a second middleware that wraps it
 
 
@@ -18,7 +23,7 @@ class ExitSignals:
 
     A server with a lifespan waits for the shards to stop. It gets SIGINT at once, and SIGTERM at
     `stop_server`. Otherwise, or if there is no handler, the signal takes effect at `release`. A
-    second Ctrl-C does not wait. SIGHUP, which a closing terminal sends, counts only if it would
+    later Ctrl-C does not wait. SIGHUP, which a closing terminal sends, counts only if it would
     end the process.
     """
 
@@ -29,6 +34,7 @@ class ExitSignals:
         self._handlers: Final[dict[int, tuple[Any, Any]]] = {}  # the original, and its wrapper
         self._delayed: Final[set[int]] = set()
         self._is_released = False
+        self._first_at: float | None = None  # when the first signal came
         self._may_hold = True
         self.is_holding = False
         """Whether a SIGTERM is waiting for `stop_server`, so that the server still accepts."""
@@ -73,22 +79,44 @@ class ExitSignals:
         # Libraries find the server through `__self__`.
         @functools.wraps(original, assigned=("__self__", "__module__"), updated=())
         def handle(_number: int, frame: FrameType | None) -> None:
-            is_active = not self._is_released and os.getpid() == self._pid  # not a forked child
-            if is_active:
-                with contextlib.suppress(RuntimeError):  # the loop has closed
-                    self._loop.call_soon_threadsafe(self._notify)
-            is_forced = number == signal.SIGINT and number in self._delayed
-            can_wait = is_active and self._loop.is_running() and not is_forced
-            if can_wait and delays:
-                self._delayed.add(number)
-            elif can_wait and holds and self._may_hold:
-                self.is_holding = True
-            else:
-                self._pass_on(number, frame)
+            if os.getpid() != self._pid:
+                self._handle_in_child(number, frame)
+            elif not self._is_duplicate(number):
+                self._handle(number, frame, delays=delays, holds=holds)
 
         setattr(handle, _DELAYS, delays)
         self._handlers[number] = original, handle
         signal.signal(number, handle)
+
+    def _is_duplicate(self, number: int) -> bool:
+        """Whether a wrapper has repeated a Ctrl-C, at which uvicorn would skip the saves."""
+        now = time.monotonic()
+        if self._first_at is None:
+            self._first_at = now
+            return False
+        return number == signal.SIGINT and now < self._first_at + DUPLICATE_S
+
+    def _handle(self, number: int, frame: FrameType | None, *, delays: bool, holds: bool) -> None:
+        if self._is_released:
+            self._pass_on(number, frame)
+            return
+        with contextlib.suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(self._notify)
+        is_forced = number == signal.SIGINT and number in self._delayed
+        can_wait = self._loop.is_running() and not is_forced
+        if can_wait and delays:
+            self._delayed.add(number)
+        elif can_wait and holds and self._may_hold:
+            self.is_holding = True
+        else:
+            self._pass_on(number, frame)
+
+    def _handle_in_child(self, number: int, frame: FrameType | None) -> None:
+        if number == signal.SIGTERM and _is_in_shard.get():
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        else:
+            self._pass_on(number, frame)
 
     def _pass_on(self, number: int, frame: FrameType | None) -> None:
         original, _ = self._handlers[number]
@@ -97,6 +125,15 @@ class ExitSignals:
         else:
             signal.signal(number, original)
             signal.raise_signal(number)
+
+
+def let_children_be_terminated() -> None:
+    """Make SIGTERM end the children that the current task forks, and those of its new tasks.
+
+    They would inherit the server's handler, and keep working on a shard that has moved. Other
+    children keep that handler, as they would without the middleware.
+    """
+    _is_in_shard.set(True)
 
 
 def _make_quick_exits_orderly(loop: asyncio.AbstractEventLoop) -> None:
