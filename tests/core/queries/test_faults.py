@@ -1,0 +1,97 @@
+"""Each fault of a namespace is a hold that needs attention, for as long as the fault lasts."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands
+from coordinator.core.model.events import StopFailure
+from coordinator.core.model.policy import HandoffPolicy
+from tests.core import command_builders as cmd
+from tests.core.controller_world import NO_BALANCING, World
+from tests.core.queries.test_holds import holds_by_name
+from tests.core.simulated_executor import NO_TRAFFIC, SimExecutor
+
+
+def warning(world: World, kind: str) -> str:
+    hold = holds_by_name(world).get(f"{kind}/{kind}")
+    assert hold is None or hold.needs_attention
+    return "" if hold is None else hold.message
+
+
+def settled_world(executors=3, policy=NO_BALANCING) -> World:
+    return World(executors=executors, shards=12, policy=policy).run_until_settled()
+
+
+def test_shards_without_an_owner_are_a_fault_after_a_minute():
+    world = settled_world(executors=1)
+    world.crash("e1")
+    assert not warning(world.run_for(seconds=60), "unassigned")
+    assert warning(world.run_for(seconds=15), "unassigned").startswith("12 shard(s) have no owner")
+    world.add_executor("e2")
+    assert not warning(world.run_until_settled(), "unassigned")
+
+
+def test_a_namespace_that_never_had_an_executor_has_no_fault():
+    assert not warning(World(executors=0, shards=12).run_for(seconds=120), "unassigned")
+
+
+def test_a_shard_that_runs_on_its_former_owner_is_a_fault():
+    world = settled_world()
+    key = world.keys_owned_by("e1")[0]
+    world.executors["e1"].keeps_running = {key}
+    world.apply_command(cmd.pin(key, "e2"))
+    assert warning(world.run_for(seconds=40), "stray") == (
+        f"Executors that run shards which they do not own: e1. Shards that run twice: {key}."
+    )
+    world.apply_command(cmd.park(key))
+    assert warning(world.run_for(seconds=5), "stray").endswith("do not own: e1.")
+
+
+def test_a_failed_stop_is_reported_for_15_minutes_and_by_the_next_leader():
+    world = settled_world(executors=1)
+    stop = commands.FailedStop(key="0", epoch=world.epochs["0"], cause=StopFailure.ERROR)
+    name, at_ms = world.namespace.info.name, world.wall_ms
+    world.apply_command(
+        commands.RecordFailedStops(namespace=name, executor="e1", stops=(stop,), at_ms=at_ms)
+    )
+    world.elect_leader()
+    assert warning(world.run_for(seconds=890), "stop_failed").startswith("1 stop(s)")
+    assert not warning(world.run_for(seconds=15), "stop_failed")
+
+
+def test_the_third_crash_within_five_minutes_is_a_fault():
+    world = settled_world(policy=replace(NO_BALANCING, poison_threshold=None))
+    for name in ("e1", "e2", "e3"):
+        assert not warning(world, "executors_lost")
+        world.executors[name].restarts_after_s = 1.0
+        world.crash(name)
+        world.run_for(seconds=20)
+    assert warning(world, "executors_lost").endswith("3 times in the last 5 minutes: e1, e2, e3.")
+    assert not warning(world.run_for(seconds=260), "executors_lost")
+
+
+def test_a_handoff_is_stuck_after_two_minutes():
+    world = settled_world(
+        policy=replace(NO_BALANCING, handoff=HandoffPolicy(release_timeout_s=600))
+    )
+    key = world.keys_owned_by("e1")[0]
+    world.executors["e1"].hangs_stopping = {key}
+    world.apply_command(cmd.pin(key, "e2"))
+    assert not warning(world.run_for(seconds=115), "handoff_stuck")
+    assert warning(world.run_for(seconds=10), "handoff_stuck")
+
+
+@pytest.mark.parametrize(
+    ("cause", "per_s", "is_fault"),
+    [("store", 2, True), ("store", 0.5, False), ("not_found", 50, False)],
+)
+def test_requests_fail_if_over_one_percent_get_a_server_error(monkeypatch, cause, per_s, is_fault):
+    def traffic(_worker, now):
+        return NO_TRAFFIC._replace(local=round(100 * now), errors={cause: round(per_s * now)})
+
+    monkeypatch.setattr(SimExecutor, "traffic", traffic)
+    world = settled_world(executors=1).run_for(seconds=20)
+    assert (cause in warning(world, "requests_failing")) is is_fault
+    world.partition("e1")
+    assert not warning(world.run_for(seconds=7), "requests_failing")  # the report is out of date
