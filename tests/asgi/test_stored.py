@@ -46,7 +46,7 @@ async def start(workers, name, counts, *, idle_s=300, **options):
     app = build_app(name)
     state = Stored(counts.load, counts.save, idle_s=idle_s)
     app.state.stored_keys = lambda: [
-        e.key for cache in state._caches.values() for e in cache.entries
+        e.key for cache in state._caches.values() for e in cache.memory.entries
     ]
     options |= workers.join_options(name)
     app.add_middleware(ShardMiddleware, key="/k/{key}", state=state, **options)

@@ -2,14 +2,14 @@
 
     Stored        takes your `load` and `save` functions
     SqlStore      a `Stored` for JSON values in SQLite, PostgreSQL or MariaDB
-    StoredValue   one use of a key: its value, and a save that can be awaited
+    StoredValue   one use of a key: its value, and `save`, `delete` and `reload`
     Change        what a `save_many` function receives for each key
 
 See docs/stored.md.
 """
 
-from shard_coordinator.stored.cache import StoredValue
 from shard_coordinator.stored.functions import Change
 from shard_coordinator.stored.stores import SqlStore, Stored
+from shard_coordinator.stored.values import StoredValue
 
 __all__ = ["Change", "SqlStore", "Stored", "StoredValue"]

@@ -1,159 +1,300 @@
-"""Connects to the database that a URL names, and knows how its SQL differs from the others'."""
+"""A connection to each kind of database, and how its SQL differs from the others'.
 
+Every statement is a transaction of its own, and reaches the server whole before it takes a lock. A
+client that freezes or vanishes therefore holds none.
+"""
+
+import abc
 import contextlib
-import functools
+import hashlib
 import importlib
-import os
-import re
+import socket
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-# Limits a wait for a lock or a connection, and a transaction whose client has frozen.
-_WAIT_S: Final = 5
-_STATEMENT_S: Final = 30
-_URL: Final = re.compile(r"([a-z0-9]+)(?:\+\w+)?://(.*)", re.IGNORECASE | re.DOTALL)
+from shard_coordinator.stored.urls import Database, mysql_tls
+
+CONNECT_S: Final = 5
+LOCK_WAIT_S: Final = 1  # on a server, for the few locks that a statement cannot skip
 _POSTGRESQL_DEFAULTS: Final = {
-    "connect_timeout": _WAIT_S,
-    "client_encoding": "utf8",
+    "connect_timeout": CONNECT_S,
     # These notice a server that has vanished without closing the connection.
-    "keepalives_idle": _WAIT_S,
+    "keepalives_idle": CONNECT_S,
     "keepalives_interval": 1,
-    "tcp_user_timeout": 2000 * _WAIT_S,
+    "tcp_user_timeout": 2000 * CONNECT_S,
 }
-_MYSQL_FILES: Final = {"unix_socket", "ssl_ca", "ssl_cert", "ssl_key"}
-_MYSQL_FLAGS: Final = {"ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"}
+_POSTGRESQL_LOCK_TIMEOUT: Final = b"55P03"
+_POSTGRESQL_PREPARED_ELSEWHERE: Final = {b"26000", b"42P05"}
+_MYSQL_LOCK_ERRORS: Final = {1205, 1213}  # a timeout, and a deadlock
+_MYSQL_PACKET_OVERHEAD: Final = 16
+
+Columns = dict[str, type]
 
 
-@dataclass(frozen=True, slots=True)
-class Database:
-    """A database and its dialect."""
-
-    kind: str  # sqlite, postgresql or mysql
-    connect: Callable[[], Any]  # returns a DB-API connection in autocommit mode
-
-    @property
-    def paramstyle(self) -> str:
-        """The driver's style of placeholders."""
-        return "qmark" if self.kind == "sqlite" else "format"
-
-    def execute(self, cursor: Any, sql: str, arguments: Sequence[object]) -> None:
-        """Run a statement that has `?` for each argument."""
-        cursor.execute(sql if self.kind == "sqlite" else sql.replace("?", "%s"), arguments)
-
-    def select(self, cursor: Any, columns: str, rest: str, arguments: Sequence[object]) -> Any:
-        """Return the rows of `SELECT columns rest`."""
-        if self.kind != "sqlite":
-            self.execute(cursor, f"SELECT {columns} {rest}", arguments)
-            return cursor.fetchall()
-        # sqlite3 releases the GIL for each row, and a busy event loop keeps it for milliseconds.
-        self.execute(cursor, f"SELECT json_group_array(json_array({columns})) {rest}", arguments)
-        return msgspec.json.decode(cursor.fetchall()[0][0])
+class LockedError(Exception):
+    """A statement did nothing, because it could not get a lock in time."""
 
 
-def find_database(url: str | os.PathLike[str]) -> Database:
-    """Check the URL and import its driver, without connecting."""
-    parts = _URL.fullmatch(os.fspath(url))
-    scheme, rest = (parts[1].lower(), parts[2]) if parts else ("sqlite", f"/{os.fspath(url)}")
-    if scheme == "sqlite":
-        if not rest.startswith("/") or rest in {"/", "/:memory:"}:
-            raise ValueError(
-                "a SQLite database needs a file: sqlite:///relative.db or sqlite:////absolute.db"
-            )
-        return Database(scheme, functools.partial(_connect_sqlite, rest[1:]))
-    if scheme in {"postgresql", "postgres"}:
-        conninfo = _import("psycopg", "psycopg[binary]").conninfo
-        options = _POSTGRESQL_DEFAULTS | conninfo.conninfo_to_dict(f"postgresql://{rest}")
-        return Database("postgresql", functools.partial(_connect_postgresql, options))
-    if scheme in {"mariadb", "mysql"}:
-        _import("pymysql", "pymysql")
-        return Database("mysql", functools.partial(_connect_mysql, _mysql_options(rest)))
-    raise ValueError(f"the URL must begin with sqlite, postgresql or mariadb, not {scheme!r}")
+class TooLargeError(Exception):
+    """A statement was not sent, because the server would refuse its size."""
 
 
-def _import(module: str, package: str) -> Any:
-    try:
-        return importlib.import_module(module)
-    except ImportError as error:
-        raise ImportError(f"this database needs a driver: pip install '{package}'") from error
+class Rows(NamedTuple):
+    """A table expression that gives rows of arguments the name `w`."""
+
+    sql: str
+    arguments: Sequence[object]
 
 
-def _connect_sqlite(path: str) -> Any:
-    sqlite3 = importlib.import_module("sqlite3")
-    connection = sqlite3.connect(path, timeout=_WAIT_S, isolation_level=None, cached_statements=16)
-    deadline = time.monotonic() + _WAIT_S
-    while True:
-        try:
-            connection.execute("PRAGMA journal_mode = WAL")  # reads then never wait for a write
-        except sqlite3.Error as error:
-            # This statement does not wait for a lock, and all workers run it at once.
-            if error.sqlite_errorname != "SQLITE_BUSY" or time.monotonic() >= deadline:
-                connection.close()
-                raise
-            time.sleep(0.01)
-        else:
-            return connection
+class Connection(abc.ABC):
+    """Use it from one thread. Statements have `?` for each argument."""
+
+    now: str
+    """An expression for the server's time in seconds."""
+    is_read_only: str
+    """An expression that is 1 on a standby, or on a former primary."""
+    lock_shared = lock_exclusive = ""
+    """Clauses that lock the selected rows, and leave out those that another session has locked."""
+
+    @abc.abstractmethod
+    def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
+        """Return the number of changed rows."""
+
+    @abc.abstractmethod
+    def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
+        """Return the rows of `SELECT columns rest`. Numbers may come as their text."""
+
+    @abc.abstractmethod
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+        """Return the table expression for these rows."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Close the connection."""
+
+    def abort(self) -> None:  # noqa: B027 - most drivers have a timeout of their own
+        """End the running statement. Safe in any thread."""
 
 
-def _connect_postgresql(options: dict[str, Any]) -> Any:
-    # Statements vary with the size of the batch, and a pooler may not support prepared ones.
-    psycopg = importlib.import_module("psycopg")
-    return psycopg.connect(**options, autocommit=True, prepare_threshold=None)
+def connect(database: Database, timeout_s: float) -> Connection:
+    """Connect. `timeout_s` limits each statement."""
+    kinds = {"sqlite": _Sqlite, "postgresql": _Postgresql, "mysql": _Mysql}
+    return kinds[database.kind](database.options, timeout_s)  # type: ignore[abstract]
 
 
-def _mysql_options(rest: str) -> dict[str, Any]:
-    url = urlsplit(f"//{rest}")
-    options: dict[str, Any] = {
-        "host": url.hostname,
-        "port": url.port or 3306,
-        "user": unquote(url.username or "") or None,
-        "password": unquote(url.password or "").encode(),
-        "database": unquote(url.path[1:]),
-    }
-    if not options["database"]:
-        raise ValueError("the URL must name a database: mariadb://USER:PASSWORD@HOST/DATABASE")
-    for name, text in parse_qsl(url.query):
-        if name in _MYSQL_FLAGS:
-            options[name] = text.lower() not in {"0", "false", "no", "off"}
-        elif name in _MYSQL_FILES:
-            options[name] = text
-        elif name != "charset":
-            known = ", ".join(sorted(_MYSQL_FILES | _MYSQL_FLAGS))
-            raise ValueError(f"the URL has the unknown option {name!r}; known are {known}")
-    return options
+class _Sqlite(Connection):
+    now = "(julianday('now') - 2440587.5) * 86400"
+    is_read_only = "0"
 
-
-def _connect_mysql(options: dict[str, Any]) -> Any:
-    connection = importlib.import_module("pymysql").connect(
-        **options,
-        charset="utf8mb4",
-        autocommit=True,
-        connect_timeout=_WAIT_S,
-        read_timeout=_STATEMENT_S,
-        write_timeout=_STATEMENT_S,
-    )
-    with contextlib.ExitStack() as on_error, connection.cursor() as cursor:
-        on_error.callback(connection.close)
-        cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")  # no gap locks
-        cursor.execute(
-            f"SET SESSION sql_mode = 'STRICT_ALL_TABLES', innodb_lock_wait_timeout = {2 * _WAIT_S}"
-            f" /*M! , idle_transaction_timeout = {_WAIT_S} */"
+    def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
+        self._sqlite3: Final = importlib.import_module("sqlite3")
+        self._connection: Final = self._sqlite3.connect(
+            **options, timeout=CONNECT_S - LOCK_WAIT_S, isolation_level=None, cached_statements=16
         )
-        on_error.pop_all()
-    return connection
+        deadline = time.monotonic() + min(timeout_s, CONNECT_S)
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            while not self._switch_to_wal(deadline):
+                time.sleep(0.01)
+            on_error.pop_all()
+
+    def _switch_to_wal(self, deadline: float) -> bool:
+        """Reads then never wait for a write. This statement itself does not wait for a lock."""
+        try:
+            self._run("PRAGMA journal_mode = WAL", ()).fetchall()
+        except LockedError:
+            if time.monotonic() >= deadline:
+                raise
+            return False
+        return True
+
+    def _run(self, sql: str, arguments: Sequence[object]) -> Any:
+        try:
+            return self._connection.execute(sql, arguments)
+        except self._sqlite3.Error as error:
+            name = getattr(error, "sqlite_errorname", "")
+            if name.startswith("SQLITE_BUSY"):
+                raise LockedError(error) from error
+            if name == "SQLITE_TOOBIG":
+                raise TooLargeError(error) from error
+            raise
+
+    def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
+        return int(self._run(sql, arguments).rowcount)
+
+    def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
+        # sqlite3 releases the GIL for each row, and a busy event loop keeps it for milliseconds.
+        cursor = self._run(f"SELECT json_group_array(json_array({columns})) {rest}", arguments)
+        return msgspec.json.decode(cursor.fetchall()[0][0], type=list)
+
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+        values = ", ".join([f"({', '.join('?' * len(columns))})"] * len(rows))
+        sql = f"(WITH v({', '.join(columns)}) AS (VALUES {values}) SELECT * FROM v) AS w"  # noqa: S608 - constant names
+        return Rows(sql, [value for row in rows for value in row])
+
+    def close(self) -> None:
+        self._connection.close()
 
 
-BEGIN: Final = {
-    "sqlite": "BEGIN IMMEDIATE",
-    "mysql": "BEGIN",
-    # Set per transaction, so that they also hold behind a pooler.
-    "postgresql": (
-        f"BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = '{_STATEMENT_S}s';"
-        f" SET LOCAL idle_in_transaction_session_timeout = '{_WAIT_S}s'"
-    ),
-}
-"""The statement that begins a transaction in each kind of database."""
+class _Postgresql(Connection):
+    """Sends each statement and its settings as one message of the simple protocol.
+
+    In the extended protocol, a statement keeps its locks until a further message arrives.
+    """
+
+    now = "date_part('epoch', clock_timestamp())"
+    is_read_only = "(current_setting('transaction_read_only') = 'on')::int"
+    lock_shared = "FOR SHARE SKIP LOCKED"
+    lock_exclusive = "FOR UPDATE SKIP LOCKED"
+
+    def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
+        self._psycopg: Final = importlib.import_module("psycopg")
+        options = _POSTGRESQL_DEFAULTS | options | {"client_encoding": "utf8"}
+        self._connection: Final = self._psycopg.connect(**options, autocommit=True)
+        self._escaping: Final = self._psycopg.pq.Escaping(self._connection.pgconn)
+        # A copy, so that `abort` never meets a number that has been closed and used again.
+        self._socket: Final = socket.socket(fileno=socket.dup(self._connection.fileno()))
+        self._prepared: dict[str, bytes] | None = {}  # None behind a pooler
+        # Set per transaction, so that they hold behind a pooler, and reach none of its other users.
+        self._settings: Final = (
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
+            f" SET LOCAL lock_timeout = {LOCK_WAIT_S * 1000};"
+            f" SET LOCAL statement_timeout = {min(round(timeout_s * 1000), 2**31 - 1)};"
+            # The planner would keep a plan that it made while the table was small.
+            " SET LOCAL enable_seqscan = off; SET LOCAL jit = off;"
+        ).encode()
+
+    def _send(self, statement: bytes) -> Any:
+        return self._connection.pgconn.exec_(self._settings + statement)
+
+    def _run(self, sql: str, arguments: Sequence[object]) -> Any:
+        literals = [self._literal(argument) for argument in arguments]
+        result = self._run_prepared(sql, literals) if literals else None
+        if result is None:
+            parts = sql.encode().split(b"?")
+            result = self._send(b"".join(map(bytes.__add__, parts, [*literals, b""])))
+        if result.status == self._psycopg.pq.ExecStatus.FATAL_ERROR:
+            # Only the primary message, because the details quote the statement and its data.
+            text = result.error_field(self._psycopg.pq.DiagnosticField.MESSAGE_PRIMARY)
+            text = (text or result.error_message).decode(errors="replace").strip()
+            if self._state(result) == _POSTGRESQL_LOCK_TIMEOUT:
+                raise LockedError(text)
+            raise self._psycopg.OperationalError(text)
+        return result
+
+    def _run_prepared(self, sql: str, literals: list[bytes]) -> Any:
+        """Return None if prepared statements do not work on this connection."""
+        if self._prepared is None:
+            return None
+        if (name := self._prepared.get(sql)) is None:
+            # The name depends on the text, because a pooler shares statements between its clients.
+            name = b"shard_state_" + hashlib.sha256(sql.encode()).hexdigest()[:32].encode()
+            first, *others = sql.split("?")
+            text = first + "".join(f"${n}{part}" for n, part in enumerate(others, start=1))
+            if self._state(self._send(b"PREPARE %b AS %b" % (name, text.encode()))) == b"55P03":
+                raise LockedError("the table is locked")
+            self._prepared[sql] = name
+        result = self._send(b"EXECUTE %b(%b)" % (name, b", ".join(literals)))
+        if self._state(result) in _POSTGRESQL_PREPARED_ELSEWHERE:
+            self._prepared = None
+            return None
+        return result
+
+    def _state(self, result: Any) -> bytes | None:
+        state: bytes | None = result.error_field(self._psycopg.pq.DiagnosticField.SQLSTATE)
+        return state
+
+    def _literal(self, argument: object) -> bytes:
+        text = argument if isinstance(argument, bytes) else str(argument).encode()
+        return bytes(self._escaping.escape_literal(text))
+
+    def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
+        return self._run(sql, arguments).command_tuples or 0
+
+    def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
+        result = self._run(f"SELECT {columns} {rest}", arguments)
+        fields = range(result.nfields)
+        return [[result.get_value(row, one) for one in fields] for row in range(result.ntuples)]
+
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+        types = (f"{name} {'bigint' if kind is int else 'text'}" for name, kind in columns.items())
+        records = msgspec.json.encode([dict(zip(columns, row, strict=True)) for row in rows])
+        return Rows(f"json_to_recordset(?::json) AS w({', '.join(types)})", [records])
+
+    def close(self) -> None:
+        self._connection.close()
+        self._socket.close()
+
+    def abort(self) -> None:
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+
+class _Mysql(Connection):
+    now = "@@timestamp"
+    is_read_only = "(@@read_only OR @@innodb_read_only)"
+
+    def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
+        self._pymysql: Final = importlib.import_module("pymysql")
+        tls = mysql_tls(options)
+        plain = {name: options[name] for name in options if not name.startswith("ssl_")}
+        self._connection: Final = self._pymysql.connect(
+            **plain,
+            ssl=tls,
+            ssl_disabled=options.get("ssl_disabled"),
+            charset="utf8mb4",
+            autocommit=True,
+            connect_timeout=CONNECT_S,
+            read_timeout=timeout_s,
+            write_timeout=timeout_s,
+        )
+        self._packet_max = 1 << 20
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            self._set_up(needs_tls=tls is not None)
+            on_error.pop_all()
+
+    def _set_up(self, *, needs_tls: bool) -> None:
+        # Older releases of PyMySQL go on without TLS if the server has none.
+        if needs_tls and not self._run("SHOW SESSION STATUS LIKE 'Ssl_cipher'").fetchone()[1]:
+            raise ConnectionError("the URL asks for TLS, but the server does not offer it")
+        self._run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")  # no gap locks
+        self._run(
+            "SET SESSION sql_mode = 'STRICT_ALL_TABLES',"
+            f" innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}"
+        )
+        ((version, self._packet_max),) = self.select("VERSION(), @@max_allowed_packet", "")
+        if "MariaDB" in version or version.startswith("5."):
+            self.lock_shared = "LOCK IN SHARE MODE /*M!100600 SKIP LOCKED */"
+        else:
+            self.lock_shared = "FOR SHARE SKIP LOCKED"
+
+    def _run(self, sql: str, arguments: Sequence[object] = ()) -> Any:
+        cursor = self._connection.cursor()
+        statement = cursor.mogrify(sql.replace("?", "%s"), arguments).encode()
+        if len(statement) + _MYSQL_PACKET_OVERHEAD > self._packet_max:
+            raise TooLargeError(f"the server's max_allowed_packet is {self._packet_max} bytes")
+        try:
+            cursor.execute(statement)
+        except self._pymysql.Error as error:
+            if error.args and error.args[0] in _MYSQL_LOCK_ERRORS:
+                raise LockedError(error) from error
+            raise
+        return cursor
+
+    def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
+        return int(self._run(sql, arguments).rowcount)
+
+    def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
+        return list(self._run(f"SELECT {columns} {rest}", arguments).fetchall())
+
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+        first = ", ".join(f"? AS {name}" for name in columns)
+        others = f" UNION ALL SELECT {', '.join('?' * len(columns))}" * (len(rows) - 1)
+        return Rows(f"(SELECT {first}{others}) AS w", [value for row in rows for value in row])
+
+    def close(self) -> None:
+        self._connection.close()

@@ -1,64 +1,200 @@
-"""The records of the keys in memory, and the interface through which they are read and written."""
+"""The state of one key in memory. Only the methods of `Entry` change it.
+
+A *snapshot* is the key's value as bytes, taken at one moment. A key is in one `Phase`:
+
+    LOADING ──> LIVE ──> DELETING        any phase ──> ENDED
+                 │ ↑
+                 ↓ │
+         CHECKING, DROPPED
+
+These always hold:
+
+1. A key has a value, and can be written, only after its load has succeeded.
+2. A key has at most one write, queued or running. An older snapshot never overtakes a newer one.
+3. `pending` stays set until the store confirms it. After a write with an unknown outcome, the key
+   is therefore written again, even if its value has returned to `saved`.
+4. A key is dropped only while nothing is pending.
+5. Once a deletion has begun, no snapshot of the value is queued.
+6. An ended key is never written. The next use loads the key into a new `Entry`.
+"""
 
 import asyncio
+import enum
 import math
-from collections.abc import Mapping, Sequence
+import re
+import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple
 
-from shard_coordinator.activity import Activity, Use
-from shard_coordinator.errors import FencedOut
 from shard_coordinator.shard import Shard
+from shard_coordinator.stored.late_saves import LateSaves
+from shard_coordinator.stored.uses import Uses
+
+_SEPARATOR: Final = re.compile("[/:]")
+
+DELETION: Final = b""
+"""The snapshot that removes the key from the store. No value has an empty snapshot."""
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """See `Stored` for their meanings."""
+class Phase(enum.Enum):
+    """Where a key is in its life. New uses begin only while it is `LIVE`."""
 
-    save_within_s: float = 1.0
-    idle_s: float = 300.0
-    max_keys: int = 10_000
-    timeout_s: float = 10.0
-
-    def __post_init__(self) -> None:
-        for name in ("save_within_s", "idle_s", "max_keys", "timeout_s"):
-            if not (value := getattr(self, name)) > 0:
-                raise ValueError(f"{name} must be above 0, got {value!r}")
+    LOADING = enum.auto()  # it has no value yet
+    LIVE = enum.auto()
+    CHECKING = enum.auto()  # it is being compared with the store; no snapshot is taken
+    DROPPED = enum.auto()  # the cache has let go of it, but a job that still has it can revive it
+    DELETING = enum.auto()
+    ENDED = enum.auto()  # `error` says why
 
 
-class FailingSaves(Use):
-    """The keys of a shard whose last write failed. They count as work, so that a move waits."""
+_WRITABLE: Final = (Phase.LIVE, Phase.DELETING)
 
-    __slots__ = ("_activity", "_entries", "_is_counted")
 
-    def __init__(self, activity: Activity) -> None:
-        self._activity: Final = activity
-        self._entries: Final[set[Entry]] = set()
-        self._is_counted = False
+class Loaded(NamedTuple):
+    """What a backend has read for a key."""
+
+    value: Any
+    snapshot: bytes
+    is_confirmed: bool  # the store is known to have this snapshot; false for a new default
+    receipt: Any = None  # what the backend needs to know at the next write
+
+
+class Entry:
+    """One key of one run of a shard."""
+
+    __slots__ = (
+        "__weakref__",
+        "error",
+        "is_confirmed",
+        "is_writing",
+        "key",
+        "owner",
+        "pending",
+        "phase",
+        "receipt",
+        "saved",
+        "uses",
+        "value",
+    )
+
+    def __init__(self, owner: "OpenShard", key: str) -> None:
+        self.owner: Final = owner
+        self.key: Final = key
+        self.uses: Final[Uses[Entry]] = Uses()
+        self.phase = Phase.LOADING
+        self.value: Any = None
+        self.receipt: Any = None
+        self.saved: bytes | None = None
+        """The snapshot that was last loaded or written. None until the load has succeeded."""
+        self.is_confirmed = False
+        """Whether the store is known to have `saved`."""
+        self.pending: bytes | None = None
+        """The snapshot that is queued, being written, or waiting for a retry."""
+        self.is_writing = False
+        """Whether `pending` is being written."""
+        self.error: Exception | None = None
+        """Why the key has ended, or else why its last save failed."""
 
     @property
-    def what(self) -> str:
-        """A short description for operators."""
-        return "saves that are failing"
+    def size(self) -> int:
+        """The size of the last snapshot, which predicts the cost of the next."""
+        return len(self.pending or self.saved or b"")
 
-    def add(self, entry: "Entry") -> None:
-        """Record a failure."""
-        if not self._entries:
-            self._is_counted = True
-            self._activity.begin(self)
-        self._entries.add(entry)
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the store has confirmed the key's deletion."""
+        return self.saved == DELETION
 
-    def discard(self, entry: "Entry") -> None:
-        """Record that the key is saved or gone."""
-        self._entries.discard(entry)
-        if not self._entries:
-            self.interrupt()
+    @property
+    def takes_snapshots(self) -> bool:
+        """Whether `queue` may be called."""
+        return self.phase in _WRITABLE and not self.is_writing
 
-    def interrupt(self) -> None:
-        """Let the stop begin, which goes on retrying."""
-        if self._is_counted:
-            self._is_counted = False
-            self._activity.end(self)
+    def needs_write(self, snapshot: bytes, *, is_awaited: bool) -> bool:
+        """Whether the store may differ from the snapshot in a way that matters."""
+        if self.pending is not None or snapshot != self.saved:
+            return True
+        return is_awaited and not self.is_confirmed
+
+    # The value
+
+    def finish_load(self, loaded: Loaded) -> None:
+        """Take the value from the store."""
+        self._move(Phase.LOADING, Phase.LIVE)
+        self.value, self.saved, self.is_confirmed, self.receipt = loaded
+
+    def assign(self, value: Any) -> None:
+        """Replace the value. Safe in any thread."""
+        self.value = value
+
+    # Writes
+
+    def queue(self, snapshot: bytes) -> None:
+        """Make this the snapshot to write next."""
+        is_deletion = self.phase is Phase.DELETING
+        if not self.takes_snapshots or is_deletion != (snapshot == DELETION):
+            raise RuntimeError(f"key {self.key!r} cannot queue this write while {self.phase.name}")
+        self.pending = snapshot
+
+    def begin_write(self) -> bytes:
+        """Return the snapshot to write."""
+        if self.pending is None or self.is_writing or self.phase is Phase.ENDED:
+            raise RuntimeError(f"key {self.key!r} cannot begin a write while {self.phase.name}")
+        self.is_writing = True
+        return self.pending
+
+    def confirm_write(self) -> None:
+        """Record that the store has the pending snapshot."""
+        self.saved, self.pending = self.pending, None
+        self.is_writing, self.is_confirmed = False, True
+        self.set_error(None)
+
+    def fail_write(self, error: Exception) -> None:
+        """Record that the pending snapshot may or may not have been written."""
+        self.is_writing = self.is_confirmed = False
+        self.set_error(error)
+
+    def set_error(self, error: Exception | None) -> None:
+        """Record why the key is not saved."""
+        if self.phase is not Phase.ENDED:
+            self.error = error
+
+    # Phases
+
+    def begin_check(self) -> None:
+        """Take no snapshots until `end_check`, so that none overwrites an outside edit."""
+        self._move(Phase.LIVE, Phase.CHECKING)
+
+    def end_check(self) -> None:
+        """Serve again."""
+        self._move(Phase.CHECKING, Phase.LIVE)
+
+    def begin_delete(self) -> None:
+        """Write only the deletion from now on."""
+        self._move(Phase.LIVE, Phase.DELETING)
+
+    def drop(self) -> None:
+        """Leave the cache, with nothing left to save."""
+        if self.pending is not None:
+            raise RuntimeError(f"key {self.key!r} cannot be dropped with an unsaved change")
+        self._move(Phase.LIVE, Phase.DROPPED)
+
+    def revive(self) -> None:
+        """Return to the cache."""
+        self._move(Phase.DROPPED, Phase.LIVE)
+
+    def end(self, reason: Exception) -> None:
+        """Give up the key for good."""
+        self.set_error(reason)
+        self.phase = Phase.ENDED
+
+    def _move(self, source: Phase, target: Phase) -> None:
+        if self.phase is not source:
+            raise RuntimeError(
+                f"key {self.key!r} cannot go from {self.phase.name} to {target.name}"
+            )
+        self.phase = target
 
 
 @dataclass(eq=False, slots=True)
@@ -67,84 +203,28 @@ class OpenShard:
 
     shard: Shard
     ends_when_idle: bool
-    failing: FailingSaves
-    entries: dict[str, "Entry"] = field(default_factory=dict)
+    shard_of: Callable[[str], str] | None  # the shard that serves a key, if that is known
+    late_saves: LateSaves
+    entries: dict[str, Entry] = field(default_factory=dict)
+    dropped: weakref.WeakValueDictionary[str, Entry] = field(
+        default_factory=weakref.WeakValueDictionary
+    )
     fenced_below: int = 0  # the highest epoch that the store is known to have seen
     is_closing: bool = False
     reported_at: float = -math.inf
     end_timer: asyncio.TimerHandle | None = None
 
+    def owns(self, key: str) -> bool:
+        """Whether this shard may change the key.
 
-@dataclass(eq=False, slots=True)
-class KeyUse:
-    """A request or block that is using a key."""
-
-    task: asyncio.Task[Any] | None = None  # set while user code runs
-    is_short: bool = False  # a snapshot waits for it
-    saves_awaited: int = 0
-    is_interrupted: bool = False
-    mirror: dict[str, Any] | None = None  # a request's state, whose `shard_state` is the value
-
-
-@dataclass(eq=False, slots=True)
-class Entry:
-    """One key in memory. A *snapshot* is its value as bytes, taken at one moment."""
-
-    owner: OpenShard
-    key: str
-    value: Any = None
-    receipt: Any = None  # what the backend noted at the load
-    loading: asyncio.Task[None] | None = None
-    ended: Exception | None = None  # why it is no longer in memory
-    used_at: float = 0.0
-    uses: dict[KeyUse, None] = field(default_factory=dict)
-    short_uses: int = 0
-    has_threads: bool = False  # a thread has waited for a save
-    pause: asyncio.Event | None = None  # new uses wait for it, so that a snapshot can be taken
-    saved: bytes | None = None  # the snapshot in the store; None after a write that failed
-    pending: bytes | None = None  # the snapshot that is queued or being written
-    is_writing: bool = False
-    is_due: bool = False  # a snapshot fell due during a write
-    error: Exception | None = None  # of the last attempt to save
-    next_waiters: list[asyncio.Future[Exception | None]] = field(default_factory=list)
-    """Callers that wait for a snapshot which has not been taken yet."""
-    waiters: list[asyncio.Future[Exception | None]] = field(default_factory=list)
-    """Callers that wait for the write of `pending`."""
-
-
-class Backend(Protocol):
-    """Reads and writes keys for one event loop."""
-
-    @property
-    def batch_max(self) -> int:
-        """The most keys in one `write`."""
-        ...
-
-    @property
-    def writers(self) -> int:
-        """The most concurrent calls of `write`."""
-        ...
-
-    @property
-    def is_fenced(self) -> bool:
-        """Whether the store rejects a former owner, which makes writes after the lease safe."""
-        ...
-
-    def encode(self, value: Any) -> bytes:
-        """Return a snapshot. An unchanged value gives the same bytes."""
-        ...
-
-    async def load(self, entry: Entry) -> Any:
-        """Return the key's value."""
-        ...
-
-    async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, FencedOut]:
-        """Write the snapshots, and return those that the store rejected.
-
-        After an exception, any of them may have been written.
+        Besides its own keys, it owns those made from one that it holds, such as `ann/profile`.
         """
-        ...
+        if self.shard_of is None or self._holds(key) or self.shard_of(key) == self.shard.key:
+            return True
+        return any(
+            self._holds(key[: separator.start()]) or self._holds(key[separator.end() :])
+            for separator in _SEPARATOR.finditer(key)
+        )
 
-    def close(self) -> None:
-        """Release threads and connections."""
-        ...
+    def _holds(self, key: str) -> bool:
+        return key == self.shard.key or key in self.entries or key in self.dropped

@@ -1,19 +1,20 @@
-"""The backend that calls a user's `load` and `save` functions."""
+"""The backend that calls a user's `load`, `save` and `delete` functions."""
 
 import asyncio
+import contextlib
 import functools
 import inspect
-import pickle
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.callbacks import CallbackThread, is_async
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.shard import Shard
-from shard_coordinator.stored.entries import Entry
+from shard_coordinator.stored.backends import BATCH_MAX, Abilities, UnsavableError
+from shard_coordinator.stored.codecs import Codec
+from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 
-BATCH_MAX: Final = 500
-_BATCH_WRITERS: Final = 2  # few, so that callers share writes
+_BATCH_WRITERS: Final = 2
 
 
 class Change(NamedTuple):
@@ -26,48 +27,87 @@ class Change(NamedTuple):
 
 
 class Functions:
-    """Snapshots are pickles. They never leave the process: a save gets the copy made from one."""
+    """A save gets the copy that is made from a snapshot.
+
+    A save is never cancelled for being slow. It could still take effect, after the next one.
+    """
+
+    probe: Final = None
 
     def __init__(
         self,
         load: Callable[..., Any],
         save: Callable[..., Any],
+        delete: Callable[..., Any] | None,
+        codec: Codec,
         *,
         saves_many: bool,
         is_fenced: bool,
         concurrency: int,
     ) -> None:
-        self.batch_max: Final = BATCH_MAX if saves_many else 1
-        self.writers: Final = min(concurrency, _BATCH_WRITERS) if saves_many else concurrency
-        self.is_fenced: Final = is_fenced
+        self.abilities: Final = Abilities(
+            batch_max=BATCH_MAX if saves_many else 1,
+            writers=min(concurrency, _BATCH_WRITERS) if saves_many else concurrency,
+            writers_max=concurrency,
+            is_fenced=is_fenced,
+            deletes=delete is not None,
+            has_default=False,
+        )
+        self.codec: Final = codec
         self._load: Final = load
         self._save: Final = save
+        self._delete: Final[Any] = delete
+        self._saves_many: Final = saves_many
         self._load_slots: Final = asyncio.Semaphore(concurrency)
         self._idle_threads: Final[list[CallbackThread]] = []
         self._is_closed = False
 
-    def encode(self, value: Any) -> bytes:
-        """Return a snapshot."""
-        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-
-    async def load(self, entry: Entry) -> Any:
-        """Return the key's value."""
+    async def load(self, entry: Entry) -> Loaded:
+        """Read the key. It is not confirmed, because `load` may have made the value up."""
         async with self._load_slots:
-            return await self._call(self._load, entry.owner.shard, entry.key)
-
-    async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, FencedOut]:
-        """Save copies of the values."""
-        changes = [
-            Change(entry.owner.shard, entry.key, pickle.loads(snapshot))  # noqa: S301 - our own
-            for entry, snapshot in snapshots
-        ]
+            value = await self._call(self._load, entry.owner.shard, entry.key)
         try:
-            await self._call(self._save, *([changes] if self.batch_max > 1 else changes[0]))
+            return Loaded(value, self.codec.encode(value), is_confirmed=False)
+        except Exception as error:
+            hint = TypeError(f"{error}; pass `encode` and `decode` for what `pickle` cannot copy")
+            raise UnsavableError(entry.key, hint) from error
+
+    def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
+        """Whether the load gave the value that was last saved."""
+        if loaded.snapshot == entry.saved:
+            return True
+        with contextlib.suppress(Exception):  # the value's own `==`
+            # Equal values can have different pickles.
+            return bool(self.codec.decode(entry.saved or b"") == loaded.value)
+        return False
+
+    async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, Exception]:
+        """Save copies of the values, and delete the deleted keys."""
+        errors: dict[Entry, Exception] = {}
+        changes: dict[Entry, Change] = {}
+        for entry, snapshot in snapshots:
+            shard = entry.owner.shard
+            try:
+                if snapshot == DELETION:
+                    await self._call(self._delete, shard, entry.key)
+                else:
+                    changes[entry] = Change(shard, entry.key, self.codec.decode(snapshot))
+            except Exception as error:  # noqa: BLE001 - user code
+                errors[entry] = error if snapshot == DELETION else UnsavableError(entry.key, error)
+        try:
+            await self._save_all(list(changes.values()))
         except FencedOut as error:
-            if len({change.shard for change in changes}) > 1:
+            if len({change.shard for change in changes.values()}) > 1:
                 raise  # smaller batches will show which shard it means
-            return {entry: error for entry, _ in snapshots}
-        return {}
+            errors |= dict.fromkeys(changes, error)
+        return errors
+
+    async def _save_all(self, changes: list[Change]) -> None:
+        if not self._saves_many:
+            for change in changes:
+                await self._call(self._save, *change)
+        elif changes:
+            await self._call(self._save, changes)
 
     def close(self) -> None:
         """End the threads."""
@@ -86,7 +126,7 @@ class Functions:
             if thread.is_busy or self._is_closed:
                 thread.close()
                 if not self._is_closed:
-                    await thread.wait_until_free()  # a cancelled load keeps its slot until then
+                    await thread.wait_until_free()  # a cancelled call keeps its slot until then
             else:
                 self._idle_threads.append(thread)
         return await result if inspect.isawaitable(result) else result

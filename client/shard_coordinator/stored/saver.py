@@ -1,39 +1,35 @@
-"""Finds the keys that have changed, and writes them.
+"""Finds the keys that have changed, writes them, and tells those who wait for that.
 
 A change is found by comparing a new snapshot with the last one. That happens some time after a use,
-not per request, so a large value costs the same at any request rate. A key has at most one write in
-progress, so an older snapshot never overtakes a newer one.
+not per request, so a large value costs the same at any request rate.
 """
 
 import asyncio
-import contextvars
+import functools
 import logging
-import math
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Final
 
 from shard_coordinator._support.callbacks import error_text, is_cancelling
-from shard_coordinator.errors import FencedOut, LeaseLost
-from shard_coordinator.stored.entries import Backend, Entry, KeyUse, Limits
+from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected
+from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
+from shard_coordinator.stored.entries import DELETION, Entry, Phase
+from shard_coordinator.stored.health import HealthTracker
+from shard_coordinator.stored.uses import PAUSE_S
+from shard_coordinator.stored.write_queue import WriteQueue
 
 _log: Final = logging.getLogger("client.stored")
 
 TICK_S: Final = 0.1
-PAUSE_S: Final = 0.1  # how long new uses wait while a snapshot waits for the running ones
 _WRITE_S: Final = 0.1  # the part of `save_within_s` that is left for the write
-_BATCH_BYTES: Final = 4 << 20  # a quarter of MariaDB's default packet limit
-_RETRY_S: Final = 0.25
+_LATE_S: Final = 1.0  # a move waits for a save that has taken so long
+_REPAIR_S: Final = 0.5  # for a running use to remove what cannot be serialised
 _LOG_INTERVAL_S: Final = 5.0
 _REPORT_INTERVAL_S: Final = 60.0  # per shard
 
-
-@dataclass(slots=True)
-class _Batch:
-    entries: list[Entry] = field(default_factory=list)
-    size: int = 0
-    is_retry: bool = False
+Waiter = asyncio.Future[Exception | None]
 
 
 class Saver:
@@ -43,56 +39,65 @@ class Saver:
         self,
         backend: Backend,
         limits: Limits,
+        health: HealthTracker,
         *,
         on_change: Callable[[Entry], None],
-        on_lost: Callable[[Entry, Exception], None],
+        on_end: Callable[[Entry, Exception], None],
     ) -> None:
         self.unsaved: Final[dict[Entry, float]] = {}
         """When the oldest unsaved change of each entry was found, oldest first."""
+        self.queue: Final = WriteQueue(backend.abilities, self._write)
         self._backend: Final = backend
         self._limits: Final = limits
+        self._health: Final = health
         self._on_change: Final = on_change
-        self._on_lost: Final = on_lost
+        self._on_end: Final = on_end
         self._loop: Final = asyncio.get_running_loop()
         self._delay_s: Final = max(0.0, limits.save_within_s - TICK_S - PAUSE_S - _WRITE_S)
         self._due: Final[OrderedDict[Entry, float]] = OrderedDict()
-        self._queue: Final[deque[_Batch]] = deque()
-        self._failed: Final[deque[_Batch]] = deque()
-        self._writers: Final[set[asyncio.Task[None]]] = set()
-        self._retry_at = self._logged_at = -math.inf
-
-    @property
-    def is_failing(self) -> bool:
-        """Whether a write has failed and waits for its retry."""
-        return bool(self._failed)
+        self._postponed: Final[set[Entry]] = (
+            set()
+        )  # their snapshot fell due when none could be taken
+        self._invalid_since: Final[dict[Entry, float]] = {}
+        self._await_snapshot: Final[dict[Entry, list[Waiter]]] = {}
+        self._await_write: Final[dict[Entry, list[Waiter]]] = {}  # of the pending snapshot
+        self._abandoned: Final[set[Entry]] = set()  # they have ended, but their write still runs
+        self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
 
     def watch(self, entry: Entry) -> None:
         """Look for a change in time for `save_within_s`."""
         if entry not in self._due:
             self._due[entry] = self._loop.time() + self._delay_s
 
-    def is_settled(self, entry: Entry) -> bool:
-        """Whether the entry is unused, and its last snapshot is saved."""
-        return not (entry.uses or entry in self._due or entry in self.unsaved)
+    def is_watched(self, entry: Entry) -> bool:
+        """Whether a snapshot is scheduled."""
+        return entry in self._due
 
     def is_overdue(self, entry: Entry) -> bool:
         """Whether a change has been unsaved for `timeout_s`."""
         since = self.unsaved.get(entry)
         return since is not None and self._loop.time() - since >= self._limits.timeout_s
 
-    def forget(self, entry: Entry) -> None:
-        """Stop saving an entry that has ended, and pass the reason to those who wait."""
-        self._due.pop(entry, None)
-        self.unsaved.pop(entry, None)
-        entry.owner.failing.discard(entry)
-        _resolve(entry.waiters, entry.ended)
-        _resolve(entry.next_waiters, entry.ended)
-        self._end_pause(entry, entry.pause)
+    def may_be_overwritten(self, entry: Entry) -> bool:
+        """Whether a write could change what a load of the key would read now."""
+        name = entry.owner.shard.key, entry.key
+        is_abandoned = any((e.owner.shard.key, e.key) == name for e in self._abandoned)
+        return is_abandoned or entry.pending is not None
 
-    def close(self) -> None:
-        """Cancel the writes."""
-        for task in self._writers:
-            task.cancel()
+    def forget(self, entry: Entry) -> None:
+        """Stop saving an entry that was dropped or has ended, and tell those who wait."""
+        self._due.pop(entry, None)
+        self._postponed.discard(entry)
+        self._invalid_since.pop(entry, None)
+        self.unsaved.pop(entry, None)
+        entry.owner.late_saves.discard(entry)
+        self._fail_waiters(entry, entry.error)
+        if entry.is_writing:
+            self._abandoned.add(entry)
+
+    def _fail_waiters(self, entry: Entry, error: Exception | None) -> None:
+        _resolve(self._await_write, entry, error)
+        _resolve(self._await_snapshot, entry, error)
 
     # Snapshots
 
@@ -107,231 +112,239 @@ class Saver:
             if entry.uses:
                 self.watch(entry)
             self._check_when_quiet(entry)
-            count_max, bytes_max = count_max - 1, bytes_max - snapshot_size(entry)
+            count_max, bytes_max = count_max - 1, bytes_max - entry.size
         return True
 
-    def request(self, entry: Entry) -> asyncio.Future[Exception | None]:
+    def request(self, entry: Entry) -> Waiter:
         """Save the entry now. The result is None once it is saved, or why it never will be."""
-        waiter: asyncio.Future[Exception | None] = self._loop.create_future()
-        if not entry.next_waiters:
+        waiter: Waiter = self._loop.create_future()
+        if entry not in self._await_snapshot:
+            self._await_snapshot[entry] = []
             self._loop.call_soon(self._check_for_waiters, entry)
-        entry.next_waiters.append(waiter)
+        self._await_snapshot[entry].append(waiter)
         return waiter
 
-    def set_short(self, entry: Entry, use: KeyUse, *, is_short: bool) -> None:
-        """Set whether a snapshot should wait for this use."""
-        entry.short_uses += is_short - use.is_short
-        use.is_short = is_short
-        if entry.pause is not None and not entry.short_uses:
-            self._end_pause(entry, entry.pause)
+    def delete(self, entry: Entry) -> None:
+        """Begin to delete the key. The saves that are still awaited fail."""
+        entry.begin_delete()
+        self._fail_waiters(entry, deleted_error(entry))
+        self.check(entry)
+
+    def resume(self, entry: Entry) -> None:
+        """Take the snapshots that had to wait for a write or a comparison."""
+        if entry in self._postponed:
+            self._check_when_quiet(entry)
+        self._check_for_waiters(entry)
 
     def _check_for_waiters(self, entry: Entry) -> None:
-        if entry.next_waiters and not entry.is_writing:
-            # On the event loop, other uses are at an `await`. A thread may be anywhere.
-            (self._check_when_quiet if entry.has_threads else self.check)(entry)
+        if entry not in self._await_snapshot or not entry.takes_snapshots:
+            return
+        if entry.uses.has_threads:  # a thread may be anywhere, while tasks are at an `await`
+            self._check_when_quiet(entry)
+        else:
+            self.check(entry)
 
     def _check_when_quiet(self, entry: Entry) -> None:
         """Take a snapshot between uses, so that it has all of a request's changes or none."""
-        if not entry.short_uses or entry.is_writing:
+        if entry.uses.is_quiet or not entry.takes_snapshots or entry.phase is Phase.DELETING:
             self.check(entry)
-        elif entry.pause is None and (entry.next_waiters or self._may_differ(entry)):
-            entry.pause = asyncio.Event()
-            self._loop.call_later(PAUSE_S, self._end_pause, entry, entry.pause)
+        elif entry.uses.pause is None and (entry in self._await_snapshot or self.differs(entry)):
+            entry.uses.pause_until_quiet(functools.partial(self.check, entry))
 
-    def _may_differ(self, entry: Entry) -> bool:
+    def differs(self, entry: Entry) -> bool:
+        """Whether the value of a loaded entry may have a change that is not saved."""
         try:
-            return entry in self.unsaved or self._backend.encode(entry.value) != entry.saved
+            return entry in self.unsaved or self._backend.codec.encode(entry.value) != entry.saved
         except Exception:  # noqa: BLE001 - `check` reports it if it lasts
             return True
 
-    def _end_pause(self, entry: Entry, pause: asyncio.Event | None) -> None:
-        if pause is not None and entry.pause is pause:
-            entry.pause, entry.short_uses = None, 0
-            for use in entry.uses:  # a WebSocket, for example, causes only one pause
-                use.is_short = False
-            self.check(entry)
-            pause.set()
-
     def check(self, entry: Entry) -> None:
-        """Take a snapshot, and queue it if it differs from what is saved."""
-        entry.is_due = entry.is_writing
-        if entry.is_writing or entry.ended:
+        """Take a snapshot, and queue it unless the store has it."""
+        if not entry.takes_snapshots:
+            if entry.phase in _RESUMING:
+                self._postponed.add(entry)
             return
+        self._postponed.discard(entry)
         try:
-            snapshot = self._backend.encode(entry.value)
+            snapshot = self._snapshot(entry)
         except Exception as error:  # noqa: BLE001 - user data
             self._reject_value(entry, error)
             return
-        entry.waiters = [w for w in (*entry.waiters, *entry.next_waiters) if not w.done()]
-        entry.next_waiters.clear()
-        if entry.pending is None and snapshot == entry.saved:
+        self._invalid_since.pop(entry, None)
+        waiters = (*self._await_write.pop(entry, ()), *self._await_snapshot.pop(entry, ()))
+        if waiters:
+            self._await_write[entry] = [waiter for waiter in waiters if not waiter.done()]
+        if not entry.needs_write(snapshot, is_awaited=bool(waiters)):
+            entry.set_error(None)
             self._mark_saved(entry)
         elif snapshot != entry.pending:
-            is_queued, entry.pending = entry.pending is not None, snapshot
+            is_queued = entry.pending is not None
+            entry.queue(snapshot)
             self.unsaved.setdefault(entry, self._loop.time())
             self.watch(entry)  # whatever changed it may continue
             self._on_change(entry)
             if not is_queued:
-                self._enqueue(entry, len(snapshot))
+                self.queue.add(entry)
+
+    def _snapshot(self, entry: Entry) -> bytes:
+        if entry.phase is Phase.DELETING:
+            return DELETION
+        codec = self._backend.codec
+        snapshot = codec.encode(entry.value)
+        if codec.is_checked and snapshot not in (entry.saved, entry.pending):
+            codec.decode(snapshot)
+        return snapshot
 
     def _reject_value(self, entry: Entry, cause: Exception) -> None:
-        error = ValueError(f"the value of key {entry.key!r} cannot be serialised: {cause}")
-        error.__cause__ = cause
-        entry.error = error
-        self.unsaved.setdefault(entry, self._loop.time())
-        self.watch(entry)  # a later use may repair it
-        _resolve(entry.next_waiters, error)
-        if self._report(entry, error_text(error)):
-            self._log_failure(entry, 1, error)
+        """Give up a value that cannot be serialised, unless something may still repair it."""
+        error, now = UnsavableError(entry.key, cause), self._loop.time()
+        if type(cause) is RuntimeError:  # a thread changed a dict during the snapshot
+            patience_s = self._limits.timeout_s
+        else:
+            patience_s = _REPAIR_S if entry.uses.is_running else 0.0
+        is_expired = now - self._invalid_since.setdefault(entry, now) >= patience_s
+        if is_expired and entry.pending is None:
+            self.lose(entry, error)
+            return
+        entry.set_error(error)
+        self.unsaved.setdefault(entry, now)
+        self.watch(entry)
+        _resolve(self._await_snapshot, entry, error)
 
     def _mark_saved(self, entry: Entry) -> None:
-        entry.error = None
-        self.unsaved.pop(entry, None)
-        entry.owner.failing.discard(entry)
-        _resolve(entry.waiters, None)
+        if entry not in self._invalid_since:
+            self.unsaved.pop(entry, None)
+        entry.owner.late_saves.discard(entry)
+        _resolve(self._await_write, entry, None)
 
     # Writes
 
-    def _enqueue(self, entry: Entry, size: int) -> None:
-        batch = self._queue[-1] if self._queue else None
-        if (
-            batch is None
-            or batch.is_retry
-            or len(batch.entries) >= self._backend.batch_max
-            or batch.size + size > _BATCH_BYTES
-        ):
-            batch = _Batch()
-            self._submit(batch)
-        batch.entries.append(entry)
-        batch.size += size
-
-    def _submit(self, batch: _Batch) -> None:
-        self._queue.append(batch)
-        if len(self._writers) < self._backend.writers:
-            writer = self._loop.create_task(self._write_queue(), context=contextvars.Context())
-            self._writers.add(writer)
-
-    async def _write_queue(self) -> None:
-        try:
-            while self._queue:
-                await self._write(self._queue.popleft())
-        finally:
-            self._writers.discard(asyncio.current_task())
-
-    async def _write(self, batch: _Batch) -> None:
-        entries = [entry for entry in batch.entries if self._may_write(entry)]
+    async def _write(self, batch: list[Entry]) -> bool:
+        entries = [entry for entry in batch if self._may_write(entry)]
         if not entries:
-            return
-        for entry in entries:
-            entry.is_writing, entry.saved = True, None
+            return False
+        snapshots = [(entry, entry.begin_write()) for entry in entries]
         try:
-            rejected = await self._backend.write([(e, e.pending or b"") for e in entries])
-        except (Exception, asyncio.CancelledError) as error:
+            errors = await self._backend.write(snapshots)
+        except asyncio.CancelledError:
+            self._retry(dict.fromkeys(entries, RuntimeError("the save was cancelled")))
             if is_cancelling():
                 raise
-            self._retry_later(entries, error if isinstance(error, Exception) else _cancelled())
-        else:
-            self._finish(entries, rejected)
-            while batch.is_retry and self._failed:  # the store works again
-                self._submit(self._failed.popleft())
+            return False
+        except Exception as error:  # noqa: BLE001 - the store's own
+            self._retry(dict.fromkeys(entries, error))
+            return False
         for entry in entries:
-            entry.is_writing = False
-            if entry.is_due:
-                self._check_when_quiet(entry)
-            self._check_for_waiters(entry)
+            if entry not in errors:
+                self._confirm(entry)
+        if len(errors) < len(entries):
+            self._health.record_write()
+        self._retry({e: error for e, error in errors.items() if not self._give_up(e, error)})
+        return not errors
 
     def _may_write(self, entry: Entry) -> bool:
-        if not (entry.ended or self._backend.is_fenced or entry.owner.shard.may_save()):
-            self._lose(entry, LeaseLost("the lease ended, and the store is not `fenced`"))
-        return entry.ended is None
+        if not (self._backend.abilities.is_fenced or entry.owner.shard.may_save()):
+            self.lose(entry, LeaseLost("the lease ended, and the store is not `fenced`"))
+        return entry.phase is not Phase.ENDED
 
-    def _finish(self, entries: list[Entry], rejected: Mapping[Entry, FencedOut]) -> None:
-        for entry in entries:
-            if (error := rejected.get(entry)) is None:
-                entry.saved, entry.pending = entry.pending, None
-                self._mark_saved(entry)
-            elif error.epoch < error.highest <= entry.owner.shard.epoch:
-                self._failed.append(_Batch([entry], is_retry=True))  # the new epoch is our own
-            else:
-                self.fence_out(entry, error)
+    def _confirm(self, entry: Entry) -> None:
+        entry.confirm_write()
+        self._abandoned.discard(entry)
+        self._mark_saved(entry)
+        if entry.is_deleted:
+            _resolve(self._await_snapshot, entry, None)  # they wait for the same deletion
+            self._on_end(entry, deleted_error(entry))
+        else:
+            self.resume(entry)
+
+    def _give_up(self, entry: Entry, error: Exception) -> bool:
+        """End the entry if no retry can succeed. Return whether it was ended."""
+        if isinstance(error, FencedOut):
+            if error.epoch < error.highest <= entry.owner.shard.epoch:
+                return False  # the new epoch is our own
+            entry.fail_write(error)
+            self.fence_out(entry, error)
+        elif isinstance(error, UnsavableError):
+            entry.fail_write(error)
+            self.lose(entry, error)
+        else:
+            return False
+        self._abandoned.discard(entry)
+        return True
+
+    def _retry(self, errors: Mapping[Entry, Exception]) -> None:
+        retried = []
+        for entry, error in errors.items():
+            entry.fail_write(error)
+            self._abandoned.discard(entry)
+            if entry.phase is not Phase.ENDED:
+                retried.append(entry)
+                entry.owner.late_saves.add(entry)
+                self._health.record_failure(entry.key, error)
+                self._log_failure(entry, len(errors), error)
+        self.queue.retry_later(retried)
+        for entry in retried:
+            self.resume(entry)
+
+    # Failures
 
     def fence_out(self, entry: Entry, error: FencedOut) -> None:
         """Discard a key that the store has rejected, and its shard if that has a newer owner."""
         owner = entry.owner
         if error.highest <= owner.shard.epoch:  # another writer has changed only this key
-            self._lose(entry, error)
+            self.lose(entry, error)
             return
         owner.fenced_below = max(owner.fenced_below, error.highest)
         for other in list(owner.entries.values()):
-            self._lose(other, error)
+            self.lose(other, error)
 
-    def _lose(self, entry: Entry, error: Exception) -> None:
-        if entry.ended:
+    def lose(self, entry: Entry, error: Exception) -> None:
+        """End an entry, and report the changes that are lost with it."""
+        if entry.phase is Phase.ENDED:
             return
-        if entry.loading is None and self._may_differ(entry):
+        if entry.phase is not Phase.LOADING and self.differs(entry):
             shard = entry.owner.shard
             _log.error("changes_lost shard=%r key=%r error=%s", shard.key, entry.key, error)
-            shard.report_failure(f"key {entry.key!r} lost its unsaved changes: {error_text(error)}")
-        self._on_lost(entry, error)
+            text = f"key {entry.key!r} lost its unsaved changes: {error_text(error)}"
+            shard.report_failure(text, cause=error)
+        self._on_end(entry, error)
 
-    def _retry_later(self, entries: list[Entry], error: Exception) -> None:
-        """Halve a failed batch, so that a key which the store refuses ends up alone."""
-        self._log_failure(entries[0], len(entries), error)
-        for entry in entries:
-            entry.error = error
-            if entry.ended is None:
-                entry.owner.failing.add(entry)
-        if half := len(entries) // 2:
-            self._failed.appendleft(_Batch(entries[half:], is_retry=True))
-            self._failed.appendleft(_Batch(entries[:half], is_retry=True))
-        else:
-            self._failed.append(_Batch(entries, is_retry=True))
-            self._report(entries[0], f"key {entries[0].key!r} is not saved: {error_text(error)}")
-
-    def retry(self) -> None:
-        """Try two of the failed batches, and report overdue keys. Call this at every tick."""
-        if (now := self._loop.time()) < self._retry_at:
-            return
-        self._retry_at = now + _RETRY_S
-        if not any(batch.is_retry for batch in self._queue):
-            for _ in range(min(2, len(self._failed))):
-                self._submit(self._failed.popleft())
+    def review_unsaved(self) -> None:
+        """Let moves wait for late saves, and report overdue ones. Call this at every tick."""
+        now = self._loop.time()
         for entry, since in self.unsaved.items():
-            if now - since < self._limits.timeout_s:
+            if now - since < min(_LATE_S, self._limits.timeout_s):
                 break
-            if now - entry.owner.reported_at >= _REPORT_INTERVAL_S:
-                error = entry.error or TimeoutError("the save has not returned")
-                if entry.is_writing:
-                    entry.owner.failing.add(entry)
+            owner = entry.owner
+            owner.late_saves.add(entry)
+            is_overdue = now - since >= self._limits.timeout_s
+            if is_overdue and now - owner.reported_at >= _REPORT_INTERVAL_S:
+                owner.reported_at = now
+                error = unsaved_reason(entry)
+                self._health.record_failure(entry.key, error)
                 self._log_failure(entry, len(self.unsaved), error)
-                self._report(entry, f"key {entry.key!r} is not saved: {error_text(error)}")
-
-    def _report(self, entry: Entry, text: str) -> bool:
-        """Tell the operator, unless the shard was just reported. Return whether it was told."""
-        if (now := self._loop.time()) - entry.owner.reported_at < _REPORT_INTERVAL_S:
-            return False
-        entry.owner.reported_at = now
-        entry.owner.shard.report_failure(text)
-        return True
+                owner.shard.report_failure(f"key {entry.key!r} is not saved: {error_text(error)}")
 
     def _log_failure(self, entry: Entry, count: int, error: Exception) -> None:
-        if (now := self._loop.time()) - self._logged_at >= _LOG_INTERVAL_S:
-            self._logged_at = now
+        if self._log_throttle.allows(self._loop.time()):
             template = "save_failed shard=%r key=%r keys=%d"
             _log.error(template, entry.owner.shard.key, entry.key, count, exc_info=error)
 
 
-def snapshot_size(entry: Entry) -> int:
-    """The size of the entry's last snapshot, which predicts the cost of the next."""
-    return len(entry.pending or entry.saved or b"")
+_RESUMING: Final = (Phase.LIVE, Phase.CHECKING, Phase.DELETING)
 
 
-def _resolve(waiters: list[asyncio.Future[Exception | None]], error: Exception | None) -> None:
-    for waiter in waiters:
+def unsaved_reason(entry: Entry) -> Exception:
+    """Return why the entry is not saved."""
+    return entry.error or TimeoutError("the save has not returned")
+
+
+def deleted_error(entry: Entry) -> Exception:
+    """Return the error for a use of a key that has been deleted."""
+    return Misdirected(f"key {entry.key!r} was deleted")
+
+
+def _resolve(waiters: dict[Entry, list[Waiter]], entry: Entry, error: Exception | None) -> None:
+    for waiter in waiters.pop(entry, ()):
         if not waiter.done():
             waiter.set_result(error)
-    waiters.clear()
-
-
-def _cancelled() -> Exception:
-    return RuntimeError("the save cancelled itself")

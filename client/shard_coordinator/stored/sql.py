@@ -1,90 +1,346 @@
-"""The backend of `SqlStore`: one thread that loads in batches, and one that writes."""
+"""The backend of `SqlStore`. Snapshots are the JSON texts that the table holds."""
 
 import asyncio
+import enum
+import functools
 import itertools
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
 
-from shard_coordinator._support.callbacks import CallbackThread
 from shard_coordinator._support.keys import is_valid_key
-from shard_coordinator.errors import FencedOut
-from shard_coordinator.fencing.tokens import Token
-from shard_coordinator.stored import json_values
-from shard_coordinator.stored.databases import Database
-from shard_coordinator.stored.entries import Entry
-from shard_coordinator.stored.functions import BATCH_MAX
-from shard_coordinator.stored.table import Read, Table, Write
+from shard_coordinator.fencing.tokens import Token, fenced_out
+from shard_coordinator.stored.backends import (
+    BATCH_MAX,
+    Abilities,
+    Limits,
+    UnsavableError,
+    changed_outside,
+    start_task,
+)
+from shard_coordinator.stored.codecs import Codec
+from shard_coordinator.stored.databases import CONNECT_S, LOCK_WAIT_S, LockedError, TooLargeError
+from shard_coordinator.stored.entries import DELETION, Entry, Loaded
+from shard_coordinator.stored.pool import Pool
+from shard_coordinator.stored.table import Found, Read, Row, Table, Write
+from shard_coordinator.stored.urls import Database
+
+T = TypeVar("T")
+
+_BYTES_PER_S: Final = 1 << 20  # a large write gets more time
+_WRITE_ROUNDS: Final = 3  # one to write, one after each of a new fence and an earlier write
+_POLL_S: Final = 0.05
+
+
+@dataclass(slots=True)
+class _Receipt:
+    """What this process knows about a key's row."""
+
+    seen: Row | None
+    epoch: int  # the shard's at the load; it goes into each new version of the row
+    is_in_doubt: bool = False  # a write since then may have taken effect
+
+
+class Verdict(enum.Enum):
+    """Why a write was not counted, or that it was made after all."""
+
+    WRITTEN = enum.auto()
+    EARLIER_WRITE = enum.auto()  # the row has an earlier snapshot, whose outcome was unknown
+    FENCE_TOO_LOW = enum.auto()  # the shard has got a new epoch while it ran
+    BLOCKED = enum.auto()  # by a lock, or the statement expired
+    FENCED_OUT = enum.auto()
+    CONFLICT = enum.auto()
+
+
+def judge(
+    write: Write, found: Found, *, is_in_doubt: bool, epoch: int, any_written: bool
+) -> Verdict:
+    """Explain a write from what the tables had after it."""
+    is_own_next = found.row == _next_row(write.seen, epoch)
+    if write.new is None and found.row is None and found.fence <= write.token.epoch:
+        return Verdict.WRITTEN
+    if is_own_next and found.text == write.text and (is_in_doubt or any_written):
+        return Verdict.WRITTEN
+    if found.fence > write.token.epoch:
+        return Verdict.FENCED_OUT
+    if is_own_next and is_in_doubt:
+        return Verdict.EARLIER_WRITE
+    if found.row != write.seen:
+        return Verdict.CONFLICT
+    return Verdict.FENCE_TOO_LOW if found.fence < write.token.epoch else Verdict.BLOCKED
+
+
+def _next_row(seen: Row | None, epoch: int) -> Row:
+    return Row(1 if seen is None else max(seen.version, 1) + 1, epoch)
 
 
 class SqlBackend:
-    """Snapshots are the JSON texts that the table holds."""
+    """Loads and writes in batches."""
 
-    batch_max: Final = BATCH_MAX
-    writers: Final = 1  # the changes that arrive during a write share the next one
-    is_fenced: Final = True
-
-    def __init__(self, database: Database, table: str, default: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        database: Database,
+        table: str,
+        codec: Codec,
+        default: Callable[[], Any],
+        limits: Limits,
+    ) -> None:
+        self.abilities: Final = Abilities(
+            batch_max=BATCH_MAX,
+            writers=1,
+            writers_max=1 if database.kind == "sqlite" else 3,
+            is_fenced=True,
+            deletes=True,
+            has_default=True,
+        )
+        self.codec: Final = codec
         self._default: Final = default
-        self._reads, self._read_thread = Table(database, table), CallbackThread()
-        self._writes, self._write_thread = Table(database, table), CallbackThread()
-        self._wanted: Final[dict[Entry, asyncio.Future[Any]]] = {}
-        self._reader: asyncio.Task[None] | None = None
+        self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
+        self._pool: Final = Pool(database, table, self._call_s)
+        self._may_arrive_until: dict[str, float] = {}
+        """By key, when the last write whose outcome is unknown expires."""
+        # Each load goes as far as it must. A locked fence thus delays only its own shard's loads.
+        self._plain_reads: Final = _ReadQueue(self._read, BATCH_MAX)
+        self._first_reads: Final = _ReadQueue(self._raise_and_read, BATCH_MAX)
+        self._blocked_reads: Final = _ReadQueue(self._raise_and_read, BATCH_MAX, is_per_shard=True)
 
-    def encode(self, value: Any) -> bytes:
-        """Return a snapshot."""
-        return json_values.encode(value)
-
-    async def load(self, entry: Entry) -> Any:
-        """Return the key's value, or a new default."""
-        if not is_valid_key(entry.key):
-            raise ValueError(f"a key must be 1 to 256 bytes of printable text: {entry.key!r:.80}")
-        outcome = self._wanted[entry] = asyncio.get_running_loop().create_future()
-        self._reader = self._reader or asyncio.create_task(self._read_wanted())
-        try:
-            result = await outcome
-        finally:
-            self._wanted.pop(entry, None)
-        if isinstance(result, Exception):
-            raise result
-        text, entry.receipt = result
-        return self._default() if text is None else json_values.decode(text)
-
-    async def _read_wanted(self) -> None:
-        while self._wanted:
-            entries = _first_namespace(list(itertools.islice(self._wanted, BATCH_MAX)))
-            reads = [Read(Token.of(entry.owner.shard), entry.key) for entry in entries]
-            results: Sequence[object]
-            try:
-                results = await self._read_thread.run(lambda: self._reads.read(reads))  # noqa: B023 - awaited here
-            except Exception as error:  # noqa: BLE001 - raised by each load
-                results = [error] * len(reads)
-            for entry, result in zip(entries, results, strict=True):
-                if (outcome := self._wanted.pop(entry, None)) is not None and not outcome.done():
-                    outcome.set_result(result)
-        self._reader = None
-
-    async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, FencedOut]:
-        """Write the snapshots, in one transaction per namespace."""
-        rejected: dict[Entry, FencedOut] = {}
-        texts = dict(snapshots)
-        while texts:
-            entries = _first_namespace(list(texts))
-            writes = [
-                Write(Token.of(e.owner.shard), e.key, texts.pop(e), e.receipt) for e in entries
-            ]
-            errors = await self._write_thread.run(lambda: self._writes.write(writes))  # noqa: B023 - awaited here
-            rejected |= {e: error for e, error in zip(entries, errors, strict=True) if error}
-        return rejected
+    async def probe(self) -> None:
+        """Raise unless the table can be read and written."""
+        await self._run(Table.probe)
 
     def close(self) -> None:
         """End the threads, and close their connections."""
-        if self._reader is not None:
-            self._reader.cancel()
-        self._read_thread.close(self._reads.close)
-        self._write_thread.close(self._writes.close)
+        for queue in (self._plain_reads, self._first_reads, self._blocked_reads):
+            queue.close()
+        self._pool.close()
+
+    async def _run(self, call: Callable[[Table, float], T]) -> T:
+        return await _once_more(lambda: self._pool.run(call, self._call_s))
+
+    def _may_arrive(self, key: str) -> bool:
+        return time.monotonic() < self._may_arrive_until.get(key, 0.0)
+
+    # Loads
+
+    async def load(self, entry: Entry) -> Loaded:
+        """Return the key's value, or a new default."""
+        if not is_valid_key(entry.key):
+            raise ValueError(f"a key must be 1 to 256 bytes of printable text: {entry.key!r:.80}")
+        while self._may_arrive(entry.key):  # noqa: ASYNC110 - only time can end that
+            await asyncio.sleep(_POLL_S)
+        read = Read(Token.of(entry.owner.shard), entry.key)
+        found, queue = await self._plain_reads.get(read), self._first_reads
+        # Until the fence has our epoch, a former owner could change what was read.
+        while found.fence < read.token.epoch:
+            try:
+                found = await queue.get(read)
+            except LockedError:
+                queue = self._blocked_reads
+        if found.fence > read.token.epoch:
+            if found.fence <= entry.owner.shard.epoch:  # the shard has just got that epoch
+                return await self.load(entry)
+            raise fenced_out(read.token, found.fence)
+        value = self._default() if found.text is None else self._decode(entry.key, found.text)
+        snapshot = self.codec.encode(value)
+        return Loaded(value, snapshot, snapshot == found.text, _Receipt(found.row, found.fence))
+
+    def _decode(self, key: str, text: bytes) -> Any:
+        try:
+            return self.codec.decode(text)
+        except Exception as error:
+            raise ValueError(f"the stored value of key {key!r} cannot be read: {error}") from error
+
+    def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
+        """Whether the row is as it was last seen. An edit need not have changed its version."""
+        if loaded.receipt.seen != entry.receipt.seen:
+            return False
+        if loaded.receipt.seen is None or loaded.snapshot == entry.saved:
+            return True
+        return self.codec.encode(self.codec.decode(entry.saved or b"")) == loaded.snapshot
+
+    async def _read(self, reads: list[Read]) -> list[Found]:
+        return await self._run(lambda table, _: table.read(reads))
+
+    async def _raise_and_read(self, reads: list[Read]) -> list[Found]:
+        def raise_and_read(table: Table, _deadline: float) -> list[Found]:
+            table.raise_fences(read.token for read in reads)
+            return table.read(reads)
+
+        return await self._run(raise_and_read)
+
+    # Writes
+
+    async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, Exception]:
+        """Write the snapshots, usually in one statement."""
+        errors: dict[Entry, Exception] = {}
+        for group in _statement_groups(snapshots):
+            try:
+                errors |= await self._write_group(group)
+            except TooLargeError as error:
+                is_alone = len(group) == 1
+                errors |= {e: UnsavableError(e.key, error) if is_alone else error for e in group}
+            except Exception as error:  # noqa: BLE001 - each driver has its own classes
+                errors |= dict.fromkeys(group, error)
+        return errors
+
+    async def _write_group(self, group: dict[Entry, bytes]) -> dict[Entry, Exception]:
+        errors: dict[Entry, Exception] = {}
+        for _ in range(_WRITE_ROUNDS):
+            await _once_more(functools.partial(self._write_round, group, errors))
+            if not group:
+                break
+        return errors | {entry: _blocked(entry) for entry in group}
+
+    async def _write_round(self, group: dict[Entry, bytes], errors: dict[Entry, Exception]) -> None:
+        """Leave in `group` only the keys to write again at once, and add to `errors`."""
+        writes = {entry: _write_of(entry, snapshot) for entry, snapshot in group.items()}
+        for entry, write in writes.items():
+            # After a deletion, versions begin again, so a delayed write could match the row.
+            if write.new is None and self._may_arrive(entry.key):
+                errors[entry] = TimeoutError("the deletion waits for an earlier write to expire")
+                del group[entry]
+        if not group:
+            return
+        count, rows = await self._send(writes)
+        low_fences = []
+        for place, (entry, write) in enumerate(writes.items()):
+            receipt: _Receipt = entry.receipt
+            verdict = Verdict.WRITTEN
+            if rows is not None:
+                verdict = judge(
+                    write,
+                    rows[place],
+                    is_in_doubt=receipt.is_in_doubt,
+                    epoch=receipt.epoch,
+                    any_written=count > 0,
+                )
+            if verdict is Verdict.FENCE_TOO_LOW:
+                low_fences.append(write.token)
+                continue
+            if verdict is Verdict.EARLIER_WRITE:
+                receipt.seen, receipt.is_in_doubt = _next_row(write.seen, receipt.epoch), False
+                continue
+            del group[entry]
+            if verdict is Verdict.WRITTEN:
+                receipt.seen, receipt.is_in_doubt = write.new, False
+            elif verdict is Verdict.FENCED_OUT and rows is not None:
+                errors[entry] = fenced_out(write.token, rows[place].fence)
+            elif verdict is Verdict.CONFLICT:
+                errors[entry] = changed_outside(entry.key, write.token.epoch)
+            else:
+                errors[entry] = _blocked(entry)
+        if low_fences:
+            await self._run(lambda table, _: table.raise_fences(low_fences))
+
+    async def _send(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
+        """Run the statement. If its outcome is unknown, put the keys in doubt."""
+        timeout_s = self._call_s + sum(len(write.text) for write in writes.values()) / _BYTES_PER_S
+        expires_at, was_sent = time.monotonic() + timeout_s, False
+
+        def write(table: Table, _deadline: float) -> tuple[int, list[Found] | None]:
+            nonlocal was_sent
+            was_sent = True
+            return table.write(list(writes.values()), expires_at)
+
+        try:
+            return await self._pool.run(write, timeout_s)
+        except BaseException as error:
+            # After a timeout or a cancellation, the thread may be about to send it.
+            may_be_sent = was_sent or isinstance(error, TimeoutError | asyncio.CancelledError)
+            if may_be_sent and not isinstance(error, TooLargeError):
+                self._doubt(writes, expires_at + 2 * LOCK_WAIT_S)
+            raise
+
+    def _doubt(self, entries: Iterable[Entry], until: float) -> None:
+        now, earlier = time.monotonic(), self._may_arrive_until
+        self._may_arrive_until = {key: at for key, at in earlier.items() if at > now}
+        for entry in entries:
+            entry.receipt.is_in_doubt = True
+            self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 
 
-def _first_namespace(entries: list[Entry]) -> list[Entry]:
-    """Return the entries of the first one's namespace, with no key twice."""
-    namespace = entries[0].owner.shard.namespace
-    return list({e.key: e for e in entries if e.owner.shard.namespace == namespace}.values())
+class _ReadQueue:
+    """Runs one batch of reads at a time, so that those which arrive meanwhile share the next."""
+
+    def __init__(
+        self,
+        read: Callable[[list[Read]], Awaitable[list[Found]]],
+        batch_max: int,
+        *,
+        is_per_shard: bool = False,
+    ) -> None:
+        self._read: Final = read
+        self._batch_max: Final = batch_max
+        self._is_per_shard: Final = is_per_shard
+        self._wanted: Final[dict[asyncio.Future[Found | Exception], Read]] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    async def get(self, read: Read) -> Found:
+        """Return what the next batch finds."""
+        outcome: asyncio.Future[Found | Exception] = asyncio.get_running_loop().create_future()
+        self._wanted[outcome] = read
+        if self._task is None or self._task.done():
+            self._task = start_task(self._read_wanted)
+        try:
+            result = await outcome
+        finally:
+            self._wanted.pop(outcome, None)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def _read_wanted(self) -> None:
+        while self._wanted:
+            batch = dict(itertools.islice(self._wanted.items(), self._batch_max))
+            if self._is_per_shard:
+                token = next(iter(batch.values())).token
+                batch = {outcome: read for outcome, read in batch.items() if read.token == token}
+            results: Sequence[Found | Exception]
+            try:
+                results = await self._read(list(batch.values()))
+            except Exception as error:  # noqa: BLE001 - raised by each load
+                results = [error] * len(batch)
+            for place, outcome in enumerate(batch):
+                self._wanted.pop(outcome, None)
+                if not outcome.done():
+                    outcome.set_result(results[place])
+
+    def close(self) -> None:
+        """Cancel the reads."""
+        if self._task is not None:
+            self._task.cancel()
+
+
+async def _once_more(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call that failed quickly, because the server may have closed an idle connection."""
+    try:
+        return await call()
+    except (TimeoutError, LockedError, TooLargeError):
+        raise
+    except Exception:  # noqa: BLE001, S110 - the second attempt raises it if it lasts
+        pass
+    return await call()
+
+
+def _statement_groups(snapshots: Sequence[tuple[Entry, bytes]]) -> list[dict[Entry, bytes]]:
+    """A deletion needs a statement of its own, as does a key that two shards hold."""
+    shared: dict[Entry, bytes] = {}
+    alone, keys = [], set()
+    for entry, snapshot in snapshots:
+        if snapshot == DELETION or entry.key in keys:
+            alone.append({entry: snapshot})
+        else:
+            shared[entry] = snapshot
+            keys.add(entry.key)
+    return [shared, *alone] if shared else alone
+
+
+def _write_of(entry: Entry, snapshot: bytes) -> Write:
+    receipt: _Receipt = entry.receipt
+    new = None if snapshot == DELETION else _next_row(receipt.seen, receipt.epoch)
+    return Write(Token.of(entry.owner.shard), entry.key, snapshot, receipt.seen, new)
+
+
+def _blocked(entry: Entry) -> Exception:
+    return LockedError(f"another session has locked the table, the fence or row {entry.key!r}")

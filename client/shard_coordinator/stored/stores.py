@@ -1,25 +1,37 @@
 """`Stored` and `SqlStore`, which hold the settings and create a cache for each event loop."""
 
+# ruff: noqa: SLF001 - these functions would become public names if they were methods
+
 import asyncio
 import contextlib
 import functools
+import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack
 
 from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator.activity import STATE_USE
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.hashing import shard_for
 from shard_coordinator.shard import Shard
-from shard_coordinator.stored import json_values
-from shard_coordinator.stored.cache import Cache, StoredValue
-from shard_coordinator.stored.databases import find_database
-from shard_coordinator.stored.entries import Backend, Limits
+from shard_coordinator.stored import codecs
+from shard_coordinator.stored.backends import Backend, Limits
+from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.functions import Change, Functions
+from shard_coordinator.stored.jobs import KeyShard
 from shard_coordinator.stored.sql import SqlBackend
 from shard_coordinator.stored.table import schema
+from shard_coordinator.stored.urls import find_database
+from shard_coordinator.stored.values import ForeignValue, StoredValue, keeping_for_jobs
+
+_log: Final = logging.getLogger("client.stored")
 
 T = TypeVar("T")
+
+_SHARED_KEYS_MAX: Final = 10_000  # remembered for each shard that two stores have on one table
+_OWN_TABLE: Final = "give each store its own `table`"
 
 
 class LimitOptions(TypedDict, total=False):
@@ -28,6 +40,7 @@ class LimitOptions(TypedDict, total=False):
     save_within_s: float
     idle_s: float
     max_keys: int
+    max_bytes: int
     timeout_s: float
 
 
@@ -52,17 +65,22 @@ class Stored(Generic[T]):
         app.add_middleware(ShardMiddleware, namespace="carts", key="/carts/{id}", state=carts)
 
     An executor without the middleware calls `open` and `use`. Coroutine functions run on the event
-    loop, and plain ones in threads. Values must support `pickle`, which detects changes and copies.
+    loop, and plain ones in threads. `pickle` detects changes and copies values.
 
     Args:
         load: `load(shard, key)` returns the value.
         save: `save(shard, key, value)` stores a copy of it. It is retried if it raises.
         save_many: Replaces `save`. Takes a list of `Change`.
+        delete: `delete(shard, key)` removes the key, for `StoredValue.delete`. It may be repeated.
+        encode: `encode(value)` returns bytes, or anything else that `pickle` can copy. It must
+            give an equal result for an unchanged value.
+        decode: `decode(data)` makes a value from the result of `encode`.
         fenced: Whether `load` and `save` use a fence. If so, saves go on after the lease has ended.
         concurrency: How many loads, and how many saves, run at a time.
         save_within_s: How soon a change is saved. Defaults to 1.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
+        max_bytes: The same for the keys' serialised size. Defaults to 64 MiB.
         timeout_s: The longest wait for a load or a save. A key whose change has been unsaved for so
             long refuses new uses. Defaults to 10.
 
@@ -74,6 +92,9 @@ class Stored(Generic[T]):
         save: Callable[[Shard, str, T], object] | None = None,
         *,
         save_many: Callable[[list[Change]], object] | None = None,
+        delete: Callable[[Shard, str], object] | None = None,
+        encode: Callable[[T], Any] | None = None,
+        decode: Callable[[Any], T] | None = None,
         fenced: bool = False,
         concurrency: int = 32,
         **limits: Unpack[LimitOptions],
@@ -83,22 +104,30 @@ class Stored(Generic[T]):
             raise TypeError("Stored takes a `load` function, and either `save` or `save_many`")
         if concurrency < 1:
             raise ValueError(f"concurrency must be at least 1, got {concurrency}")
-        self._configure(
-            lambda: Functions(
-                load, write, saves_many=save is None, is_fenced=fenced, concurrency=concurrency
-            ),
-            limits,
+        if (encode is None) != (decode is None):
+            raise TypeError("Stored takes both `encode` and `decode`, or neither")
+        _require_functions(delete=delete, encode=encode, decode=decode)
+        create_backend = functools.partial(
+            Functions,
+            load,
+            write,
+            delete,
+            codecs.pickles(encode, decode),
+            saves_many=save is None,
+            is_fenced=fenced,
+            concurrency=concurrency,
         )
+        self._configure(create_backend, limits)
 
     def _configure(self, create_backend: Callable[[], Backend], limits: LimitOptions) -> None:
         if unknown := limits.keys() - LimitOptions.__annotations__.keys():
             raise TypeError(f"{type(self).__name__} has no option {', '.join(sorted(unknown))}")
         self._limits = Limits(**limits)
         self._create_backend = create_backend
-        self._caches: dict[asyncio.AbstractEventLoop, Cache] = {}  # while a shard is open
+        self._caches: dict[asyncio.AbstractEventLoop, Cache] = {}  # while they are needed
 
     def open(
-        self, shard: Shard, *, ends_when_idle: bool = False
+        self, shard: Shard, *, ends_when_idle: bool = False, shard_count: int | None = None
     ) -> contextlib.AbstractAsyncContextManager[None]:
         """Let the shard's keys be used during the block, and save them at its end.
 
@@ -108,24 +137,39 @@ class Stored(Generic[T]):
                     yield
 
         It loads nothing. With `ends_when_idle`, the shard finishes once it has no key in memory.
+        With `shard_count`, only the shard that `shard_for` gives for a key can change that key.
         """
-        return _Opening(
-            functools.partial(self._open, shard, ends_when_idle=ends_when_idle),
-            functools.partial(self._close, shard),
-        )
+        shard_of = None
+        if shard_count is not None:
+            shard_for("", shard_count)  # rejects a wrong count
+            shard_of = functools.partial(shard_for, shard_count=shard_count)
+        return open_shard(self, _real(shard), ends_when_idle=ends_when_idle, shard_of=shard_of)
 
-    def _open(self, shard: Shard, *, ends_when_idle: bool) -> None:
-        if (loop := asyncio.get_running_loop()) not in self._caches:
-            self._caches[loop] = Cache(self._create_backend(), self._limits)
-        self._caches[loop].open_shard(shard, ends_when_idle=ends_when_idle)
+    def _open(
+        self, shard: Shard, *, ends_when_idle: bool, shard_of: Callable[[str], str] | None
+    ) -> None:
+        self._cache().open_shard(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
 
     async def _close(self, shard: Shard) -> None:
-        cache = self._caches[asyncio.get_running_loop()]
+        cache = self._cache()
         try:
             await cache.close_shard(shard)
         finally:
-            if not cache.shards:
-                self._caches.pop(cache.loop).close()
+            self._release(cache)
+
+    def _cache(self) -> Cache:
+        if (loop := asyncio.get_running_loop()) not in self._caches:
+            self._caches[loop] = Cache(self._create_backend(), self._limits)
+        return self._caches[loop]
+
+    def _release(self, cache: Cache) -> None:
+        if not (cache.shards or cache.watchers):
+            self._caches.pop(cache.loop).close()
+
+    def _open_cache(self, shard: Shard) -> Cache:
+        if (cache := self._caches.get(asyncio.get_running_loop())) is None:
+            raise Misdirected(f"shard {shard.key!r} has stopped, or was not opened")
+        return cache
 
     @contextlib.asynccontextmanager
     async def use(self, shard: Shard, key: Key | None = None) -> AsyncIterator[StoredValue[T]]:
@@ -133,36 +177,95 @@ class Stored(Generic[T]):
 
         The key defaults to the shard's own. The block counts as `shard.in_use()`. Raises what
         `load` raises, `Misdirected` if the shard is stopping, `FencedOut` if it has a newer owner,
-        and `Unavailable` while saves fail.
+        and `Unavailable` while saves fail. A key of another shard can only be read: the block gets
+        its last saved value, and raises `Misdirected` if it changes that.
         """
-        with shard.in_use("a use of stored state"):
-            async with self.borrow(shard, shard.key if key is None else key_text(key)) as value:
-                yield value
+        shard = _real(shard)
+        name = shard.key if key is None else key_text(key)
+        with shard.in_use(STATE_USE):
+            cache = self._open_cache(shard)
+            if not cache.admitting(shard).owns(name):
+                async with ForeignValue[T](cache, shard, name) as value:
+                    yield value
+                return
+            async with self.borrow(shard, name) as value:
+                with keeping_for_jobs(cache, value):
+                    yield value
 
     def borrow(self, shard: Shard, key: str) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
-        if (cache := self._caches.get(asyncio.get_running_loop())) is None:
-            raise Misdirected(f"shard {shard.key!r} has stopped, or was not opened")
-        return StoredValue(cache, shard, key)
+        return StoredValue(self._open_cache(shard), shard, key)
 
     def memory(self) -> tuple[int, float]:
         """Return this event loop's number of keys, and the age of its oldest unsaved change."""
         if (cache := self._caches.get(asyncio.get_running_loop())) is None:
             return 0, 0.0
         now = cache.loop.time()
-        return len(cache.entries), now - next(iter(cache.saver.unsaved.values()), now)
+        return len(cache.memory.entries), now - next(iter(cache.saver.unsaved.values()), now)
+
+
+def open_shard(
+    stored: Stored[Any],
+    shard: Shard,
+    *,
+    ends_when_idle: bool,
+    shard_of: Callable[[str], str] | None,
+) -> contextlib.AbstractAsyncContextManager[None]:
+    """`Stored.open` for a caller that knows the shard of each key."""
+    return _Opening(
+        functools.partial(stored._open, shard, ends_when_idle=ends_when_idle, shard_of=shard_of),
+        functools.partial(stored._close, shard),
+    )
+
+
+@contextlib.asynccontextmanager
+async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
+    """Keep this event loop's cache, and probe its store, even while no shard is open."""
+    cache = stored._cache()
+    cache.watchers += 1
+    try:
+        yield cache
+    finally:
+        cache.watchers -= 1
+        stored._release(cache)
+
+
+def _real(shard: Shard) -> Shard:
+    return shard.shard if isinstance(shard, KeyShard) else shard
+
+
+def _require_functions(**functions: object) -> None:
+    for name, function in functions.items():
+        if function is not None and not callable(function):
+            raise TypeError(f"`{name}` must be a function, got {type(function).__name__}")
+
+
+@dataclass(slots=True)
+class _TableUsers:
+    """The stores that have opened one shard on one table."""
+
+    stores: list["SqlStore"] = field(default_factory=list)
+    store_of_key: dict[str, "SqlStore"] = field(default_factory=dict)  # only if there are several
+
+
+_table_users: Final[dict[tuple[Shard, object], _TableUsers]] = {}
 
 
 class SqlStore(Stored[Any]):
-    """A `Stored` for JSON values, in a fenced table that it creates.
+    """A `Stored` that keeps its values as JSON, in a fenced table that it creates.
 
     Args:
         url: `sqlite:///FILE` for one machine. For several, `postgresql://USER:PASSWORD@HOST/NAME`,
             which needs psycopg, or the same with `mariadb://`, which needs PyMySQL.
         default: The value of a key that has no row, or a function without arguments that returns
-            it. It is saved only once it has changed.
-        table: The table's name.
-        **limits: `save_within_s`, `idle_s`, `max_keys` and `timeout_s`; see `Stored`.
+            it. It is saved once it has changed, or a save is awaited. Defaults to `{}`, or with
+            `type` to `type()`.
+        type: The type of the values: a dataclass, a msgspec `Struct`, a Pydantic model, or an
+            annotation such as `dict[int, date]`. Without it, values are loaded as plain JSON.
+        encode: In place of `type`: `encode(value)` returns bytes or a JSON value to store.
+        decode: `decode(data)` makes a value from what is stored.
+        table: The table's name. Each store of a namespace needs its own.
+        **limits: `save_within_s`, `idle_s`, `max_keys`, `max_bytes` and `timeout_s`; see `Stored`.
 
     """
 
@@ -171,12 +274,50 @@ class SqlStore(Stored[Any]):
         url: str | os.PathLike[str],
         *,
         default: object = dict,
+        type: Any = None,  # noqa: A002 - the name that msgspec uses
+        encode: Callable[[Any], Any] | None = None,
+        decode: Callable[[Any], Any] | None = None,
         table: str = "shard_state",
         **limits: Unpack[LimitOptions],
     ) -> None:
         database = find_database(url)
         self.schema: Final = schema(database, table).strip()
         """The statement that creates the table."""
-        if not callable(default):
-            default = functools.partial(json_values.decode, json_values.encode(default))
-        self._configure(functools.partial(SqlBackend, database, table, default), limits)
+        self._table: Final = (database.identity, table)
+        self._has_warned = False
+        _require_functions(encode=encode, decode=decode)
+        codec, new_value = codecs.for_table(default, type, encode, decode)
+        self._configure(lambda: SqlBackend(database, table, codec, new_value, self._limits), limits)
+
+    def _open(
+        self, shard: Shard, *, ends_when_idle: bool, shard_of: Callable[[str], str] | None
+    ) -> None:
+        super()._open(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
+        users = _table_users.setdefault((shard, self._table), _TableUsers())
+        if users.stores and not self._has_warned:
+            self._has_warned = True
+            _log.warning("stores_share_a_table table=%s hint=%r", self._table[1], _OWN_TABLE)
+        for other in users.stores:
+            users.store_of_key |= dict.fromkeys(other._cache().shards[shard].entries, other)
+        users.stores.append(self)
+
+    async def _close(self, shard: Shard) -> None:
+        try:
+            await super()._close(shard)
+        finally:
+            stores = _table_users[shard, self._table].stores
+            stores.remove(self)
+            if not stores:
+                del _table_users[shard, self._table]
+
+    def borrow(self, shard: Shard, key: str) -> StoredValue[Any]:
+        """See `Stored.borrow`. Raises ValueError if another store has used the key's row."""
+        users = _table_users.get((shard, self._table))
+        if users is not None and len(users.stores) > 1:
+            user = users.store_of_key.pop(key, self)
+            users.store_of_key[key] = user
+            if len(users.store_of_key) > _SHARED_KEYS_MAX:
+                del users.store_of_key[next(iter(users.store_of_key))]
+            if user is not self and user in users.stores:
+                raise ValueError(f"two SqlStores would keep key {key!r} in one row; {_OWN_TABLE}")
+        return StoredValue(self._open_cache(shard), shard, key)

@@ -1,45 +1,68 @@
-"""The SQL table of `SqlStore`, as blocking functions on one connection.
+"""The statements of `SqlStore`, as blocking functions on one connection.
 
-The fence of a key's shard keeps a former owner out. Each row also has a version, for a key that two
-different shards write, as they can while `shard_count` changes. A batch of any size takes a fixed
-number of statements.
+A write takes effect only if three conditions hold. The shard's fence has the writer's epoch, which
+keeps a former owner out. The row is as the writer last saw it, which protects outside edits. And
+the statement has not expired, so one that was delayed cannot arrive after the key's deletion.
 """
 
-import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+# ruff: noqa: S608 - the table's name is validated, and all data are arguments
 
-from shard_coordinator.errors import FencedOut
+import contextlib
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
 from shard_coordinator.fencing.sql import MYSQL_TABLE_OPTIONS, SqlFence, require_table_name
 from shard_coordinator.fencing.tokens import Token
-from shard_coordinator.stored.databases import BEGIN, Database
+from shard_coordinator.stored.databases import Columns, Connection, LockedError
+from shard_coordinator.stored.urls import Database
 
-T = TypeVar("T")
+_FENCE_COLUMNS: Final[Columns] = {"ns": str, "shard": str, "fence": int}
+_READ_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {"name": str, "place": int}
+_WRITE_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {
+    "name": str,
+    "body": str,
+    "new_version": int,
+    "new_epoch": int,
+    "seen_version": int,
+    "seen_epoch": int,
+}
+_FENCE_OF_W: Final = "f.namespace = w.ns AND f.shard = w.shard"
+_ROW_OF_W: Final = "s.namespace = w.ns AND s.state_key = w.name"
+_ROW_IS_SEEN: Final = "s.version = w.seen_version AND s.epoch = w.seen_epoch"
+_NOBODY: Final = Token("", "", 0)  # no shard has an empty name
 
-_ADMITTED_MAX: Final = 10_000
 
+class Row(NamedTuple):
+    """What identifies one state of a row."""
 
-class Receipt(NamedTuple):
-    """What a load saw. A write needs the row to be unchanged, or last written by this owner."""
-
-    version: int  # 0 without a row
+    version: int
     epoch: int
 
 
 class Read(NamedTuple):
-    """A key to load."""
+    """A key to read."""
 
     token: Token
     key: str
+
+
+class Found(NamedTuple):
+    """What the tables had for a key at one moment."""
+
+    fence: int  # the epoch of the shard's fence; -1 if it has none
+    row: Row | None
+    text: bytes | None  # None without a row, and while the fence is lower than the reader's epoch
 
 
 class Write(NamedTuple):
-    """A key to save."""
+    """A key to save or delete."""
 
     token: Token
     key: str
-    text: bytes
-    receipt: Receipt
+    text: bytes  # empty for a deletion
+    seen: Row | None
+    new: Row | None  # its version is 1 exactly if `seen` is None
 
 
 def schema(database: Database, name: str) -> str:
@@ -56,127 +79,160 @@ def schema(database: Database, name: str) -> str:
 
 
 class Table:
-    """Use it from one thread. All keys of one call must be in the same namespace."""
+    """Creates its tables if they are missing. A call must not have a key twice."""
 
-    def __init__(self, database: Database, name: str) -> None:
-        self._database: Final = database
+    def __init__(self, connection: Connection, database: Database, name: str) -> None:
+        self._connection: Final = connection
+        self._kind: Final = database.kind
         self._name: Final = name
-        self._fence: Final = SqlFence(database.paramstyle)
-        self._connection: Any = None
-        self._admitted: Final[set[Token]] = set()  # loads under these need no transaction
+        self._clock_offset_s = 0.0  # from this process's monotonic time to the server's time
+        for table, create in (("shard_fence", SqlFence().schema), (name, schema(database, name))):
+            self._create(table, create)
+        self.read([Read(_NOBODY, "")])
 
-    def read(self, reads: Sequence[Read]) -> list[tuple[str | None, Receipt] | FencedOut]:
-        """Return the JSON text of each key, or None if it has no row."""
-        return self._run(lambda cursor: self._read(cursor, reads))
-
-    def write(self, writes: Sequence[Write]) -> list[FencedOut | None]:
-        """Write in one transaction. Return the reason for each key that was left out."""
-        return self._run(lambda cursor: self._write(cursor, writes))
-
-    def close(self) -> None:
-        """Close the connection, which rolls back its transaction."""
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            with contextlib.suppress(Exception):  # it may be broken
-                connection.close()
-
-    def _run(self, work: Callable[[Any], T]) -> T:
-        if self._connection is not None:
+    def _create(self, table: str, create: str) -> None:
+        # Look first, because the user may not be allowed to create tables. Look again after an
+        # error, because PostgreSQL rejects one of two concurrent creations.
+        if not self._exists(table):
             try:
-                return work(self._connection.cursor())
-            except Exception:  # noqa: BLE001 - the server may have closed an idle connection
-                self.close()
+                self._connection.execute(create)
+            except Exception:
+                if not self._exists(table):
+                    raise
+
+    def _exists(self, table: str) -> bool:
         try:
-            self._connection = self._database.connect()
-            self._create(self._connection.cursor())
-            return work(self._connection.cursor())
-        except Exception:
-            self.close()
+            self._connection.select("1", f"FROM {table} WHERE 1 = 0")
+        except LockedError:
             raise
+        except Exception:  # noqa: BLE001 - each driver has its own class
+            return False
+        return True
 
-    def _create(self, cursor: Any) -> None:
-        tables = {"shard_fence": self._fence.schema, self._name: schema(self._database, self._name)}
-        for name, create in tables.items():
-            # Look first, because the user may not be allowed to create tables. Look again after an
-            # error, because PostgreSQL rejects one of two concurrent creations.
-            if not _exists(cursor, name):
-                try:
-                    cursor.execute(create)
-                except Exception:
-                    if not _exists(cursor, name):
-                        raise
+    def probe(self, deadline: float) -> None:
+        """Raise unless the table can be read and written."""
+        self.read([Read(_NOBODY, "")])
+        self._upsert([Write(_NOBODY, "", b"null", None, Row(1, 0))], deadline)
 
-    @contextlib.contextmanager
-    def _fenced(self, cursor: Any, tokens: Iterable[Token]) -> Iterator[dict[Token, FencedOut]]:
-        cursor.execute(BEGIN[self._database.kind])
-        yield self._fence.admit_all(cursor, tokens)
-        cursor.execute("COMMIT")
+    def read(self, reads: Sequence[Read | Write]) -> list[Found]:
+        """Read without locks."""
+        connection = self._connection
+        w = connection.rows(
+            _READ_COLUMNS, [(*_columns(one.token), one.key, n) for n, one in enumerate(reads)]
+        )
+        value = "CAST(s.value AS TEXT)" if self._kind == "sqlite" else "s.value"
+        columns = (
+            f"{connection.is_read_only}, {connection.now}, w.place, f.epoch, s.version, s.epoch,"
+            f" CASE WHEN f.epoch >= w.fence THEN {value} END"
+        )
+        fence = self._lookup("shard_fence", "f", _FENCE_OF_W)
+        row = self._lookup(self._name, "s", _ROW_OF_W)
+        rows = connection.select(columns, f"FROM {w.sql} {fence} {row}", w.arguments)
+        is_read_only, now, *_ = rows[0]
+        if int(is_read_only):  # its data may be out of date
+            raise ConnectionError("the database is read-only, as a standby or a former primary is")
+        self._clock_offset_s = float(now) - time.monotonic()
+        return [_found(*row[3:]) for row in sorted(rows, key=lambda row: int(row[2]))]
 
-    def _select(
-        self, cursor: Any, columns: str, keys: Sequence[Read | Write], lock: str = ""
-    ) -> Any:
-        marks = ", ".join("?" * len(keys))
-        rest = f"FROM {self._name} WHERE namespace = ? AND state_key IN ({marks}) {lock}"
-        arguments = [keys[0].token.namespace, *(one.key for one in keys)]
-        rows = self._database.select(cursor, f"state_key, {columns}", rest, arguments)
-        return {key: others for key, *others in rows}
+    def _lookup(self, table: str, alias: str, condition: str) -> str:
+        """Join by the primary key, whatever the statistics say about the table."""
+        if self._kind == "postgresql":
+            one_row = f"SELECT * FROM {table} {alias} WHERE {condition} LIMIT 1"
+            return f"LEFT JOIN LATERAL ({one_row}) {alias} ON true"
+        hint = "FORCE INDEX (PRIMARY)" if self._kind == "mysql" else ""
+        return f"LEFT JOIN {table} {alias} {hint} ON {condition}"
 
-    def _read(
-        self, cursor: Any, reads: Sequence[Read]
-    ) -> list[tuple[str | None, Receipt] | FencedOut]:
-        rejected: dict[Token, FencedOut] = {}
-        if new := {read.token for read in reads} - self._admitted:
-            with self._fenced(cursor, new) as rejected:
-                pass  # from now on, no former owner can change what is read
-            if len(self._admitted) > _ADMITTED_MAX:
-                self._admitted.clear()
-            self._admitted.update(new - rejected.keys())
-        rows = self._select(cursor, "value, version", reads)
-        results: list[tuple[str | None, Receipt] | FencedOut] = []
-        for token, key in reads:
-            text, version = rows.get(key, (None, 0))
-            results.append(rejected.get(token) or (text, Receipt(version, token.epoch)))
-        return results
+    def raise_fences(self, tokens: Iterable[Token]) -> None:
+        """Keep the former owners of these shards out. It waits for their writes in progress."""
+        highest = {(t.namespace, t.key): t for t in sorted(tokens, key=_columns)}
+        w = self._connection.rows(_FENCE_COLUMNS, [_columns(token) for token in highest.values()])
+        if self._kind == "mysql":
+            update = "DUPLICATE KEY UPDATE epoch = GREATEST(shard_fence.epoch, VALUES(epoch))"
+        else:
+            update = (
+                "CONFLICT (namespace, shard) DO UPDATE SET epoch = excluded.epoch"
+                " WHERE shard_fence.epoch < excluded.epoch"
+            )
+        self._connection.execute(
+            "INSERT INTO shard_fence (namespace, shard, epoch)"
+            f" SELECT w.ns, w.shard, w.fence FROM {w.sql} WHERE 1 = 1 ON {update}",
+            w.arguments,
+        )
 
-    def _write(self, cursor: Any, writes: Sequence[Write]) -> list[FencedOut | None]:
-        results: list[FencedOut | None] = []
-        new: list[object] = []
-        existing: list[object] = []
-        with self._fenced(cursor, (write.token for write in writes)) as rejected:
-            lock = "" if self._database.kind == "sqlite" else "FOR UPDATE"
-            rows = self._select(cursor, "version, epoch", writes, lock)
-            for token, key, text, receipt in writes:
-                version, epoch = rows.get(key, (0, receipt.epoch))
-                error = rejected.get(token)
-                if error is None and version != receipt.version and epoch != receipt.epoch:
-                    detail = f"key {key!r} was changed by another writer since it was loaded"
-                    error = FencedOut(detail, epoch=token.epoch, highest=token.epoch)
-                if error is None:
-                    row = (token.namespace, key, text.decode(), version + 1, receipt.epoch)
-                    (existing if key in rows else new).extend(row)
-                results.append(error)
-            self._insert(cursor, new, "")  # fails if another shard has just inserted the key
-            self._insert(cursor, existing, self._replacing())
-        return results
+    def write(self, writes: Sequence[Write], deadline: float) -> tuple[int, list[Found] | None]:
+        """Write values, or delete one key, in one statement.
 
-    def _insert(self, cursor: Any, values: list[object], clause: str) -> None:
-        if values:
-            rows = ", ".join(["(?, ?, ?, ?, ?)"] * (len(values) // 5))
-            into = f"INTO {self._name} (namespace, state_key, value, version, epoch)"
-            self._database.execute(cursor, f"INSERT {into} VALUES {rows} {clause}", values)  # noqa: S608 - validated name
+        Returns how many rows were changed. Unless all were, it also returns what it then finds.
+        """
+        count = 0
+        with contextlib.suppress(LockedError):
+            if writes[0].new is None:
+                count = self._delete(writes[0], deadline)
+            else:
+                count = self._upsert(writes, deadline)
+        expected = len(writes)
+        if self._kind == "mysql":  # it counts an updated row twice
+            expected += sum(None not in (write.seen, write.new) for write in writes)
+        return count, None if count == expected else self.read(writes)
 
-    def _replacing(self) -> str:
-        columns = ("value", "version", "epoch")
-        if self._database.kind == "mysql":
-            return "ON DUPLICATE KEY UPDATE " + ", ".join(f"{c} = VALUES({c})" for c in columns)
-        assignments = ", ".join(f"{c} = excluded.{c}" for c in columns)
-        return f"ON CONFLICT (namespace, state_key) DO UPDATE SET {assignments}"
+    def _upsert(self, writes: Sequence[Write], deadline: float) -> int:
+        connection, name = self._connection, self._name
+        w = connection.rows(
+            _WRITE_COLUMNS,
+            [
+                (*_columns(token), key, text.decode(), *(new or ()), *(seen or (0, 0)))
+                for token, key, text, seen, new in writes
+            ],
+        )
+        insert = (
+            f"INSERT INTO {name} (namespace, state_key, value, version, epoch)"
+            f" SELECT w.ns, w.name, w.body, w.new_version, w.new_epoch FROM {w.sql}"
+        )
+        # A row that exists although none was seen stays as it is: its new version would be 1.
+        if self._kind == "mysql":
+            updates = ", ".join(
+                f"{name}.{column} = IF(VALUES(version) > 1, VALUES({column}), {name}.{column})"
+                for column in ("value", "version", "epoch")
+            )
+            rest = (
+                f"STRAIGHT_JOIN shard_fence f FORCE INDEX (PRIMARY) ON {_FENCE_OF_W}"
+                f" {self._lookup(name, 's', _ROW_OF_W)}"
+                f" WHERE {connection.now} < ? AND f.epoch = w.fence"
+                f" AND (w.new_version = 1 OR {_ROW_IS_SEEN}) {connection.lock_shared}"
+                f" ON DUPLICATE KEY UPDATE {updates}"
+            )
+        else:
+            rest = (
+                f"WHERE {connection.now} < ? AND w.fence ="
+                f" (SELECT f.epoch FROM shard_fence f WHERE {_FENCE_OF_W} {connection.lock_shared})"
+                f" AND (w.new_version = 1 OR (SELECT {_ROW_IS_SEEN} FROM {name} s"
+                f" WHERE {_ROW_OF_W} {connection.lock_exclusive}))"
+                " ON CONFLICT (namespace, state_key) DO UPDATE SET value = excluded.value,"
+                " version = excluded.version, epoch = excluded.epoch WHERE excluded.version > 1"
+            )
+        expires_at = deadline + self._clock_offset_s
+        return connection.execute(f"{insert} {rest}", [*w.arguments, expires_at])
+
+    def _delete(self, write: Write, deadline: float) -> int:
+        if write.seen is None:
+            return 0
+        connection, (namespace, shard, epoch) = self._connection, _columns(write.token)
+        fence = "SELECT f.epoch FROM shard_fence f WHERE f.namespace = ? AND f.shard = ?"
+        expires_at = deadline + self._clock_offset_s
+        return connection.execute(
+            f"DELETE FROM {self._name} WHERE namespace = ? AND state_key = ? AND version = ?"
+            f" AND epoch = ? AND {connection.now} < ? AND ({fence} {connection.lock_shared}) = ?",
+            [namespace, write.key, *write.seen, expires_at, namespace, shard, epoch],
+        )
 
 
-def _exists(cursor: Any, table: str) -> bool:
-    try:
-        cursor.execute(f"SELECT 1 FROM {table} WHERE 1 = 0")  # noqa: S608 - validated name
-        cursor.fetchall()
-    except Exception:  # noqa: BLE001 - each driver has its own class
-        return False
-    return True
+def _columns(token: Token) -> tuple[str, str, int]:
+    return token.namespace, token.key, token.epoch
+
+
+def _found(fence: Any, version: Any, epoch: Any, text: str | bytes | None) -> Found:
+    return Found(
+        -1 if fence is None else int(fence),
+        None if version is None else Row(int(version), int(epoch)),
+        text.encode() if isinstance(text, str) else text,
+    )

@@ -73,7 +73,7 @@ class Service:
     @property
     def keys_in_memory(self):
         (cache,) = self.stored._caches.values()
-        return [entry.key for entry in cache.entries]
+        return [entry.key for entry in cache.memory.entries]
 
     async def reports(self):
         await asyncio.sleep(0.1)
@@ -110,13 +110,14 @@ async def test_a_key_is_loaded_once_and_saved_within_a_second(store):
     assert store.writes == [["k"]]
 
 
-async def test_an_unchanged_key_is_never_written(store):
+async def test_an_unchanged_key_is_written_only_for_its_first_awaited_save(store):
     async with serving(store, idle_s=5) as service:
-        for key in ("dropped", "stopped"):
+        for key in ("dropped", "awaited", "stopped"):
             await asyncio.sleep(10)
             async with service.use(key) as counter:
-                await counter.save()
-    assert store.writes == []
+                for _ in range(2 if key == "awaited" else 0):
+                    await counter.save()  # `load` may have made the value up
+    assert store.writes == [["awaited"]]
 
 
 async def test_a_failed_load_is_not_remembered_and_a_slow_one_continues(store):
@@ -263,25 +264,52 @@ async def test_a_save_that_hangs_is_reported_and_never_overtaken(store):
         assert store.values == {"k": {"count": 2}}
 
 
-@pytest.mark.parametrize("fault", ["cannot be serialised", "cannot save"])
-async def test_one_bad_value_is_reported_and_does_not_block_its_batch(store, fault):
-    store.refused = {"7"} if fault == "cannot save" else set()
+async def test_a_key_that_the_store_refuses_is_reported_and_does_not_block_its_batch(store):
+    store.refused = {"7"}
     async with serving(store, in_batches=True) as service:
         await asyncio.gather(*(service.add(str(number)) for number in range(40)))
-        if not store.refused:
-            async with service.use("7") as counter:
-                counter.value["lock"] = threading.Lock()
-                with pytest.raises(ValueError, match=fault):
-                    await counter.save()
         await asyncio.sleep(3)
         assert len(store.values) == 39
+        assert await service.reports() == []  # nothing is lost yet, and a retry may succeed
+        await asyncio.sleep(10)
         ((_, detail),) = await service.reports()
-        assert "key '7'" in detail
-        assert fault in detail
+        assert "key '7' is not saved" in detail
         store.refused = set()
-        async with service.use("7") as counter:
-            counter.value.pop("lock", None)
     assert len(store.values) == 40
+
+
+async def test_a_value_that_cannot_be_saved_costs_its_last_changes_and_serves_again(store):
+    async with serving(store) as service:
+        await service.add("k", waits=True)
+        async with service.use("k") as counter:
+            counter.value["lock"] = threading.Lock()
+            with pytest.raises(ValueError, match="cannot be serialised"):
+                await counter.save()
+            counter.value = {"count": 2}  # the use can still repair it
+            await counter.save()
+        assert await service.reports() == []
+        async with service.use("k") as counter:
+            counter.value["lock"] = threading.Lock()
+        counts = []
+        for _ in range(30):
+            counts.append(await service.add("k"))
+            await asyncio.sleep(0.1)
+        ((_, detail),) = await service.reports()
+        assert "key 'k' lost its unsaved changes" in detail
+        assert 0 < counts.index(3, 1) <= 10
+    assert store.values == {"k": {"count": counts[-1]}}
+
+
+async def test_a_use_that_keeps_a_value_unsavable_is_interrupted(store):
+    async def spoil():
+        async with service.use("k") as counter:
+            counter.value["lock"] = threading.Lock()
+            await asyncio.sleep(2)
+
+    async with serving(store) as service:
+        with pytest.raises(ValueError, match="cannot be serialised"):
+            await spoil()
+        assert await service.add("k") == 1
 
 
 async def test_a_fenced_out_shard_stops_serving_and_ends_its_uses(store):

@@ -117,9 +117,9 @@ class StoredProgram(ExecutorProgram):
         self._database.record_start(shard)
         report = shard._state.on_failure
 
-        def record_and_report(handle: Shard, error: str) -> None:
+        def record_and_report(handle: Shard, error: str, cause: BaseException | None) -> None:
             self._database.record_report(handle, error)
-            report(handle, error)
+            report(handle, error, cause)
 
         shard._state.on_failure = record_and_report
         stack = self._opened[shard] = contextlib.AsyncExitStack()

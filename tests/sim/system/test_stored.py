@@ -2,8 +2,9 @@
 
 import pytest
 
+from shard_coordinator import Misdirected
 from shard_coordinator.stored.cache import Cache
-from shard_coordinator.stored.saver import Saver
+from shard_coordinator.stored.memory import Memory
 from tests.sim.system.stored import build_scenario, run_seed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -18,6 +19,10 @@ def test_drops_race_requests_saves_and_moves_without_a_loss(seed):
     )
 
 
+def forget(memory, entry):
+    memory.end(entry, Misdirected("dropped"))
+
+
 async def skip(*_):
     pass
 
@@ -25,7 +30,7 @@ async def skip(*_):
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
-        pytest.param(Saver, "is_settled", lambda _, e: not e.uses, id="drops unsaved keys"),
+        pytest.param(Memory, "drop_if_saved", forget, id="drops unsaved keys"),
         pytest.param(Cache, "_save_all", skip, id="stops without saving"),
         pytest.param(Cache, "save", skip, id="does not wait for a save"),
     ],

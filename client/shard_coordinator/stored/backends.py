@@ -1,0 +1,111 @@
+"""The limits of a `Stored`, and the interface through which its keys are read and written."""
+
+import asyncio
+import contextvars
+import dataclasses
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, Protocol, TypeVar
+
+from shard_coordinator._support.callbacks import error_text
+from shard_coordinator.errors import FencedOut
+from shard_coordinator.stored.codecs import Codec
+from shard_coordinator.stored.entries import Entry, Loaded
+
+T = TypeVar("T")
+
+BATCH_MAX: Final = 500
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Limits:
+    """See `Stored` for their meanings."""
+
+    save_within_s: float = 1.0
+    idle_s: float = 300.0
+    max_keys: int = 10_000
+    max_bytes: int = 64 << 20
+    timeout_s: float = 10.0
+
+    def __post_init__(self) -> None:
+        for name, value in dataclasses.asdict(self).items():
+            if not value > 0:
+                raise ValueError(f"{name} must be above 0, got {value!r}")
+
+
+class UnsavableError(ValueError):
+    """No retry can save this value."""
+
+    def __init__(self, key: str, cause: Exception) -> None:
+        super().__init__(f"the value of key {key!r} cannot be serialised: {error_text(cause)}")
+        self.__cause__ = cause
+
+
+def changed_outside(key: str, epoch: int) -> FencedOut:
+    """Return the error for a key that someone else has changed or deleted in the store."""
+    text = f"key {key!r} was changed by another writer since it was loaded"
+    return FencedOut(text, epoch=epoch, highest=epoch)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Abilities:
+    """What a backend can do."""
+
+    batch_max: int  # the most keys in one `write`
+    writers: int  # concurrent calls of `write`; few, so that callers share writes
+    writers_max: int  # the same while some calls are slow
+    is_fenced: bool  # the store rejects a former owner, which makes writes after the lease safe
+    deletes: bool
+    has_default: bool  # a load of a missing key succeeds, and changes nothing
+
+
+class Backend(Protocol):
+    """Reads and writes keys for one event loop."""
+
+    @property
+    def abilities(self) -> Abilities:
+        """What it can do."""
+        ...
+
+    @property
+    def codec(self) -> Codec:
+        """Makes the snapshots."""
+        ...
+
+    @property
+    def probe(self) -> Callable[[], Awaitable[Any]] | None:
+        """A function that raises unless the store can be written, and that changes nothing."""
+        ...
+
+    async def load(self, entry: Entry) -> Loaded:
+        """Read the key."""
+        ...
+
+    def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
+        """Whether a new load shows that nobody else has changed the key."""
+        ...
+
+    async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, Exception]:
+        """Write the snapshots, and return the error of each that is not confirmed.
+
+        `FencedOut` and `UnsavableError` are final. After any other error, returned or raised, the
+        snapshot may have been written, and the write is repeated.
+        """
+        ...
+
+    def close(self) -> None:
+        """Release threads and connections."""
+        ...
+
+
+def start_task(function: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+    """Run the function in a task without the caller's context, and never before this returns."""
+    has_returned = False
+
+    async def run() -> T:
+        if not has_returned:  # the event loop has an eager task factory
+            await asyncio.sleep(0)
+        return await function()
+
+    task = asyncio.get_running_loop().create_task(run(), context=contextvars.Context())
+    has_returned = True
+    return task

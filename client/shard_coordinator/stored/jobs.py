@@ -1,0 +1,67 @@
+"""The shard handle that a request gets, through which its jobs keep the request's key."""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final
+
+from shard_coordinator.errors import Misdirected
+from shard_coordinator.shard import Shard, on_job
+from shard_coordinator.stored.codecs import Codec
+from shard_coordinator.stored.entries import Entry, Phase
+
+
+class KeyShard(Shard):
+    """Equal to the key's shard. Its `in_use` knows the key, in any thread and at any later time."""
+
+    __slots__ = ("_codec", "_entry", "_jobs", "shard")
+
+    def __init__(self, entry: Entry, jobs: dict[object, Entry], codec: Codec) -> None:
+        self.shard: Final = entry.owner.shard
+        self._entry: Final = entry
+        self._jobs: Final = jobs
+        self._codec: Final = codec
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "shard"), name)
+
+    def __eq__(self, other: object) -> bool:
+        return self.shard is (other.shard if isinstance(other, KeyShard) else other)
+
+    def __hash__(self) -> int:
+        return hash(self.shard)
+
+    def finish(self) -> None:
+        """See `Shard.finish`."""
+        self.shard.finish()
+
+    def report_failure(self, error: str, *, cause: BaseException | None = None) -> None:
+        """See `Shard.report_failure`."""
+        self.shard.report_failure(error, cause=cause)
+
+    def keep_key(self, shard: Shard, block: object) -> None:
+        """Keep the key in memory, and watch it for changes, while this `in_use` block is open."""
+        if shard is self.shard:
+            self._jobs[block] = self._entry
+
+    @contextlib.contextmanager
+    def in_use(self, what: str = "in_use()") -> Iterator[None]:
+        """See `Shard.in_use`. The block raises if it has made a change that cannot be saved."""
+        entry = self._entry
+        with contextlib.ExitStack() as stack:
+            token = on_job.set(self.keep_key)
+            try:
+                stack.enter_context(self.shard.in_use(what))
+            finally:
+                on_job.reset(token)
+            before = self._snapshot() if entry.phase is Phase.ENDED else None
+            yield
+            is_lost = entry.phase is Phase.ENDED and not entry.is_deleted
+            if is_lost and self._snapshot() != (before or entry.saved):
+                text = f"this job's change to key {entry.key!r} is not saved: {entry.error}"
+                raise Misdirected(text) from entry.error
+
+    def _snapshot(self) -> bytes | None:
+        try:
+            return self._codec.encode(self._entry.value)
+        except Exception:  # noqa: BLE001 - user data
+            return None

@@ -1,0 +1,197 @@
+"""Which keys are in memory, and when each leaves it."""
+
+import asyncio
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import Final
+
+from shard_coordinator.stored.backends import Backend, Limits
+from shard_coordinator.stored.entries import Entry, OpenShard, Phase
+from shard_coordinator.stored.health import HealthTracker
+from shard_coordinator.stored.jobs import KeyShard
+from shard_coordinator.stored.saver import Saver
+
+_LINGER_S: Final = 1.0  # before a shard without keys ends
+# The snapshots that are taken in one iteration of the event loop.
+_SLICE_KEYS: Final = 250
+_SLICE_BYTES: Final = 1 << 20
+# Unused keys are searched for changes with this budget per tick, about 0.5 % of a core.
+_SEARCH_BYTES: Final = 1 << 16
+_SEARCH_BYTES_PER_KEY: Final = 512
+
+
+@dataclass(slots=True)
+class _Slot:
+    used_at: float = 0.0
+    size: int = 0
+    handle: KeyShard | None = None
+
+
+class Memory:
+    """The entries of one cache that are neither dropped nor ended."""
+
+    def __init__(self, backend: Backend, limits: Limits, health: HealthTracker) -> None:
+        self.entries: Final[OrderedDict[Entry, _Slot]] = OrderedDict()  # least recently used first
+        self.saver: Final = Saver(backend, limits, health, on_change=self.touch, on_end=self.end)
+        self.jobs: Final[dict[object, Entry]] = {}
+        """The key of each `in_use` block. Any thread adds to it."""
+        self._codec: Final = backend.codec
+        self._limits: Final = limits
+        self._loop: Final = asyncio.get_running_loop()
+        self._bytes = 0
+        self._unsearched: dict[Entry, None] = {}
+        self._search_budget = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the keys with unsaved changes alone reach a limit."""
+        unsaved, limits = self.saver.unsaved, self._limits
+        if len(unsaved) >= limits.max_keys:
+            return True
+        if self._bytes <= limits.max_bytes or len(unsaved) <= 1:
+            return False
+        return sum(entry.size for entry in unsaved) >= limits.max_bytes
+
+    def add(self, entry: Entry) -> None:
+        """Keep a new entry, or revive a dropped one."""
+        if entry.phase is Phase.DROPPED:
+            entry.revive()
+            del entry.owner.dropped[entry.key]
+        entry.owner.entries[entry.key] = entry
+        self.entries[entry] = _Slot()
+        self.touch(entry)
+
+    def touch(self, entry: Entry) -> None:
+        """Record a use or a change."""
+        if (slot := self.entries.get(entry)) is not None:
+            size = entry.size
+            self._bytes += size - slot.size
+            slot.used_at, slot.size = self._loop.time(), size
+            self.entries.move_to_end(entry)
+
+    def handle_of(self, entry: Entry) -> KeyShard:
+        """Return the shard handle for the jobs of a key that is in memory."""
+        slot = self.entries[entry]
+        if slot.handle is None:
+            slot.handle = KeyShard(entry, self.jobs, self._codec)
+        return slot.handle
+
+    def end(self, entry: Entry, reason: Exception) -> None:
+        """Give up an entry, whether or not it is saved, and interrupt its uses."""
+        if entry.phase is Phase.DROPPED:
+            del entry.owner.dropped[entry.key]
+        if entry.phase is not Phase.ENDED:
+            entry.end(reason)
+            self._remove(entry)
+            entry.uses.interrupt()
+
+    def drop_if_saved(self, entry: Entry) -> None:
+        """Let go of a live entry, unless it has changed."""
+        self.saver.check(entry)
+        if entry.phase is Phase.LIVE and entry not in self.saver.unsaved:
+            entry.drop()
+            entry.owner.dropped[entry.key] = entry
+            self._remove(entry)
+
+    def _remove(self, entry: Entry) -> None:
+        if (slot := self.entries.pop(entry, None)) is not None:
+            self._bytes -= slot.size
+            self._unsearched.pop(entry, None)
+            del entry.owner.entries[entry.key]
+            self.saver.forget(entry)
+            self.end_if_empty(entry.owner, _LINGER_S)
+
+    # Background work
+
+    async def tick(self) -> None:
+        """Save and drop what is due."""
+        while self.saver.check_due(_SLICE_KEYS, _SLICE_BYTES):  # noqa: ASYNC110 - only yields
+            await asyncio.sleep(0)
+        self.watch_jobs()
+        self.saver.queue.tick()
+        self.saver.review_unsaved()
+        self._search()
+        await self._drop()
+
+    def watch_jobs(self) -> None:
+        """Look for the changes of jobs, also of those that began after their key was dropped."""
+        for block, entry in self.jobs.copy().items():
+            is_open = entry.owner.shard.activity.is_open(block)
+            if entry.phase is Phase.DROPPED:
+                self.add(entry)
+            if entry.phase is not Phase.ENDED:
+                self.saver.watch(entry)
+                self.touch(entry)
+            if entry.phase is Phase.ENDED or not is_open:
+                del self.jobs[block]
+
+    def _search(self) -> None:
+        """Look for changes that were made outside any use, as by a task that a request left."""
+        self._unsearched = self._unsearched or dict.fromkeys(self.entries)
+        self._search_budget = min(self._search_budget, 0) + _SEARCH_BYTES
+        while self._unsearched and self._search_budget > 0:
+            entry, _ = self._unsearched.popitem()
+            if self._is_unused(entry) and not self.saver.is_watched(entry):
+                self.saver.check(entry)
+                self._search_budget -= _SEARCH_BYTES_PER_KEY + entry.size
+
+    async def _drop(self) -> None:
+        pacer, with_jobs = SnapshotPacer(), set(self.jobs.copy().values())
+        for entry, used_at in self._choose_drops(with_jobs):
+            slot = self.entries.get(entry)
+            if slot is not None and slot.used_at == used_at and self._may_drop(entry):
+                self.drop_if_saved(entry)
+            if pacer.is_due(entry):
+                await asyncio.sleep(0)
+
+    def _choose_drops(self, with_jobs: set[Entry]) -> list[tuple[Entry, float]]:
+        limits, newest = self._limits, next(reversed(self.entries), None)
+        idle_since = self._loop.time() - limits.idle_s
+        key_count, byte_count = len(self.entries), self._bytes
+        chosen = []
+        for entry, slot in self.entries.items():
+            # One key that exceeds `max_bytes` would otherwise be loaded for each request.
+            is_over_bytes = byte_count > limits.max_bytes and entry is not newest
+            if key_count <= limits.max_keys and not is_over_bytes and slot.used_at > idle_since:
+                break
+            if self._may_drop(entry) and entry not in with_jobs:
+                chosen.append((entry, slot.used_at))
+                key_count, byte_count = key_count - 1, byte_count - slot.size
+        return chosen
+
+    def _is_unused(self, entry: Entry) -> bool:
+        return entry.phase is Phase.LIVE and not entry.uses and entry not in self.saver.unsaved
+
+    def _may_drop(self, entry: Entry) -> bool:
+        owner = entry.owner
+        is_held = owner.ends_when_idle and owner.shard.activity.requests()  # by `shard.in_use()`
+        return self._is_unused(entry) and not (is_held or owner.is_closing)
+
+    def end_if_empty(self, owner: OpenShard, delay_s: float) -> None:
+        """Finish a shard that ends when idle, if it still has no keys after the delay."""
+        if owner.ends_when_idle and not (owner.entries or owner.is_closing):
+            if owner.end_timer is not None:
+                owner.end_timer.cancel()
+            owner.end_timer = self._loop.call_later(delay_s, self._end_shard, owner)
+
+    def _end_shard(self, owner: OpenShard) -> None:
+        # Without a lease, the coordinator could not retire the shard, which would stay closed.
+        if owner.shard.activity.idle_s < _LINGER_S or not owner.shard.lease_left_s:
+            self.end_if_empty(owner, _LINGER_S)
+        elif not owner.entries:
+            owner.shard.finish()
+
+
+class SnapshotPacer:
+    """Tells a loop over many entries when to let other tasks run."""
+
+    _keys = _bytes = 0
+
+    def is_due(self, entry: Entry) -> bool:
+        """Count the entry's snapshot, and return whether to yield now."""
+        self._keys += 1
+        self._bytes += entry.size
+        if self._keys < _SLICE_KEYS and self._bytes < _SLICE_BYTES:
+            return False
+        self._keys = self._bytes = 0
+        return True

@@ -1,0 +1,101 @@
+"""Runs calls on a few connections, each in its own thread and with a deadline."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from shard_coordinator._support.callbacks import CallbackThread
+from shard_coordinator.stored.databases import Connection, LockedError, TooLargeError, connect
+from shard_coordinator.stored.table import Table
+from shard_coordinator.stored.urls import Database
+
+T = TypeVar("T")
+
+_HUNG_MAX: Final = 16  # threads whose call has passed its deadline
+_STATEMENT_S_MIN: Final = 30.0  # the driver's and the server's own limit, behind the deadline
+
+
+class _Session:
+    """A thread and its connection."""
+
+    def __init__(self) -> None:
+        self.thread: Final = CallbackThread()
+        self.connection: Connection | None = None
+        self.table: Table | None = None
+        self.is_closed = False
+
+    def close(self) -> None:
+        """End the running statement, the connection and the thread."""
+        self.is_closed = True
+        if self.thread.is_busy and self.connection is not None:
+            self.connection.abort()
+        self.thread.close(self._disconnect)
+
+    def _disconnect(self) -> None:
+        if self.connection is not None:
+            with contextlib.suppress(Exception):  # it may be broken
+                self.connection.close()
+
+
+class Pool:
+    """It opens a connection whenever none is idle, so its callers limit their number."""
+
+    def __init__(self, database: Database, table: str, call_s: float) -> None:
+        self._database: Final = database
+        self._table: Final = table
+        self._statement_s: Final = max(_STATEMENT_S_MIN, call_s)
+        self._idle: Final[list[_Session]] = []
+        self._hung: list[_Session] = []
+        self._is_closed = False
+
+    async def run(self, call: Callable[[Table, float], T], timeout_s: float) -> T:
+        """Return `call(table, deadline)`. The deadline is a `time.monotonic()`."""
+        session = self._idle.pop() if self._idle else self._new_session()
+        deadline, is_usable = time.monotonic() + timeout_s, False
+        try:
+            async with asyncio.timeout(timeout_s):
+                result = await session.thread.run(lambda: call(self._open(session), deadline))
+        except TimeoutError:
+            raise TimeoutError(f"the database did not respond within {timeout_s:.0f} s") from None
+        except (LockedError, TooLargeError):
+            is_usable = session.table is not None
+            raise
+        else:
+            is_usable = True
+            return result
+        finally:
+            self._release(session, is_usable=is_usable)
+
+    def _new_session(self) -> _Session:
+        self._hung = [session for session in self._hung if session.thread.is_busy]
+        if len(self._hung) >= _HUNG_MAX:
+            raise ConnectionError(f"{len(self._hung)} earlier calls to the database have not ended")
+        return _Session()
+
+    def _open(self, session: _Session) -> Table:
+        if session.table is None:
+            session.connection = connect(self._database, self._statement_s)
+            session.table = Table(session.connection, self._database, self._table)
+        if session.is_closed:
+            raise TimeoutError
+        return session.table
+
+    def _release(self, session: _Session, *, is_usable: bool) -> None:
+        if is_usable and not self._is_closed:
+            self._idle.append(session)
+            return
+        if session.thread.is_busy:
+            self._hung.append(session)
+        session.close()
+        self._close_idle()  # after a restart or a switchover, they are as bad as this one
+
+    def _close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    def close(self) -> None:
+        """End the threads, and close their connections."""
+        self._is_closed = True
+        self._close_idle()

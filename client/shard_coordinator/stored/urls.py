@@ -1,0 +1,162 @@
+"""Reads the URL of a `SqlStore`. No error repeats the URL, because it may contain a password."""
+
+import importlib
+import os
+import re
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+_URL: Final = re.compile(
+    r"(?P<scheme>[a-z0-9]+)(?:\+\w+)?://(?P<rest>.*)", re.IGNORECASE | re.DOTALL
+)
+_VARIABLE: Final = re.compile(r"\$[{(]|^\$|\{\{|%\w+%")
+_EXPLICIT_PATH: Final = re.compile(r"\.{0,2}[/\\]|[A-Za-z]:[/\\]")
+# Connection strings, quotes and templates, the name of a variable, and a missing setting.
+_NOT_A_PATH: Final = re.compile(r"[=:@$<{\"']|^[A-Z_]+$|^(None|null|undefined)$")
+_FORMS: Final = (
+    "use postgresql://USER:PASSWORD@HOST/NAME, mariadb://USER:PASSWORD@HOST/NAME or sqlite:///FILE"
+)
+_MALFORMED: Final = (
+    "the URL is malformed or has an unknown option; in its user and password, write special"
+    " characters such as @ / ? # % with `urllib.parse.quote(text, safe='')`"
+)
+_MYSQL_FILES: Final = {"unix_socket", "ssl_ca", "ssl_cert", "ssl_key"}
+_MYSQL_FLAGS: Final = {"ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"}
+_BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on", "t", "y"), True) | dict.fromkeys(
+    ("0", "false", "no", "off", "f", "n"), False
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Database:
+    """Where a database is."""
+
+    kind: str  # sqlite, postgresql or mysql
+    options: dict[str, Any] = field(repr=False)  # for its driver
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """Equal for URLs that name the same database in the same way."""
+        if self.kind == "sqlite":
+            return self.kind, os.path.realpath(self.options["database"])
+        names = ("host", "port", "unix_socket", "user", "dbname", "database", "options", "service")
+        return self.kind, *map(self.options.get, names)
+
+
+def find_database(url: str | os.PathLike[str]) -> Database:
+    """Check the URL and import its driver, without connecting."""
+    if isinstance(url, os.PathLike):
+        return _sqlite(os.fspath(url))
+    if not isinstance(url, str):
+        raise TypeError(f"the URL must be a str, got {type(url).__name__}; {_FORMS}")
+    text = url.strip()
+    if (parts := _URL.fullmatch(text)) is None:
+        return _sqlite(_bare_path(text))
+    scheme, rest = parts["scheme"].lower(), parts["rest"]
+    if scheme == "sqlite":
+        return _sqlite(rest[1:] if rest.startswith("/") else "")
+    if scheme in {"postgresql", "postgres"}:
+        return Database("postgresql", _postgresql_options(rest))
+    if scheme in {"mariadb", "mysql"}:
+        _import("pymysql", "pymysql")
+        return Database("mysql", _mysql_options(rest))
+    raise ValueError(f"the URL must begin with sqlite, postgresql or mariadb, not {scheme!r}")
+
+
+def _import(module: str, package: str) -> Any:
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise ImportError(f"this database needs a driver: pip install '{package}'") from error
+
+
+def _bare_path(text: str) -> str:
+    is_path = _EXPLICIT_PATH.match(text) or not _NOT_A_PATH.search(text)
+    if not is_path and text != ":memory:" and not _VARIABLE.search(text):
+        raise ValueError(f"the database is given as neither a URL nor a file's path; {_FORMS}")
+    return text
+
+
+def _sqlite(path: str) -> Database:
+    if _VARIABLE.search(path):
+        raise ValueError(f"the URL contains a variable that was not expanded; {_FORMS}")
+    if path in {"", ":memory:"} or path.startswith("file:"):
+        raise ValueError(
+            "a SQLite database needs a file: sqlite:///relative.db or sqlite:////absolute.db"
+        )
+    # Release 0.4.0 took options for part of the file's name.
+    if "?" in path and not Path(path).exists():
+        raise ValueError("a SQLite URL takes no options; remove the `?` and what follows it")
+    return Database("sqlite", {"database": path})
+
+
+def _postgresql_options(rest: str) -> dict[str, Any]:
+    psycopg = _import("psycopg", "psycopg[binary]")
+    try:
+        options: dict[str, Any] | None = psycopg.conninfo.conninfo_to_dict(f"postgresql://{rest}")
+    except (psycopg.Error, UnicodeError):
+        options = None
+    if options is None:  # outside the handler, so that libpq's text is not chained
+        raise ValueError(_MALFORMED)
+    # A `/` or `@` in the password moves a part of it into these, which connection errors show.
+    is_split = "@" in options.get("host", "")[1:] or not re.fullmatch(
+        r"[0-9,]*", options.get("port", "")
+    )
+    if is_split or ("@" in options.get("dbname", "") and "user" not in options):
+        raise ValueError(_MALFORMED)
+    return options
+
+
+def _mysql_options(rest: str) -> dict[str, Any]:
+    try:
+        url = urlsplit(f"//{rest}")
+        port = None if "@" in url.path + url.fragment else url.port or 3306
+    except ValueError:
+        port = None
+    if port is None or ("@" in url.query and not url.path):
+        raise ValueError(_MALFORMED)
+    options: dict[str, Any] = {
+        "host": url.hostname,
+        "port": port,
+        "user": unquote(url.username or "") or None,
+        "password": unquote(url.password or "").encode(),
+        "database": unquote(url.path[1:]),
+    }
+    if not options["database"]:
+        raise ValueError("the URL must name a database: mariadb://USER:PASSWORD@HOST/DATABASE")
+    for name, text in parse_qsl(url.query, keep_blank_values=True):
+        if name in _MYSQL_FLAGS and text.lower() in _BOOLEANS:
+            options[name] = _BOOLEANS[text.lower()]
+        elif name in _MYSQL_FLAGS:
+            raise ValueError(f"the URL's option {name} must be true or false")
+        elif name in _MYSQL_FILES and text:
+            options[name] = text
+        elif name in _MYSQL_FILES:
+            raise ValueError(f"the URL's option {name} must be a file's path")
+        elif name != "charset":
+            known = ", ".join(sorted(_MYSQL_FILES | _MYSQL_FLAGS))
+            raise ValueError(f"the URL has the unknown option {name!r}; known are {known}")
+    if options.get("ssl_disabled") and _asks_for_tls(options):
+        raise ValueError("the URL has both ssl_disabled and an option that needs TLS")
+    return options
+
+
+def _asks_for_tls(options: dict[str, Any]) -> bool:
+    return any(options[name] for name in options if name[:4] == "ssl_" and name != "ssl_disabled")
+
+
+def mysql_tls(options: dict[str, Any]) -> ssl.SSLContext | None:
+    """Return the context that the options ask for, with the meanings of the `mysql` program."""
+    if not _asks_for_tls(options):
+        return None
+    context = ssl.create_default_context(cafile=options.get("ssl_ca"))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # MySQL's generated certificates fail it
+    context.check_hostname = options.get("ssl_verify_identity", False)
+    if not (context.check_hostname or options.get("ssl_verify_cert", "ssl_ca" in options)):
+        context.verify_mode = ssl.CERT_NONE
+    if "ssl_cert" in options:
+        context.load_cert_chain(options["ssl_cert"], options.get("ssl_key"))
+    return context

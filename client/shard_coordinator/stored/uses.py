@@ -1,0 +1,104 @@
+"""The uses of one key, and the pause that lets a snapshot be taken between them."""
+
+import asyncio
+import functools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final, Generic, TypeVar
+
+E = TypeVar("E")  # the record of a key
+
+PAUSE_S: Final = 0.1  # how long new uses wait while a snapshot waits for the running ones
+
+
+@dataclass(eq=False, slots=True)
+class KeyUse(Generic[E]):
+    """A request or block that is using a key."""
+
+    entry: E = field(init=False)  # a deletion or a reload replaces it
+    task: asyncio.Task[Any] | None = None  # set while user code runs
+    is_short: bool = False  # a snapshot waits for it
+    calls_awaited: int = 0  # of `save`, `delete` and `reload`
+    is_interrupted: bool = False  # its changes can no longer be saved, so it must end in an error
+    is_cancelled: bool = False  # its task was cancelled for that reason
+    mirror: dict[str, Any] | None = None  # a request's state, whose `shard_state` is the value
+
+    def interrupt(self) -> None:
+        """Cancel the use, unless it awaits a call, whose result tells it."""
+        if self.task is not None and not (self.calls_awaited or self.is_interrupted):
+            self.is_interrupted = True
+            # Later, because this may be its own task, and the use may end without another `await`.
+            self.task.get_loop().call_soon(self._cancel)
+
+    def _cancel(self) -> None:
+        if self.task is not None:
+            self.is_cancelled = True
+            self.task.cancel()
+
+
+class Uses(Generic[E]):
+    """The uses of one key, including those that wait for its load."""
+
+    __slots__ = ("_all", "_on_quiet", "_short_count", "has_threads", "pause")
+
+    def __init__(self) -> None:
+        self._all: Final[dict[KeyUse[E], None]] = {}
+        self._short_count = 0
+        self._on_quiet: Callable[[], None] | None = None
+        self.pause: asyncio.Event | None = None
+        """New uses wait for it, so that a snapshot can be taken."""
+        self.has_threads = False
+        """Whether a thread has waited for a save."""
+
+    def __bool__(self) -> bool:
+        return bool(self._all)
+
+    def __iter__(self) -> Iterator[KeyUse[E]]:
+        return iter(list(self._all))
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether a snapshot would wait for no use."""
+        return not self._short_count
+
+    @property
+    def is_running(self) -> bool:
+        """Whether user code has the value."""
+        return any(use.task is not None for use in self._all)
+
+    def add(self, use: KeyUse[E]) -> None:
+        """Record a use."""
+        self._all[use] = None
+
+    def remove(self, use: KeyUse[E]) -> None:
+        """Record the end of a use."""
+        self._all.pop(use, None)
+        self.set_short(use, is_short=False)
+
+    def set_short(self, use: KeyUse[E], *, is_short: bool) -> None:
+        """Set whether a snapshot should wait for this use."""
+        self._short_count += is_short - use.is_short
+        use.is_short = is_short
+        if self.pause is not None and not self._short_count:
+            self._end_pause(self.pause)
+
+    def pause_until_quiet(self, on_quiet: Callable[[], None]) -> None:
+        """Hold new uses until the running ones have ended, at most for `PAUSE_S`."""
+        self.pause, self._on_quiet = asyncio.Event(), on_quiet
+        end = functools.partial(self._end_pause, self.pause)
+        asyncio.get_running_loop().call_later(PAUSE_S, end)
+
+    def _end_pause(self, pause: asyncio.Event) -> None:
+        if self.pause is not pause or self._on_quiet is None:
+            return
+        on_quiet, self._on_quiet = self._on_quiet, None
+        self.pause, self._short_count = None, 0
+        for use in self._all:  # a WebSocket, for example, causes only one pause
+            use.is_short = False
+        on_quiet()
+        pause.set()
+
+    def interrupt(self) -> None:
+        """End the uses, because their changes could no longer be saved."""
+        for use in self._all:
+            use.interrupt()

@@ -1,0 +1,211 @@
+"""What user code gets for one use of a key."""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Iterator
+from types import TracebackType
+from typing import Any, Final, Generic, Self, TypeVar
+
+from shard_coordinator.errors import Misdirected
+from shard_coordinator.shard import Shard, on_job
+from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.entries import Entry, Phase
+from shard_coordinator.stored.loader import load_timeout
+from shard_coordinator.stored.uses import KeyUse
+
+T = TypeVar("T")
+
+_ASSIGNED: Final = (
+    "assigning to `shard_state` saves nothing; change its value in place, or assign to"
+    " `request.state.stored.value`"
+)
+
+
+class StoredValue(Generic[T]):
+    """One use of a key. The key stays in memory, and is watched for changes, until it ends."""
+
+    __slots__ = ("_cache", "_failure", "_key", "_shard", "_use")
+
+    def __init__(self, cache: Cache, shard: Shard, key: str) -> None:
+        self._cache: Final = cache
+        self._shard: Final = shard
+        self._key: Final = key
+        self._use: Final[KeyUse[Entry]] = KeyUse()
+        self._failure: Exception | None = None
+
+    async def __aenter__(self) -> Self:
+        await self._cache.begin(self._shard, self._key, self._use)
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        use, task = self._use, self._use.task
+        self._cache.end(use)
+        if not use.is_interrupted or task is None:
+            return
+        if use.is_cancelled:
+            task.uncancel()
+        if not task.cancelling():  # another cancellation takes precedence
+            stopping = Misdirected(f"shard {self._shard.key!r} is stopping")
+            has_ended = use.entry.phase is Phase.ENDED
+            self._failure = use.entry.error if has_ended else stopping
+            raise self._failure or stopping
+
+    @property
+    def key(self) -> str:
+        """The key."""
+        return self._key
+
+    @property
+    def value(self) -> T:
+        """The key's value, which all its uses share. Change it in place, or assign to it."""
+        entry = self._use.entry
+        if entry.is_deleted:
+            raise Misdirected(f"key {self._key!r} was deleted; `reload()` loads it again")
+        self._keep(entry)
+        value: T = entry.value
+        return value
+
+    @value.setter
+    def value(self, value: T) -> None:
+        entry = self._use.entry
+        if entry.phase is Phase.ENDED:
+            raise Misdirected(f"key {self._key!r} can no longer be changed here: {entry.error}")
+        entry.assign(value)
+        self._keep(entry)
+        for use in entry.uses:
+            if use.mirror is not None:
+                use.mirror["shard_state"] = value
+
+    def _keep(self, entry: Entry) -> None:
+        """Have a value watched that is reached after the end of its use."""
+        if self._use.task is None:
+            self._cache.memory.jobs[entry] = entry
+
+    @contextlib.contextmanager
+    def for_request(self, state: dict[str, Any]) -> Iterator[None]:
+        """For the middleware: put the value in `state`, and keep the key for the request's jobs."""
+        entry = self._use.entry
+        handle = self._cache.memory.handle_of(entry)
+        state["stored"], state["shard"], state["shard_state"] = self, handle, entry.value
+        self._use.mirror = state
+        token = on_job.set(handle.keep_key)
+        try:
+            yield
+        finally:
+            on_job.reset(token)
+        value = self._use.entry.value
+        if state.get("shard_state", value) is not value:
+            raise TypeError(_ASSIGNED)
+
+    async def save(self) -> None:
+        """Return once the store has confirmed the current value. Concurrent callers share a write.
+
+        Raises `OutcomeUnknown` after `timeout_s`, `ValueError` if the value cannot be serialised,
+        and `FencedOut`, `LeaseLost` or `Misdirected` if the change was discarded.
+        """
+        await self._call(self._cache.save(self._use))
+
+    def save_blocking(self) -> None:
+        """`save` for a plain function that runs in a thread."""
+        try:
+            running: Any = asyncio.get_running_loop()
+        except RuntimeError:
+            running = None
+        if running is self._cache.loop:
+            raise RuntimeError("save_blocking() would block the event loop; use `await save()`")
+        self._use.entry.uses.has_threads = True
+        asyncio.run_coroutine_threadsafe(self.save(), self._cache.loop).result()
+
+    async def delete(self) -> None:
+        """Remove the key from the store, and return once the store has confirmed that.
+
+        Other uses that still have the old value are interrupted. With a `SqlStore`, `value` is then
+        a new default. Raises the same errors as `save`.
+        """
+        await self._call(self._cache.delete(self._use))
+
+    async def reload(self) -> None:
+        """Take the store's value if someone else has changed or deleted it.
+
+        Unsaved changes are then discarded, and other uses that have the old value are interrupted.
+        If the store has not changed, the value in memory stays as it is. Raises what `load` raises.
+        """
+        await self._call(self._cache.reload(self._use))
+
+    async def _call(self, call: Awaitable[None]) -> None:
+        self._failure = None
+        try:
+            await call
+        except Exception as error:
+            self._failure = error
+            raise
+
+
+def last_failure(stored: StoredValue[Any]) -> Exception | None:
+    """Return the error that the store has given this use, unless a later call succeeded."""
+    return stored._failure  # noqa: SLF001 - a public attribute would have to be kept
+
+
+@contextlib.contextmanager
+def keeping_for_jobs(cache: Cache, stored: StoredValue[Any]) -> Iterator[None]:
+    """Keep the key for the `in_use` blocks of the tasks that are created during the block."""
+    before = on_job.get()
+    on_job.set(cache.memory.handle_of(stored._use.entry).keep_key)  # noqa: SLF001 - as above
+    try:
+        yield
+    finally:
+        on_job.set(before)  # not `reset`, because the block may end in another context
+
+
+class ForeignValue(StoredValue[T]):
+    """A private copy of a key that belongs to another shard. It can be read, but not changed."""
+
+    __slots__ = ()
+
+    async def __aenter__(self) -> Self:
+        await self.reload()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if error is None and self._cache.saver.differs(self._use.entry):
+            raise self._refusal()
+
+    def _keep(self, entry: Entry) -> None:
+        pass
+
+    async def save(self) -> None:
+        """Refuse."""
+        raise self._refusal()
+
+    async def delete(self) -> None:
+        """Refuse."""
+        raise self._refusal()
+
+    async def reload(self) -> None:
+        """Read the key's last saved value."""
+        entry = Entry(self._cache.admitting(self._shard), self._key)
+        timeout_s = self._cache.limits.timeout_s
+        try:
+            loaded = await asyncio.wait_for(self._cache.loader.read(entry), timeout_s)
+        except TimeoutError:
+            raise load_timeout(self._key, timeout_s) from None
+        if isinstance(loaded, Exception):
+            raise loaded
+        entry.finish_load(loaded)
+        self._use.entry = entry
+
+    def _refusal(self) -> Misdirected:
+        return Misdirected(
+            f"key {self._key!r} belongs to another shard than {self._shard.key!r}, so it cannot be"
+            " changed here; send a request for that key instead"
+        )
