@@ -1,0 +1,148 @@
+"""`shardctl` and the HTTP API show failing shards, restarts, and what a drain left unsaid.
+
+`shardctl` runs a command line against a real node, in the test's own `namespace`. `new_executor`
+creates a real executor there.
+"""
+
+import asyncio
+
+import aiohttp
+import pytest
+
+from shard_coordinator.cli import errors as cli_errors
+from tests.client.cli.running import shardctl_at
+from tests.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_starting_running_and_failing_shards_are_told_apart(
+    shardctl, new_executor, operator, namespace
+):
+    may_start = asyncio.Event()
+
+    async def start(shard):
+        if shard.key == "slow":
+            await may_start.wait()
+
+    executor = new_executor("e1", on_start=start)
+
+    @executor.task
+    async def run(shard):
+        if shard.key == "bad":
+            raise LookupError("no\x1b table " + "x" * 300)
+        await asyncio.Event().wait()
+
+    async def health():
+        return {view.key: view.health async for view in operator.shards(namespace)}
+
+    async def is_reported():
+        return await health() == {"bad": "failing", "good": "running", "slow": "starting"}
+
+    await operator.declare_shards(namespace, ["bad", "good", "slow"])
+    async with executor:
+        await until(is_reported)
+        failing = await shardctl("shard list --health FAILING")
+        shown = await shardctl("shard show bad -o json")
+        executors = await shardctl("executor list")
+        may_start.set()
+    assert [row[:2] for row in failing.rows] == [["KEY", "STATE"], ["bad", "owned"]]
+    assert "failing  LookupError: no" in failing.out
+    assert failing.out.rstrip().endswith("xx...")
+    assert shown.json["failures"] >= 1
+    assert shown.json["last_error"]["executor"] == "e1"
+    assert len(shown.json["last_error"]["error"]) == 256
+    assert "\x1b" not in shown.json["last_error"]["error"]
+    assert [row[-2:] for row in executors.rows] == [["STARTING", "FAILING"], ["1", "1"]]
+
+
+async def test_the_error_of_a_failed_start_is_shown(new_executor, operator, namespace):
+    async def start(_shard):
+        raise OSError("disk full")
+
+    async def is_failing():
+        return (await operator.shard(namespace, "a")).health == "failing"
+
+    await operator.declare_shards(namespace, ["a"])
+    async with new_executor("e1", on_start=start):
+        await until(is_failing)
+        assert "disk full" in (await operator.shard(namespace, "a")).last_error.error
+
+
+async def test_restarts_and_an_executors_warning_are_shown(shardctl, cluster, namespace):
+    url = f"{cluster.endpoints[0]}/v1/namespaces/{namespace}"
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+        for incarnation in "abc":
+            body = {"incarnation": incarnation, "sequence": 1, "joining": True, "warning": "a\nb"}
+            await http.post(f"{url}/executors/e1/heartbeat", json=body)
+        series = await (await http.get(f"{url}/balance/series")).json()
+    assert [row[-1] for row in (await shardctl("executor list")).rows] == ["RESTARTS", "2"]
+    assert (await shardctl("executor show e1 -o json")).json["problem"] == "a b"
+    assert [crash["executor"] for crash in series["crashes"]] == ["e1", "e1"]
+
+
+@pytest.mark.parametrize("action", ["drain", "undrain", "cordon", "uncordon"])
+@pytest.mark.parametrize(("target", "meant"), [("hosts/hots-1", "host-1"), ("zones/EU", "eu")])
+async def test_http_warns_of_a_misspelt_host_or_zone(
+    cluster, new_executor, namespace, *, action, target, meant
+):
+    url = f"{cluster.endpoints[0]}/v1/namespaces/{namespace}/{target}/{action}"
+    async with new_executor("e1", host="host-1", zone="eu"), aiohttp.ClientSession() as http:
+        for query in ("?dry_run=true", ""):
+            response = await http.post(url + query, json={})
+            assert f"did you mean '{meant}'" in response.headers["X-Warnings"]
+        if action == "drain":
+            assert f"did you mean '{meant}'" in (await response.json())["warnings"][0]
+
+
+async def test_the_cli_prints_a_warning_of_the_node_once(shardctl):
+    assert len((await shardctl("executor cordon --host typo")).warnings) == 1
+
+
+async def test_a_forced_eviction_warns_in_its_dry_run(shardctl, new_executor):
+    async with new_executor("e1"):
+        result = await shardctl("executor evict e1 --reason r --force --dry-run")
+    assert "two owners" in result.warnings[0]
+
+
+@pytest.mark.parametrize("target", ["e1", "--host h1", "--zone eu"])
+async def test_a_drain_lists_its_failed_stops(shardctl, new_executor, operator, namespace, target):
+    async def stop(_shard):
+        raise OSError("disk full")
+
+    await operator.declare_shards(namespace, ["a", "b"])
+    async with new_executor("e1", host="h1", zone="eu", on_stop=stop) as first:
+        await until(lambda: len(first.running()) == 2)
+        async with new_executor("e2", host="h2"), new_executor("e3", host="h3"):
+            result = await shardctl(f"executor drain {target} --reason r --wait")
+            await shardctl("executor drain e2 --reason r --wait")
+            failed, clean = await operator.drains(namespace)
+    assert result.status == cli_errors.STOP_FAILED
+    assert (failed.state, clean.warnings) == ("drained", [])
+    assert failed.warnings == [
+        "2 stop(s) failed, so state may be lost: see the `stop_failed` events"
+    ]
+
+
+async def test_a_drain_says_that_its_executor_ended_without_stopping_its_shards(
+    cluster, operator, namespace
+):
+    url = f"{cluster.endpoints[0]}/v1/namespaces/{namespace}/executors/e1/heartbeat"
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+        await http.post(url, json={"incarnation": "a", "sequence": 1, "joining": True, "host": "h"})
+
+    async def is_owned():
+        return (await operator.shard(namespace, "a")).executor
+
+    await operator.declare_shards(namespace, ["a"])
+    await until(is_owned)
+    drain = await operator.drain_host(namespace, "h", reason="r", force=True)
+    await operator.evict_executor(namespace, "e1", reason="r", force=True)
+    warnings = (await operator.drain(namespace, drain.id)).warnings
+    assert "e1 ended before it had stopped 1 shard(s), so state may be lost" in warnings
+
+
+async def test_the_dashboards_url_names_the_namespace():
+    url = "http://127.0.0.1:1"  # it is only printed
+    assert (await shardctl_at(url, "-n jobs dashboard")).out == f"{url}/#ns=jobs\n"
+    assert (await shardctl_at(url, "dashboard")).out == f"{url}/\n"
