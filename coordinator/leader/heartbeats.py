@@ -37,6 +37,9 @@ log = logging.getLogger("coordinator.leader")
 VALIDATION_ATTEMPTS = 5
 """A heartbeat is validated again after each `RequiredAction` that it needs."""
 
+LATE_S = 0.2
+"""A heartbeat that has waited this long renews its lease, but its loads may be skipped."""
+
 ADDRESSES_COMPARED = 256
 """A join looks for a shared address among this many of the newest executors. Workers behind one
 port start together, and comparing all would take most of a join's time in a large fleet."""
@@ -89,6 +92,7 @@ class Heartbeats:
         """
         controller, now = confirmed.controller, self._clock.monotonic()
         self._loop.heartbeat_wait_s = now - heartbeat.received_at
+        heartbeat.is_late = self._loop.heartbeat_wait_s >= LATE_S
         state = self._store.state.namespaces.get(namespace)
         if state is None or not self._loop.is_current(controller):
             return None

@@ -143,6 +143,8 @@ class Heartbeat:
     """Epochs of the shards stopped after a lost lease. They are claims during a claim window."""
     lease_s: float = 0.0
     """The length of the executor's last lease; 0 if it never had one."""
+    is_late: bool = False
+    """Whether it has waited so long that the leader should spend little time on it."""
     received_at: float
     """The leader's monotonic time at receipt. The lease starts here."""
     at_ms: int

@@ -48,6 +48,8 @@ class ExecutorReports:
         self.warnings: dict[str, str] = {}
         """`Heartbeat.warning` of the executors that have one."""
         self.unused: dict[str, UnusedShards] = {}
+        self._recorded_at: dict[str, float] = {}
+        """When the last report arrived that was not skipped, by executor."""
         self.totals = ExecutorTotals(loads, self.steady)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
@@ -73,7 +75,24 @@ class ExecutorReports:
         elif not is_repeated:
             self.listing.add(heartbeat.executor)
             self.connected[heartbeat.executor] = frozenset(heartbeat.connected)
-            self._record_shards(namespace, heartbeat)
+            if self._can_wait(namespace, heartbeat):
+                self._loads.skip_report(heartbeat.executor, heartbeat.received_at)
+            else:
+                self._recorded_at[heartbeat.executor] = heartbeat.received_at
+                self._record_shards(namespace, heartbeat)
+
+    def _can_wait(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
+        """Whether to skip the loads of a late heartbeat, which take most of its time.
+
+        The next heartbeat must list the shards again. Loads are still recorded as often as those of
+        an executor at rest, so they never become stale.
+        """
+        if not heartbeat.is_late or namespace.info.window is not None:
+            return False
+        recorded_at = self._recorded_at.get(heartbeat.executor)
+        if recorded_at is None or heartbeat.received_at - recorded_at >= _rest_s(namespace):
+            return False
+        return self.interval_s(namespace, heartbeat.executor) == 0.0
 
     def forget_incarnation(self, executor: str, incarnation: str) -> None:
         """Drop the state of a closed incarnation."""
@@ -91,6 +110,7 @@ class ExecutorReports:
         self.connected.pop(executor, None)
         self.warnings.pop(executor, None)
         self.unused.pop(executor, None)
+        self._recorded_at.pop(executor, None)
         self._strays.forget(executor)
 
     def interval_s(self, namespace: NamespaceState, executor: str) -> float:
@@ -99,18 +119,14 @@ class ExecutorReports:
         That is the case unless the last list matches the executor's current assignments. So claims,
         strays, starts, failing tasks and a new leader never wait for a periodic report.
         """
-        info = namespace.info
         if (
-            info.window is not None
+            namespace.info.window is not None
             or executor in self._tasks.executors
             or self.steady.get(executor) != namespace.assignments_revision(executor)
             or len(self.keys[executor]) != len(namespace.owned(executor))
         ):
             return 0.0
-        return min(
-            REPORT_INTERVALS * info.policy.heartbeat_interval_s,
-            info.policy.balancer.smoothing_horizon_s / REPORTS_PER_HORIZON,
-        )
+        return _rest_s(namespace)
 
     def lacks_shard_list(self, heartbeat: Heartbeat) -> bool:
         """Whether this leader has yet to learn which shards the executor runs.
@@ -203,3 +219,12 @@ class ExecutorReports:
         if gained:
             self.keys[executor] = self._loads.report_keys(executor)
         return True
+
+
+def _rest_s(namespace: NamespaceState) -> float:
+    """The time between the reports of an executor at rest."""
+    policy = namespace.info.policy
+    return min(
+        REPORT_INTERVALS * policy.heartbeat_interval_s,
+        policy.balancer.smoothing_horizon_s / REPORTS_PER_HORIZON,
+    )

@@ -225,6 +225,10 @@ class LoadTracker:
         self._note_report(executor, total, max(values), window_s)
         return True
 
+    def skip_report(self, executor: str, now: float) -> None:
+        """Leave out a report, so that the next one counts only for the time that it covers."""
+        self._reported_at[executor] = now
+
     def _note_report(self, executor: str, total: float, top: float, window_s: float) -> None:
         self._note_changed(executor)
         self._remeasured.discard(executor)

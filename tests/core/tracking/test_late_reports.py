@@ -1,0 +1,75 @@
+"""A late heartbeat renews its lease, but most of its loads are skipped.
+
+Each executor here owns a shard that it has not listed yet, as during bulk work. The leader then
+asks for the list in every heartbeat.
+"""
+
+import pytest
+
+from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.planner import run_to_completion
+from tests.core.builders import namespace_of, state_with
+from tests.core.heartbeats import NOW, build_heartbeat, new_soft_state, reported_loads
+
+INTERVAL_S = 2.0
+
+
+class Leader:
+    """The soft state for the executor e1, which owns the shards "0", "1" and "2"."""
+
+    def __init__(self):
+        state = state_with(executors=1, shards=3)
+        self.namespace, self.soft = namespace_of(state), new_soft_state(state)
+        self.now, self._sequence = NOW, 0
+
+    def receive(self, loads, *, is_late):
+        self.now += INTERVAL_S
+        self._sequence += 1
+        heartbeat = build_heartbeat(
+            sequence=self._sequence,
+            shards=reported_loads(loads),
+            received_at=self.now,
+            is_late=is_late,
+        )
+        assert self.soft.record_heartbeat(self.namespace, heartbeat)
+
+
+@pytest.mark.parametrize(("is_late", "recorded"), [(False, 20), (True, 4)])
+def test_one_late_report_in_five_is_recorded_and_no_load_goes_stale(is_late, recorded):
+    leader = Leader()
+    for _ in range(20):
+        leader.receive({"0": 1.0, "1": 1.0}, is_late=is_late)
+        assert leader.soft.reports.interval_s(leader.namespace, "e1") == 0.0
+        assert not leader.soft.leases.is_silent("e1", ttl_s=INTERVAL_S, now=leader.now)
+        before_next = leader.now + INTERVAL_S
+        planned = run_to_completion(build_planner_input(leader.namespace, leader.soft, before_next))
+        assert planned.stale_ratio == pytest.approx(1 / 3)  # the unlisted shard
+    assert leader.soft.loads.report_count == recorded
+
+
+def test_a_late_report_of_an_executor_at_rest_is_recorded():
+    """The executor would not repeat it."""
+    leader = Leader()
+    for _ in range(3):
+        leader.receive(dict.fromkeys("012", 1.0), is_late=True)
+    assert leader.soft.loads.report_count == 3
+
+
+def test_a_spike_after_skipped_reports_weighs_no_more_than_usual():
+    def mean_after_spike(*, is_late):
+        leader = Leader()
+        for _ in range(300):
+            leader.receive({"0": 1.0}, is_late=False)
+        for load in (1.0, 1.0, 1.0, 1.0, 100.0):
+            leader.receive({"0": load}, is_late=is_late)
+        return leader.soft.loads.smoothed("0")
+
+    assert mean_after_spike(is_late=True) == pytest.approx(mean_after_spike(is_late=False), 0.01)
+
+
+def test_a_skipped_report_does_not_confirm_a_stray_that_has_stopped():
+    leader = Leader()
+    leader.receive({"0": 1.0, "released": 1.0}, is_late=False)
+    for _ in range(6):
+        leader.receive({"0": 1.0}, is_late=True)
+        assert [*leader.soft.strays.confirmed(leader.namespace, leader.now)] == []
