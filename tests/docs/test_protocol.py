@@ -75,6 +75,7 @@ def test_json_examples_match_their_schemas():
         AssignmentsResponse,
         AssignmentsResponse,
         AcksRequest,
+        HeartbeatRequest,
         AcksRequest,
         HeartbeatRequest,
         TrafficReport,

@@ -46,7 +46,7 @@ class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omi
     left_s: Measurement | None = None  #: Seconds until the executor interrupts it, if it does.
 
 
-class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
     """The consecutive failures of a held shard's task, which the executor restarts."""
 
     count: Annotated[int, Meta(ge=1, le=EPOCH_MAX)]  #: Number of failures.
@@ -208,7 +208,7 @@ class AssignmentsResponse(Struct, frozen=True, kw_only=True):
     removed: list[str] | UnsetType = UNSET  #: Only in a delta: the keys to remove from the set.
 
 
-class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
     """An assignment that could not be started or prepared."""
 
     key: ShardKey  #: Shard key.
@@ -218,7 +218,9 @@ class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The epoch in the store, if its fence rejected a write. It needs `accepts_failing`."""
 
 
-class FailedStopRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+class FailedStopRecord(
+    Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True
+):
     """A run of a shard whose state may not have been saved."""
 
     key: ShardKey  #: Shard key.

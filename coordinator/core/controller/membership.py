@@ -97,8 +97,9 @@ def _count_crash(
         return
     is_holder = incarnation == (record.predecessor or record.incarnation)
     shards = len(namespace.owned(executor)) if is_holder else 0
-    down_s = soft.leases.unrenewed_for(executor, incarnation, now)
-    soft.stats.record_crash(executor, incarnation, shards * down_s)
+    down_s = soft.leases.mark_crashed(executor, incarnation, now)
+    if down_s is not None:
+        soft.stats.record_crash(shards * down_s)
 
 
 def record_exit(

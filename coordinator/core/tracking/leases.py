@@ -20,6 +20,7 @@ class _Lease:
 
     deadline: float
     renewed_at: float
+    is_crash_counted: bool = False
     closers: list[object] = field(default_factory=list)
     """In-flight proposals that would end the lease. Any of them blocks renewal."""
 
@@ -175,10 +176,13 @@ class LeaseTracker:
         """The time of the last heartbeat, or the start of the term; None if unknown."""
         return self._heard_at.get(executor)
 
-    def unrenewed_for(self, executor: str, incarnation: str, now: float) -> float:
-        """Seconds since this incarnation's last heartbeat; 0 if it has no lease."""
+    def mark_crashed(self, executor: str, incarnation: str, now: float) -> float | None:
+        """Return the seconds since the incarnation's last heartbeat, but only at the first call."""
         lease = self._leases.get((executor, incarnation))
-        return 0.0 if lease is None else max(0.0, now - lease.renewed_at)
+        if lease is None or lease.is_crash_counted:
+            return None
+        lease.is_crash_counted = True
+        return max(0.0, now - lease.renewed_at)
 
     def silent_for(self, executor: str, now: float) -> float | None:
         """Seconds since the executor's last heartbeat, never below 0; None if unknown."""

@@ -18,9 +18,6 @@ HandoffId = tuple[str, int]
 LASTING_SKIPS: Final = frozenset({"off", "paused", "no_executors"})
 """The reasons for skipping a pass that last long enough to invalidate the last plan."""
 
-CRASHED_MAX: Final = 20_000
-"""Incarnations remembered as counted: two for each executor of the largest namespace."""
-
 
 class HandoffEnd(StrEnum):
     """The outcome of a handoff."""
@@ -63,7 +60,6 @@ class LeaderStats:
     expirations_total: int = 0
     crashes_total: int = 0
     """Incarnations that ended without leaving, whether or not a successor took their name."""
-    _crashed: dict[tuple[str, str], None] = field(default_factory=dict)
     _opened: dict[HandoffId, tuple[float, str]] = field(default_factory=dict)
     _vacant: int = 0
     _updated_at: float | None = None
@@ -113,13 +109,8 @@ class LeaderStats:
         elif self.vacant_since is None:
             self.vacant_since = now
 
-    def record_crash(self, executor: str, incarnation: str, down_shard_s: float) -> None:
-        """Count an unclean end and the downtime of its shards so far, once per incarnation."""
-        if (executor, incarnation) in self._crashed:
-            return
-        self._crashed[executor, incarnation] = None
-        if len(self._crashed) > CRASHED_MAX:
-            del self._crashed[next(iter(self._crashed))]
+    def record_crash(self, down_shard_s: float) -> None:
+        """Count an unclean end, and the downtime of its shards so far."""
         self.crashes_total += 1
         self.vacant_shard_s += down_shard_s
 

@@ -9,6 +9,7 @@ import asyncio
 import aiohttp
 import pytest
 
+from shard_coordinator import Executor
 from shard_coordinator.cli import errors as cli_errors
 from tests.client.cli.running import shardctl_at
 from tests.waiting import until
@@ -17,21 +18,24 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 async def test_starting_running_and_failing_shards_are_told_apart(
-    shardctl, new_executor, operator, namespace
+    shardctl, cluster, operator, namespace
 ):
     may_start = asyncio.Event()
 
-    async def start(shard):
+    executor = Executor(cluster.endpoints, namespace=namespace, name="e1", leave_timeout_s=0.05)
+
+    async def work(shard):
+        if shard.key == "bad":
+            await asyncio.sleep(0.01)
+            raise LookupError("no\x1b table " + "x" * 300)
+
+    @executor.shard
+    async def run(shard):
         if shard.key == "slow":
             await may_start.wait()
-
-    executor = new_executor("e1", on_start=start)
-
-    @executor.task
-    async def run(shard):
-        if shard.key == "bad":
-            raise LookupError("no\x1b table " + "x" * 300)
-        await asyncio.Event().wait()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(work(shard))
+            yield
 
     async def health():
         return {view.key: view.health async for view in operator.shards(namespace)}

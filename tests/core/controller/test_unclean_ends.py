@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.core.controller.membership import plan_expiries
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.restarts import RESTARTS_WINDOW_MS, restart_times
-from coordinator.core.tracking import stats
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
 
@@ -75,9 +75,10 @@ def test_leaving_and_eviction_are_no_crashes():
     assert restart_times(world.namespace, world.wall_ms) == {}
 
 
-def test_only_recent_crashes_are_remembered(monkeypatch):
-    monkeypatch.setattr(stats, "CRASHED_MAX", 1)
-    counters = stats.LeaderStats()
-    for incarnation in "aabba":
-        counters.record_crash("e1", incarnation, 2.0)
-    assert (counters.crashes_total, counters.vacant_shard_s) == (3, 6.0)
+def test_a_crash_is_counted_once_although_its_expiry_is_proposed_again():
+    world = settled_world()
+    world.crash("e1")
+    world.run_for(5)
+    for _ in range(2):
+        assert plan_expiries(world.namespace, world.soft_state, world.now + 6, world.wall_ms)
+    assert world.soft_state.stats.crashes_total == 1
