@@ -63,8 +63,11 @@ def classify_route_change(rows: Iterable[ShardChange]) -> RouteChange:
     """Return what these updates of shards mean to routers."""
     result = RouteChange.NONE
     for _, old, new in rows:
-        if _route(old) == _route(new):
+        before, after = _route(old), _route(new)
+        if before == after:
             continue
+        if before is Fate.PARKED or after is Fate.PARKED:
+            return RouteChange.URGENT
         is_first = old is None or old.epoch == 0
         is_ended = new is None or new.marks.fate is Fate.RETIRED
         if not (is_first or is_ended):

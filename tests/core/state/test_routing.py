@@ -186,6 +186,9 @@ def test_first_owners_and_ends_are_minor_changes_and_a_declaration_is_none():
     assert change_by(cmd.move_shard("0", "e2")) is RouteChange.URGENT
     assert change_by(cmd.cordon("e2")) is RouteChange.URGENT
     assert change_by(cmd.park("new")) is RouteChange.URGENT
+    assert change_by(cmd.declare_shards("never-owned")) is RouteChange.NONE
+    assert change_by(cmd.park("never-owned")) is RouteChange.URGENT
+    assert change_by(cmd.unpark("never-owned")) is RouteChange.URGENT
 
 
 def test_reassigned_executors_are_known_back_to_the_last_removal():
