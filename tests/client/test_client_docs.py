@@ -17,6 +17,8 @@ import os
 import re
 import shlex
 import signal
+import subprocess
+import sys
 import types
 from pathlib import Path
 
@@ -41,7 +43,16 @@ def run_block(name, **variables):
 
 def test_every_code_block_is_tested():
     assert PAGE.count("```") == 2 * (len(PYTHON_BLOCKS) + len(SHELL_BLOCKS))
-    assert set(PYTHON_BLOCKS) == {"executor", "router", "switchboard", "ending", "test", "fallback"}
+    assert set(PYTHON_BLOCKS) == {
+        "task",
+        "thread",
+        "executor",
+        "router",
+        "switchboard",
+        "ending",
+        "test",
+        "fallback",
+    }
     assert set(SHELL_BLOCKS) == {"create", "first-day", "look", "switch-on"}
 
 
@@ -88,6 +99,34 @@ async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
         assert acme.is_closed
         assert beta.is_closed
         assert cluster.owners() == {}
+
+
+async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
+    queue, rows = FakeJobQueue(job_count=2), [(7,)]
+
+    async def fetch(_query):
+        return rows
+
+    page = run_block("task", db=types.SimpleNamespace(fetch=fetch), jobs_of={"7": queue}.get)
+    async with LocalCluster(namespace="jobs") as cluster:
+        running = asyncio.create_task(page["run_worker"](cluster.endpoints, "a"))
+        await cluster.until(lambda: len(queue.epochs) == 2)
+        assert cluster.owners() == {"7": "a"}
+        os.kill(os.getpid(), signal.SIGTERM)
+        await running
+        assert cluster.owners() == {}
+
+
+@pytest.mark.long
+@pytest.mark.asyncio(loop_scope="session")
+async def test_the_thread_example_polls_until_a_signal(cluster, namespace):
+    program = PYTHON_BLOCKS["thread"].replace('"jobs"', repr(namespace)) + (
+        "import os, signal\n"
+        "send_due_reports = lambda: (print('sent'), os.kill(os.getpid(), signal.SIGTERM))\n"
+        f"run_worker({cluster.endpoints!r}, 'a')"
+    )
+    output = await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", program])
+    assert output.startswith(b"sent")
 
 
 def new_executor(cluster, name):
