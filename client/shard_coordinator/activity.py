@@ -288,7 +288,7 @@ class Block(Use):
         self._activity: Final = activity
         self._what: Final = what
         self._is_cancelled = False
-        self.is_held = False  # by a generator across its `yield`
+        self.is_held = False  # by a generator across its `yield`, or by a task's clean-up
         self.scope: Final = activity.own_scope()
         self._task: asyncio.Task[object] | None = None
         with contextlib.suppress(RuntimeError):  # a thread without an event loop
@@ -308,7 +308,7 @@ class Block(Use):
     @property
     def ends_with_stop(self) -> bool:
         """Whether it spans a generator's `yield`, or is a task's long use of stored state."""
-        if self.scope is not None and self._what == STATE_USE:
+        if self.scope is not None and self._what == STATE_USE and not self.is_held:
             return self._activity.age_s(self) >= _STATE_USE_S
         return self.is_held
 

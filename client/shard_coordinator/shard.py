@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from shard_coordinator.activity import Activity, Block
+from shard_coordinator.activity import STATE_USE, Activity, Block
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
 
@@ -222,10 +222,14 @@ class Shard:
         # A loop of blocks would otherwise never leave a moment without work.
         if (activity.is_wanted or activity.is_paused) and block.worker == activity.last_worker:
             activity.close_if_no_work()
+        # A task's `finally` may still change its stored state, which is saved after it.
+        if what == STATE_USE and block.scope is not None and block.scope.is_cleaning_up():
+            block.is_held = self.may_save()
         with block:
             # A pause does not apply, because a request that was admitted may be starting a job.
             has_run_ended = block.scope is not None and block.scope.has_returned
-            if not (activity.is_stopping or has_run_ended) and self._is_owned():
+            is_open = not (activity.is_stopping or has_run_ended) and self._is_owned()
+            if is_open or block.is_held:
                 if (notify := on_job.get()) is not None:
                     notify(self, block)
                 yield

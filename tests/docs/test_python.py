@@ -18,8 +18,8 @@ ROWS = re.findall(
 def exported_names(module):
     if hasattr(module, "__all__"):
         return set(module.__all__)
-    classes = inspect.getmembers(module, inspect.isclass)
-    return {n for n, cls in classes if cls.__module__ == module.__name__ and not n.startswith("_")}
+    members = inspect.getmembers(module, lambda m: inspect.isclass(m) or inspect.isfunction(m))
+    return {n for n, m in members if m.__module__ == module.__name__ and not n.startswith("_")}
 
 
 @pytest.mark.parametrize(("name", "cell"), [(n, cell) for n, _, cell in ROWS if "`" in cell])

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+import sys
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
@@ -115,6 +116,10 @@ class TaskScope:
         if self._ended_at is None:
             self._ending.clear()
 
+    def is_cleaning_up(self) -> bool:
+        """Whether the current task was cancelled, or knows of the stop."""
+        return self.is_cancelled or _current_task() in self._ending
+
     def refuse_work(self) -> None:
         """End the run, because its code has asked for new work on a shard that is stopping.
 
@@ -127,7 +132,8 @@ class TaskScope:
                 self._loop.call_soon_threadsafe(self.end)
             return
         if task is self.task:
-            if self.is_cancelled:
+            # Without an error in progress, a library has swallowed the cancellation.
+            if self.is_cancelled and sys.exception() is not None:
                 return
             self.is_cancelled = True
         else:

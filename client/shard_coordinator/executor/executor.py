@@ -215,7 +215,8 @@ class Executor:
                 endpoints, namespace=namespace, transport=transport, rng=rng, clock=clock, **access
             )
             shards = self._components.runner.granted
-            self._key_list = KeyList(keys, self._router, shards, is_complete=True)
+            key_list = self._key_list = KeyList(keys, self._router, shards, is_complete=True)
+            self._components.heartbeats.warning = lambda: key_list.problem
         self._on_lease: Final = _require_sync(on_lease)
         self._tasks: list[asyncio.Task[None]] = []
         self._has_failed, self._has_left = asyncio.Event(), asyncio.Event()

@@ -13,6 +13,7 @@ from shard_coordinator import calls, errors
 from shard_coordinator._support.retry import full_jitter_s, spread_s
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
+from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX
 from shard_coordinator.executor.name_lock import NameLock
 from shard_coordinator.executor.process_monitor import ProcessMonitor
 from shard_coordinator.executor.profile import ExecutorProfile
@@ -68,6 +69,7 @@ class HeartbeatSender:
         self.leave_acknowledged: Final = asyncio.Event()
         self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
         self.reports_stops = False  # whether the last response advertised support
+        self.warning: Callable[[], str] = str  # returns a problem that operators should see
         self.interval_s = _INTERVAL_S
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
@@ -209,7 +211,7 @@ class HeartbeatSender:
     def _omit_newest_fields(self, rejected: Heartbeat) -> bool:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
-        if rejected.failing:  # a node of 0.4.0 leads now
+        if rejected.failing or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
         elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
             # A node of 0.3.0 leads now, and needs `stopping`.
@@ -278,6 +280,7 @@ class HeartbeatSender:
             memory=self._runner.memory() if self._sends_starting else {},
             process=self._monitor.read(now),
             traffic=self._read_traffic(),
+            warning=self.warning()[:ERROR_TEXT_MAX] if self.reports_failures else "",
         )
         if (failing := self._runner.failures.report(now)) and self.reports_failures:
             held = heartbeat.shards or {}  # without the shards of a closed incarnation

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from shard_coordinator._support import pacing
-from shard_coordinator._support.callbacks import CallbackThread, is_async
+from shard_coordinator._support.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator._support.task_scope import TaskScope, current_scope
 from shard_coordinator._support.thread_cpu import install_task_factory
 from shard_coordinator.activity import Block
@@ -107,6 +107,9 @@ class TaskRun:
             self._error = error
             if not should_run(shard) and not self._scope.is_cancelled:
                 self._error = _without_refusals(error)
+        except (SystemExit, BaseExceptionGroup) as error:  # one shard must not end the process
+            self._error = RuntimeError(f"{error_text(error)} in the task")
+            self._error.__cause__ = error
         finally:
             current_scope.set(None)
             self._was_stop_near = shard.is_finished or not should_run(shard)

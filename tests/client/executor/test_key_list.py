@@ -89,11 +89,11 @@ async def test_an_error_or_a_mass_removal_ends_nothing_and_is_reported(rows, pro
         before, table.rows = a.running(), rows
         await cluster.advance(50)
         assert before.items() <= a.running().items()
-        assert problem in a._key_list.problem
+        assert problem in (await cluster.operator().executor("test", "a")).problem
         assert len([r for r in caplog.records if "keys_not_followed" in r.message]) == 1
         table.rows = a.running().keys() - {"f"}
         await cluster.until(lambda: "f" not in cluster.owners())
-        assert not a._key_list.problem
+        assert not (await cluster.operator().executor("test", "a")).problem
 
 
 async def test_a_mass_removal_is_still_held_after_a_restart():

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from shard_coordinator import Executor, FencedOut, LoadRecorder, Stored
+from shard_coordinator import Executor, FencedOut, LoadRecorder, Misdirected, Stored
 from shard_coordinator.executor.restarts import RECOVERED_S, FailureLog, fence_epoch
 from shard_coordinator.protocol import EpochRef
 from shard_coordinator.testing import LocalCluster, LoneShard
@@ -67,6 +67,10 @@ async def await_a_cancelled_task(_shard):
     await child
 
 
+async def exit_in_a_coroutine(_shard):
+    raise SystemExit(3)
+
+
 def exit_in_a_thread(_shard):
     raise SystemExit(3)
 
@@ -77,6 +81,7 @@ def exit_in_a_thread(_shard):
         (raise_error, "ConnectionResetError: hung up"),
         (just_return, "RuntimeError: the task returned"),
         (await_a_cancelled_task, "RuntimeError: the task was cancelled"),
+        (exit_in_a_coroutine, "RuntimeError: SystemExit"),
         (exit_in_a_thread, "RuntimeError: SystemExit"),
     ],
 )
@@ -244,6 +249,43 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again(caplog):
         await cluster.operator().drain_shard("test", "0", reason="test")
         await cluster.until(lambda: log)
     assert "task_outlasted_lease" in caplog.text
+
+
+async def test_a_swallowed_cancellation_is_raised_again_by_the_next_job():
+    async def run(shard):
+        while True:
+            with contextlib.suppress(asyncio.CancelledError):  # as `wait_for` may in Python 3.11
+                await forever()
+            with contextlib.suppress(Exception), shard.in_use():
+                pass
+
+    async with LocalCluster(shard_count=1) as cluster:
+        async with task_executor(cluster, run) as a:
+            await cluster.until(a.running)
+        assert await failed_stops(cluster) == []
+
+
+async def test_the_clean_up_can_change_stored_state_but_begin_no_job():
+    saved = {}
+
+    async def save(_shard, key, value):
+        saved[key] = value
+
+    cursors = Stored(lambda _shard, _key: 0, save)
+
+    async def run(shard):
+        async with cursors.open(shard):
+            try:
+                await forever()
+            finally:
+                with pytest.raises(Misdirected), shard.in_use():
+                    pass
+                async with cursors.use(shard) as cursor:
+                    cursor.value = 7
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run):
+        await cluster.advance(1)
+    assert saved == {"0": 7}
 
 
 async def test_no_task_outlives_an_executor_that_ran_out_of_time():
