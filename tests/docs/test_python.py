@@ -19,7 +19,8 @@ def exported_names(module):
     if hasattr(module, "__all__"):
         return set(module.__all__)
     members = inspect.getmembers(module, lambda m: inspect.isclass(m) or inspect.isfunction(m))
-    return {n for n, m in members if m.__module__ == module.__name__ and not n.startswith("_")}
+    own = {n for n, m in members if m.__module__ == module.__name__ and not n.startswith("_")}
+    return own - {"class_of"}  # internal, in `errors`
 
 
 @pytest.mark.parametrize(("name", "cell"), [(n, cell) for n, _, cell in ROWS if "`" in cell])

@@ -12,7 +12,12 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from functools import partial
 from typing import Any, Final
 
-from shard_coordinator._support.callbacks import CANCEL_TIMEOUT_S, is_async, is_cancelling
+from shard_coordinator._support.callbacks import (
+    CANCEL_TIMEOUT_S,
+    cancel_tasks,
+    is_async,
+    is_cancelling,
+)
 from shard_coordinator._support.pacing import paced
 from shard_coordinator.executor.restarts import FailureLog, Run, Supervisor
 from shard_coordinator.executor.runner import ShardCallback, ShardCallbacks
@@ -126,7 +131,8 @@ class GeneratorCallbacks:
         """Cancel the tasks for whose stop there was no time, and restart nothing more."""
         running, self._running = self._running, {}
         if ending := [task for supervisor in running.values() for task in supervisor.abandon()]:
-            await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
+            _, remaining = await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
+            await cancel_tasks(remaining)  # they are still cleaning up, or ignored the cancellation
 
 
 class _GeneratorRun:

@@ -423,7 +423,7 @@ async def test_a_poller_that_holds_its_stored_cursor_is_balanced_and_saved(kind)
         return saved.get(key, 0)
 
     async def save(_shard, key, value):
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(2)
         saved[key] = value
 
     cursors = Stored(load, save)
