@@ -212,8 +212,6 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     options = simulation_options(soft, namespace.info.policy.balancer, now)
     high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
     full = 1.0 if soft.has_known_capacities(namespace) else None
-    await run_cooperatively(update_capacity(namespace, soft, now))
-    needed = executors_needed(namespace, soft, build_fleet(namespace, soft, now))
 
     def simulate() -> tuple[list[CapacityRow], ZoneLossView | None]:
         settled = _at_rest(scenario, waiting)
@@ -222,6 +220,9 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
         return rows, _zone_loss(settled, replace(options, is_urgent=False), high_mark or full)
 
     rows, zone_loss = await run_simulation(ctx, simulate)
+    now = ctx.app.clock.monotonic()
+    await run_cooperatively(update_capacity(namespace, soft, now))
+    needed = executors_needed(namespace, soft, build_fleet(namespace, soft, now))
     saturated = [name for name in sorted(namespace.executors) if soft.is_saturated(namespace, name)]
     fair_share = scenario.load / len(capacities) if capacities else 0.0
     response = CapacityResponse(

@@ -59,11 +59,6 @@ def plan_shedding(
         return replace(plan, blocked=None)
     if plan.stop is StopReason.LEVEL and not (plan.moves or plan.held_back or options.is_urgent):
         return replace(plan, blocked=BlockedExecutor(hottest, BlockedReason.NO_TARGET))
-    if plan.blocked is not None and plan.blocked.reason is BlockedReason.FLOOR:
-        source = next(one for one in executors if one.name == plan.blocked.executor)
-        if holdings.by_executor[source.name].top <= marks.high * source.capacity:
-            # Urgent moves take even the shards that are too light for fine tuning.
-            return replace(plan, blocked=BlockedExecutor(source.name, BlockedReason.CAPACITY))
     return plan
 
 

@@ -281,19 +281,6 @@ def count_displaced(before: Scenario, after: Scenario) -> int:
     return sum(len(owned.keys) for name, owned in by_executor.items() if name not in remaining)
 
 
-def executors_for_load(
-    load: float, heaviest: float, capacities: Sequence[float], high_mark: float
-) -> int | None:
-    """Return a lower bound on the executors of median capacity needed to stay within the mark.
-
-    Returns None if the heaviest shard alone exceeds `high_mark`.
-    """
-    max_load = high_mark * median(capacities)
-    if heaviest > max_load:
-        return None
-    return max(1, ceil(load / max_load - 1e-9))
-
-
 def executors_for_ceilings(shards: int, memory: int, typical: Usage) -> int | None:
     """Return a lower bound on the executors that can hold the shards; None without ceilings."""
     if min(typical.max_shards, typical.max_memory) == inf:

@@ -4,11 +4,13 @@ Executors have a capacity of 1, and the high mark is 0.75.
 """
 
 import random
+from dataclasses import replace
 
 import pytest
 
 from coordinator.core.controller.balancing import capacity
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, BudgetScope, Policy
+from coordinator.core.model.pools import Pool
 from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.pools import executors_needed
 from tests.core import command_builders as cmd
@@ -76,7 +78,9 @@ def scaled(loads, total):
 
 
 @WITH_AND_WITHOUT_LOW_MARK
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize(
+    "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 100))]
+)
 def test_the_advice_is_true_for_random_loads(seed, low_mark):
     rng = random.Random(seed)
     executors, skew = rng.randint(2, 8), rng.choice([0.1, 0.5, 1.0, 1.3])
@@ -90,12 +94,12 @@ def test_the_advice_is_true_for_random_loads(seed, low_mark):
     ("file_name", "executors", "mean"),
     [
         ("mergify_like.csv", 8, 0.7075),
-        ("mergify_like.csv", 6, 0.94),
-        ("mergify_like.csv", 12, 0.47),
+        pytest.param("mergify_like.csv", 6, 0.94, marks=pytest.mark.slow),
+        pytest.param("mergify_like.csv", 12, 0.47, marks=pytest.mark.slow),
         ("flights_routes_week.csv.gz", 10, 0.74),
-        ("flights_carrier_dest_airtime_month.csv.gz", 12, 0.8),
-        ("flights_carrier_dest_airtime_month.csv.gz", 20, 0.73),
-        pytest.param("npm_packages_2000.csv.gz", 4, 0.74, marks=pytest.mark.long),
+        pytest.param("flights_carrier_dest_airtime_month.csv.gz", 12, 0.8, marks=pytest.mark.slow),
+        pytest.param("flights_carrier_dest_airtime_month.csv.gz", 20, 0.73, marks=pytest.mark.slow),
+        pytest.param("npm_packages_2000.csv.gz", 4, 0.74, marks=pytest.mark.slow),
     ],
 )
 def test_the_advice_is_true_for_recorded_loads(file_name, executors, mean, low_mark):
@@ -124,6 +128,23 @@ def test_no_fleet_is_enough_for_pinned_shards_above_the_mark():
     assert needed(world.run_for(seconds=5)) == 3
     world.apply_command(cmd.pin("1", "e1"))
     assert needed(world.run_for(seconds=5)) is None
+
+
+def test_each_pool_needs_its_own_executors():
+    pools = (Pool(name="empty", prefixes=("none/",), zones=("eu",)),)
+    policy = Policy(pools=pools, balancer=BalancerPolicy(high_mark=HIGH))
+    world = World(executors=3, shards=4, policy=policy, load_of=lambda _: 0.4)
+    # The total load of 1.6 fits under the mark on three executors, but no two shards share one.
+    assert needed(world.run_until_settled().run_for(seconds=15)) == 4
+
+
+def test_the_estimate_follows_the_policy():
+    world = world_with([0.4] * 4, 3)
+    info = world.namespace.info
+    for mark, size in ((0.9, 2), (None, None)):
+        balancer = replace(info.policy.balancer, high_mark=mark)
+        world.namespace.info = replace(info, policy=replace(info.policy, balancer=balancer))
+        assert needed(world) == size
 
 
 def test_one_large_executor_can_be_enough():

@@ -232,6 +232,21 @@ def test_a_shard_that_crashes_its_executors_is_still_parked_in_a_dry_run():
     assert list(world.namespace.strikes.auto_parked) == ["0"]
 
 
+def test_a_new_leader_finds_the_displaced_shards_of_a_fleet_that_is_hours_old():
+    world = world_with(DRY_RUN)
+    for name, record in world.namespace.executors.items():
+        world.namespace.executors[name] = replace(record, joined_at_ms=0)
+    parked, *others = world.keys_owned_by("e1")
+    stop(world, "e1")
+    world.apply_command(cmd.park(parked))
+    # A restart in place changes epochs in the history, but no owner.
+    world.executors["e2"].restart(is_proven_dead=True)
+    world.run_for(seconds=3)
+    world.elect_leader()
+    start(world.run_for(seconds=3), "e1")
+    assert world.run_for(seconds=5).keys_owned_by("e1") == others
+
+
 def test_a_scale_in_is_forgotten_in_the_end(monkeypatch):
     monkeypatch.setattr(fleet_restart, "ABANDONED_AFTER_S", 20.0)
     world = world_with(DRY_RUN)

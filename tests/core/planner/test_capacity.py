@@ -1,0 +1,32 @@
+"""Limits of the search for a fleet size. tests/core/controller/test_capacity.py tests its truth."""
+
+from coordinator.core.model.pools import DEFAULT_POOL
+from coordinator.core.planner import (
+    PlanOptions,
+    Scenario,
+    capacity,
+    run_to_completion,
+)
+from tests.core.planner.fleets import fleet_with_loads
+
+OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=100)
+
+
+def needed(fleet, options=OPTIONS):
+    scenario = Scenario(fleet.executors, fleet.holdings)
+    return run_to_completion(capacity.executors_needed(scenario, DEFAULT_POOL, options, 0.75))
+
+
+def test_a_fleet_that_is_within_the_mark_needs_no_more_than_it_has():
+    assert needed(fleet_with_loads(a=[0.4], b=[0.4], c=[0.4], d=[0.4])) == 4
+    assert needed(fleet_with_loads(a=[0.3], b=[0.3], c=[0.3], d=[0.3])) == 2
+
+
+def test_the_search_ends_if_the_policy_never_relieves_an_executor():
+    options = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=100, quiet_mark=0.9)
+    assert needed(fleet_with_loads(a=[0.4, 0.4]), options) is None
+
+
+def test_the_simulated_passes_are_limited(monkeypatch):
+    monkeypatch.setattr(capacity, "PASSES_MAX", 0)  # does not count the first pass
+    assert needed(fleet_with_loads(a=[0.4, 0.4])) == 2
