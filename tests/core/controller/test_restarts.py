@@ -187,7 +187,20 @@ def test_a_dry_run_leaves_the_shards_that_an_operator_has_placed():
     world.apply_command(cmd.move_shard(moved, "e3" if world.owners[moved] == "e2" else "e2"))
     world.apply_command(cmd.pin(pinned, world.owners[pinned]))
     start(world, "e1")
+    began = world.now - 3
     assert world.run_for(seconds=30).keys_owned_by("e1") == others
+    assert sorted(world.shards_moved_since(began)) == sorted([*others, moved])
+
+
+def test_the_suspects_of_two_crashes_are_not_given_back():
+    world = world_with(DRY_RUN)
+    keys = set(world.keys_owned_by("e1"))
+    world.crash("e1")
+    suspects = keys.intersection(world.run_for(seconds=15).keys_owned_by("e2"))
+    world.crash("e2")
+    start(world.run_for(seconds=15), "e1")
+    assert suspects
+    assert set(world.run_for(seconds=5).keys_owned_by("e1")) == keys - suspects
 
 
 def test_shards_are_given_back_within_the_limits():
