@@ -26,6 +26,7 @@ from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.departures import Departures
 from coordinator.leader.loop import LeaderLoop
@@ -99,9 +100,9 @@ class Heartbeats:
         if not self._fits_journal(state, heartbeat):
             return None
         soft = controller.soft_state(state, now)
-        if soft.validate_heartbeat(state, heartbeat) is not None:
+        if validate_heartbeat(state, soft, heartbeat) is not None:
             return None
-        if not soft.record_heartbeat(state, heartbeat):
+        if not record_heartbeat(state, soft, heartbeat):
             return None
         self._count("ok")
         return self._result(state, soft, heartbeat, confirmed.term)
@@ -159,9 +160,9 @@ class Heartbeats:
                 )
             soft = controller.soft_state(state, self._clock.monotonic())
             outcome: Outcome
-            match soft.validate_heartbeat(state, heartbeat):
+            match validate_heartbeat(state, soft, heartbeat):
                 case None:
-                    is_recorded = soft.record_heartbeat(state, heartbeat)
+                    is_recorded = record_heartbeat(state, soft, heartbeat)
                     return (
                         self._result(state, soft, heartbeat, term)
                         if is_recorded

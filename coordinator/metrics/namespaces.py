@@ -17,6 +17,7 @@ from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.shard_health import namespace_health
 from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import vacant_count
@@ -162,7 +163,7 @@ def _add_balance(
     families.add("fleet_load_mean", figures.mean, name)
     families.add("fleet_load_min", figures.coldest_utilisation, name)
     families.add("fleet_load_spread_ratio", figures.spread, name)
-    saturated = sum(soft.is_saturated(namespace, executor) for executor in namespace.executors)
+    saturated = sum(is_saturated(namespace, soft, executor) for executor in namespace.executors)
     families.add("executors_saturated", saturated, name)
     families.add("shards_unmeasured", sum(fleet.unmeasured.values()), name)
     if soft.samples.baseline is not None:

@@ -30,6 +30,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Work
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import EPOCH_BASE, close_claim_window, state_without_namespaces
@@ -368,9 +369,9 @@ class World:
         heartbeat = self._next_heartbeat(executor)
         soft = controller.soft_state(self.namespace, self.now)
         for _ in range(len(RequiredAction)):  # enough rounds for each action to be required once
-            match soft.validate_heartbeat(self.namespace, heartbeat):
+            match validate_heartbeat(self.namespace, soft, heartbeat):
                 case None:
-                    if soft.record_heartbeat(self.namespace, heartbeat):
+                    if record_heartbeat(self.namespace, soft, heartbeat):
                         self._extend_lease(executor, rejected_claims(self.namespace, heartbeat))
                     return
                 case commands.Refused(cause=cause):

@@ -35,6 +35,7 @@ from coordinator.core.model.policy import BalancerMode
 from coordinator.core.queries.holds import remedy, why_no_rebalance
 from coordinator.core.queries.status import BalanceStatus
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacity
 from coordinator.core.tracking.soft_state import SoftState
 
 routes: Final = RouteTable()
@@ -163,7 +164,7 @@ def _executor_shares(
             share=load / total if total > 0 else 0.0,
             utilisation=load / status.capacities[executor],
             has_capacity=executor in namespace.executors
-            and soft.has_known_capacity(namespace, executor),
+            and has_known_capacity(namespace, soft, executor),
             shards=len(namespace.owned(executor)),
         )
         for executor, load in status.loads.items()

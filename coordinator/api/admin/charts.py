@@ -49,6 +49,7 @@ from coordinator.core.queries.shard_health import (
 from coordinator.core.queries.status import current_baseline
 from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
 
@@ -242,11 +243,11 @@ def _build_columns(
             heartbeat_age_s=soft.leases.silent_for(name, now),
             silent=soft.leases.is_silent(name, ttl_s, now),
             may_receive=member.is_open,
-            saturated=soft.is_saturated(namespace, name),
+            saturated=is_saturated(namespace, soft, name),
             backed_off=backoffs.get(name),
             cut_off=name in soft.cut_offs,
             traffic=traffic_view(namespace, soft, name),
-            has_capacity=soft.has_known_capacity(namespace, name),
+            has_capacity=has_known_capacity(namespace, soft, name),
             cells=cells,
             rest=len(shards.keys) - len(cells),
             rest_load=max(0.0, shards.total - sum(load for _, load, _ in cells)),

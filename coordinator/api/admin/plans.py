@@ -64,6 +64,7 @@ from coordinator.core.planner.whatif import (
 )
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.decisions import PlanInputs, replay_plan
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
 
@@ -211,7 +212,7 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     now = ctx.app.clock.monotonic()
     options = simulation_options(soft, namespace.info.policy.balancer, now)
     high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
-    full = 1.0 if soft.has_known_capacities(namespace) else None
+    full = 1.0 if has_known_capacities(namespace, soft) else None
 
     def simulate() -> tuple[list[CapacityRow], ZoneLossView | None]:
         settled = _at_rest(scenario, waiting)
@@ -223,13 +224,15 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     now = ctx.app.clock.monotonic()
     await run_cooperatively(update_capacity(namespace, soft, now))
     needed = executors_needed(namespace, soft, build_fleet(namespace, soft, now))
-    saturated = [name for name in sorted(namespace.executors) if soft.is_saturated(namespace, name)]
+    saturated = [
+        name for name in sorted(namespace.executors) if is_saturated(namespace, soft, name)
+    ]
     fair_share = scenario.load / len(capacities) if capacities else 0.0
     response = CapacityResponse(
         demand=scenario.load,
         executors=len(capacities),
         capacity=sum(capacities),
-        has_capacity=soft.has_known_capacities(namespace),
+        has_capacity=has_known_capacities(namespace, soft),
         fair_share=fair_share,
         floor=max(fair_share, scenario.heaviest),
         heaviest_shard=scenario.heaviest,

@@ -13,6 +13,7 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.planner import Scenario
 from coordinator.core.planner.whatif import without_executors, without_temporary_holds
 from coordinator.core.queries.headroom import headroom_without
+from coordinator.core.tracking.capacity import has_known_capacities, has_known_capacity
 
 
 def check_headroom(ctx: RequestContext[Any], drained: Collection[str], *, force: bool) -> None:
@@ -39,7 +40,7 @@ async def preview_drain(ctx: RequestContext[Any], drained: Collection[str]) -> P
     remaining = HeadroomView(
         executors=headroom.executors,
         capacity=headroom.capacity,
-        has_capacity=soft.has_known_capacities(namespace),
+        has_capacity=has_known_capacities(namespace, soft),
         mean_before=headroom.mean_before,
         mean_after=headroom.mean_after,
         hottest_before=_find_hottest(before)[0],
@@ -61,7 +62,7 @@ async def preview_move(ctx: RequestContext[Any], target: str) -> PredictedEffect
     fleet = build_fleet(namespace, soft, ctx.app.clock.monotonic())
     load = 0.0 if target == (shard.target or shard.executor) else soft.load_of(shard, fleet.mean)
     effect = PredictedEffect(shards=1, moved_load=load)
-    if soft.has_known_capacity(namespace, target):
+    if has_known_capacity(namespace, soft, target):
         effect["target_before"] = fleet.loads[target] / executor.profile.capacity
         effect["target_after"] = (fleet.loads[target] + load) / executor.profile.capacity
     return effect

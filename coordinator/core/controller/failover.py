@@ -13,6 +13,7 @@ from coordinator.core.controller.mass_failure import proceed_command, summarize_
 from coordinator.core.controller.messages import COORDINATOR
 from coordinator.core.model.policy import LeaseLoss, Policy
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacities
 from coordinator.core.tracking.failures.mass_failure import FailoverHold
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -55,7 +56,7 @@ def plan_failover(
     # When a partition heals, the first executor to return must not get the shards of all others.
     is_over = now - hold.since >= limit_s and now - hold.returned_at >= policy.lease_ttl_s
     replacements = _joined_capacity(soft, fleet, hold.since - 2.0 * policy.lease_ttl_s)
-    room = _spare_capacity(fleet) if soft.has_known_capacities(namespace) else inf
+    room = _spare_capacity(fleet) if has_known_capacities(namespace, soft) else inf
     room -= fsum(fleet.loads[name] for name in hold.released)
     for record in silent:
         load, is_replaced = fleet.loads[record.id], hold.released_capacity < replacements

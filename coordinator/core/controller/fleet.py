@@ -15,6 +15,7 @@ from coordinator.core.model.shard import Shard
 from coordinator.core.planner import FleetStats, PlanExecutor, PlanShard, fleet_stats
 from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacities
 from coordinator.core.tracking.loads.totals import moving_out
 from coordinator.core.tracking.roster import to_plan_executor
 from coordinator.core.tracking.soft_state import SoftState
@@ -105,7 +106,7 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
         newest=newest,
         ramping=ramps,
         is_by_count=namespace.info.policy.balancer.by is BalanceBy.COUNT,
-        caps_preferences=bool(newest or ramps) and soft.has_known_capacities(namespace),
+        caps_preferences=bool(newest or ramps) and has_known_capacities(namespace, soft),
         room=current_room(namespace),
     )
 

@@ -23,6 +23,7 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import HandoffStart, Placement
 from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.in_flight import moves_in_flight
 from coordinator.core.tracking.limits import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -49,7 +50,7 @@ def plan_repacking(
         return []
     moves: list[Placement] = []
     is_waiting = any(s.next_cause is Cause.LIMIT for s in soft.work.waiting_moves(namespace))
-    if not is_waiting and not soft.in_flight(namespace, Cause.LIMIT):
+    if not is_waiting and not moves_in_flight(namespace, soft, Cause.LIMIT):
         fleet = replace(build_fleet(namespace, soft, now), room=room)
         trials = ((key, name) for key in keys for name in _candidates(fleet, room, key))
         moves = next(filter(None, (_clear(namespace, soft, fleet, room, t) for t in trials)), [])
@@ -58,7 +59,9 @@ def plan_repacking(
             return []
     # The balancer would fill the emptied executor again.
     soft.balancer.next_pass_at = max(soft.balancer.next_pass_at, now + 2 * SEARCH_INTERVAL_S)
-    count = namespace.info.policy.drain_in_flight - soft.in_flight(namespace, *REQUIRED_CAUSES)
+    count = namespace.info.policy.drain_in_flight - moves_in_flight(
+        namespace, soft, *REQUIRED_CAUSES
+    )
     starts = tuple(
         HandoffStart(key, namespace.shards[key].epoch, target, Cause.LIMIT, note=_NOTE)
         for key, target in ((move.key, move.executor) for move in moves[: max(0, count)])

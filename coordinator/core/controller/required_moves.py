@@ -31,6 +31,7 @@ from coordinator.core.model.types import ExecutorStatus, HandoffStart, Placement
 from coordinator.core.planner import hash_place
 from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.in_flight import active_handoffs, moves_in_flight
 from coordinator.core.tracking.roster import is_expected
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -133,9 +134,9 @@ def plan_required_moves(
     if now < soft.limits.next_drain_at:
         return []
     limit = namespace.info.policy.drain_in_flight
-    room = limit - soft.in_flight(namespace, *REQUIRED_CAUSES)
+    room = limit - moves_in_flight(namespace, soft, *REQUIRED_CAUSES)
     # A leaving executor cannot wait for the slow starts of a drain.
-    leaving_room = limit - soft.active_handoffs(namespace, *REQUIRED_CAUSES)
+    leaving_room = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
     pending = [
         move
         for move in _shards_to_move(namespace, soft, now)
@@ -172,7 +173,9 @@ def plan_limit_moves(
     index = soft.limits.index
     if index is None or now < soft.limits.next_search_at:
         return []
-    count = namespace.info.policy.drain_in_flight - soft.in_flight(namespace, *REQUIRED_CAUSES)
+    count = namespace.info.policy.drain_in_flight - moves_in_flight(
+        namespace, soft, *REQUIRED_CAUSES
+    )
     room = current_room(namespace)
     if count <= 0 or room is None:
         return []

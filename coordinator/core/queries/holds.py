@@ -36,6 +36,7 @@ from coordinator.core.queries.shard_health import (
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
@@ -408,7 +409,7 @@ def _saturation(
     namespace: NamespaceState, soft: SoftState, fleet: Fleet
 ) -> Iterator[NamespaceHold]:
     """Yield a hold for the saturated executors that moves cannot relieve."""
-    saturated = [s for s in fleet.executors if soft.is_saturated(namespace, s.name)]
+    saturated = [s for s in fleet.executors if is_saturated(namespace, soft, s.name)]
     if not saturated or not fleet.open_executors:
         return
     policy = namespace.info.policy

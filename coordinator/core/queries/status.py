@@ -20,6 +20,7 @@ from coordinator.core.planner import (
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
+from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.soft_state import SoftState
@@ -122,7 +123,7 @@ def _executor_stats(
         incoming_count=len(namespace.incoming(executor)),
         heartbeat_age_s=soft.leases.silent_for(executor, now),
         process=soft.loads.process(executor),
-        has_capacity=soft.has_known_capacity(namespace, executor),
+        has_capacity=has_known_capacity(namespace, soft, executor),
         is_silent=soft.leases.is_silent(executor, namespace.info.policy.lease_ttl_s, now),
         backoff=backoff,
     )
@@ -166,7 +167,7 @@ def gather_balance_status(
         unmeasured=max(0, len(namespace.shards) - measured),
         is_by_count=snapshot.is_by_count,
         saturated=tuple(
-            name for name in sorted(namespace.executors) if soft.is_saturated(namespace, name)
+            name for name in sorted(namespace.executors) if is_saturated(namespace, soft, name)
         ),
     )
 

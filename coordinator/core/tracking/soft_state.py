@@ -7,16 +7,15 @@ from collections.abc import Iterator
 from math import inf
 from typing import Final
 
-from coordinator.core.commands import AdoptClaims, Applied, CloseWindow, Reason, Refused
-from coordinator.core.commands.outcomes import incarnation_closed
+from coordinator.core.commands import AdoptClaims, Applied, CloseWindow
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, Shard
-from coordinator.core.model.types import CloseCause, Executor, Incarnation
+from coordinator.core.model.types import Executor, Incarnation
 from coordinator.core.planner import MoveBudget
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
-from coordinator.core.tracking.claims import ClaimTracker, epoch_error, is_claim
+from coordinator.core.tracking.claims import ClaimTracker
 from coordinator.core.tracking.cut_offs import CutOffTracker
 from coordinator.core.tracking.failures.backoff import ExecutorBackoff
 from coordinator.core.tracking.failures.crashes import CrashTracker
@@ -26,7 +25,6 @@ from coordinator.core.tracking.failures.parks import ParkRetries
 from coordinator.core.tracking.failures.start_failures import StartFailureTracker
 from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.handoffs import HandoffTracker
-from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
 from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.limits import LimitTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
@@ -42,19 +40,12 @@ from coordinator.core.tracking.unstarted import UnstartedShards
 from coordinator.core.tracking.urgency import UrgencyTracker
 from coordinator.core.tracking.work import WorkTracker
 
-SATURATED_RATIO: Final = 0.95
-"""Utilisation that counts as saturated. A capped load, such as CPU, reads just under capacity."""
-
-UNIT_LOAD_MAX: Final = 1.5
-"""The highest mean executor load at which a reported capacity of 1 is trusted. The 0.1.0 kit sends
-that capacity even if its user gave none, and higher loads are evidently in another unit."""
-
 SAMPLE_MAX_S: Final = 600.0
 """The longest wait for load samples, so that a long horizon does not block balancing for hours."""
 
 
 class SoftState:
-    """Holds a namespace's trackers, and implements the operations that span several of them."""
+    """Holds a namespace's trackers, and starts, updates and ends them together."""
 
     def __init__(self, namespace: NamespaceState, now: float) -> None:
         """Start a term, or a namespace that was just created.
@@ -120,46 +111,6 @@ class SoftState:
         self.leases.begin_term(known, namespace.info.lease_bound_s, now)
         namespace.add_observer(self.starts)
 
-    def has_known_capacity(self, namespace: NamespaceState, executor: str) -> bool:
-        """Whether the executor's capacity is in the unit of its loads, not just the default 1."""
-        return (
-            (
-                executor in self.reports.declared_capacity
-                and self.loads.recent_mean() <= UNIT_LOAD_MAX
-            )
-            or namespace.executors[executor].profile.capacity != 1.0
-            or namespace.info.policy.balancer.high_mark is not None
-        )
-
-    def has_known_capacities(self, namespace: NamespaceState) -> bool:
-        """Whether capacity is known for at least one executor and for all that report load."""
-        without = [
-            name for name in namespace.executors if not self.has_known_capacity(namespace, name)
-        ]
-        return len(without) < len(namespace.executors) and not any(map(self.loads.recent, without))
-
-    def is_saturated(self, namespace: NamespaceState, executor: str) -> bool:
-        """Whether the executor reports event loop lag, a lasting backlog or load at capacity."""
-        if self.loads.is_saturated(executor):
-            return True
-        recent = self.loads.recent(executor) if namespace.owned(executor) else None
-        if recent is None or not self.has_known_capacity(namespace, executor):
-            return False
-        full = max(1.0, namespace.info.policy.balancer.high_mark or 0.0)
-        return (
-            recent.total >= SATURATED_RATIO * full * namespace.executors[executor].profile.capacity
-        )
-
-    def in_flight(self, namespace: NamespaceState, *causes: Cause) -> int:
-        """How many moves with these causes count toward the limits: until their start completes."""
-        return self.active_handoffs(namespace, *causes) + self.starts.count(*causes)
-
-    def active_handoffs(self, namespace: NamespaceState, *causes: Cause) -> int:
-        """How many handoffs with these causes are open, and do not wait for running work."""
-        handoffs = sum(namespace.shards[key].next_cause in causes for key in namespace.in_flight)
-        waiting = self.work.waiting_moves(namespace)
-        return handoffs - sum(shard.next_cause in causes for shard in waiting)
-
     def is_unheard(self, namespace: NamespaceState, executor: str, now: float) -> bool:
         """Whether this leader is new, and still expects its first heartbeat from the executor."""
         is_new = now - self.began_at < namespace.info.lease_bound_s
@@ -169,11 +120,6 @@ class SoftState:
         """Whether a drain of the executor must wait for work that belongs to no shard."""
         is_reported = self.work.other_work(namespace, record, now) is not None
         return is_reported or self.is_unheard(namespace, record.id, now)
-
-    def free_handoffs(self, namespace: NamespaceState) -> int:
-        """How many more moves the balancer may start. Drains use up its limit too."""
-        limit = namespace.info.policy.balancer.max_in_flight
-        return max(0, limit - self.in_flight(namespace, Cause.BALANCE, Cause.DRAIN))
 
     @property
     def has_running_work(self) -> bool:
@@ -200,105 +146,6 @@ class SoftState:
             self.balancer.tuning_from = min(
                 self.balancer.tuning_from, self.began_at + policy.lease_ttl_s
             )
-
-    # -- heartbeats ----------------------------------------------------------------------
-
-    def validate_heartbeat(self, namespace: NamespaceState, heartbeat: Heartbeat) -> Verdict:
-        """Whether a heartbeat can be acknowledged, and if not, what must happen first."""
-        record = namespace.executors.get(heartbeat.executor)
-        over = namespace.closed.get((heartbeat.executor, heartbeat.incarnation))
-        if over is not None:
-            return incarnation_closed(heartbeat.executor, heartbeat.incarnation, over)
-        error = epoch_error(namespace, heartbeat)
-        if error is not None:
-            return error
-        if record is None or record.incarnation != heartbeat.incarnation:
-            return self._validate_unknown(namespace, heartbeat)
-        if record.evicted:
-            return incarnation_closed(heartbeat.executor, heartbeat.incarnation, CloseCause.EVICTED)
-        if self.leases.is_closing(heartbeat.executor, heartbeat.incarnation):
-            return RequiredAction.WAIT
-        seen = self.reports.sequences.get((heartbeat.executor, heartbeat.incarnation))
-        if seen is not None and heartbeat.sequence < seen:
-            return Refused(
-                Reason.STALE_SEQUENCE, f"sequence {heartbeat.sequence} after {seen} was seen"
-            )
-        window, omits_list = (
-            namespace.info.window,
-            heartbeat.shards is None and not heartbeat.joining,
-        )
-        if (
-            window
-            and omits_list
-            and (window.needs_seal or self.reports.lacks_shard_list(heartbeat))
-        ):
-            return Refused(
-                Reason.RECOVERING, "namespace is recovering; include `shards` in the heartbeat"
-            )
-        if record.profile != heartbeat.profile or record.silence is not None:
-            return RequiredAction.UPDATE
-        return self.claims.required_action(namespace, heartbeat)
-
-    def _validate_unknown(self, namespace: NamespaceState, heartbeat: Heartbeat) -> Verdict:
-        earlier = self.arrival.earlier_lease(namespace, heartbeat)
-        if heartbeat.received_at < self.leases.lease_end(*earlier):
-            return Refused(
-                Reason.RECOVERING,
-                "executors can join once the leases of their previous cluster have expired; retry",
-            )
-        if heartbeat.joining or is_claim(namespace, heartbeat):
-            return RequiredAction.JOIN
-        return Refused(
-            Reason.INCARNATION_CLOSED,
-            f"unknown incarnation {heartbeat.incarnation!r} of executor {heartbeat.executor!r}:"
-            ' send "joining": true in the first heartbeat',
-            cause=CloseCause.EXPIRED,
-        )
-
-    def record_heartbeat(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
-        """Renew the lease and record the report. Return False if renewal is blocked."""
-        name = (heartbeat.executor, heartbeat.incarnation)
-        ttl_s = namespace.info.policy.lease_ttl_s
-        if not self.leases.renew(*name, ttl_s, heartbeat.received_at):
-            return False
-        self.arrival.observe(namespace, heartbeat.received_at)
-        if namespace.info.window is not None:
-            self.claims.record_report(namespace, heartbeat)
-        self._record_starts(namespace, heartbeat)
-        self._record_tasks(namespace, heartbeat)
-        self.reports.record(namespace, heartbeat)
-        self.work.record(namespace, heartbeat)
-        self.traffic.record(namespace, heartbeat)
-        self.stats.interrupted_total += heartbeat.interrupted
-        if heartbeat.memory:
-            self.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
-        return True
-
-    def _record_tasks(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
-        self.tasks.record(namespace, heartbeat)
-        if not heartbeat.failing or heartbeat.shards is None:
-            return
-        failing = self.tasks.failing(namespace, heartbeat.executor)
-        for key, series in failing.items():
-            at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
-            self.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))
-        if failing:
-            self.backoff.prolong_probe(heartbeat.executor, heartbeat.received_at)
-
-    def _record_starts(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
-        self.unstarted.record(namespace, heartbeat)
-        if heartbeat.executor not in self.reports.keys:
-            self.starts.adopt(namespace, heartbeat)
-        if heartbeat.shards is not None or heartbeat.executor not in self.reports.listing:
-            self.starts.confirm(heartbeat)
-        if heartbeat.shards and (self.failures or heartbeat.executor in self.backoff):
-            owned = namespace.owned(heartbeat.executor)
-            running = {
-                key: held.epoch
-                for key, held in heartbeat.shards.items()
-                if owned.get(key) == held.epoch and key not in heartbeat.starting
-            }
-            self.failures.record_running(heartbeat.executor, running)
 
     def record_stall(self, gap_s: float) -> None:
         """Extend the timers by a period in which the leader could not receive heartbeats."""
@@ -347,8 +194,6 @@ class SoftState:
         while self.reports.keys:
             self.reports.keys.popitem()
             yield
-
-    # -- shards --------------------------------------------------------------------------
 
     def track_handoffs(self, namespace: NamespaceState, now: float) -> None:
         """Record the handoffs that opened, advanced or ended."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from coordinator.core.tracking.soft_state import SoftState
+from coordinator.core.tracking.intake import record_heartbeat
 from shard_coordinator import LeaseState, LoadRecorder
 from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
@@ -28,13 +28,13 @@ RELEASED_SCHEMAS = read_fixture("openapi.json")["components"]["schemas"]
 @pytest.fixture
 def heartbeats(monkeypatch):
     """The heartbeats that the leader has recorded."""
-    received, record_heartbeat = [], SoftState.record_heartbeat
+    received = []
 
-    def recording(self, namespace, heartbeat):
+    def recording(namespace, soft, heartbeat):
         received.append(heartbeat)
-        return record_heartbeat(self, namespace, heartbeat)
+        return record_heartbeat(namespace, soft, heartbeat)
 
-    monkeypatch.setattr(SoftState, "record_heartbeat", recording)
+    monkeypatch.setattr("coordinator.leader.heartbeats.record_heartbeat", recording)
     return received
 
 

@@ -8,6 +8,7 @@ from itertools import cycle
 
 from coordinator.core.controller.controller import Controller, Step
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -60,7 +61,7 @@ class LargeNamespace:
         for name in self.namespace.executors:
             shards = reported_loads({key: 1.0 + int(key) % 7 for key in self.namespace.owned(name)})
             heartbeat = build_heartbeat(name, sequence, shards=shards, received_at=now, at_ms=AT_MS)
-            assert self.soft.record_heartbeat(self.namespace, heartbeat)
+            assert record_heartbeat(self.namespace, self.soft, heartbeat)
 
     def step(self) -> Step:
         self.step_count += 1

@@ -34,6 +34,7 @@ from coordinator.core.tracking.claims import (
     rejected_claims,
 )
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -90,19 +91,21 @@ def commit_claims(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) ->
 def test_an_unknown_incarnation_that_lists_its_shards_may_join_during_the_window(shards) -> None:
     state = recovering_state()
     heartbeat = heartbeat_with_report("unknown", shards=shards)
-    verdict = new_soft_state(state).validate_heartbeat(namespace_of(state), heartbeat)
+    verdict = validate_heartbeat(namespace_of(state), new_soft_state(state), heartbeat)
     assert verdict is RequiredAction.JOIN
 
 
 def test_an_unknown_incarnation_is_refused_without_a_shard_list_or_after_the_window() -> None:
     state = recovering_state()
     namespace, soft = namespace_of(state), new_soft_state(state)
-    without_list = soft.validate_heartbeat(namespace, heartbeat_with_report("unknown", shards=None))
+    without_list = validate_heartbeat(
+        namespace, soft, heartbeat_with_report("unknown", shards=None)
+    )
     assert isinstance(without_list, commands.Refused)
     assert without_list.cause == "expired"
     close_claim_window(state)
     heartbeat = heartbeat_with_report("unknown", shards=reported_epochs({"0": 7}))
-    late = soft.validate_heartbeat(namespace, heartbeat)
+    late = validate_heartbeat(namespace, soft, heartbeat)
     assert isinstance(late, commands.Refused)
     assert late.cause == "expired"
 
@@ -114,23 +117,23 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     # `lease_s` is the length of the lease that the executor got from the previous cluster.
     initial_window_s = window_length_s(state)
     heartbeat = heartbeat_with_report(lease_s=initial_window_s)
-    assert soft.validate_heartbeat(namespace, heartbeat) is None
+    assert validate_heartbeat(namespace, soft, heartbeat) is None
     # A process that is joining never had a lease, so its value is ignored.
     heartbeat = heartbeat_with_report(joining=True, lease_s=60.0)
-    assert soft.validate_heartbeat(namespace, heartbeat) is None
+    assert validate_heartbeat(namespace, soft, heartbeat) is None
     # A running executor's longer lease must be committed first, and extends the window.
     heartbeat = heartbeat_with_report(shards={}, lease_s=60.0)
-    assert soft.validate_heartbeat(namespace, heartbeat) is RequiredAction.CLAIM
+    assert validate_heartbeat(namespace, soft, heartbeat) is RequiredAction.CLAIM
     apply_ok(state, replace(cmd.adopt_claims("e1"), lease_s=60.0))
     assert window_length_s(state) == 60.0
-    assert soft.validate_heartbeat(namespace, heartbeat) is None
+    assert validate_heartbeat(namespace, soft, heartbeat) is None
     # A shorter one does not shorten it again.
     apply_ok(state, replace(cmd.adopt_claims("e2"), lease_s=30.0))
     assert window_length_s(state) == 60.0
     assert window_ends_at(namespace, soft, NOW) == pytest.approx(NOW + 60.6)  # plus 1 %
     # After the window, reported leases no longer matter.
     close_claim_window(state)
-    assert soft.validate_heartbeat(namespace, replace(heartbeat, lease_s=90.0)) is None
+    assert validate_heartbeat(namespace, soft, replace(heartbeat, lease_s=90.0)) is None
 
 
 @pytest.mark.parametrize(
@@ -151,9 +154,9 @@ def test_a_heartbeat_is_acknowledged_only_after_its_claims_are_adopted() -> None
     state = recovering_state()
     soft = new_soft_state(state)
     heartbeat = heartbeat_with_report(shards=reported_epochs({"0": 7, "1": 8}))
-    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is RequiredAction.CLAIM
+    assert validate_heartbeat(namespace_of(state), soft, heartbeat) is RequiredAction.CLAIM
     assert commit_claims(state, soft, heartbeat).count == 2
-    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    assert validate_heartbeat(namespace_of(state), soft, heartbeat) is None
     assert soft.claims.totals[ClaimResult.ADOPTED] == 2
 
 
@@ -173,7 +176,7 @@ def test_a_rejected_claim_is_counted_and_not_proposed_again() -> None:
     heartbeat = heartbeat_with_report(shards=reported_epochs({"0": 7, "unknown-shard": 7}))
     assert uncommitted_claim_keys(state, soft, heartbeat) == ["0", "unknown-shard"]
     assert commit_claims(state, soft, heartbeat).count == 0
-    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    assert validate_heartbeat(namespace_of(state), soft, heartbeat) is None
     # "0" lost to the higher epoch of e2, and "unknown-shard" does not exist.
     assert soft.claims.totals[ClaimResult.LOST] == 1
     assert soft.claims.totals[ClaimResult.REFUSED] == 1
@@ -204,7 +207,7 @@ def test_a_heartbeat_is_acknowledged_although_it_has_more_rejected_claims_than_a
         shards=reported_epochs({"unknown-shard": 7, "other-unknown-shard": 7})
     )
     commit_claims(state, soft, heartbeat)
-    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    assert validate_heartbeat(namespace_of(state), soft, heartbeat) is None
 
 
 def test_claims_beyond_the_shard_limit_do_not_block_others() -> None:
@@ -213,7 +216,7 @@ def test_claims_beyond_the_shard_limit_do_not_block_others() -> None:
     soft = new_soft_state(state)
     heartbeat = heartbeat_with_report(shards=reported_epochs({"a": 7, "b": 7}))
     assert commit_claims(state, soft, heartbeat).count == 1
-    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    assert validate_heartbeat(namespace_of(state), soft, heartbeat) is None
     assert list(namespace_of(state).shards) == ["a"]
 
 
@@ -221,11 +224,11 @@ def test_an_impossibly_high_epoch_is_refused_only_during_the_window() -> None:
     state = recovering_state()
     namespace, soft = namespace_of(state), new_soft_state(state)
     heartbeat = heartbeat_with_report(shards=reported_epochs({"0": IMPOSSIBLE_EPOCH}))
-    verdict = soft.validate_heartbeat(namespace, heartbeat)
+    verdict = validate_heartbeat(namespace, soft, heartbeat)
     assert isinstance(verdict, commands.Refused)
     assert verdict.reason is Reason.INVALID
     close_claim_window(state)
-    assert soft.validate_heartbeat(namespace, heartbeat) is None
+    assert validate_heartbeat(namespace, soft, heartbeat) is None
 
 
 def test_an_incarnation_that_waits_for_the_previous_ones_lease_has_no_claims_to_commit() -> None:
@@ -234,7 +237,7 @@ def test_an_incarnation_that_waits_for_the_previous_ones_lease_has_no_claims_to_
     commit_claims(state, soft, heartbeat_with_report(shards=reported_epochs({"0": 7})))
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     heartbeat = heartbeat_with_report(incarnation="e1-2", shards=reported_epochs({"0": 7}))
-    assert soft.validate_heartbeat(namespace_of(state), heartbeat) is None
+    assert validate_heartbeat(namespace_of(state), soft, heartbeat) is None
 
 
 # Last held shards.
@@ -244,7 +247,7 @@ def record_last_held(
     state: ClusterState, soft: SoftState, executor: str, *, epochs: dict[str, int]
 ) -> None:
     heartbeat = heartbeat_with_report(executor, last_held=epochs)
-    assert soft.record_heartbeat(namespace_of(state), heartbeat)
+    assert record_heartbeat(namespace_of(state), soft, heartbeat)
 
 
 def test_the_highest_last_held_epoch_wins_and_an_impossible_one_is_ignored() -> None:
@@ -290,8 +293,8 @@ def test_the_window_closes_after_last_held_claims_are_applied() -> None:
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace, NOW)
     for name in ("e1", "e2"):
-        assert soft.record_heartbeat(
-            namespace, heartbeat_with_report(name, received_at=NOW + 5, last_held={"0": 7})
+        assert record_heartbeat(
+            namespace, soft, heartbeat_with_report(name, received_at=NOW + 5, last_held={"0": 7})
         )
     # Nothing happens before the window ends.
     assert controller.step(state, NOW + CLAIM_WINDOW_S - 0.1, AT_MS).commands == ()

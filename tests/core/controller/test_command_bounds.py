@@ -11,6 +11,7 @@ from coordinator.core.controller.placement import COMMAND_BYTES_MAX, PLANNED_MAX
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import HandoffStart, Placement
+from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,
@@ -39,7 +40,7 @@ def test_overdue_stops_are_marked_in_commands_of_bounded_size() -> None:
     controller.step(state, NOW, AT_MS)  # the leader sees the handoffs, and starts their timers
     # A new leader first waits for a heartbeat, which could say that the stops are queued.
     namespace = namespace_of(state)
-    controller.soft_state(namespace, NOW).record_heartbeat(namespace, build_heartbeat("e1"))
+    record_heartbeat(namespace, controller.soft_state(namespace, NOW), build_heartbeat("e1"))
     # After the release timeout of 30 s, the stops are marked as overdue.
     sizes = []
     for _ in range(2):

@@ -19,6 +19,7 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.membership import arrival_floor
 from coordinator.core.state.claims import clock_epoch, epoch_ceiling
 from coordinator.core.tracking.heartbeat import RequiredAction
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.timers import ClusterTimers
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with, state_without_executors
@@ -83,7 +84,7 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
 
     def verdict_at(now, **fields):
         heartbeat = heartbeat_with_report(received_at=now, **fields)
-        return soft.validate_heartbeat(namespace_of(state), heartbeat)
+        return validate_heartbeat(namespace_of(state), soft, heartbeat)
 
     # A new process in a namespace that was not restored suggests no other cluster.
     assert verdict_at(NOW, joining=True) is RequiredAction.JOIN
@@ -101,7 +102,7 @@ def test_a_late_survivor_raises_the_epochs_once():
     world = World(executors=0, shards=2, policy=NO_BALANCING)
     arrived_ms = world.wall_ms
     survivor = heartbeat_with_report(lease_s=LEASE_S, received_at=world.now)
-    world.soft_state.validate_heartbeat(world.namespace, survivor)
+    validate_heartbeat(world.namespace, world.soft_state, survivor)
     world.run_for(seconds=3.0)
     (command,) = world.leader_commands(commands.RaiseEpochFloor)
     assert command.above == clock_epoch(arrived_ms)
@@ -111,7 +112,7 @@ def test_a_join_raises_the_counter_to_the_clock_unless_an_executor_is_known_to_r
     state = state_with(executors=1, shards=1)
     namespace, soft = namespace_of(state), new_soft_state(state)
     assert arrival_floor(namespace, soft, NOW, 7_500) == clock_epoch(7_000) + (1 << 19)
-    soft.record_heartbeat(namespace, build_heartbeat())
+    record_heartbeat(namespace, soft, build_heartbeat())
     assert arrival_floor(namespace, soft, NOW, 7_000) == 0
     assert arrival_floor(namespace, soft, NOW + LEASE_S, 7_000) == clock_epoch(7_000)
 

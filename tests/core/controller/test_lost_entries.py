@@ -27,6 +27,7 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.claims import rejected_claims
 from coordinator.core.tracking.heartbeat import RequiredAction
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     EPOCH_BASE,
@@ -127,7 +128,7 @@ def test_a_successor_is_not_renewed_while_it_still_inherits_shards_in_batches():
     apply_ok(state, join_command(namespace, soft, successor, AT_MS))
     assert namespace.executors["e1"].ending  # the transfer from e1-1 is unfinished
     # INHERIT: the leader must commit the rest of the transfer before it renews the lease.
-    assert soft.validate_heartbeat(namespace, successor) is RequiredAction.INHERIT
+    assert validate_heartbeat(namespace, soft, successor) is RequiredAction.INHERIT
 
 
 def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
@@ -139,9 +140,9 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     waiting = heartbeat_with_report(
         incarnation="e1-2", shards=reported_epochs({"0": epoch_of(state, "0")}), lease_s=60.0
     )
-    assert soft.validate_heartbeat(namespace, waiting) is None
+    assert validate_heartbeat(namespace, soft, waiting) is None
     assert rejected_claims(namespace, waiting) == ["0"]
-    soft.record_heartbeat(namespace, waiting)
+    record_heartbeat(namespace, soft, waiting)
     # The reported lease, plus 1 %.
     assert claim_window.window_ends_at(namespace, soft, NOW) == pytest.approx(NOW + 60.6)
 
@@ -217,7 +218,7 @@ def test_an_older_incarnation_of_the_same_executor_is_still_refused_as_supersede
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     if has_reported:
-        soft.record_heartbeat(namespace_of(state), heartbeat_with_report())
+        record_heartbeat(namespace_of(state), soft, heartbeat_with_report())
     # The leader can tell that e1-0 is the older one if the registered e1-1 has reported to it, or
     # if e1-0 reports an epoch from before that of "0", the shard of e1-1.
     older_epoch = epoch_of(state, "0") - 1
@@ -293,11 +294,11 @@ def test_a_recovery_does_not_bring_back_a_retired_shard(is_deleted_before_recove
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     # At the window's first heartbeat, the leader notes which shards have ended or are stopping.
-    soft.record_heartbeat(namespace, heartbeat_with_report("e2"))
+    record_heartbeat(namespace, soft, heartbeat_with_report("e2"))
     if not is_deleted_before_recovery:
         acknowledge_release(state, "0")
-    assert soft.validate_heartbeat(namespace, late_heartbeat) is None
-    soft.record_heartbeat(namespace, late_heartbeat)
+    assert validate_heartbeat(namespace, soft, late_heartbeat) is None
+    record_heartbeat(namespace, soft, late_heartbeat)
     # Only a shard that is reported as running can be left out of the renewal.
     assert rejected_claims(namespace, late_heartbeat) == (["0"] if is_stopping else [])
     assert soft.claims.waiting(namespace) == {}  # no claim is left to grant

@@ -18,6 +18,7 @@ from dataclasses import replace
 from coordinator.core import commands
 from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.tracking.claims import rejected_claims
+from coordinator.core.tracking.intake import validate_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,
@@ -56,7 +57,7 @@ def test_a_sealed_window_accepts_no_claims_and_renews_only_owned_shards():
     # A heartbeat is accepted (None), but its claim to the shard of e2 is rejected.
     shards = reported_epochs({"0": epoch_of(state, "0"), "1": LOST_EPOCH})
     heartbeat = build_heartbeat("e1", shards=shards, at_ms=WALL_MS)
-    assert new_soft_state(state).validate_heartbeat(namespace, heartbeat) is None
+    assert validate_heartbeat(namespace, new_soft_state(state), heartbeat) is None
     assert rejected_claims(namespace, heartbeat) == ["1"]
 
 

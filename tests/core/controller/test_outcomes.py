@@ -17,6 +17,7 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, HandoffStart
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import RequiredAction
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, epoch_of, namespace_of, start_handoff, state_with
@@ -33,7 +34,7 @@ def propose_expiry_of_e1(
     """Renew only e2, and return the proposed, not yet applied command that closes e1."""
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat("e2", received_at=NOW + 10))
     (command,) = controller.step(state, EXPIRED_AT, AT_MS).commands
     assert isinstance(command, commands.CloseIncarnation)
     return controller, soft, command
@@ -43,7 +44,7 @@ def test_an_expiry_with_unknown_outcome_is_proposed_again() -> None:
     state = state_with(executors=2, shards=2)
     controller, soft, command = propose_expiry_of_e1(state)
     controller.record_outcome(command, UNKNOWN_OUTCOME, state, EXPIRED_AT)
-    verdict = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
+    verdict = validate_heartbeat(namespace_of(state), soft, build_heartbeat("e1", sequence=2))
     assert verdict is RequiredAction.WAIT  # no renewal while the close may still commit
     assert controller.step(state, EXPIRED_AT + 0.1, AT_MS).commands == (command,)
     apply_ok(state, command)
@@ -55,7 +56,7 @@ def test_a_refused_expiry_allows_renewals_again() -> None:
     state = state_with(executors=2, shards=2)
     controller, soft, command = propose_expiry_of_e1(state)
     controller.record_outcome(command, commands.Refused(Reason.CONFLICT, "no"), state, EXPIRED_AT)
-    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2)) is None
+    assert validate_heartbeat(namespace_of(state), soft, build_heartbeat("e1", sequence=2)) is None
     assert soft.stats.expirations_total == 0
 
 
@@ -86,8 +87,8 @@ def test_an_inheritance_of_unknown_outcome_is_proposed_again_only_if_it_did_not_
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(incarnation="e1-2", received_at=NOW + 9)
+    record_heartbeat(
+        namespace_of(state), soft, build_heartbeat(incarnation="e1-2", received_at=NOW + 9)
     )
     (command,) = controller.step(state, NOW + 11, AT_MS).commands
     controller.record_outcome(command, UNKNOWN_OUTCOME, state, NOW + 11)

@@ -11,6 +11,7 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,
@@ -35,10 +36,10 @@ def test_lost_shards_go_to_their_pins_and_then_to_the_least_loaded() -> None:
     controller, namespace = Controller(state, NOW), namespace_of(state)
     soft = controller.soft_state(namespace, NOW)
     shards = reported_loads({"heavy": 9.0, "light": 1.0, "pinned": 1.0, "moving": 1.0})
-    soft.record_heartbeat(namespace, build_heartbeat("e1", shards=shards))
+    record_heartbeat(namespace, soft, build_heartbeat("e1", shards=shards))
     # Only e2 and e3 send further heartbeats, so the lease of e1 expires.
     for executor in ("e2", "e3"):
-        soft.record_heartbeat(namespace, build_heartbeat(executor, received_at=NOW + 10))
+        record_heartbeat(namespace, soft, build_heartbeat(executor, received_at=NOW + 10))
     (command,) = controller.step(state, NOW + 10.2, AT_MS).commands
     assert isinstance(command, commands.CloseIncarnation)
     # "parked" needs no owner, and "moving" goes to the target of its handoff.
@@ -86,7 +87,7 @@ def test_a_limit_lowered_below_what_is_in_flight_opens_no_further_handoffs() -> 
 def test_a_silent_executor_is_neither_source_nor_target() -> None:
     state = state_with(executors=2, shards=4)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 6))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat("e2", received_at=NOW + 6))
     # e1 has then sent no heartbeat for more than half a lease.
     fleet = build_fleet(namespace_of(state), soft, NOW + 6)
     executors = {executor.name: executor for executor in fleet.executors}

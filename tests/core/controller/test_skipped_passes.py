@@ -20,6 +20,7 @@ from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import StopReason
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.soft_state import SAMPLE_MAX_S, SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -66,11 +67,11 @@ def test_no_voluntary_move_is_made_with_stale_loads_or_a_silent_executor() -> No
     soft.balancer.tuning_from = NOW
     # No load has been reported yet. One report makes the loads fresh.
     assert skip_reason(state, soft) == "stale_data"
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 1.0})))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat(shards=reported_loads({"0": 1.0})))
     assert skip_reason(state, soft) == ""
     # Heartbeats are due every 2 s. The second one renews the lease but reports no load.
     stale_at = NOW + STALE_AFTER_INTERVALS * 2.0 + 0.1
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(sequence=2, received_at=stale_at))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat(sequence=2, received_at=stale_at))
     assert skip_reason(state, soft, stale_at) == "stale_data"
     # After half of its 10 s lease without a heartbeat, the executor is silent.
     assert skip_reason(state, soft, stale_at + 5.1) == "suspect_executor"
@@ -137,7 +138,7 @@ def test_balancing_skips_held_shards_and_moves_others(
         loads = dict.fromkeys(namespace.owned(executor), load)
         if hold == "unmeasured":
             loads.pop("0", None)
-        soft.record_heartbeat(namespace, build_heartbeat(executor, shards=reported_loads(loads)))
+        record_heartbeat(namespace, soft, build_heartbeat(executor, shards=reported_loads(loads)))
     match hold:
         case "pinned":
             apply_ok(state, cmd.pin("0", "e1"))

@@ -22,6 +22,7 @@ from coordinator.core.model.events import EventKind, StopFailure
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -50,12 +51,12 @@ def test_a_release_is_overdue_only_once_its_owner_no_longer_reports_it_as_stoppi
     start_handoff(state, "0", target="e2")
     soft.track_handoffs(namespace, NOW)
     # After 100 s the release is far past its 30 s, but the owner still reports the stop.
-    soft.record_heartbeat(namespace, build_heartbeat(stopping=("0",)))
+    record_heartbeat(namespace, soft, build_heartbeat(stopping=("0",)))
     assert plan_deadlines(namespace, soft, NOW + 100, AT_MS) == []
     # Nor does the leader schedule a wake-up for this release.
     assert next_deadline(namespace, soft, NOW + 100) is None
     # The next heartbeat lists no stop, although the release was not acknowledged.
-    soft.record_heartbeat(namespace, build_heartbeat(sequence=2))
+    record_heartbeat(namespace, soft, build_heartbeat(sequence=2))
     (command,) = plan_deadlines(namespace, soft, NOW + 100, AT_MS)
     assert isinstance(command, commands.MarkOverdue)
 
@@ -107,7 +108,7 @@ def test_a_leaving_executor_hands_off_stopped_shards_first_and_the_rest_in_its_s
     soft = SoftState(namespace, NOW)
     first, second, third, stopped = sorted(namespace.owned("e1"))
     # A leaving executor's shard that is missing from `stopping` counts as already stopped.
-    soft.record_heartbeat(namespace, build_heartbeat(stopping=(third, second, first)))
+    record_heartbeat(namespace, soft, build_heartbeat(stopping=(third, second, first)))
     apply_ok(state, cmd.announce_leaving("e1"))
     (command,) = plan_required_moves(namespace, soft, NOW, AT_MS)
     # Only three handoffs may be in flight, so `first` waits.

@@ -25,6 +25,7 @@ from coordinator.core.queries.shard_health import (
 )
 from coordinator.core.tracking.failures import last_errors
 from coordinator.core.tracking.failures.last_errors import LastErrors
+from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
 from tests.core.heartbeats import reported_epochs
@@ -310,7 +311,7 @@ def test_failures_of_shards_that_the_executor_does_not_hold_are_ignored():
         shards=reported_epochs({own: 1, other: world.epochs[other]}),
         failing=dict.fromkeys([own, other, "unknown"], Failures(9, 99.0)),
     )
-    world.soft_state.record_heartbeat(world.namespace, heartbeat)
+    record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert not world.soft_state.tasks.executors
 
 
@@ -346,7 +347,7 @@ def test_a_stopped_shard_is_not_shown_as_starting():
     world.apply_command(cmd.move_shard(key, target="e2"))
     del world.executors["e1"].running[key]
     heartbeat = world._next_heartbeat(world.executors["e1"])
-    world.soft_state.record_heartbeat(world.namespace, heartbeat)
+    record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert world.counts[Health.STARTING] == 0
 
 
@@ -366,7 +367,7 @@ def test_executors_warnings_are_grouped_and_last_as_long_as_they_are_sent():
     world = TaskWorld()
     for name, warning in [("e1", "No table."), ("e2", "No table."), ("e3", "403")]:
         heartbeat = replace(world._next_heartbeat(world.executors[name]), warning=warning)
-        world.soft_state.record_heartbeat(world.namespace, heartbeat)
+        record_heartbeat(world.namespace, world.soft_state, heartbeat)
     expected = "Warning from e3: 403. Warning from e1, e2: No table."
     assert describe_warnings(world.soft_state) == expected
     assert describe_warnings(world.run_for(3).soft_state) == ""

@@ -14,6 +14,7 @@ against simulated executors in virtual time.
 import pytest
 
 from coordinator.core.model.policy import BalanceBy, BudgetScope
+from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.urgency import HOT_S, SATURATED_S, SHIFT_MEMORY_S, UrgencyTracker
 from tests.core import command_builders as cmd
@@ -147,11 +148,11 @@ def test_nothing_moves_when_every_executor_is_cordoned():
 def test_a_lagging_event_loop_is_saturation_without_a_declared_capacity():
     world = World(executors=1, shards=4).run_until_settled()
     world.run_for(seconds=10)
-    assert not world.soft_state.is_saturated(world.namespace, "e1")
+    assert not is_saturated(world.namespace, world.soft_state, "e1")
     # Lag counts as saturation only if several reports in a row show it.
     for _ in range(10):
         world.soft_state.loads.observe_process("e1", ProcessSignals(event_loop_lag_s=1.0))
-    assert world.soft_state.is_saturated(world.namespace, "e1")
+    assert is_saturated(world.namespace, world.soft_state, "e1")
 
 
 def test_an_operator_can_start_a_rebalance():

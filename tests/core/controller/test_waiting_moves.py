@@ -15,6 +15,8 @@ from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart
 from coordinator.core.state.assignments import release_cause
+from coordinator.core.tracking.in_flight import free_handoffs
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.work import WITHDRAWN_HOLD_S
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, epoch_of, namespace_of, state_with
@@ -89,7 +91,7 @@ def test_the_move_of_a_busy_shard_is_withdrawn_even_if_its_owner_has_not_seen_it
     move = HandoffStart("0", epoch_of(state, "0"), "e2", Cause.BALANCE)
     apply_ok(state, commands.StartHandoffs(namespace=cmd.NS, moves=(move,)))
     soft.track_handoffs(namespace, NOW)
-    soft.record_heartbeat(namespace, build_heartbeat(busy=("0",)))
+    record_heartbeat(namespace, soft, build_heartbeat(busy=("0",)))
     (command,) = plan_deadlines(namespace, soft, NOW + 100, AT_MS)  # instead of marking it overdue
     assert isinstance(command, commands.AbortHandoffs)
 
@@ -105,7 +107,7 @@ def test_a_drain_waits_through_elections_without_using_its_limit_or_looking_stuc
     assert set(world.keys_owned_by("e1")) == set(world.namespace.in_flight) == e1.working
     assert "once its running work has ended" in reason_for_staying(world, min(e1.working))
     assert world.soft_state.stats.oldest_handoff_s(world.now) < 2
-    assert world.soft_state.free_handoffs(world.namespace) == policy.balancer.max_in_flight
+    assert free_handoffs(world.namespace, world.soft_state) == policy.balancer.max_in_flight
     assert [executor.in_flight for executor in world.fleet_totals().executors] == [0, 0]
 
     world.elect_leader()

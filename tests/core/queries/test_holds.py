@@ -25,6 +25,7 @@ from coordinator.core import commands
 from coordinator.core.controller import messages
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
 from coordinator.core.queries.holds import REFUSED_JOIN_S, remedy
+from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.failures.start_failures import MEMORY_S, fenced_epoch
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from shard_coordinator.fencing.tokens import Token, fenced_out
@@ -265,7 +266,7 @@ def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
     # The four shards of e1 rise to a total load of 120.
     keys = set(world.namespace.owned("e1"))
     world.load_of = lambda key: 30.0 if key in keys else 1.0
-    world.run_until(lambda _: world.soft_state.is_saturated(world.namespace, "e1"), within_s=60)
+    world.run_until(lambda _: is_saturated(world.namespace, world.soft_state, "e1"), within_s=60)
     # Balancing by load could relieve e1, so its saturation is then no hold.
     expected = {"saturated/by_count"} if by is BalanceBy.COUNT else set()
     assert holds_by_name(world).keys() - {"skipped/off"} == expected

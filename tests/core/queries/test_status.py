@@ -15,6 +15,7 @@ from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.status import all_executor_stats, executor_stats, shard_stats
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy, namespace_of, start_handoff, state_with
@@ -27,7 +28,7 @@ def report_loads(state: ClusterState, soft: SoftState, load_of: Callable[[str], 
     namespace = namespace_of(state)
     for executor in namespace.executors:
         shards = reported_loads({key: load_of(key) for key in namespace.owned(executor)})
-        soft.record_heartbeat(namespace, build_heartbeat(executor, shards=shards))
+        record_heartbeat(namespace, soft, build_heartbeat(executor, shards=shards))
 
 
 def test_executor_stats_count_moving_load_at_its_target() -> None:
@@ -50,7 +51,7 @@ def test_executor_stats_count_moving_load_at_its_target() -> None:
 def test_shard_stats_show_load_and_cooldown() -> None:
     state = state_with(executors=1, shards=2)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads({"0": 2.0})))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat(shards=reported_loads({"0": 2.0})))
     # A cooldown is the time for which the balancer leaves a shard in place after a move.
     soft.balancer.start_cooldown("0", seconds=30, now=NOW)
     measured, unmeasured = (shard_stats(soft, key, NOW + 10) for key in ("0", "1"))

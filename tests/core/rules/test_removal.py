@@ -30,6 +30,7 @@ from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import CloseCause
 from coordinator.core.rules import removal
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,
@@ -132,7 +133,7 @@ def test_a_closed_incarnation_gets_no_assignments_or_lease_between_batches() -> 
     command = cmd.close_incarnation("e1")
     controller.record_outcome(command, state.apply(command), state, NOW)
     assert duties_by_key(state, "e1") == {}
-    outcome = soft.validate_heartbeat(namespace_of(state), build_heartbeat("e1", sequence=2))
+    outcome = validate_heartbeat(namespace_of(state), soft, build_heartbeat("e1", sequence=2))
     assert isinstance(outcome, Refused)
     assert outcome.cause is CloseCause.EXPIRED
 
@@ -160,7 +161,7 @@ def test_leader_places_each_batch() -> None:
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     # Only e2 renews its lease. The 10 s lease of e1 has expired by NOW + 10.2.
-    assert soft.record_heartbeat(namespace_of(state), build_heartbeat("e2", received_at=NOW + 10))
+    assert record_heartbeat(namespace_of(state), soft, build_heartbeat("e2", received_at=NOW + 10))
     batches = [command for command, _ in run_leader(controller, state, now=NOW + 10.2)]
     assert [type(command) for command in batches] == [CloseIncarnation] + [ContinueRemoval] * 3
     assert [len(command.placements) for command in batches] == [2, 2, 2, 1]
@@ -287,7 +288,7 @@ def test_the_heartbeats_of_other_executors_are_accepted_during_a_removal() -> No
     command = cmd.close_incarnation("e1")
     controller.record_outcome(command, state.apply(command), state, NOW)
     # None means that the heartbeat is neither refused nor made to wait.
-    assert soft.validate_heartbeat(namespace_of(state), build_heartbeat("e2")) is None
+    assert validate_heartbeat(namespace_of(state), soft, build_heartbeat("e2")) is None
 
 
 # Random command sequences.

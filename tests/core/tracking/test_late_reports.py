@@ -8,6 +8,7 @@ import pytest
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.planner import run_to_completion
+from coordinator.core.tracking.intake import record_heartbeat
 from tests.core.builders import namespace_of, state_with
 from tests.core.heartbeats import NOW, build_heartbeat, new_soft_state, reported_loads
 
@@ -31,7 +32,7 @@ class Leader:
             received_at=self.now,
             is_late=is_late,
         )
-        assert self.soft.record_heartbeat(self.namespace, heartbeat)
+        assert record_heartbeat(self.namespace, self.soft, heartbeat)
 
 
 @pytest.mark.parametrize(("is_late", "recorded"), [(False, 20), (True, 4)])

@@ -19,6 +19,7 @@ import random
 import pytest
 
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -42,7 +43,7 @@ def report_loads(state, soft, loads, *, executor="e1", sequence=1, after_s=0.0) 
     """Record a heartbeat with these loads by shard key, `after_s` into the leader's term."""
     shards = reported_loads(loads)
     heartbeat = build_heartbeat(executor, sequence, shards=shards, received_at=NOW + after_s)
-    soft.record_heartbeat(namespace_of(state), heartbeat)
+    record_heartbeat(namespace_of(state), soft, heartbeat)
 
 
 def test_loads_in_a_heartbeat_with_a_repeated_sequence_number_are_ignored() -> None:
@@ -114,7 +115,7 @@ def test_a_moved_shard_in_an_unchanged_report_is_a_stray_and_its_load_is_ignored
 def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(process=ProcessSignals(backlog=3)))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat(process=ProcessSignals(backlog=3)))
     assert soft.loads.process("e1") == ProcessSignals(backlog=3)
     soft.forget_executor("e1", "e1-1")
     assert soft.loads.process("e1") is None
@@ -124,8 +125,10 @@ def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> N
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)
     apply_ok(state, cmd.join("e1", incarnation="e1-2"))
-    soft.record_heartbeat(
-        namespace_of(state), build_heartbeat(incarnation="e1-2", process=ProcessSignals(backlog=3))
+    record_heartbeat(
+        namespace_of(state),
+        soft,
+        build_heartbeat(incarnation="e1-2", process=ProcessSignals(backlog=3)),
     )
     soft.forget_executor("e1", "e1-1")
     assert soft.loads.process("e1") is not None

@@ -9,6 +9,7 @@ of e1 are e1-1, e1-2 and so on.
 
 import pytest
 
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -28,7 +29,7 @@ def send_heartbeat_and_get_interval(state, soft, executor="e1", keys=None):
     shards = None if keys is None else dict.fromkeys(keys, ReportedShard(epoch=1, load=0.1))
     sequence = sum(soft.reports.sequences.values()) + 1  # higher than any so far
     heartbeat = build_heartbeat(executor, sequence, shards=shards, received_at=NOW + sequence)
-    assert soft.record_heartbeat(namespace_of(state), heartbeat)
+    assert record_heartbeat(namespace_of(state), soft, heartbeat)
     return soft.reports.interval_s(namespace_of(state), executor)
 
 

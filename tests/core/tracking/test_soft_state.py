@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
+from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.loads.table import FREE_MAX
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy, namespace_of, state_with
@@ -49,7 +50,7 @@ def test_soft_state_is_freed_in_slices() -> None:
     controller = Controller(state, NOW)
     soft = controller.soft_state(namespace_of(state), NOW)
     loads = {str(number): 1.0 for number in range(shards)}
-    soft.record_heartbeat(namespace_of(state), build_heartbeat(shards=reported_loads(loads)))
+    record_heartbeat(namespace_of(state), soft, build_heartbeat(shards=reported_loads(loads)))
     assert len(soft.loads) == shards
     # `free` is a generator that yields after each slice, so that it never blocks for long.
     left_after_slice = [len(soft.loads) for _ in controller.free()]

@@ -52,6 +52,7 @@ from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.decisions import INPUT_SHARDS_MAX, Decision, PassEntry, PlanInputs
+from coordinator.core.tracking.in_flight import free_handoffs, moves_in_flight
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
 
@@ -122,7 +123,7 @@ def _finish_pass(
     is_urgent = soft.balancer.urgency.trigger is not None or result.is_refill
     is_cut_short = plan.stop is StopReason.BUDGET or bool(plan.held_back)
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
-    if is_urgent and not is_dry and (plan.moves or soft.in_flight(namespace, Cause.BALANCE)):
+    if is_urgent and not is_dry and (plan.moves or moves_in_flight(namespace, soft, Cause.BALANCE)):
         soft.balancer.schedule_early_pass(len(namespace.shards), now)
     decision = _log_decision(soft, result, plan, now, at_ms, is_dry=is_dry)
     blocked = "" if plan.blocked is None else f"{plan.blocked.executor}: {plan.blocked.reason}"
@@ -266,7 +267,7 @@ def _refill(
     urgent = build_urgent_inputs(namespace, soft, snapshot, tuning, now)
     inputs = yield from refill_inputs(urgent, restart)
     plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
-    if not (has_work(plan) or soft.in_flight(namespace, Cause.BALANCE)):
+    if not (has_work(plan) or moves_in_flight(namespace, soft, Cause.BALANCE)):
         restart.end_refill(now, has_busy_shards=ShardHold.BUSY in inputs.holdings.holds.values())
         soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
         return None
@@ -328,7 +329,7 @@ def base_plan_options(
         # Work that a limit interrupted continues without having to reach start_gap again.
         start_gap=balancer.stop_gap if soft.balancer.is_descending else balancer.start_gap,
         stop_gap=balancer.stop_gap,
-        budget=min(allowed, soft.free_handoffs(namespace)),
+        budget=min(allowed, free_handoffs(namespace, soft)),
         per_executor=min(balancer.max_in_flight_per_executor, balancer.max_in_flight),
         load_cost=balancer.load_cost,
         quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),

@@ -7,6 +7,7 @@ from coordinator.core.controller.fleet import Fleet, counts_shards
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import WaterMarks
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
 
@@ -38,7 +39,7 @@ def quiet_mark(
         return balancer.quiet_mark
     is_requested = soft.balancer.urgency.trigger is UrgencyTrigger.OPERATOR
     has_marks = balancer.low_mark is not None
-    if by_count or is_requested or has_marks or not soft.has_known_capacities(namespace):
+    if by_count or is_requested or has_marks or not has_known_capacities(namespace, soft):
         return None
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
 
@@ -63,7 +64,7 @@ def find_busy(
     for executor in snapshot.executors:
         name, quiet_load = executor.name, mark * executor.capacity
         recent = soft.loads.recent(name)
-        has_risen = (recent and recent.total > quiet_load) or soft.is_saturated(namespace, name)
+        has_risen = (recent and recent.total > quiet_load) or is_saturated(namespace, soft, name)
         if snapshot.holdings.by_executor[name].total > quiet_load or (
             has_risen and urgency.has_changed(now)
         ):

@@ -21,6 +21,7 @@ from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs
 from coordinator.core.tracking.fleet_restart import FleetRestart
+from coordinator.core.tracking.in_flight import moves_in_flight
 from coordinator.core.tracking.soft_state import SoftState
 
 
@@ -53,7 +54,7 @@ def plan_give_backs(
         return ()
     available, room = open_names(namespace, soft, now), current_room(namespace)
     returned = sorted(available.intersection(restart.displaced.former_owners()))
-    in_flight = soft.in_flight(namespace, Cause.RESTART)
+    in_flight = moves_in_flight(namespace, soft, Cause.RESTART)
     shards = (
         namespace.shards[key] for name in returned for key in restart.displaced.keys_from(name)
     )

@@ -11,7 +11,9 @@ from coordinator.core.model.policy import BalanceBy, BalancerPolicy
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import Plan, PlanExecutor, PlanOptions, ShardHold, StopReason, by_pool
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.decisions import PlanInputs
+from coordinator.core.tracking.in_flight import free_handoffs, moves_in_flight
 from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
@@ -114,7 +116,7 @@ def _overloaded(
     saturated = {
         name: True
         for name in find_relievable(balancer, executors, recent)
-        if soft.is_saturated(namespace, name)
+        if is_saturated(namespace, soft, name)
     }
     mark = start_mark(namespace, soft, balancer, by_count=snapshot.is_by_count) or 0.0
     excess = {
@@ -175,7 +177,7 @@ def has_work(plan: Plan) -> bool:
 def awaits_urgent_moves(namespace: NamespaceState, soft: SoftState) -> bool:
     """Whether an urgent rebalance still has moves in flight."""
     is_urgent = soft.balancer.urgency.trigger is not None
-    return is_urgent and soft.in_flight(namespace, Cause.BALANCE) > 0
+    return is_urgent and moves_in_flight(namespace, soft, Cause.BALANCE) > 0
 
 
 def urgent_inputs(
@@ -205,7 +207,7 @@ def build_urgent_inputs(
         is_urgent=True,
         start_gap=balancer.start_gap if trigger is None else 0.0,
         stop_gap=0.0 if snapshot.is_by_count else balancer.stop_gap,  # counts have no noise
-        budget=tuning.budget if balancer.budget_caps_all else soft.free_handoffs(namespace),
+        budget=tuning.budget if balancer.budget_caps_all else free_handoffs(namespace, soft),
         busy=find_busy(namespace, soft, balancer, snapshot, now),
         evens_counts=trigger in (None, UrgencyTrigger.FLEET_CHANGE)
         and balancer.by is not BalanceBy.LOAD,

@@ -1,0 +1,107 @@
+"""Validates a heartbeat, renews its lease, and passes its contents to the trackers."""
+
+from coordinator.core.commands import Reason, Refused
+from coordinator.core.commands.outcomes import incarnation_closed
+from coordinator.core.model.types import CloseCause
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.claims import epoch_error, is_claim
+from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
+from coordinator.core.tracking.soft_state import SoftState
+
+
+def validate_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Verdict:
+    """Whether a heartbeat can be acknowledged, and if not, what must happen first."""
+    record = namespace.executors.get(heartbeat.executor)
+    over = namespace.closed.get((heartbeat.executor, heartbeat.incarnation))
+    if over is not None:
+        return incarnation_closed(heartbeat.executor, heartbeat.incarnation, over)
+    error = epoch_error(namespace, heartbeat)
+    if error is not None:
+        return error
+    if record is None or record.incarnation != heartbeat.incarnation:
+        return _validate_unknown(namespace, soft, heartbeat)
+    if record.evicted:
+        return incarnation_closed(heartbeat.executor, heartbeat.incarnation, CloseCause.EVICTED)
+    if soft.leases.is_closing(heartbeat.executor, heartbeat.incarnation):
+        return RequiredAction.WAIT
+    seen = soft.reports.sequences.get((heartbeat.executor, heartbeat.incarnation))
+    if seen is not None and heartbeat.sequence < seen:
+        return Refused(
+            Reason.STALE_SEQUENCE, f"sequence {heartbeat.sequence} after {seen} was seen"
+        )
+    window, omits_list = (
+        namespace.info.window,
+        heartbeat.shards is None and not heartbeat.joining,
+    )
+    if window and omits_list and (window.needs_seal or soft.reports.lacks_shard_list(heartbeat)):
+        return Refused(
+            Reason.RECOVERING, "namespace is recovering; include `shards` in the heartbeat"
+        )
+    if record.profile != heartbeat.profile or record.silence is not None:
+        return RequiredAction.UPDATE
+    return soft.claims.required_action(namespace, heartbeat)
+
+
+def _validate_unknown(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Verdict:
+    earlier = soft.arrival.earlier_lease(namespace, heartbeat)
+    if heartbeat.received_at < soft.leases.lease_end(*earlier):
+        return Refused(
+            Reason.RECOVERING,
+            "executors can join once the leases of their previous cluster have expired; retry",
+        )
+    if heartbeat.joining or is_claim(namespace, heartbeat):
+        return RequiredAction.JOIN
+    return Refused(
+        Reason.INCARNATION_CLOSED,
+        f"unknown incarnation {heartbeat.incarnation!r} of executor {heartbeat.executor!r}:"
+        ' send "joining": true in the first heartbeat',
+        cause=CloseCause.EXPIRED,
+    )
+
+
+def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> bool:
+    """Renew the lease and record the report. Return False if renewal is blocked."""
+    name = (heartbeat.executor, heartbeat.incarnation)
+    ttl_s = namespace.info.policy.lease_ttl_s
+    if not soft.leases.renew(*name, ttl_s, heartbeat.received_at):
+        return False
+    soft.arrival.observe(namespace, heartbeat.received_at)
+    if namespace.info.window is not None:
+        soft.claims.record_report(namespace, heartbeat)
+    _record_starts(namespace, soft, heartbeat)
+    _record_tasks(namespace, soft, heartbeat)
+    soft.reports.record(namespace, heartbeat)
+    soft.work.record(namespace, heartbeat)
+    soft.traffic.record(namespace, heartbeat)
+    soft.stats.interrupted_total += heartbeat.interrupted
+    if heartbeat.memory:
+        soft.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
+    return True
+
+
+def _record_starts(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
+    soft.unstarted.record(namespace, heartbeat)
+    if heartbeat.executor not in soft.reports.keys:
+        soft.starts.adopt(namespace, heartbeat)
+    if heartbeat.shards is not None or heartbeat.executor not in soft.reports.listing:
+        soft.starts.confirm(heartbeat)
+    if heartbeat.shards and (soft.failures or heartbeat.executor in soft.backoff):
+        owned = namespace.owned(heartbeat.executor)
+        running = {
+            key: held.epoch
+            for key, held in heartbeat.shards.items()
+            if owned.get(key) == held.epoch and key not in heartbeat.starting
+        }
+        soft.failures.record_running(heartbeat.executor, running)
+
+
+def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
+    soft.tasks.record(namespace, heartbeat)
+    if not heartbeat.failing or heartbeat.shards is None:
+        return
+    failing = soft.tasks.failing(namespace, heartbeat.executor)
+    for key, series in failing.items():
+        at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
+        soft.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))
+    if failing:
+        soft.backoff.prolong_probe(heartbeat.executor, heartbeat.received_at)
