@@ -11,10 +11,13 @@ import pytest
 
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import LONG_POLL, Exchange, OpenRequests, ResponseInterrupted
-from shard_coordinator.asgi.forwarding import OwnerError, OwnerLostError, forward
+from shard_coordinator.asgi.forwarding import ForwardedRequest, OwnerError, OwnerLostError, forward
 from shard_coordinator.asgi.incoming import serve_forwarded
-from shard_coordinator.asgi.link.channels import Link
+from shard_coordinator.asgi.link.channels import WINDOW_BYTES, Kind, Link
 from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.link.health import PeerHealth
+from shard_coordinator.asgi.link.identity import Credentials
+from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.errors import Misdirected
 from tests.asgi.workers import WebWorkers
 from tests.waiting import until
@@ -29,10 +32,10 @@ each_kind = pytest.mark.parametrize("key", ["x", Control.NEW_SESSION, Control.EX
 
 
 class Pair:
-    """The owner's application sends `messages`, and then raises `error` or waits forever."""
+    """The owner's application sends `messages`, and then raises `error`, returns or waits."""
 
-    def __init__(self, *messages, error=None, admits=True):
-        self.messages, self.error, self.admits = messages, error, admits
+    def __init__(self, *messages, error=None, admits=True, returns=False):
+        self.messages, self.error, self.admits, self.returns = messages, error, admits, returns
         self.runs, self.received, self.tasks = 0, [], []
         self.owner = Link(lambda batch: self.caller.receive(batch), self._open)  # noqa: PLW0108
         self.caller = Link(self.owner.receive)
@@ -43,7 +46,8 @@ class Pair:
         self.runs += 1
         if self.error is not None:
             raise self.error
-        await asyncio.Event().wait()
+        if not self.returns:
+            await asyncio.Event().wait()
 
     def _open(self, channel, request):
         worker = SimpleNamespace(
@@ -92,6 +96,35 @@ async def test_a_request_that_began_is_neither_retried_nor_completed(key, end, m
     assert raised.value.has_response is bool(messages)
     assert pair.received == messages
     pair.cancel_handlers()
+
+
+@each_kind
+@pytest.mark.parametrize("messages", [[], [START, PART]], ids=["no response", "a part"])
+async def test_a_request_whose_handler_returned_early_is_not_retried(key, messages):
+    pair = Pair(*messages, returns=True)
+    await pair.send(key)
+    assert pair.received == messages
+
+
+async def test_a_chunk_that_is_split_does_not_end_its_response():
+    pair = Pair(START, PART | {"body": bytes(3 * WINDOW_BYTES)}, LAST, returns=True)
+    await pair.send()
+    assert [one.get("more_body", False) for one in pair.received[1:]] == [True, True, True, False]
+
+
+async def test_an_upload_whose_link_is_lost_does_not_look_complete():
+    link = Link(lambda _: None)
+    request = ForwardedRequest(link.open("request"), ("x", dict(POST), None), {})
+    link.end()
+    assert (await request.receive())["type"] == "http.disconnect"
+
+
+async def test_a_closing_worker_does_not_run_the_requests_that_it_rejects():
+    server = PeerServer(Credentials(), None, PeerHealth(), lambda *_: pytest.fail("it ran"))
+    await server.close()
+    channel = Link(lambda _: None).open("request")
+    server._open(channel, "request")
+    assert channel.last[0] is Kind.REJECT
 
 
 @each_kind

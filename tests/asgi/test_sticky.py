@@ -72,7 +72,12 @@ async def is_session_known(workers: WebWorkers, session: Session, *, via):
 
 
 async def wait_for_equal_routing_tables(workers: WebWorkers):
-    await until(lambda: workers["a"].router.cursor == workers["b"].router.cursor)
+    def active_addresses(name):
+        rows = workers[name].router.executors().values()
+        return {row.address for row in rows if row.status == "active"}
+
+    running = {workers[name].sessions.address for name in "ab"}
+    await until(lambda: active_addresses("a") == active_addresses("b") == running)
 
 
 async def wait_until_out_of_service(workers: WebWorkers, name, *, seen_by):

@@ -3,6 +3,9 @@
     app.add_middleware(ShardMiddleware, namespace="rooms", key="/rooms/{room}", state=open_room)
 
 It needs the `asgi` extra.
+
+A forwarded request passes through `middleware` (finds its key), `delivery` (finds the owner),
+`forwarding` and `link` (carry it), and in the owner through `incoming` and `local` (run it).
 """
 
 from importlib.util import find_spec
