@@ -5,7 +5,6 @@ retries those sources, because the coldest targets may have changed.
 """
 
 from collections.abc import Callable, Generator
-from statistics import median_high
 
 from coordinator.core.planner.model import (
     BlockedExecutor,
@@ -130,7 +129,8 @@ def _would_use_new_executor(descent: GreedySearch, threshold: float) -> bool:
     """Whether the hottest source would give a shard to an empty executor of median capacity."""
     state = descent.state
     source = state.sources[-1][1]
-    name, capacity = state.executors[source].name, median_high(state.capacities)
+    name = state.executors[source].name
+    capacity = sorted(state.capacities)[len(state.capacities) // 2]
     pair = WorkingState(
         [state.executors[source], PlanExecutor(f"{name}+", capacity)],
         Holdings({name: state.shard_loads[source]}),
