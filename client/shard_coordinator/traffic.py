@@ -7,6 +7,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 UNREACHABLE_MAX: Final = 64
+_ERROR_CHARS_MAX: Final = 256
 
 
 class Traffic(Struct, frozen=True, omit_defaults=True):
@@ -46,7 +47,8 @@ def without_store(traffic: Traffic) -> Traffic:
 
 
 def bounded(traffic: Traffic) -> Traffic:
-    """Keep only as many unreachable executors as a heartbeat may have, the longest failing."""
+    """Shorten the error, and keep only as many unreachable executors as a heartbeat may have."""
+    traffic = replace(traffic, store_error=traffic.store_error[:_ERROR_CHARS_MAX])
     ages = traffic.unreachable
     if len(ages) <= UNREACHABLE_MAX:
         return traffic

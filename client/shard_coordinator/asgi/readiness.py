@@ -1,8 +1,8 @@
-"""Decides whether a worker without a lease should still get requests from its load balancer.
+"""Decides whether a worker without a lease or a store should get its load balancer's requests.
 
 If all workers failed their checks in an outage of the coordinator, the balancer would also drop the
 routes that have no key. Such a worker therefore asks the others, and stays ready unless it is worse
-off than they are.
+off than they are. The leader makes the same comparison for a worker whose store fails.
 """
 
 import asyncio
@@ -13,9 +13,20 @@ from typing import Final
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.router import Router
+from shard_coordinator.stored.health import StoreHealth
 
 _ASKED_MAX: Final = 8
 _TIMEOUT_S: Final = 1.0
+
+NO_STORE: Final = StoreHealth(works=None, failing_s=0.0, worked_s=None, error="", has_probe=False)
+
+
+def has_never_reached_store(store: StoreHealth) -> bool:
+    """Whether the worker's settings may be wrong, so that a rollout must stop at it.
+
+    Without a probe, only a request can show that the store works, so the worker needs requests.
+    """
+    return store.has_probe and store.worked_s is None
 
 
 def is_worse_off(responses: Sequence[object], unreachable: int, workers: int) -> bool:
