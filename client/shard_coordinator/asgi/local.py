@@ -41,8 +41,8 @@ class LocalShards:
         recorder: LoadRecorder,
     ) -> None:
         self.recorder: Final = recorder
-        self._stored: Final = state if isinstance(state, StoredKeys) else None
-        self.counts: Final = RequestCounts() if self._stored is None else self._stored.counts
+        self.stored: Final = state if isinstance(state, StoredKeys) else None
+        self.counts: Final = RequestCounts() if self.stored is None else self.stored.counts
         self.owner_header: tuple[bytes, bytes] | None = None
         """Added to every response."""
         self._open_state: Final = _as_context_manager(state, concurrency)
@@ -75,7 +75,7 @@ class LocalShards:
 
     def memory(self) -> tuple[int, float]:
         """Return the number of keys in memory, and the age of the oldest unsaved change."""
-        return (len(self._states), 0.0) if self._stored is None else self._stored.memory()
+        return (len(self._states), 0.0) if self.stored is None else self.stored.memory()
 
     def warn_if_piled_up(self) -> None:
         """Warn whenever the number of keys has doubled. Call this while they have no timeout."""

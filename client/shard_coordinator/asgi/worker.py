@@ -34,7 +34,7 @@ from shard_coordinator.asgi.link.repair import LinkRepair
 from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
-from shard_coordinator.asgi.readiness import compare_with_peers
+from shard_coordinator.asgi.readiness import NO_STORE, compare_with_peers, has_never_reached_store
 from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
 from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.sessions.placement import Sessions
@@ -43,6 +43,7 @@ from shard_coordinator.executor.key_list import router_access
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
 from shard_coordinator.router import Router
+from shard_coordinator.stored.health import StoreHealth
 from shard_coordinator.switchboard import Switchboard
 from shard_coordinator.traffic import Traffic
 
@@ -171,7 +172,13 @@ class Worker:
     @property
     def is_cut_off(self) -> bool:
         """Whether the coordinator blames this worker for links that fail."""
-        return self.executor is not None and self.executor.is_cut_off
+        if self.executor is None or not self.executor.is_cut_off:
+            return False
+        return self._store_health().works is not False  # or else it blames the store
+
+    def _store_health(self) -> StoreHealth:
+        stored = self.shards.stored
+        return NO_STORE if stored is None else stored.store_health()
 
     @property
     def _lease_state(self) -> LeaseState:
@@ -182,9 +189,11 @@ class Worker:
         """Whether the worker has joined, is not exiting, and is no worse off than the others."""
         if self.executor is None or not self.router.is_ready or self.is_leaving:
             return False
+        if has_never_reached_store(self._store_health()):
+            return False
         if self._lease_state in _WITHOUT_LEASE:
             return not self._is_worse_off
-        return not self.is_cut_off
+        return not self.executor.is_cut_off
 
     async def started(self) -> None:
         """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
@@ -210,7 +219,9 @@ class Worker:
         has_polled = self.router.is_ready or self.router.last_error is not None
         is_listed = self.router.last_error is not None or self.sessions.is_listed
         is_usable = is_listed or not self._settings.has_sessions
-        return has_polled and is_usable and self.switchboard is not None
+        store = self._store_health()
+        has_probed = store.works is not None or not store.has_probe
+        return has_polled and is_usable and has_probed and self.switchboard is not None
 
     def keep_running(self, always: Always, shard_count: int | None) -> None:
         """Keep the shards that need no request running in the fleet, until this worker closes."""
@@ -312,6 +323,7 @@ class Worker:
 
     def _traffic(self) -> Traffic:
         counts, (keys, unsaved_s) = self.counts, self.shards.memory()
+        store = self._store_health()
         return Traffic(
             local=counts.local,
             forwarded=counts.forwarded,
@@ -320,6 +332,9 @@ class Worker:
             keys=keys,
             unsaved_s=unsaved_s,
             unreachable=self._repair.unreachable(),
+            store_worked_s=store.worked_s,
+            store_failing_s=store.failing_s if store.works is False else None,
+            store_error=store.error,
         )
 
     async def _run(self) -> None:
@@ -328,6 +343,8 @@ class Worker:
         self._spawn(self._tick())
         self._spawn(self._compare_while_without_lease())
         try:
+            if self.shards.stored is not None:
+                await self._resources.enter_async_context(self.shards.stored.watching())
             if LOCAL in self._urls:  # fails the startup if the node cannot start
                 node = LocalTransport()
                 self._resources.push_async_callback(node.close)
