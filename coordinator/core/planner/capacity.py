@@ -9,6 +9,7 @@ from dataclasses import replace
 from math import ceil, fsum
 from typing import Final
 
+from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.planner.hash_baseline import compute_hash_baseline
 from coordinator.core.planner.incremental import Incremental, run_to_completion
 from coordinator.core.planner.marks import find_shedding
@@ -66,6 +67,8 @@ def executors_needed(
     load = scenario.load + fsum(shard.load for shard in scenario.waiting)
     size = max(executors_for_capacity(load / mark, capacities), _fewest_for_ceilings(scenario))
     current = len(capacities)
+    if size > current + scenario.shards + scenario.unplaced:
+        return None  # even an executor for each shard is too little
     is_current_enough = size <= current and (yield from is_enough(current))
     if not is_current_enough:
         size = max(size, current + 1)
@@ -85,7 +88,8 @@ def executors_for_capacity(needed: float, capacities: Sequence[float]) -> int:
         needed -= capacity
         if needed <= 0.0:
             return count
-    return max(1, len(capacities) + ceil(needed / median(capacities)))
+    added = min(needed / median(capacities), SHARDS_MAX)  # a tiny mark makes `needed` infinite
+    return max(1, len(capacities) + ceil(added))
 
 
 def _exceeds_any_fleet(scenario: Scenario, mark: float) -> bool:

@@ -3,6 +3,7 @@
 from coordinator.core.model.pools import DEFAULT_POOL
 from coordinator.core.planner import (
     PlanOptions,
+    PlanShard,
     Scenario,
     capacity,
     run_to_completion,
@@ -30,3 +31,10 @@ def test_the_search_ends_if_the_policy_never_relieves_an_executor():
 def test_the_simulated_passes_are_limited(monkeypatch):
     monkeypatch.setattr(capacity, "PASSES_MAX", 0)  # does not count the first pass
     assert needed(fleet_with_loads(a=[0.4, 0.4])) == 2
+
+
+def test_no_huge_fleet_is_simulated_for_a_waiting_shard_far_above_the_mark():
+    fleet = fleet_with_loads(a=[])
+    scenario = Scenario(fleet.executors, fleet.holdings, waiting=(PlanShard("heavy", 1e12),))
+    search = capacity.executors_needed(scenario, DEFAULT_POOL, OPTIONS, 5e-324)
+    assert run_to_completion(search) is None
