@@ -235,11 +235,16 @@ async def test_a_request_for_a_known_owner_skips_the_retry_loop(workers: WebWork
 
 
 @pytest.mark.long
-@on_both_sockets
-async def test_a_lost_link_gives_502_without_a_retry(workers: WebWorkers, is_unix, monkeypatch):
+@pytest.mark.parametrize(("is_unix", "is_first"), [(True, True), (False, True), (True, False)])
+async def test_a_lost_link_gives_502_without_a_retry(
+    workers: WebWorkers, is_unix, is_first, monkeypatch
+):
     monkeypatch.setattr(unix, "HAS_UNIX_LINKS", is_unix)
     await workers.start("a", owning_key="x")
     await workers.start("b")
+    if not is_first:  # later requests skip the retry loop
+        await workers.get_json("/k/x", via="b")
+        await until(lambda: workers["b"].link_to_owner("x"))
     slow = asyncio.create_task(workers.get("/k/x/slow", via="b"))
     await workers.wait_for_event("slow request began")
     # Close the link while it carries the request.

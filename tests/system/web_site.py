@@ -326,7 +326,8 @@ class Site:
         """Return the hosts to which HAProxy sends requests."""
         rows = [line.split(",") for line in (await self.tell_haproxy("show stat")).splitlines()]
         status = rows[0].index("status")
-        return {row[1] for row in rows if row[1] in HOSTS and row[status].startswith("UP")}
+        servers = [row for row in rows if row[0] == "counts_hosts" and row[1] in HOSTS]
+        return {row[1] for row in servers if row[status].startswith("UP")}
 
     async def wait_for_leader(self):
         async def has_leader():
