@@ -172,7 +172,7 @@ def _traffic(report: TrafficReport) -> Traffic:
         unreachable=report.unreachable,
         store_worked_s=report.store_worked_s,
         store_failing_s=report.store_failing_s,
-        store_error=one_line(report.store_error, WORK_CHARS_MAX),
+        store_error=one_line(report.store_error, ERROR_CHARS_MAX),
     )
 
 

@@ -75,7 +75,7 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     only after a response with `accepts_store`: older nodes reject them."""
     store_failing_s: Measurement | None = None
     """For how many seconds it has been unable to use its store; null if it can."""
-    store_error: str = ""  #: The store's last error. The first 128 characters are kept.
+    store_error: str = ""  #: The store's last error. The first 256 characters are kept.
 
 
 class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

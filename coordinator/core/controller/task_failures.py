@@ -29,24 +29,25 @@ class _Tasks:
 
 
 def judge_task_failures(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    """Order the shards that are at fault to be given up, and excuse the failures of an outage."""
+    """Decide whether there is an outage. If not, order the shards at fault to be given up."""
     tasks = soft.tasks
     if now < tasks.next_decision_at:
         return
     tasks.next_decision_at = now + DECISION_INTERVAL_S
     tasks.forget_finished_orders(namespace)
     if not tasks.executors:
+        tasks.is_outage = False
         return
     fleet = _count_tasks(namespace, soft, now)
     broken = _broken_executors(namespace, fleet)
     is_stable = namespace.info.window is None and namespace.info.mass_failure is None
     tasks.is_outage = not (is_stable and (broken or _are_few(namespace, fleet)))
+    if tasks.is_outage:
+        return
     for executor in tasks.executors:
         for key, series in tasks.of_executor(executor).items():
             soft.failures.remember(key, now)
-            if tasks.is_outage:
-                series.excuse(now)
-            elif series.is_at_fault:
+            if series.is_at_fault:
                 tasks.given_up[key] = GivenUp(series.epoch, blames_executor=executor in broken)
 
 
@@ -55,7 +56,7 @@ def _count_tasks(namespace: NamespaceState, soft: SoftState, now: float) -> list
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     fleet = []
     for name in (soft.tasks.reporters - silent) & namespace.executors.keys():
-        failing = len(soft.tasks.failing(namespace, name))
+        failing = soft.tasks.failing_count(name)
         started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
         if started > 0:
             host = namespace.executors[name].profile.host or name

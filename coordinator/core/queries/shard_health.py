@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterator
 from enum import StrEnum
+from itertools import islice
 from typing import Final
 
 from coordinator.core.model.shard import Shard
@@ -12,6 +13,9 @@ from coordinator.core.tracking.soft_state import SoftState
 
 SLOW_START_S: Final = 300
 """A start that has run this long needs attention. It is not interrupted."""
+
+EXAMINED_MAX: Final = 5_000
+"""Failing shards read for one description, so that an outage does not slow every scrape."""
 
 
 class Health(StrEnum):
@@ -47,7 +51,7 @@ def executor_health(
     owned = len(namespace.owned(executor))
     if namespace.executors[executor].predecessor is not None:
         return Counter({Health.STARTING: owned})
-    failing = len(soft.tasks.failing(namespace, executor))
+    failing = min(owned, soft.tasks.failing_count(executor))
     starting = min(owned - failing, soft.unstarted.count(namespace, executor))
     running = owned - failing - starting
     return Counter({Health.STARTING: starting, Health.RUNNING: running, Health.FAILING: failing})
@@ -63,10 +67,10 @@ def namespace_health(namespace: NamespaceState, soft: SoftState, now: float) -> 
 
 
 def failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
-    """Yield the shards that wait for another attempt, and those whose task is failing."""
-    yield from namespace.strikes.failed
+    """Yield the shards whose task is failing, and those that wait for another attempt."""
     for executor in sorted(soft.tasks.executors):
         yield from soft.tasks.failing(namespace, executor)
+    yield from namespace.strikes.failed
 
 
 def _has_current_report(
@@ -80,17 +84,22 @@ def _has_current_report(
 
 def describe_failing(namespace: NamespaceState, soft: SoftState) -> str:
     """Name the shards that keep failing, with one of their errors. Empty if there are none."""
-    # The hold for failing starts describes the unassigned shards that are not at fault.
-    keys = [key for key in namespace.strikes.failed if soft.failures.is_at_fault(key)]
-    for executor in soft.tasks.executors:
-        for key, series in soft.tasks.failing(namespace, executor).items():
-            has_failed_before = key in soft.failures or soft.parks.retry_at(key) is not None
-            if series.keeps_failing or has_failed_before:
-                keys.append(key)
+    examined = list(islice(failing_keys(namespace, soft), EXAMINED_MAX))
+    keys = [key for key in examined if _keeps_failing(soft, namespace.shards[key])]
     if not keys:
         return ""
     count = f"{len(keys)} of {len(namespace.shards)} shard(s)"
+    if len(examined) == EXAMINED_MAX:
+        count = f"At least {count}"
     return f"{count} keep failing: {list_names(keys)}.{describe_error(soft, keys)}"
+
+
+def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
+    series = soft.tasks.of_shard(shard)
+    if series is None:  # if it is not at fault, the hold for failing starts describes it
+        return soft.failures.is_at_fault(shard.key)
+    has_failed_before = shard.key in soft.failures or soft.parks.retry_at(shard.key) is not None
+    return series.keeps_failing or has_failed_before
 
 
 def describe_error(soft: SoftState, keys: Collection[str]) -> str:

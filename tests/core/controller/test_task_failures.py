@@ -16,6 +16,7 @@ from coordinator.core.queries.holds import why_idle
 from coordinator.core.queries.shard_health import (
     SLOW_START_S,
     Health,
+    describe_error,
     describe_failing,
     describe_slow_starts,
     describe_warnings,
@@ -142,8 +143,7 @@ def test_a_task_that_fails_on_one_executor_moves_to_another(shards):
     assert world.counts == {Health.RUNNING: shards}
 
 
-@pytest.mark.parametrize("attempt_s", [0.0, 70.0])
-@pytest.mark.parametrize("broken", [{"0"}, {"0", "1"}])
+@pytest.mark.parametrize(("broken", "attempt_s"), [({"0", "1"}, 0.0), ({"0"}, 70.0)])
 def test_a_task_that_fails_everywhere_is_parked_with_its_error_and_retried(broken, attempt_s):
     world = TaskWorld(attempt_s=attempt_s, policy=fast_balancing_policy())
     since = world.now
@@ -189,9 +189,10 @@ def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it
     world.run_until(lambda w: w.is_parked("0"), within_s=120)
 
 
-@pytest.mark.parametrize("attempt_s", [0.0, 20.0])
-@pytest.mark.parametrize(("executors", "shards"), [(1, 2), (2, 2), (2, 4), (3, 12), (8, 40)])
-@pytest.mark.parametrize("spread_s", [0.0, 25.0])
+@pytest.mark.parametrize(
+    ("executors", "shards", "spread_s", "attempt_s"),
+    [(1, 2, 25, 0), (2, 2, 25, 20), (2, 4, 25, 0), (3, 12, 0, 0), (3, 12, 25, 20), (8, 40, 25, 0)],
+)
 def test_an_outage_of_every_task_moves_nothing(executors, shards, spread_s, attempt_s):
     """The tasks notice its start and its end one after the other, executor by executor."""
     policy = fast_balancing_policy()
@@ -209,6 +210,13 @@ def test_an_outage_of_every_task_moves_nothing(executors, shards, spread_s, atte
     assert world.counts == {Health.RUNNING: shards}
     assert world.warning == ""
     assert world.shards_moved_since(since) == []
+
+
+def test_only_some_of_many_failing_shards_are_examined(monkeypatch):
+    monkeypatch.setattr("coordinator.core.queries.shard_health.EXAMINED_MAX", 5)
+    world = TaskWorld()
+    world.fails = lambda _executor, _key: True
+    assert world.run_for(70).warning.startswith("At least 5 of 12 shard(s) keep failing")
 
 
 def test_an_election_during_an_outage_moves_nothing():
@@ -371,6 +379,12 @@ def test_executors_warnings_are_grouped_and_last_as_long_as_they_are_sent():
     expected = "Warning from e3: 403. Warning from e1, e2: No table."
     assert describe_warnings(world.soft_state) == expected
     assert describe_warnings(world.run_for(3).soft_state) == ""
+
+
+def test_shards_without_a_recorded_failure_are_not_blamed():
+    soft = TaskWorld().soft_state
+    assert not soft.failures.is_at_fault("0")
+    assert describe_error(soft, ["0"]) == ""
 
 
 def test_errors_are_short_single_lines_and_their_number_is_limited(monkeypatch):

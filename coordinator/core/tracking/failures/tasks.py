@@ -4,6 +4,7 @@ The executor reports each series of consecutive failures. `controller.task_failu
 shards it must give up.
 """
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
@@ -66,6 +67,7 @@ class TaskFailureTracker:
 
     def __init__(self) -> None:
         self._series: dict[str, dict[str, FailureSeries]] = {}
+        self._failing_counts: Counter[str] = Counter()
         self.reporters: set[str] = set()
         """The executors that report failures. The silence of the others proves nothing."""
         self.given_up: dict[str, GivenUp] = {}
@@ -87,6 +89,7 @@ class TaskFailureTracker:
         is_first_report = name not in self.reporters
         self.reporters.add(name)
         before = self._series.pop(name, {})
+        self._failing_counts.pop(name, None)
         owned = namespace.owned(name)
         for key, report in heartbeat.failing.items():
             held = heartbeat.shards.get(key)
@@ -96,16 +99,18 @@ class TaskFailureTracker:
             if series is None or series.epoch != held.epoch or report.count < series.count:
                 series = _new_series(held.epoch, heartbeat.received_at - report.for_s)
             new_failures = _update(series, report, heartbeat.received_at)
-            if is_first_report:
-                # The previous leader counted them, and knew whether other shards failed as well.
+            # A first report has the failures that the previous leader counted and judged.
+            if is_first_report or self.is_outage:
                 series.excuse(heartbeat.received_at)
-            else:
+            if not is_first_report:
                 self.failures_total += new_failures
+            self._failing_counts[name] += series.is_failing
             self._series.setdefault(name, {})[key] = series
 
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
         self._series.pop(executor, None)
+        self._failing_counts.pop(executor, None)
         self.reporters.discard(executor)
 
     def of_executor(self, executor: str) -> Mapping[str, FailureSeries]:
@@ -126,8 +131,14 @@ class TaskFailureTracker:
             if series.is_failing and owned.get(key) == series.epoch
         }
 
+    def failing_count(self, executor: str) -> int:
+        """The failing tasks in the executor's last report. It reads no series, so it is cheap."""
+        return self._failing_counts[executor]
+
     def to_give_up(self, executor: str) -> list[tuple[str, int]]:
         """The keys and epochs that the executor is told to give up."""
+        if not self.given_up:
+            return []
         return [
             (key, series.epoch)
             for key, series in self.of_executor(executor).items()
