@@ -183,8 +183,8 @@ def _reset_handlers() -> None:
             is_interrupt = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if is_interrupt else signal.SIG_DFL)
     for handlers in list(_child_handlers.values()):
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
     _child_handlers.clear()  # the child's own children are its own business
 
 

@@ -21,6 +21,7 @@ async def watch_start(
 ) -> AsyncIterator[None]:
     """Once the block is slow, free its slot, and cancel it with TimeoutError if `must_cancel`."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def become_slow() -> None:
         _log.warning("start_is_slow namespace=%s shard=%r", shard.namespace, shard.key)
