@@ -49,6 +49,7 @@ class GeneratorCallbacks:
         self._explicit: Final = (on_start, on_stop)
         self._concurrency: Final = concurrency
         self._failures: Final = failures or FailureLog()
+        self._failures.is_in_use = on_start is None
         self._new_run: Callable[[Shard], Run] | None = None
         self._has_task = False
         self._starts_in_thread = on_start is not None and not is_async(on_start)

@@ -167,7 +167,7 @@ class HeartbeatSender:
         report = Report.of(heartbeat)
         has_report = self._reports.is_due(report, sent_at, self.interval_s)
         if not has_report:
-            heartbeat = replace(heartbeat, shards=UNSET, memory={}, connected=[])
+            heartbeat = replace(heartbeat, shards=UNSET, memory={}, connected=[], failing=UNSET)
         self._reports.set_interval(0.0)  # after any failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
         was_leaving = self._is_leaving
@@ -211,7 +211,7 @@ class HeartbeatSender:
     def _omit_newest_fields(self, rejected: Heartbeat) -> bool:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
-        if rejected.failing or rejected.warning:  # a node of 0.4.0 leads now
+        if rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
         elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
             # A node of 0.3.0 leads now, and needs `stopping`.
@@ -282,7 +282,9 @@ class HeartbeatSender:
             traffic=self._read_traffic(),
             warning=self.warning()[:ERROR_TEXT_MAX] if self.reports_failures else "",
         )
-        if (failing := self._runner.failures.report(now)) and self.reports_failures:
+        failing = self._runner.failures.report(now)
+        # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
+        if self.reports_failures and self._runner.failures.is_in_use:
             held = heartbeat.shards or {}  # without the shards of a closed incarnation
             heartbeat = replace(heartbeat, failing={k: v for k, v in failing.items() if k in held})
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat

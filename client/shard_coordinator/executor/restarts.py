@@ -51,6 +51,7 @@ class FailureLog:
         self, clock: Callable[[], float] = lease_now_s, rng: random.Random | None = None
     ) -> None:
         self.clock: Final = clock
+        self.is_in_use = False  # the shards run a task or a generator, whose failures are seen
         self._rng: Final = rng or random.Random()
         self._series: Final[dict[Shard, _Series]] = {}
 

@@ -378,6 +378,14 @@ async def test_a_shard_that_is_given_up_stops_first_and_then_starts_elsewhere():
             assert log == ["stopped", "next"]
 
 
+async def test_shards_whose_tasks_all_fail_on_one_executor_move_to_a_healthy_one():
+    async with LocalCluster() as cluster, task_executor(cluster, forever) as a:
+        await cluster.declare("good-1", "good-2", "good-3")
+        async with task_executor(cluster, raise_error, "bad"):
+            await cluster.place({"x": "bad"})
+            await cluster.until(lambda: "x" in a.running(), within_s=120)
+
+
 def test_a_report_lists_every_failing_shard_but_only_the_latest_errors():
     failures = FailureLog(itertools.count().__next__)
     for key in range(100):
