@@ -153,6 +153,13 @@ class TrafficTracker:
             for worker in self._workers.values()
         )
 
+    def has_failing_store(self, *, besides: Container[str]) -> bool:
+        """Whether any other worker reports that it cannot use its store."""
+        return any(
+            traffic.store_failing_s is not None and name not in besides
+            for name, traffic in self.reports()
+        )
+
     def without_store(self, pools: Mapping[str, str], known: Container[str]) -> set[str]:
         """The workers that cannot use their store, while another one of their pool can.
 
