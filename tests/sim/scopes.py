@@ -2,7 +2,8 @@
 
 `consensus` runs Raft alone. `system` runs whole nodes with executors, routers and an operator.
 `limits` adds pools and ceilings to that, and `ending` uses an open namespace whose shards end by
-themselves. `stored` adds counters in a `Stored`.
+themselves. `stored` adds counters in a `Stored`, and `tasks` adds failing tasks, hung starts and a
+changing list of keys.
 
 Each can disable safety measures by name, to show that they are needed: *patches* to the
 Raft library in `consensus`, and ownership *rules* in the others.
@@ -19,7 +20,7 @@ from typing import Final, Protocol
 from coordinator.consensus.node import PATCHES
 from tests.sim import consensus
 from tests.sim.faults import Event
-from tests.sim.system import ending, limits, rules, stored, system
+from tests.sim.system import ending, limits, rules, stored, system, tasks
 
 
 class Outcome(Protocol):
@@ -117,6 +118,12 @@ STORED: Final = replace(
     run_seed=stored.run_seed,
     script=lambda seed, _without, only: stored.build_scenario(seed, only).script,
 )
+TASKS: Final = replace(
+    SYSTEM,
+    name="tasks",
+    run_seed=tasks.run_seed,
+    script=lambda seed, _without, only: tasks.TaskScenario(seed, only).script,
+)
 SCOPES: Final[Mapping[str, Scope]] = {
-    scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING, STORED)
+    scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING, STORED, TASKS)
 }

@@ -158,6 +158,12 @@ async def test_commands_follow_a_list_of_keys(replicas, tmp_path):
     assert sorted(lines("notes")) == sorted([*(f"{key} start" for key in "abcdéf"), "a stop"])
 
 
+async def test_a_refused_join_is_explained(replicas):
+    process = await replicas.start("a", "-n", "typo", "--", "true")
+    assert await process.wait() == 3
+    assert "see `shardctl namespace list`" in lines("a.log")[-1]
+
+
 async def test_only_the_listed_shard_runs_the_command(replicas):
     await replicas.operator.declare_shards(NAMESPACE, ["other"])
     await replicas.start("a", "--shard", "beat", "--", "sh", "-c", SERVICE)

@@ -155,6 +155,10 @@ class Process:
                 call()
 
 
+def _plain_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> "asyncio.Task[Any]":
+    return asyncio.Task(coro, loop=loop, **options)
+
+
 class VirtualLoop(asyncio.AbstractEventLoop):
     """The event loop subset that asyncio, aiohttp and this project use, on a machine's clock."""
 
@@ -166,6 +170,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._is_scheduled = False
         self._last_iteration_s = -1.0
         self._iterations = 0
+        self._task_factory: Any = None
         self._slept_s = 0.0
         """Time spent suspended, by the machine's clock. Timers do not count it."""
         self._dialled: dict[int, Any] = {}
@@ -285,10 +290,18 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         name: str | None = None,
         context: Context | None = None,
     ) -> "asyncio.Task[T]":
-        task = asyncio.Task(coro, loop=self, name=name, context=context)
+        task = (self._task_factory or _plain_task)(self, coro, context=context)
+        if name is not None:
+            task.set_name(name)
         self.tasks[task] = None
         task.add_done_callback(self._forget)
         return task
+
+    def get_task_factory(self) -> Any:
+        return self._task_factory
+
+    def set_task_factory(self, factory: Any) -> None:
+        self._task_factory = factory
 
     def _forget(self, task: "asyncio.Task[Any]") -> None:
         self.tasks.pop(task, None)

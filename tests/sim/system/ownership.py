@@ -154,6 +154,12 @@ class OwnershipChecker:
         self.log(f"{run.process.name} stopped {run.shard.key}")
         run.is_over = True
 
+    def forget(self, run: ShardRun) -> None:
+        """Drop the run of a task that has ended. Its shard may stay owned, and get another run."""
+        run.is_over = True
+        self._runs_by_process.get(run.process, {}).pop(run, None)
+        self._runs_by_key[run.shard.key].pop(run, None)
+
     def run_of(self, process: Process, shard: Shard) -> ShardRun | None:
         """Return the record for a shard handle."""
         return next(

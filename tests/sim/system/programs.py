@@ -11,6 +11,7 @@ import itertools
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -182,12 +183,6 @@ class ExecutorProgram(Program):
         process.after_iteration = lambda: checker.check(process)
         incarnations = itertools.count()
 
-        async def start(shard: Shard) -> None:
-            await self._start(process, shard, rng)
-
-        async def stop(shard: Shard) -> None:
-            await self._stop(process, shard, rng)
-
         async def prepare(_: Shard) -> None:
             await self._simulate_callback(process, rng)
 
@@ -196,12 +191,11 @@ class ExecutorProgram(Program):
                 self.context.counters.record_lease_loss(process)
                 self.context.jobs.record_lease_loss(process)
 
-        executor = Executor(
-            self.context.endpoints,
+        executor = self._create_executor(
+            process,
+            endpoints=self.context.endpoints,
             namespace=NAMESPACE,
             name=self.name,
-            on_start=start,
-            on_stop=stop,
             on_prepare=prepare if self.context.has_warmup else None,
             on_lease=on_lease,
             max_concurrent_callbacks=self.context.concurrent_callbacks,
@@ -226,6 +220,15 @@ class ExecutorProgram(Program):
         async with executor:
             back_within_s = await leaving  # the executor runs its shards until then
             await executor.leave(back_within_s=back_within_s)
+
+    def _create_executor(self, process: Process, **options: Any) -> Executor:
+        """Create the process's executor with the code that runs its shards."""
+        rng = options["rng"]
+        return Executor(
+            on_start=partial(self._start, process, rng=rng),
+            on_stop=partial(self._stop, process, rng=rng),
+            **options,
+        )
 
     async def _simulate_callback(self, process: Process, rng: random.Random) -> None:
         """Take some time, and then block, hang or raise as the current faults demand."""

@@ -382,8 +382,10 @@ class Scenario:
 def _intercept_logged_errors(record: Callable[[str, BaseException | None], None]) -> Iterator[None]:
     """Intercept error records. A handler would get none, because long runs disable logging."""
 
-    def error(_: logging.Logger, msg: object, *args: object, **__: Any) -> None:
-        record(str(msg) % args, None)
+    def error(_: logging.Logger, msg: object, *args: object, **options: Any) -> None:
+        # The kit restarts a failed task, which would hide a fault of the kit itself.
+        cause = options.get("exc_info") if str(msg).startswith("shard_body_failed") else None
+        record(str(msg) % args, None if "injected" in str(cause) else cause)
 
     def exception(_: logging.Logger, msg: object, *args: object, **__: Any) -> None:
         record(str(msg) % args, sys.exc_info()[1] or RuntimeError())
