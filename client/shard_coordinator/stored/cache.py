@@ -1,26 +1,22 @@
-"""Admits the uses of keys, and saves a shard's keys when it stops."""
+"""Admits the uses of keys, and carries out their calls."""
 
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from shard_coordinator._support.callbacks import error_text, is_cancelling
 from shard_coordinator.errors import FencedOut, Misdirected, OutcomeUnknown, Unavailable
 from shard_coordinator.shard import Shard
-from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
+from shard_coordinator.stored.backends import Backend, Limits, start_task
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.loader import Loader, load_timeout
-from shard_coordinator.stored.memory import Memory, SnapshotPacer
-from shard_coordinator.stored.saver import TICK_S, Waiter, unsaved_reason
+from shard_coordinator.stored.memory import Memory
+from shard_coordinator.stored.saver import TICK_S
+from shard_coordinator.stored.stop import Stop
 from shard_coordinator.stored.uses import KeyUse
 
-STOP_S: Final = 120.0  # how long a stop retries its saves
-_LEASE_FOR_SAVES_S: Final = 1.0  # a stop does not spend the end of the lease on waiting for uses
-_POLL_S: Final = 0.01
-_KEYS_NAMED_MAX: Final = 10
 _READING: Final = (Phase.LOADING, Phase.CHECKING)
 
 
@@ -255,60 +251,7 @@ class Cache:
 
     async def close_shard(self, shard: Shard) -> None:
         """Save and drop the shard's keys. Raises `OutcomeUnknown` if some were not saved."""
-        owner, stopped = self.shards[shard], Misdirected(f"shard {shard.key!r} has stopped")
-        owner.is_closing = True
-        if owner.end_timer is not None:
-            owner.end_timer.cancel()
-        shard.activity.saves += 1
         try:
-            await self._wait_for_uses(owner)
-            self.memory.watch_jobs()
-            for entry in list(owner.entries.values()):
-                self.loader.cancel(entry, stopped)
-            await self._save_all(owner)
+            await Stop(self.shards[shard], self.memory, self.loader, self.limits).run()
         finally:
-            shard.activity.saves -= 1
             del self.shards[shard]
-            for entry in [*owner.entries.values(), *owner.dropped.values()]:
-                self.memory.end(entry, stopped)
-                self.loader.cancel(entry, stopped)
-
-    async def _wait_for_uses(self, owner: OpenShard) -> None:
-        # A cancelled stop may have little time left.
-        deadline = self.loop.time() + (0.0 if is_cancelling() else self.limits.timeout_s)
-        while used := [entry for entry in owner.entries.values() if entry.uses]:
-            if self.loop.time() >= deadline or owner.shard.lease_left_s <= _LEASE_FOR_SAVES_S:
-                for entry in used:
-                    entry.uses.interrupt()
-                await asyncio.sleep(_POLL_S)  # for their `finally` blocks
-                return
-            await asyncio.sleep(_POLL_S)
-
-    async def _save_all(self, owner: OpenShard) -> None:
-        waiters: dict[Entry, Waiter] = {}
-        pacer, unsaved = SnapshotPacer(), []
-        for entry in list(owner.entries.values()):
-            self.saver.check(entry)
-            if entry in self.saver.unsaved:
-                waiters[entry] = self.saver.request(entry)
-            elif isinstance(entry.error, UnsavableError):
-                unsaved.append(entry)
-            if pacer.is_due(entry):
-                await asyncio.sleep(0)
-        await self._wait_for_saves(owner.shard, set(waiters.values()))
-        unsaved += [entry for entry, saved in waiters.items() if not saved.done() or saved.result()]
-        if unsaved:
-            cause = unsaved_reason(unsaved[0])
-            keys = [entry.key for entry in unsaved[:_KEYS_NAMED_MAX]]
-            text = f"{len(unsaved)} changed keys were not saved, such as {keys}"
-            raise OutcomeUnknown(f"{text}: {error_text(cause)}") from cause
-
-    async def _wait_for_saves(self, shard: Shard, waiters: set[Waiter]) -> None:
-        began_at = self.loop.time()
-        while waiters and (waited_s := self.loop.time() - began_at) < STOP_S:
-            # A shard's task is cancelled by each stop, but a forced exit also ends the lease.
-            if is_cancelling() and waited_s >= self.limits.timeout_s and not shard.lease_left_s:
-                return
-            _, waiters = await asyncio.wait(waiters, timeout=TICK_S)
-            if self._ticker.done():  # `asyncio.run` is ending
-                self.saver.queue.tick()

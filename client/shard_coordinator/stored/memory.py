@@ -69,6 +69,10 @@ class Memory:
             slot.used_at, slot.size = self._loop.time(), size
             self.entries.move_to_end(entry)
 
+    def was_used_since(self, entry: Entry, since: float) -> bool:
+        """Whether an entry in memory has had a use, a job or a change since that time."""
+        return bool(entry.uses) or self.entries[entry].used_at >= since
+
     def handle_of(self, entry: Entry) -> KeyShard:
         """Return the shard handle for the jobs of a key that is in memory."""
         slot = self.entries[entry]

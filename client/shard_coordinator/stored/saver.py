@@ -106,7 +106,7 @@ class Saver:
         now = self._loop.time()
         while count_max > 0 and bytes_max > 0:
             entry = next(iter(self._due), None)
-            if entry is None or self._due[entry] > now:
+            if entry is None or self._due[entry] >= now:
                 return False
             del self._due[entry]
             if entry.uses:

@@ -1,12 +1,9 @@
 """The backend of `SqlStore`. Snapshots are the JSON texts that the table holds."""
 
 import asyncio
-import enum
 import functools
-import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.keys import is_valid_key
@@ -17,62 +14,21 @@ from shard_coordinator.stored.backends import (
     Limits,
     UnsavableError,
     changed_outside,
-    start_task,
 )
 from shard_coordinator.stored.codecs import Codec
 from shard_coordinator.stored.databases import CONNECT_S, LOCK_WAIT_S, LockedError, TooLargeError
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.pool import Pool
-from shard_coordinator.stored.table import Found, Read, Row, Table, Write
+from shard_coordinator.stored.read_queue import ReadQueue
+from shard_coordinator.stored.receipts import Receipt, Verdict, judge, next_write
+from shard_coordinator.stored.table import Found, Read, Table, Write
 from shard_coordinator.stored.urls import Database
 
 T = TypeVar("T")
 
 _BYTES_PER_S: Final = 1 << 20  # a large write gets more time
-_WRITE_ROUNDS: Final = 3  # one to write, one after each of a new fence and an earlier write
+_WRITE_ROUNDS: Final = 3  # a write is repeated at once after a new fence and after an earlier write
 _POLL_S: Final = 0.05
-
-
-@dataclass(slots=True)
-class _Receipt:
-    """What this process knows about a key's row."""
-
-    seen: Row | None
-    epoch: int  # the shard's at the load; it goes into each new version of the row
-    is_in_doubt: bool = False  # a write since then may have taken effect
-
-
-class Verdict(enum.Enum):
-    """Why a write was not counted, or that it was made after all."""
-
-    WRITTEN = enum.auto()
-    EARLIER_WRITE = enum.auto()  # the row has an earlier snapshot, whose outcome was unknown
-    FENCE_TOO_LOW = enum.auto()  # the shard has got a new epoch while it ran
-    BLOCKED = enum.auto()  # by a lock, or the statement expired
-    FENCED_OUT = enum.auto()
-    CONFLICT = enum.auto()
-
-
-def judge(
-    write: Write, found: Found, *, is_in_doubt: bool, epoch: int, any_written: bool
-) -> Verdict:
-    """Explain a write from what the tables had after it."""
-    is_own_next = found.row == _next_row(write.seen, epoch)
-    if write.new is None and found.row is None and found.fence <= write.token.epoch:
-        return Verdict.WRITTEN
-    if is_own_next and found.text == write.text and (is_in_doubt or any_written):
-        return Verdict.WRITTEN
-    if found.fence > write.token.epoch:
-        return Verdict.FENCED_OUT
-    if is_own_next and is_in_doubt:
-        return Verdict.EARLIER_WRITE
-    if found.row != write.seen:
-        return Verdict.CONFLICT
-    return Verdict.FENCE_TOO_LOW if found.fence < write.token.epoch else Verdict.BLOCKED
-
-
-def _next_row(seen: Row | None, epoch: int) -> Row:
-    return Row(1 if seen is None else max(seen.version, 1) + 1, epoch)
 
 
 class SqlBackend:
@@ -101,9 +57,9 @@ class SqlBackend:
         self._may_arrive_until: dict[str, float] = {}
         """By key, when the last write whose outcome is unknown expires."""
         # Each load goes as far as it must. A locked fence thus delays only its own shard's loads.
-        self._plain_reads: Final = _ReadQueue(self._read, BATCH_MAX)
-        self._first_reads: Final = _ReadQueue(self._raise_and_read, BATCH_MAX)
-        self._blocked_reads: Final = _ReadQueue(self._raise_and_read, BATCH_MAX, is_per_shard=True)
+        self._plain_reads: Final = ReadQueue(self._read)
+        self._first_reads: Final = ReadQueue(self._raise_and_read)
+        self._blocked_reads: Final = ReadQueue(self._raise_and_read, is_per_shard=True)
 
     async def probe(self) -> None:
         """Raise unless the table can be read and written."""
@@ -143,7 +99,7 @@ class SqlBackend:
             raise fenced_out(read.token, found.fence)
         value = self._default() if found.text is None else self._decode(entry.key, found.text)
         snapshot = self.codec.encode(value)
-        return Loaded(value, snapshot, snapshot == found.text, _Receipt(found.row, found.fence))
+        return Loaded(value, snapshot, snapshot == found.text, Receipt(found.row, found.fence))
 
     def _decode(self, key: str, text: bytes) -> Any:
         try:
@@ -187,51 +143,44 @@ class SqlBackend:
     async def _write_group(self, group: dict[Entry, bytes]) -> dict[Entry, Exception]:
         errors: dict[Entry, Exception] = {}
         for _ in range(_WRITE_ROUNDS):
-            await _once_more(functools.partial(self._write_round, group, errors))
+            outcomes = await _once_more(functools.partial(self._write_once, group))
+            errors |= {entry: error for entry, error in outcomes.items() if error is not None}
+            group = {entry: group[entry] for entry in group if entry not in outcomes}
             if not group:
                 break
         return errors | {entry: _blocked(entry) for entry in group}
 
-    async def _write_round(self, group: dict[Entry, bytes], errors: dict[Entry, Exception]) -> None:
-        """Leave in `group` only the keys to write again at once, and add to `errors`."""
-        writes = {entry: _write_of(entry, snapshot) for entry, snapshot in group.items()}
-        for entry, write in writes.items():
-            # After a deletion, versions begin again, so a delayed write could match the row.
-            if write.new is None and self._may_arrive(entry.key):
-                errors[entry] = TimeoutError("the deletion waits for an earlier write to expire")
-                del group[entry]
-        if not group:
-            return
+    async def _write_once(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
+        """Return the error, or None, of each key except those to write again at once."""
+        first = next(iter(group))
+        # After a deletion, versions begin again, so a delayed write could match the row.
+        if group[first] == DELETION and self._may_arrive(first.key):
+            return {first: TimeoutError("the deletion waits for an earlier write to expire")}
+        writes = {entry: next_write(entry, snapshot) for entry, snapshot in group.items()}
         count, rows = await self._send(writes)
+        outcomes: dict[Entry, Exception | None] = {}
         low_fences = []
         for place, (entry, write) in enumerate(writes.items()):
-            receipt: _Receipt = entry.receipt
-            verdict = Verdict.WRITTEN
-            if rows is not None:
-                verdict = judge(
-                    write,
-                    rows[place],
-                    is_in_doubt=receipt.is_in_doubt,
-                    epoch=receipt.epoch,
-                    any_written=count > 0,
-                )
-            if verdict is Verdict.FENCE_TOO_LOW:
-                low_fences.append(write.token)
-                continue
-            if verdict is Verdict.EARLIER_WRITE:
-                receipt.seen, receipt.is_in_doubt = _next_row(write.seen, receipt.epoch), False
-                continue
-            del group[entry]
-            if verdict is Verdict.WRITTEN:
-                receipt.seen, receipt.is_in_doubt = write.new, False
-            elif verdict is Verdict.FENCED_OUT and rows is not None:
-                errors[entry] = fenced_out(write.token, rows[place].fence)
-            elif verdict is Verdict.CONFLICT:
-                errors[entry] = changed_outside(entry.key, write.token.epoch)
-            else:
-                errors[entry] = _blocked(entry)
+            receipt: Receipt = entry.receipt
+            found = None if rows is None else rows[place]
+            match judge(write, found, receipt, any_written=count > 0):
+                case Verdict.WRITTEN:
+                    receipt.seen, receipt.is_in_doubt = write.new, False
+                    if write.text == group[entry]:
+                        outcomes[entry] = None
+                case Verdict.EARLIER_WRITE:
+                    receipt.seen, receipt.is_in_doubt = receipt.next_row, False
+                case Verdict.FENCE_TOO_LOW:
+                    low_fences.append(write.token)
+                case Verdict.FENCED_OUT:
+                    outcomes[entry] = fenced_out(write.token, found.fence if found else 0)
+                case Verdict.CONFLICT:
+                    outcomes[entry] = changed_outside(entry.key, write.token.epoch)
+                case Verdict.BLOCKED:
+                    outcomes[entry] = _blocked(entry)
         if low_fences:
             await self._run(lambda table, _: table.raise_fences(low_fences))
+        return outcomes
 
     async def _send(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
         """Run the statement. If its outcome is unknown, put the keys in doubt."""
@@ -260,58 +209,6 @@ class SqlBackend:
             self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 
 
-class _ReadQueue:
-    """Runs one batch of reads at a time, so that those which arrive meanwhile share the next."""
-
-    def __init__(
-        self,
-        read: Callable[[list[Read]], Awaitable[list[Found]]],
-        batch_max: int,
-        *,
-        is_per_shard: bool = False,
-    ) -> None:
-        self._read: Final = read
-        self._batch_max: Final = batch_max
-        self._is_per_shard: Final = is_per_shard
-        self._wanted: Final[dict[asyncio.Future[Found | Exception], Read]] = {}
-        self._task: asyncio.Task[None] | None = None
-
-    async def get(self, read: Read) -> Found:
-        """Return what the next batch finds."""
-        outcome: asyncio.Future[Found | Exception] = asyncio.get_running_loop().create_future()
-        self._wanted[outcome] = read
-        if self._task is None or self._task.done():
-            self._task = start_task(self._read_wanted)
-        try:
-            result = await outcome
-        finally:
-            self._wanted.pop(outcome, None)
-        if isinstance(result, Exception):
-            raise result
-        return result
-
-    async def _read_wanted(self) -> None:
-        while self._wanted:
-            batch = dict(itertools.islice(self._wanted.items(), self._batch_max))
-            if self._is_per_shard:
-                token = next(iter(batch.values())).token
-                batch = {outcome: read for outcome, read in batch.items() if read.token == token}
-            results: Sequence[Found | Exception]
-            try:
-                results = await self._read(list(batch.values()))
-            except Exception as error:  # noqa: BLE001 - raised by each load
-                results = [error] * len(batch)
-            for place, outcome in enumerate(batch):
-                self._wanted.pop(outcome, None)
-                if not outcome.done():
-                    outcome.set_result(results[place])
-
-    def close(self) -> None:
-        """Cancel the reads."""
-        if self._task is not None:
-            self._task.cancel()
-
-
 async def _once_more(call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call that failed quickly, because the server may have closed an idle connection."""
     try:
@@ -334,12 +231,6 @@ def _statement_groups(snapshots: Sequence[tuple[Entry, bytes]]) -> list[dict[Ent
             shared[entry] = snapshot
             keys.add(entry.key)
     return [shared, *alone] if shared else alone
-
-
-def _write_of(entry: Entry, snapshot: bytes) -> Write:
-    receipt: _Receipt = entry.receipt
-    new = None if snapshot == DELETION else _next_row(receipt.seen, receipt.epoch)
-    return Write(Token.of(entry.owner.shard), entry.key, snapshot, receipt.seen, new)
 
 
 def _blocked(entry: Entry) -> Exception:

@@ -23,16 +23,6 @@ EPOCH = 2**52
 TIMEOUT_S = 120  # the default is too short for a thousand loads on a very busy machine
 
 
-@pytest.fixture
-def url(db):
-    db.execute("DROP TABLE IF EXISTS shard_state")
-    db.execute("DROP TABLE shard_fence")
-    if db.kind == "sqlite":
-        return f"sqlite:///{db.login['database']}"
-    options = "?ssl_disabled=true" if db.kind == "mariadb" else ""
-    return "{}://{user}:{password}@{host}:{port}/fence{}".format(db.kind, options, **db.login)
-
-
 def shard_at(epoch, key="0", namespace="n"):
     lease = Lease()
     lease.renew(sent_at=0.0, ttl_s=10.0, interval_s=2.0)

@@ -5,6 +5,7 @@ import pytest
 from shard_coordinator import Misdirected
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.memory import Memory
+from shard_coordinator.stored.stop import Stop
 from tests.sim.system.stored import build_scenario, run_seed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
@@ -31,7 +32,7 @@ async def skip(*_):
     ("owner", "name", "bug"),
     [
         pytest.param(Memory, "drop_if_saved", forget, id="drops unsaved keys"),
-        pytest.param(Cache, "_save_all", skip, id="stops without saving"),
+        pytest.param(Stop, "_save_all", skip, id="stops without saving"),
         pytest.param(Cache, "save", skip, id="does not wait for a save"),
     ],
 )

@@ -1,0 +1,59 @@
+"""Combines the loads of a `SqlStore` into batches."""
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from shard_coordinator.stored.backends import BATCH_MAX, start_task
+from shard_coordinator.stored.table import Found, Read
+
+
+class ReadQueue:
+    """Runs one batch of reads at a time, so that those which arrive meanwhile share the next."""
+
+    def __init__(
+        self,
+        read: Callable[[list[Read]], Awaitable[list[Found]]],
+        *,
+        is_per_shard: bool = False,
+    ) -> None:
+        self._read: Final = read
+        self._is_per_shard: Final = is_per_shard
+        self._wanted: Final[dict[asyncio.Future[Found | Exception], Read]] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    async def get(self, read: Read) -> Found:
+        """Return what the next batch finds."""
+        outcome: asyncio.Future[Found | Exception] = asyncio.get_running_loop().create_future()
+        self._wanted[outcome] = read
+        if self._task is None or self._task.done():
+            self._task = start_task(self._read_wanted)
+        try:
+            result = await outcome
+        finally:
+            self._wanted.pop(outcome, None)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def _read_wanted(self) -> None:
+        while self._wanted:
+            batch = dict(itertools.islice(self._wanted.items(), BATCH_MAX))
+            if self._is_per_shard:
+                token = next(iter(batch.values())).token
+                batch = {outcome: read for outcome, read in batch.items() if read.token == token}
+            results: Sequence[Found | Exception]
+            try:
+                results = await self._read(list(batch.values()))
+            except Exception as error:  # noqa: BLE001 - raised by each load
+                results = [error] * len(batch)
+            for place, outcome in enumerate(batch):
+                self._wanted.pop(outcome, None)
+                if not outcome.done():
+                    outcome.set_result(results[place])
+
+    def close(self) -> None:
+        """Cancel the reads."""
+        if self._task is not None:
+            self._task.cancel()

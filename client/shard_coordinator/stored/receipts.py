@@ -1,0 +1,61 @@
+"""What a `SqlStore` knows about a key's row, and what it concludes from the result of a write."""
+
+import enum
+from dataclasses import dataclass
+
+from shard_coordinator.fencing.tokens import Token
+from shard_coordinator.stored.entries import DELETION, Entry
+from shard_coordinator.stored.table import Found, Row, Write
+
+
+@dataclass(slots=True)
+class Receipt:
+    """The state of a row on which the next write depends."""
+
+    seen: Row | None
+    epoch: int  # the shard's at the load; it goes into each new version of the row
+    is_in_doubt: bool = False  # a write since `seen` may have taken effect
+
+    @property
+    def next_row(self) -> Row:
+        """The row after the next write."""
+        return Row(1 if self.seen is None else max(self.seen.version, 1) + 1, self.epoch)
+
+
+class Verdict(enum.Enum):
+    """The result of a write."""
+
+    WRITTEN = enum.auto()
+    EARLIER_WRITE = enum.auto()  # the row has an earlier snapshot, whose outcome was unknown
+    FENCE_TOO_LOW = enum.auto()  # the shard has got a new epoch while it ran
+    BLOCKED = enum.auto()  # by a lock, or the statement expired
+    FENCED_OUT = enum.auto()
+    CONFLICT = enum.auto()  # someone else has changed or deleted the row
+
+
+def next_write(entry: Entry, snapshot: bytes) -> Write:
+    """Return the next write on the way to this snapshot."""
+    receipt: Receipt = entry.receipt
+    if snapshot == DELETION and receipt.is_in_doubt and receipt.seen is None:
+        # An insert may still be committing. Another insert waits for it, but a deletion would not.
+        snapshot = entry.saved or DELETION
+    new = None if snapshot == DELETION else receipt.next_row
+    return Write(Token.of(entry.owner.shard), entry.key, snapshot, receipt.seen, new)
+
+
+def judge(write: Write, found: Found | None, receipt: Receipt, *, any_written: bool) -> Verdict:
+    """Explain a write. `found` is what was read after it, or None if all rows were written."""
+    if found is None:
+        return Verdict.WRITTEN
+    is_next_row = found.row == receipt.next_row
+    if is_next_row and found.text == write.text and (receipt.is_in_doubt or any_written):
+        return Verdict.WRITTEN
+    if found.fence > write.token.epoch:
+        return Verdict.FENCED_OUT
+    if write.new is None and found.row is None:
+        return Verdict.WRITTEN
+    if is_next_row and receipt.is_in_doubt:
+        return Verdict.EARLIER_WRITE
+    if found.row != write.seen:
+        return Verdict.CONFLICT
+    return Verdict.FENCE_TOO_LOW if found.fence < write.token.epoch else Verdict.BLOCKED
