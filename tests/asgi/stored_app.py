@@ -55,6 +55,15 @@ def build_app(name):
 
         app.state.job = asyncio.create_task(job())
 
+    @app.post("/k/{key}/gift/{other}")
+    async def count_other(other: str, request: Request):
+        async with app.state.store.use(request.state.shard, other) as counter:
+            return increment(counter.value)
+
+    @app.post("/k/{key}/delete")
+    async def delete(request: Request):
+        await request.state.stored.delete()
+
     @app.websocket("/k/{key}/ws")
     async def count_messages(socket: WebSocket):
         await socket.accept()

@@ -25,7 +25,7 @@ class Counts(dict):
     """The saved count of each key."""
 
     def __init__(self):
-        self.loads = []
+        self.loads, self.is_down = [], False
 
     def load(self, _shard, key):
         self.loads.append(key)
@@ -34,7 +34,12 @@ class Counts(dict):
         return {"count": self.get(key, 0)}
 
     def save(self, _shard, key, counter):
+        if key == "unsaved" and self.is_down:
+            raise OSError("down")
         self[key] = counter["count"]
+
+    def delete(self, _shard, key):
+        self.pop(key, None)
 
 
 @pytest.fixture
@@ -44,7 +49,7 @@ def counts():
 
 async def start(workers, name, counts, *, idle_s=300, **options):
     app = build_app(name)
-    state = Stored(counts.load, counts.save, idle_s=idle_s)
+    state = app.state.store = Stored(counts.load, counts.save, delete=counts.delete, idle_s=idle_s)
     app.state.stored_keys = lambda: [
         e.key for cache in state._caches.values() for e in cache.memory.entries
     ]
@@ -140,6 +145,52 @@ async def test_a_worker_refuses_a_key_that_belongs_to_another_of_its_shards(
     assert await status_of(workers, f"/k/{key}", via="b") == 503
     assert await status_of(workers, "/k/" + "x" * 257, via="b") == 400
     assert counts.loads == [other]
+
+
+@pytest.mark.parametrize("shard_count", [None, 256])
+async def test_a_handler_cannot_change_a_key_of_another_shard(
+    workers: WebWorkers, counts, shard_count, caplog
+):
+    await start(workers, "a", counts, shard_count=shard_count)
+    assert await status_of(workers, "/k/ann/gift/bob", via="a") == 500
+    assert await workers.post_json("/k/ann/gift/ann:profile", via="a") == 1
+    await workers.stop("a")
+    assert counts == {"ann:profile": 1}
+    assert "key 'bob' belongs to another shard" in caplog.text
+
+
+async def test_a_deletion_makes_the_keys_websockets_reconnect(workers: WebWorkers, counts):
+    await start(workers, "a", counts)
+    await workers.post_json("/k/x?waits=1", via="a")
+    async with workers.open_websocket("/k/x/ws", via="a") as socket:
+        assert await status_of(workers, "/k/x/delete", via="a") == 200
+        assert (await socket.receive()).data == 1012
+    assert counts == {}
+    assert (await workers.post_json("/k/x", via="a"))["count"] == 1
+
+
+@pytest.mark.parametrize("is_outermost", [False, True])
+async def test_a_save_that_times_out_gives_503_with_its_cause(
+    workers: WebWorkers, counts, is_outermost
+):
+    app, state = build_app("a"), Stored(counts.load, counts.save, timeout_s=2)
+    options = {"key": "/k/{key}", "state": state, **workers.join_options("a")}
+    if is_outermost:  # the framework then sends its own 500 first
+        app = ShardMiddleware(app, **options)
+    else:
+        app.add_middleware(ShardMiddleware, **options)
+    await workers.serve("a", app)
+
+    async def is_loaded():
+        return await status_of(workers, "/k/unsaved", via="a") == 200
+
+    await until(is_loaded)
+    counts.is_down = True
+    async with workers.http.post(workers.url("/k/unsaved?waits=1", via="a")) as response:
+        assert (response.status, "Retry-After" in response.headers) == (503, False)
+        assert "may still be saved" in await response.text()
+    counts.is_down = False
+    await until(lambda: counts == {"unsaved": 2})
 
 
 @pytest.fixture

@@ -4,9 +4,10 @@ The shards are handles without an executor. Each `SqlStore` stands for another p
 """
 
 import asyncio
-import collections
 import contextlib
+import json
 import math
+import uuid
 
 import pytest
 
@@ -14,7 +15,6 @@ from shard_coordinator import FencedOut, SqlStore
 from shard_coordinator.fencing import Token
 from shard_coordinator.lease import Lease
 from shard_coordinator.shard import HandleState, Shard
-from shard_coordinator.stored import json_values
 from shard_coordinator.stored.table import Table
 from tests.client.fencing.databases import run_on_databases
 
@@ -172,23 +172,77 @@ def test_several_shards_are_admitted_at_once(db):
         db.fence.admit_all(db.connect(autocommit=True).cursor(), tokens)
 
 
-def test_nan_null_and_subclasses_are_kept():
-    assert json_values.encode([None, math.nan]) == b"[null,NaN]"
-    assert json_values.encode([None, collections.Counter("aa")]) == b'[null,{"a":2}]'
-
-
+@on_all_databases
 @pytest.mark.parametrize(
-    ("url", "options", "message"),
+    "edit",
     [
-        ("sqlite://counts.db", {}, "sqlite:///relative.db"),
-        (":memory:", {}, "needs a file"),
-        ("redis://127.0.0.1", {}, "must begin with sqlite"),
-        ("mariadb://127.0.0.1", {}, "must name a database"),
-        ("mysql+pymysql://127.0.0.1/a?tls=1", {}, "unknown option 'tls'"),
-        ("counts.db", {"table": "a; DROP"}, "table must be"),
-        ("counts.db", {"default": {1}}, "not JSON serializable"),
+        "DELETE FROM shard_state",
+        "UPDATE shard_state SET value = '{\"count\":50}', version = version + 1",
+        "UPDATE shard_state SET value = '{\"count\":50}', epoch = 0",  # as if deleted and inserted
     ],
+    ids=["deleted", "version", "epoch"],
 )
-def test_wrong_arguments_are_explained(url, options, message):
-    with pytest.raises((TypeError, ValueError), match=message):
-        SqlStore(url, **options)
+async def test_a_row_that_was_edited_outside_is_not_overwritten(db, url, edit):
+    async with owner(url, 1) as add:
+        await add("k")
+        db.execute(edit)
+        edited = rows(db)
+        results = await asyncio.gather(add("k"), add("other", 0), return_exceptions=True)
+        assert "changed by another writer" in str(results[0])
+        assert rows(db) == edited
+        assert await add("k") == (51 if edited else 1)
+
+
+@on_all_databases
+async def test_delete_reload_and_the_save_of_a_new_default(db, url):
+    store, shard = SqlStore(url, default=lambda: [uuid.uuid4().hex]), shard_at(1)
+    async with store.open(shard), store.use(shard, "k") as stored:
+        await stored.delete()  # without a row
+        first = stored.value
+        await stored.reload()
+        await stored.save()
+        assert [json.loads(row[2]) for row in rows(db)] == [first]
+        db.execute("UPDATE shard_state SET value = '[7]'")
+        await stored.reload()
+        await stored.save()
+        assert (stored.value, rows(db)[0][3]) == ([7], 1)
+        await stored.delete()
+        assert (rows(db), stored.value in ([7], first)) == ([], False)
+        stored.value = None
+    assert [row[2:4] for row in rows(db)] == [("null", 1)]
+
+
+@on_all_databases
+async def test_a_deletion_is_fenced_and_depends_on_the_row(db, url):
+    store, shard = SqlStore(url), shard_at(1)
+    async with store.open(shard), store.use(shard, "a") as a, store.use(shard, "b") as b:
+        await asyncio.gather(a.save(), b.save())
+        db.execute("UPDATE shard_state SET version = 2 WHERE state_key = 'a'")
+        with pytest.raises(FencedOut, match="another writer"):
+            await a.delete()
+        db.execute("UPDATE shard_fence SET epoch = epoch + 1")
+        with pytest.raises(FencedOut, match="is at epoch"):
+            await b.delete()
+    assert len(rows(db)) == 2
+
+
+@on_all_databases
+async def test_a_shard_whose_epoch_rises_goes_on_saving(db, url):
+    store, shard = SqlStore(url, default=0), shard_at(1)
+    async with store.open(shard), store.use(shard, "k") as counter:
+        shard._state.epoch += 5
+        counter.value = 1
+        await counter.save()
+    assert db.execute("SELECT epoch FROM shard_fence") == [(EPOCH + 6,)]
+
+
+async def test_two_stores_share_a_table_but_never_a_row(tmp_path, caplog):
+    carts, profiles = SqlStore(tmp_path / "db"), SqlStore(f"sqlite:///{tmp_path}/./db")
+    apart, shard = SqlStore(tmp_path / "db", table="apart"), shard_at(1)
+    async with carts.open(shard), apart.open(shard), carts.use(shard, "ann"):
+        assert not caplog.text
+        async with profiles.open(shard), profiles.use(shard, "bob"), apart.use(shard, "ann"):
+            for store, key in ((profiles, "ann"), (carts, "bob")):
+                with pytest.raises(ValueError, match="its own `table`"):
+                    await store.use(shard, key).__aenter__()
+    assert "stores_share_a_table" in caplog.text

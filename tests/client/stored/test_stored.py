@@ -402,6 +402,28 @@ async def test_a_move_saves_first_and_the_new_owner_loads_only_what_is_used(stor
             assert service.stored._caches == {}
 
 
+@pytest.mark.parametrize("finish_timeout_s", [None, 300])
+@pytest.mark.parametrize("stalled_s", [0, 3])
+async def test_a_move_waits_for_a_store_that_stalls(store, finish_timeout_s, stalled_s):
+    async with LocalCluster(shard_count=1) as cluster:
+        stored = Stored(store.load, store.save)
+        service = Service(cluster, stored, finish_timeout_s=finish_timeout_s)
+        other = Service(cluster, Stored(store.load, store.save), "b")
+        async with service.executor:
+            await cluster.until(service.executor.running)
+            async with other.executor:
+                await service.add("k")
+                store.delay_s = 90
+                await asyncio.sleep(stalled_s)
+                await cluster.operator().drain_executor("test", "a", reason="test")
+                await asyncio.sleep(80)
+                assert not other.executor.running()
+                assert bool(service.executor.owned("0")) == bool(finish_timeout_s and stalled_s)
+                store.delay_s = 0
+                await cluster.until(other.executor.running)
+                assert await other.add("k") == 2
+
+
 async def test_a_stop_retries_and_names_what_it_could_not_save(store):
     async with serving(store) as service:
         await service.add("k")
@@ -440,6 +462,8 @@ async def test_a_shard_for_one_key_ends_with_that_key(store):
         ({"save": print, "save_many": print}, "either `save` or `save_many`"),
         ({"save": print, "max_keys": 0}, "max_keys must be above 0"),
         ({"save": print, "concurrency": 0}, "concurrency must be at least 1"),
+        ({"save": print, "encode": print}, "both `encode` and `decode`"),
+        ({"save": print, "delete": True}, "`delete` must be a function"),
         ({"save": print, "idle": 5}, "Stored has no option idle"),
     ],
 )

@@ -1,0 +1,276 @@
+"""`SqlStore` on real servers that lock, stall, refuse or become read-only."""
+
+import asyncio
+import contextlib
+import time
+
+import psycopg
+import pytest
+
+from shard_coordinator import OutcomeUnknown, SqlStore, Unavailable
+from shard_coordinator.fencing import Token
+from shard_coordinator.stored import sql
+from shard_coordinator.stored.databases import connect
+from shard_coordinator.stored.stores import watched_cache
+from shard_coordinator.stored.table import Row, Table, Write
+from shard_coordinator.stored.urls import find_database
+from tests.client.fencing.databases import run_on_databases
+from tests.client.fencing.test_sql_store import EPOCH, on_all_databases, owner, rows, shard_at
+from tests.waiting import until
+
+on_servers = run_on_databases("postgresql", "mariadb")
+
+
+class Relay:
+    """Passes connections on to the database. A stalled one stays open, and passes nothing."""
+
+    def __init__(self, db):
+        self.login, self.writers, self.stalled = db.login, [], set()
+        self.stalls_at = None
+        """The connection that next sends these bytes stalls in the middle of them."""
+
+    @contextlib.asynccontextmanager
+    async def serving(self, url):
+        server = await asyncio.start_server(self.relay, "127.0.0.1", 0)
+        try:
+            yield url.replace(f":{self.login['port']}/", f":{server.sockets[0].getsockname()[1]}/")
+        finally:
+            server.close()
+            for writer in self.writers:
+                writer.close()
+            await asyncio.sleep(0.01)
+
+    async def relay(self, reader, writer):
+        self.writers.append(writer)
+        upstream = await asyncio.open_connection(self.login["host"], self.login["port"])
+        self.writers.append(upstream[1])
+        await asyncio.gather(self.pump(reader, upstream[1]), self.pump(upstream[0], writer))
+
+    async def pump(self, reader, writer):
+        with contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                if self.stalls_at and self.stalls_at in data:
+                    writer.write(data[: data.index(self.stalls_at) + 1])
+                    self.stalls_at = None
+                    self.stalled.add(writer)
+                if writer not in self.stalled:
+                    writer.write(data)
+        if writer not in self.stalled:
+            writer.close()
+
+
+@on_servers
+@pytest.mark.parametrize(
+    "lock",
+    [
+        "UPDATE shard_state SET value = value WHERE state_key = 'locked'",
+        "INSERT INTO shard_state VALUES ('n', 'new', 1, 0, '{}')",
+        "SELECT * FROM shard_fence WHERE namespace = 'n' AND shard = '1' FOR UPDATE",
+    ],
+    ids=["row", "insert", "fence"],
+)
+async def test_a_lock_from_outside_delays_only_its_own_key(db, url, lock):
+    async def add(key, shard):
+        async with store.use(shard, key) as counter:
+            counter.value += 1
+            await counter.save()
+
+    store, first, second = SqlStore(url, default=0, timeout_s=120), shard_at(1), shard_at(1, "1")
+    keys = [str(number) for number in range(4)]
+    async with store.open(first), store.open(second):
+        await asyncio.gather(add("locked", second), *(add(key, first) for key in keys))
+        outside = db.connect()
+        outside.cursor().execute(
+            lock.replace("WHERE state_key", "WHERE namespace = 'n' AND state_key")
+        )
+        blocked = asyncio.create_task(add("new" if "new" in lock else "locked", second))
+        for _ in range(5):
+            await asyncio.gather(*(add(key, first) for key in keys))
+        assert not blocked.done()
+        outside.rollback()
+        await blocked
+    assert [row[2] for row in rows(db)][:4] == ["6"] * 4
+
+
+@on_servers
+async def test_a_load_waits_for_its_locked_fence_while_other_shards_load(db, url):
+    async with owner(url, 1, shard="1") as add:
+        await add("k")
+    outside = db.connect()
+    db.fence.admit(outside.cursor(), Token("n", "1", EPOCH + 1))  # a former owner's transaction
+
+    async def read(shard, key):
+        async with store.open(shard), store.use(shard, key) as counter:
+            return counter.value
+
+    store = SqlStore(url, timeout_s=120)
+    blocked = asyncio.create_task(read(shard_at(2, "1"), "k"))
+    assert await read(shard_at(2, "2"), "other") == {}
+    outside.cursor().execute("UPDATE shard_state SET value = '7', version = 2")
+    outside.commit()
+    assert await blocked == 7
+
+
+@on_servers
+async def test_a_write_that_stalls_holds_no_lock_and_is_repeated(db, url, monkeypatch):
+    monkeypatch.setattr(sql, "CONNECT_S", 1)
+    relay = Relay(db)
+    async with relay.serving(url) as relayed:
+        store, shard = SqlStore(relayed, timeout_s=2), shard_at(1)
+        async with store.open(shard):
+            await until(lambda: assign(store, shard, "first"), within_s=60)
+            relay.stalls_at = b"second"
+            await until(lambda: assign(store, shard, "second"), within_s=60)
+            assert relay.stalled
+        async with owner(url, 2) as add:
+            assert await add("other") == 1
+    assert rows(db)[0][2] == '"second"'
+
+
+async def assign(store, shard, value):
+    with contextlib.suppress(Unavailable, TimeoutError):
+        async with store.use(shard, "k") as stored:
+            stored.value = value
+            await stored.save()
+            return True
+    return False
+
+
+@on_all_databases
+def test_a_statement_that_arrives_after_its_deadline_does_nothing(db, url):
+    token, database = Token("n", "0", 1), find_database(url)
+    with contextlib.closing(connect(database, timeout_s=60)) as connection:
+        table = Table(connection, database, "shard_state")
+        table.raise_fences([token])
+        for write in (
+            Write(token, "k", b"1", None, Row(1, 1)),
+            Write(token, "k", b"2", Row(1, 1), Row(2, 1)),
+            Write(token, "k", b"", Row(2, 1), None),
+        ):
+            before = rows(db)
+            assert table.write([write], time.monotonic() - 1)[0] == 0
+            assert rows(db) == before
+            assert table.write([write], time.monotonic() + 60)[1] is None
+    assert rows(db) == []
+
+
+@on_all_databases
+async def test_a_delayed_first_write_does_not_undo_a_deletion(db, url, monkeypatch):
+    def delay_first(table, *arguments):
+        if not delayed:
+            delayed.append(arguments)
+            raise OSError("connection lost")
+        return write(table, *arguments)
+
+    delayed, write, database = [], Table.write, find_database(url)
+    monkeypatch.setattr(Table, "write", delay_first)
+    monkeypatch.setattr(sql, "CONNECT_S", 2)
+    store, shard = SqlStore(url, timeout_s=1), shard_at(1)
+    async with store.open(shard):
+        await until(lambda: assign(store, shard, "private"), within_s=60)
+        async with store.use(shard, "k") as stored:
+            with contextlib.suppress(OutcomeUnknown):  # it waits until the first write expires
+                await stored.delete()
+    with contextlib.closing(connect(database, timeout_s=60)) as connection:
+        write(Table(connection, database, "shard_state"), *delayed[0])
+    assert rows(db) == []
+
+
+@run_on_databases("postgresql")
+async def test_a_deletion_waits_for_a_first_write_that_is_still_committing(db, url, monkeypatch):
+    def commit_slowly(table, writes, deadline):
+        if writes[0].text == b'"private"':
+            if not outside.info.transaction_status:
+                row = f"'n', 'k', 1, {EPOCH + 1}, '\"private\"'"
+                outside.execute(f"INSERT INTO shard_state VALUES ({row})")  # noqa: S608
+            raise OSError("connection lost")
+        calls.append(writes)
+        return write(table, writes, deadline)
+
+    outside, write, calls = db.connect(), Table.write, []
+    monkeypatch.setattr(Table, "write", commit_slowly)
+    monkeypatch.setattr(sql, "CONNECT_S", 1)
+    store, shard = SqlStore(url, timeout_s=2), shard_at(1)
+    async with store.open(shard):
+        async with store.use(shard, "k") as stored:
+            stored.value = "private"
+            for call in (stored.save, stored.delete):
+                with pytest.raises(OutcomeUnknown):
+                    await call()
+        await until(lambda: len(calls) >= 2, within_s=60)
+        outside.commit()
+    assert rows(db) == []
+
+
+@run_on_databases("postgresql")
+async def test_a_read_only_server_serves_no_load_and_fails_the_probe(db, url):
+    def set_read_only(setting):
+        admin.execute(f"ALTER SYSTEM SET default_transaction_read_only = {setting}")
+        admin.execute("SELECT pg_reload_conf()")
+
+    store, shard = SqlStore(url, timeout_s=120), shard_at(1)
+    with psycopg.connect(**db.login, autocommit=True) as admin:
+        async with watched_cache(store) as cache, store.open(shard):
+            await until(lambda: cache.health.health().works, within_s=60)
+            assert await assign(store, shard, 1)
+            set_read_only("on")
+            try:
+                await until(lambda: cache.health.health().works is False, within_s=60)
+                for error in (ConnectionError, Unavailable):  # the second without a call
+                    with pytest.raises(error, match="read-only"):
+                        await store.use(shard, "other").__aenter__()
+            finally:
+                set_read_only("off")
+            await until(lambda: cache.health.health().works, within_s=60)
+            async with store.use(shard, "other") as stored:
+                assert stored.value == {}
+
+
+@run_on_databases("postgresql")
+def test_statements_work_behind_a_pooler_that_changes_the_session(url):
+    database = find_database(url)
+    with contextlib.closing(connect(database, timeout_s=60)) as connection:
+        table = Table(connection, database, "shard_state")
+        connection.execute("DEALLOCATE ALL")
+        table.probe(time.monotonic() + 60)
+        assert connection.select("COUNT(*)", "FROM pg_prepared_statements") == [[b"0"]]
+
+
+@run_on_databases("mariadb")
+async def test_a_value_above_the_packet_limit_is_given_up(db, url):
+    store, shard = SqlStore(url, timeout_s=120), shard_at(1)
+    async with store.open(shard):
+        assert await assign(store, shard, "small")
+        with pytest.raises(ValueError, match="max_allowed_packet"):
+            await assign(store, shard, "x" * (17 << 20))
+        async with store.use(shard, "k") as stored:
+            assert stored.value == "small"
+    assert rows(db)[0][3] == 1
+
+
+@run_on_databases("mariadb")
+def test_a_url_that_asks_for_tls_does_not_connect_without_it(url):
+    with pytest.raises(Exception, match=r"SSL|TLS"):
+        connect(find_database(url.replace("ssl_disabled", "ssl_verify_cert")), timeout_s=60)
+
+
+@run_on_databases("mariadb")
+async def test_workers_with_different_shards_do_not_deadlock(db, url, caplog):
+    async def work(number):
+        store = SqlStore(url, default=0, timeout_s=120)
+        shards = [shard_at(1, str(key)) for key in range(number, 60, 3)]
+
+        async def add(shard, key):
+            async with store.use(shard, f"{shard.key}-{key}") as counter:
+                counter.value += 1
+                await counter.save()
+
+        async with contextlib.AsyncExitStack() as stack:
+            for shard in shards:
+                await stack.enter_async_context(store.open(shard))
+            for key in "aabbcc":
+                await asyncio.gather(*(add(shard, key) for shard in shards))
+
+    await asyncio.gather(*map(work, range(3)))
+    assert [row[2] for row in rows(db)] == ["2"] * 180
+    assert "Deadlock" not in caplog.text
