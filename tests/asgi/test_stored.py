@@ -152,8 +152,8 @@ async def test_a_handler_cannot_change_a_key_of_another_shard(
     workers: WebWorkers, counts, shard_count, caplog
 ):
     await start(workers, "a", counts, shard_count=shard_count)
-    assert await status_of(workers, "/k/ann/gift/bob", via="a") == 500
     assert await workers.post_json("/k/ann/gift/ann:profile", via="a") == 1
+    assert await status_of(workers, "/k/ann/gift/bob", via="a") == 500
     await workers.stop("a")
     assert counts == {"ann:profile": 1}
     assert "key 'bob' belongs to another shard" in caplog.text
