@@ -219,12 +219,13 @@ def test_only_some_of_many_failing_shards_are_examined(monkeypatch):
     assert world.run_for(70).warning.startswith("At least 5 of 12 shard(s) keep failing")
 
 
-def test_an_election_during_an_outage_moves_nothing():
+def test_an_election_during_a_recovery_does_not_blame_the_last_shard():
     world = TaskWorld()
     since = world.now
     world.fails = lambda _executor, key: world.now < since + 100 or key == "0"
-    world.run_for(125).elect_leader()
-    world.run_for(5)
+    world.run_until(lambda w: w.now > since + 100 and w.counts[Health.FAILING] == 1, within_s=160)
+    world.elect_leader()
+    world.run_for(20)
     assert world.health("0") is Health.FAILING
     assert world.warning
     assert world.soft_state.tasks.failures_total <= 1
@@ -240,9 +241,9 @@ def test_a_database_that_fails_a_third_of_the_tasks_moves_nothing():
     assert world.run_for(120).shards_moved_since(since) == []
 
 
-@pytest.mark.parametrize("others", ["old_kit", "starting"])
-def test_executors_that_cannot_show_failures_are_no_evidence(others):
-    world = TaskWorld(executors=2, shards=8)
+@pytest.mark.parametrize(("others", "shards"), [("old_kit", 8), ("starting", 8), ("starting", 2)])
+def test_executors_that_cannot_show_failures_are_no_evidence(others, shards):
+    world = TaskWorld(executors=2, shards=shards)
     if others == "old_kit":
         world.old_kits = {"e2"}
         world.elect_leader()
@@ -294,8 +295,10 @@ def test_a_broken_task_is_tried_elsewhere_also_while_a_host_is_broken():
 
 
 def test_a_healthy_shard_is_not_parked_after_it_failed_only_on_broken_executors():
-    world = TaskWorld(executors=6, shards=18)
+    world = TaskWorld(executors=4, shards=12)
     broken, key = ("e1", "e2", "e3"), world.keys_owned_by("e1")[0]
+    for name in broken:
+        world.executors[name].host = "broken"
     world.fails = lambda executor, _key: executor in broken
     for executor in broken[1:]:
         world.run_until(lambda w: w.owners[key] not in (None, *broken), within_s=120)
@@ -303,6 +306,7 @@ def test_a_healthy_shard_is_not_parked_after_it_failed_only_on_broken_executors(
         world.run_for(1)
     world.run_until(lambda w: w.owners[key] not in (None, *broken), within_s=120)
     assert len(world.namespace.shards[key].strikes) >= 3
+    assert not world.leader_commands(commands.ParkPoison)
 
 
 def test_a_broken_task_is_parked_also_if_each_executor_has_one_shard():
