@@ -40,6 +40,13 @@ _LOOKUP_TIMEOUT_S: Final = 2.0
 _FINISH_AGAIN_S: Final = 60.0  # a pinned shard stays, and may be unpinned later
 _LOG_AGAIN_S: Final = 60.0
 _KEYS_NAMED_MAX: Final = 5
+# The coordinator or the heartbeats report these already, and the lookup is repeated anyway.
+_PASSING_ERRORS: Final = (
+    errors.Unassigned,
+    errors.ShardParked,
+    errors.Unavailable,
+    errors.TimedOut,
+)
 
 
 @dataclass(slots=True)
@@ -203,10 +210,11 @@ class KeyList:
             return
         try:
             await self._router.lookup(key, timeout_s=_LOOKUP_TIMEOUT_S)
-        except (errors.Unassigned, errors.ShardParked, errors.Unavailable, errors.TimedOut):
-            return  # the coordinator or the heartbeats report these, and the next read retries
         except errors.ShardCoordinatorError as error:
-            failures[key] = error
+            if not self._is_complete:
+                _log.warning("always_key_not_running shard=%r error=%s", key, error)
+            if not isinstance(error, _PASSING_ERRORS):
+                failures[key] = error
 
     async def _prevent_timeouts(self) -> None:
         """Mark the listed shards as used, and those whose removal is held."""

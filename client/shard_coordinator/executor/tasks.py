@@ -95,7 +95,10 @@ class TaskRun:
 
     def _delays_cancellation(self) -> bool:
         # Cancelling the wait for a thread would let the shard move while the thread runs.
-        return self._is_in_thread or bool(self._shard.activity.work())
+        if self._is_in_thread:
+            return True
+        # A store that is saving belongs to a task that is ending already, as after an error.
+        return bool(self._shard.activity.saves or self._shard.activity.work())
 
     async def _run(self) -> None:
         shard = self._shard

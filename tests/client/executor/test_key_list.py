@@ -111,6 +111,14 @@ def test_small_removals_are_not_held(removed, kept, is_held):
     assert is_mass_removal(removed, kept, is_list_empty=not kept) == is_held
 
 
+async def test_a_namespace_that_cannot_have_the_keys_is_reported():
+    async with LocalCluster(shard_count=1) as cluster, follower(cluster, ["0", "acme"]):
+        await cluster.advance(10)
+        problem = (await cluster.operator().executor("test", "a")).problem
+        assert "'acme' is not created" in problem
+        assert "needs an open namespace" in problem
+
+
 async def test_a_function_that_hangs_is_called_again():
     calls = []
 

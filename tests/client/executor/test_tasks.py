@@ -288,6 +288,28 @@ async def test_the_clean_up_can_change_stored_state_but_begin_no_job():
     assert saved == {"0": 7}
 
 
+async def test_a_stop_does_not_cut_the_save_of_a_task_that_has_just_failed():
+    saved = {}
+
+    async def save(_shard, key, value):
+        if cluster.now() < recovers_at:
+            raise OSError
+        saved[key] = value
+
+    cursors = Stored(lambda _shard, _key: 0, save)
+
+    async def run(shard):
+        async with cursors.open(shard), cursors.use(shard) as cursor:
+            cursor.value = 7
+            raise OSError
+
+    async with LocalCluster(shard_count=1) as cluster:
+        recovers_at = cluster.now() + 8
+        async with task_executor(cluster, run):
+            await cluster.advance(1)
+    assert saved == {"0": 7}
+
+
 async def test_no_task_outlives_an_executor_that_ran_out_of_time():
     live = set()
 
