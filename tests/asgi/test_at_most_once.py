@@ -19,6 +19,7 @@ from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.errors import Misdirected
+from tests.asgi.sticky_sessions import begin_session_on, start_sticky_worker
 from tests.asgi.workers import WebWorkers
 from tests.waiting import until
 
@@ -206,6 +207,16 @@ async def test_a_stop_waits_for_what_a_client_would_not_repeat(
     assert exchange.is_work is is_work
     exchange.stop_waiting_if_endless()
     assert exchange.is_work is is_work_late_in_an_exit
+
+
+@pytest.mark.long
+async def test_a_sessions_forwarded_request_runs_only_in_its_worker(workers: WebWorkers):
+    await start_sticky_worker(workers, "a")
+    session = await begin_session_on(workers, "a")
+    await start_sticky_worker(workers, "b")
+    await workers.get("/k/x/bytes?count=1", via="b", headers=session.headers)
+    await workers.stop("b")  # waits for its handlers
+    assert workers.events.count("bytes called") == 1
 
 
 @pytest.mark.long

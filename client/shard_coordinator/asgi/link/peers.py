@@ -57,12 +57,13 @@ class PeerClient:
 
     def connect(self, address: str, own_name: str) -> asyncio.Future[Link | str]:
         """Begin to open a link, unless there is one. The result is the link or an error."""
-        if address not in self._links:
+        pending = self._links.get(address)
+        if pending is None:
             pending = self._links[address] = asyncio.get_running_loop().create_future()
             task = asyncio.create_task(self._keep_link(address, own_name, pending))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        return self._links[address]
+        return pending
 
     async def link(self, address: str, own_name: str) -> Link:
         """Return a link that can take a request. Raises `Misdirected`, as nothing was sent yet."""
