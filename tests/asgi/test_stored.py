@@ -215,7 +215,17 @@ async def test_the_manuals_carts(workers: WebWorkers, example, monkeypatch):
     await workers.post_json("/carts/ann/order", via="a")
     saved = query("carts.db", "SELECT state_key, value FROM shard_state")
     assert saved == [("ann", '{"items":["tea"],"is_ordered":true}')]
+    async with workers.http.delete(workers.url("/carts/ann", via="a")) as response:
+        assert (response.status, query("carts.db", "SELECT * FROM shard_state")) == (200, [])
     await workers.stop("a")
+
+
+async def test_the_manuals_polls(example):
+    polls, shard = example("polls.py")["polls"], running_shard().shard
+    for count in (1, 2):
+        async with polls.open(shard), polls.use(shard) as poll:
+            poll.value.votes[7] = poll.value.votes.get(7, 0) + 1
+        assert poll.value.votes == {7: count}
 
 
 async def test_the_manuals_tenants(example):
