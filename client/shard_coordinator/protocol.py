@@ -176,10 +176,10 @@ class HeartbeatAnswer(Struct, frozen=True):
     can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
     accepts_waiting: bool = False  # older nodes reject the heartbeat's fields from `busy` on
     accepts_traffic: bool = False  # older nodes reject `Heartbeat.traffic`
-    accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
     is_cut_off: bool = False  # other executors cannot reach this one, or it cannot reach them
     accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
+    accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
 
 
 class Assignment(Struct, frozen=True):

@@ -56,6 +56,8 @@ def _count_tasks(namespace: NamespaceState, soft: SoftState, now: float) -> list
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     fleet = []
     for name in (soft.tasks.reporters - silent) & namespace.executors.keys():
+        if name not in soft.unstarted:  # it has only been waiting for its predecessor
+            continue
         failing = soft.tasks.failing_count(name)
         started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
         if started > 0:

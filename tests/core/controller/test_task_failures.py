@@ -391,6 +391,14 @@ def test_shards_without_a_recorded_failure_are_not_blamed():
     assert describe_error(soft, ["0"]) == ""
 
 
+def test_a_task_may_fail_while_another_executor_waits_for_its_predecessor():
+    world = TaskWorld()
+    key = world.keys_owned_by("e2")[0]
+    world.fails = lambda _executor, other: other == key
+    world.executors["e1"].restart()
+    assert world.run_for(5).counts == {Health.STARTING: 4, Health.FAILING: 1, Health.RUNNING: 7}
+
+
 def test_errors_are_short_single_lines_and_their_number_is_limited(monkeypatch):
     monkeypatch.setattr(last_errors, "ERRORS_MAX", 2)
     errors = LastErrors()
