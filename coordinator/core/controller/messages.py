@@ -40,6 +40,7 @@ SKIPS: Final[Mapping[str, str]] = {
     "restarting": "executors have just restarted, and are about to be filled again",
     "stale_data": "too many shards have no recent load report",
     "listening": "fine tuning waits for a longer sample of the loads",
+    "store_failing": "workers cannot use their store",
     "starts_failing": "shards fail to start, and no start has succeeded since",
 }
 

@@ -345,7 +345,7 @@ def _passes(
 ) -> Iterator[NamespaceHold]:
     reason = why_idle(namespace, soft, now, at_ms)
     plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
-    if reason == STARTS_FAILING:
+    if reason in (STARTS_FAILING, "store_failing"):  # these have holds of their own
         return
     if reason:
         last = next(reversed(soft.balancer.decisions.history), None)

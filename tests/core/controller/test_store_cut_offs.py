@@ -11,7 +11,7 @@ from coordinator.core.model.types import TargetKind
 from tests.core import command_builders as cmd
 from tests.core.controller.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller.test_cut_offs import A, B, C, block, cut_off, ever_cordoned, web_world
-from tests.core.controller_world import NO_BALANCING, World
+from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
 
 
 def set_working(world: World, names) -> None:
@@ -76,6 +76,25 @@ def test_nothing_moves_in_an_outage_whose_start_and_end_the_workers_notice_apart
     set_working(world.run_for(seconds=10), A)
     assert not ever_cordoned(world.run_for(seconds=30))
     assert not world.started_handoffs()
+
+
+def test_balancing_waits_for_the_end_of_an_outage():
+    world = stored_world(names=A, policy=fast_balancing_policy())
+    set_failing(world, A)
+    since = world.run_for(seconds=3).now
+    world.add_executor("b0").unreachable_since = {}
+    set_failing(world, ["b0"], has_worked=False)
+    assert not world.run_for(seconds=60).started_handoffs(since)
+    set_working(world, world.executors)
+    world.run_until(lambda w: bool(w.keys_owned_by("b0")), within_s=60)
+
+
+def test_balancing_continues_beside_a_worker_that_is_cut_off():
+    world = stored_world(names=A, policy=fast_balancing_policy())
+    set_failing(world, ["a1"])
+    assert cut_off(world.run_for(seconds=22)) == ["a1"]
+    world.add_executor("b0")
+    world.run_until(lambda w: bool(w.keys_owned_by("b0")), within_s=60)
 
 
 def test_an_idle_worker_is_no_proof_that_the_store_works():

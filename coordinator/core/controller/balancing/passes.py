@@ -106,7 +106,7 @@ def _finish_pass(
 ) -> list[Command]:
     """Record a completed pass, and return the handoffs that are still valid."""
     skipped = result.skipped or why_held_up(namespace, soft, now, at_ms)
-    if skipped in (STARTS_FAILING, "mixed_versions", "paused", "off"):
+    if skipped in (STARTS_FAILING, "store_failing", "mixed_versions", "paused", "off"):
         soft.balancer.urgency.changed_at = now  # catch up when the hold ends
     if skipped not in ("mass_failure", "suspect_executor"):  # these would distort the baseline
         start_baseline(namespace, soft, now)
@@ -204,6 +204,8 @@ def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: i
         return "mass_failure"
     if soft.leases.silent(info.policy.lease_ttl_s, now):
         return "suspect_executor"
+    if soft.traffic.has_failing_store(besides=soft.cut_offs):
+        return "store_failing"  # a move would drop keys from memory that cannot be loaded again
     return STARTS_FAILING if soft.failures.unexplained() else ""
 
 
