@@ -81,7 +81,7 @@ class HoldView(Struct, frozen=True, kw_only=True):
     """`failover`, `starts_failing`, `skipped`, `blocked`, `parked`, `backed_off`, `saturated`,
     `capacity`, `no_room`, `misplaced`, `import`, `join_refused`, `unreachable`, `unsaved`,
     `store_failing`, `requests_failing`, `unassigned`, `stray`, `stop_failed`, `handoff_stuck`,
-    `failing`, `slow_start`, `executors_lost` or `restart`."""
+    `failing`, `slow_start`, `executor_warning`, `executors_lost` or `restart`."""
     reason: str  #: Machine-readable cause.
     message: str  #: Explanation of the hold.
     remedy: str  #: The setting or command that ends it.
@@ -126,7 +126,7 @@ class BalanceResponse(Struct, frozen=True, kw_only=True):
     skipped: str | None
     """Why balancing is suspended, if it is: `recovering`, `off`, `paused`, `no_executors`,
     `mass_failure`, `suspect_executor` (no heartbeat for half a lease), `mixed_versions` (a deploy),
-    `restarting`, `stale_data`, `listening` or `starts_failing`."""
+    `restarting`, `stale_data`, `listening`, `starts_failing` or `store_failing`."""
     skipped_why: str | None  #: Explanation of `skipped`.
     saturated: list[str]  #: Executors at capacity, or with event loop lag or a lasting backlog.
     last_pass: PassView | None  #: This leader's latest balancing pass.
