@@ -129,10 +129,11 @@ class Activity:
         if (scope := self.own_scope()) is not None:
             scope.note_stop_seen()
 
-    def hold_blocks_of(self, task: asyncio.Task[None]) -> None:
+    def hold_blocks_of_current_task(self) -> None:
         """Mark the open blocks of a generator that has reached its `yield` as `ends_with_stop`."""
+        task = asyncio.current_task()
         for use in self.requests():
-            if isinstance(use, Block) and use.worker == weakref.ref(task):
+            if isinstance(use, Block) and task and use.worker == weakref.ref(task):
                 use.is_held = True
 
     def awaited_requests(self) -> dict[object, float]:

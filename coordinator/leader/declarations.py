@@ -41,6 +41,8 @@ class Declarations:
         return group[1]
 
     async def _run(self, namespace: str, keys: list[str]) -> _Refusals:
+        if not keys:  # an eager task factory has begun this task inside `_join`
+            await asyncio.sleep(0)
         self._open.pop(namespace, None)
         try:
             return await self._commit(namespace, keys)

@@ -192,7 +192,7 @@ class _GeneratorRun:
             await paced(anext(self._generator))
         except StopAsyncIteration:
             return
-        self._shard.activity.hold_blocks_of(self.task)
+        self._shard.activity.hold_blocks_of_current_task()
         self._workers = _held_tasks(self._generator)
         for worker in self._workers:
             worker.add_done_callback(self._worker_ended)

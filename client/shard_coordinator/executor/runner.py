@@ -106,6 +106,7 @@ class ShardRunner:
         self._waiting: set[str] = set()
         self._review_at = -math.inf
         self._is_exiting = False
+        self._is_spawning = False
         self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
@@ -460,9 +461,16 @@ class ShardRunner:
         self._spawn(self._stop(shard))
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        self._is_spawning = True
         task = asyncio.create_task(work)
+        self._is_spawning = False
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
+
+    async def _leave_spawn(self) -> None:
+        """Let `feed` finish first, if an eager task factory has begun this task inside it."""
+        if self._is_spawning:
+            await asyncio.sleep(0)
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -486,6 +494,7 @@ class ShardRunner:
             loop.call_soon_threadsafe(self.retirement_due.set)
 
     async def _begin(self, shard: HandleState, callback: ShardCallback) -> None:
+        await self._leave_spawn()
         is_promoted = shard.key in self.starts.keys
         async with self._start_queue.turn(shard.key, is_promoted=is_promoted) as free_slot:
             await self._pacer.enter()
@@ -528,6 +537,7 @@ class ShardRunner:
             return await catch_callback(callback, handle)
 
     async def _stop(self, shard: HandleState) -> None:
+        await self._leave_spawn()
         handle = self._handle(shard)
         if self.state is not LeaseState.LOST:  # otherwise no renewal can keep the shard
             await self._pacer.enter()

@@ -26,8 +26,8 @@ def callbacks_for(function):
     return callbacks
 
 
-def new_executor(cluster, **options):
-    return Executor(cluster.endpoints, namespace="test", name="a", **options)
+def new_executor(cluster, name="a", **options):
+    return Executor(cluster.endpoints, namespace="test", name=name, **options)
 
 
 async def test_a_generator_starts_before_its_yield_and_stops_after_it():
@@ -238,6 +238,26 @@ async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(ca
     # The other stops moved to another thread, with a warning. Only the hung shard is unsaved.
     assert "stop_changes_thread" in caplog.text
     assert "shards_not_saved executor=a keys=['0']" in caplog.text
+
+
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+async def test_shards_start_and_stop_under_the_eager_task_factory():
+    async def run(_shard):
+        yield
+
+    async def noop(_shard):
+        pass
+
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(asyncio.eager_task_factory)
+    try:
+        async with LocalCluster(shard_count=2) as cluster, generator_executor(cluster, run) as a:
+            await cluster.until(lambda: len(a.running()) == 2)
+            async with new_executor(cluster, "b", on_start=noop, on_stop=noop) as b:
+                await a.leave()
+                await cluster.until(lambda: len(b.running()) == 2)
+    finally:
+        loop.set_task_factory(None)
 
 
 async def in_a_task_group(work, _shard):

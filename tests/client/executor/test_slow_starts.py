@@ -18,7 +18,7 @@ class Starts:
 
     async def start(self, shard):
         try:
-            await asyncio.sleep(1000 if shard.key.startswith("hung") else 0)
+            await asyncio.sleep(100 if shard.key.startswith("hung") else 0)
         except asyncio.CancelledError:
             await asyncio.sleep(2)
             self.log.append(f"cancelled {shard.key}")
@@ -50,7 +50,7 @@ async def test_slow_starts_free_their_slots_and_still_complete(kind):
         await cluster.declare("good")
         assert not a.running()
         await cluster.until(lambda: "good" in a.running(), within_s=11)
-        await cluster.advance(1000)
+        await cluster.advance(100)
         assert len(a.running()) == 17
 
 

@@ -98,6 +98,7 @@ def test_an_exit_closes_the_shard_at_half_of_the_time_for_work():
     waits.review(shard, 10.0, has_turn=True)
     assert shard.activity.is_stopping
     assert not job.calls
+    assert waits.review(shard, 20.0, has_turn=True) is Step.STOP  # the rest is for the saves
 
 
 @pytest.mark.parametrize(("left_s", "is_interrupted"), [(0.6, False), (0.4, True)])
