@@ -7,7 +7,10 @@ import asyncio
 import contextlib
 import json
 import math
+import sqlite3
+import time
 import uuid
+from types import NoneType
 
 import pytest
 
@@ -15,8 +18,11 @@ from shard_coordinator import FencedOut, SqlStore
 from shard_coordinator.fencing import Token
 from shard_coordinator.lease import Lease
 from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.stored import sql
+from shard_coordinator.stored.entries import DELETION, Entry
 from shard_coordinator.stored.table import Table
 from tests.client.fencing.databases import run_on_databases
+from tests.waiting import until
 
 on_all_databases = run_on_databases("sqlite", "postgresql", "mariadb")
 EPOCH = 2**52
@@ -246,3 +252,92 @@ async def test_two_stores_share_a_table_but_never_a_row(tmp_path, caplog):
                 with pytest.raises(ValueError, match="its own `table`"):
                     await store.use(shard, key).__aenter__()
     assert "stores_share_a_table" in caplog.text
+
+
+@on_all_databases
+async def test_one_batch_can_have_a_deletion_and_a_key_that_two_shards_hold(db, url):
+    store, first, second = (
+        SqlStore(url, default=0, timeout_s=TIMEOUT_S),
+        shard_at(1),
+        shard_at(2, "1"),
+    )
+    async with contextlib.AsyncExitStack() as stack:
+        for shard in (first, second):
+            await stack.enter_async_context(store.open(shard))
+        names = ((first, "k"), (second, "k"), (first, "gone"))
+        uses = [await stack.enter_async_context(store.use(*name)) for name in names]
+        await uses[2].save()
+        entries = [use._use.entry for use in uses]
+        backend = store._open_cache(first).backend
+        errors = await backend.write(list(zip(entries, (b"1", b"2", DELETION), strict=True)))
+        assert [type(errors.get(entry)) for entry in entries] == [NoneType, FencedOut, NoneType]
+    assert [row[1:3] for row in rows(db)] == [("k", "1")]
+
+
+async def test_a_reload_notices_a_new_version_of_the_same_value(tmp_path):
+    store, shard = SqlStore(tmp_path / "db", default=0, timeout_s=TIMEOUT_S), shard_at(1)
+    async with store.open(shard), store.use(shard, "k") as counter:
+        await counter.save()
+        with contextlib.closing(sqlite3.connect(tmp_path / "db")) as database, database:
+            database.execute("UPDATE shard_state SET version = version + 1, epoch = 0")
+        await counter.reload()
+        counter.value += 1
+        await counter.save()
+        with pytest.raises(ValueError, match="1 to 256 bytes"):
+            await store.use(shard, "x" * 257).__aenter__()
+
+
+async def test_an_epoch_that_rises_during_a_load_fences_nothing_out(tmp_path, monkeypatch):
+    def rise_and_read(table, reads):
+        if reads[0].key == "k" and shard.epoch == EPOCH + 1:
+            shard._state.epoch += 1
+            table.raise_fences([Token.of(shard)])
+        return read(table, reads)
+
+    read, store, shard = Table.read, SqlStore(tmp_path / "db", timeout_s=TIMEOUT_S), shard_at(1)
+    monkeypatch.setattr(Table, "read", rise_and_read)
+    async with store.open(shard), store.use(shard, "k") as stored:
+        assert (stored.value, shard.epoch) == ({}, EPOCH + 2)
+
+
+@on_all_databases
+async def test_a_newer_value_follows_a_write_whose_response_was_lost(db, url, monkeypatch):
+    def write_and_fail(table, writes, deadline):
+        results = write(table, writes, deadline)
+        if writes[0].text == b"1":
+            attempts.append(writes)
+            raise OSError("connection lost")
+        return results
+
+    write, attempts = Table.write, []
+    monkeypatch.setattr(Table, "write", write_and_fail)
+    store, shard = SqlStore(url, default=0, timeout_s=TIMEOUT_S), shard_at(1)
+    async with store.open(shard), store.use(shard, "k") as counter:
+        counter.value = 1
+        await until(lambda: attempts, within_s=60)
+        counter.value = 2
+        await counter.save()
+    assert [row[2:4] for row in rows(db)] == [("2", 2)]
+
+
+async def test_a_load_waits_until_a_delayed_write_has_expired(tmp_path, monkeypatch):
+    def delay(_table, *arguments):
+        delayed.append(arguments)
+        raise OSError("connection lost")
+
+    delayed, store, shard = [], SqlStore(tmp_path / "db", default=0, timeout_s=2), shard_at(1)
+    monkeypatch.setattr(Table, "write", delay)
+    monkeypatch.setattr(sql, "CONNECT_S", 1)
+    monkeypatch.setattr(sql, "LOCK_WAIT_S", 0)
+    async with store.open(shard):
+        backend = store._open_cache(shard).backend
+        entry = Entry(store._open_cache(shard).shards[shard], "k")
+        entry.finish_load(await until(lambda: load_or_none(backend, entry), within_s=60))
+        assert await backend.write([(entry, b"1")])
+        await until(lambda: load_or_none(backend, entry), within_s=60)
+        assert time.monotonic() >= delayed[-1][1]
+
+
+async def load_or_none(backend, entry):
+    with contextlib.suppress(TimeoutError):  # the deadline is short for a busy machine
+        return await backend.load(entry)

@@ -9,6 +9,7 @@ import weakref
 import pytest
 
 from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, Stored, Unavailable, shard_for
+from shard_coordinator.fencing import Token
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.stores import watched_cache
 from tests.client.handles import running_shard
@@ -173,6 +174,109 @@ async def test_a_shard_that_is_opened_again_does_not_load_before_its_last_write(
             assert await keys.add() == 2
             with pytest.raises(RuntimeError, match="already open"):
                 await keys.stored.open(keys.shard).__aenter__()
+
+
+async def test_a_change_or_a_save_during_a_slow_write_follows_it_at_once(store):
+    async with opened(store, save_within_s=5, timeout_s=60) as keys:
+        store.delay_s = 10
+        writing = asyncio.create_task(keys.add(waits=True))
+        await asyncio.sleep(11)
+        await keys.add()
+        store.delay_s = 2
+        await writing
+        await asyncio.sleep(2.1)
+        assert store.values == {"k": {"count": 2}}
+        writing = asyncio.create_task(keys.add(waits=True))
+        await asyncio.sleep(1.9)
+        async with asyncio.timeout(2.15):
+            await keys.add(waits=True)
+        await writing
+
+
+async def test_a_move_stops_waiting_once_a_late_key_is_saved_or_lost(store):
+    async with opened(store) as keys:
+        for is_fenced_out in (False, True):
+            await keys.add()
+            store.is_down = True
+            await asyncio.sleep(2)
+            assert keys.shard.activity.work()
+            store.is_down = False
+            if is_fenced_out:
+                store.fence.admit(Token("jobs", "a", 6))
+            await asyncio.sleep(1)
+            assert not keys.shard.activity.work()
+        loads = len(store.loads)
+        with pytest.raises(FencedOut, match="has a newer owner"):
+            await keys.add("other")
+        assert len(store.loads) == loads
+
+
+async def test_a_threads_save_waits_for_the_other_short_uses(store):
+    async def transfer():
+        async with keys.use() as counter:
+            counter.value["count"] += 1
+            await asyncio.sleep(0.05)  # stands for a thread between two statements
+            counter.value["copy"] = 1
+
+    async with opened(store) as keys, keys.use() as counter:
+        counter._use.entry.uses.has_threads = True  # as `save_blocking` does
+        other = asyncio.create_task(transfer())
+        await asyncio.sleep(0.01)
+        async with asyncio.timeout(0.09):
+            await counter.save()
+        assert store.values == {"k": {"count": 1, "copy": 1}}
+        await other
+
+
+@pytest.mark.parametrize(("failing_s", "is_kept"), [(8, True), (12, False)])
+async def test_a_value_that_a_thread_changes_during_snapshots_is_kept(store, failing_s, is_kept):
+    def encode(value):
+        if is_changing:
+            raise RuntimeError("dictionary changed size during iteration")
+        return value
+
+    is_changing = False
+    async with opened(store, encode=encode, decode=dict, idle_s=1, max_keys=1) as keys:
+        for _ in range(2):  # an earlier failure does not count
+            await keys.add()
+            is_changing = True
+            await asyncio.sleep(failing_s)
+            assert (keys.stored.memory()[1] > 0) == is_kept
+            is_changing = False
+            await asyncio.sleep(0.9)
+    assert (store.values, len(keys.reports) > 0) == (
+        {"k": {"count": 2}} if is_kept else {},
+        not is_kept,
+    )
+
+
+async def test_an_unsavable_value_does_not_take_an_earlier_change_with_it(store):
+    async with opened(store) as keys:
+        await keys.add()
+        store.is_down = True
+        await asyncio.sleep(2)
+        async with keys.use() as counter:
+            counter.value["lock"] = threading.Lock()
+        await asyncio.sleep(3)
+        store.is_down = False
+        await asyncio.sleep(2)
+        assert await keys.add() == 2
+
+
+async def test_a_reload_does_not_take_a_write_in_progress_for_an_edit(store):
+    async def save(_shard, key, value):
+        store.values[key] = value
+        await asyncio.sleep(2)
+
+    store.save = save
+    async with opened(store) as keys:
+        writing = asyncio.create_task(keys.add(waits=True))
+        await asyncio.sleep(1)
+        await keys.add()
+        async with keys.use() as counter:
+            await counter.reload()
+        await writing
+    assert (store.values, keys.reports) == ({"k": {"count": 2}}, [])
 
 
 # Jobs
