@@ -105,16 +105,17 @@ CASES = {
         ],
         seeds=range(1, 10),
     ),
-    # e1 reaches only n1, which is replaced as leader while it is cut off and paused.
+    # e1 reaches only n1, which is replaced as leader while it is cut off. Its slow clock keeps it
+    # from noticing that in time.
     "quorum-confirmed": RuleCase(
         [
             lines.make_leader("n1", at_s=8.0),
-            lines.partition("e1", "n2", at_s=9.0, for_s=7.0),
-            lines.partition("e1", "n3", at_s=9.0, for_s=7.0),
+            lines.partition("e1", "n2", at_s=8.0, for_s=7.0),
+            lines.partition("e1", "n3", at_s=8.0, for_s=7.0),
             lines.isolate_node("n1", at_s=9.1, for_s=7.0),
-            lines.pause_node("n1", at_s=9.2, for_s=4.0),
         ],
-        seeds=(2, 6, *range(20, 40)),
+        seeds=range(1, 6),
+        clock_rates={"n1": 0.3},
     ),
     # A shard whose stop hangs is reassigned only after its own lease has run out, and heartbeat
     # responses must say that this lease is no longer renewed.
