@@ -200,3 +200,28 @@ async def test_ten_times_the_usual_number_of_keys_start_within_seconds():
     table = Table(range(2000))
     async with LocalCluster() as cluster, follower(cluster, table), follower(cluster, table, "b"):
         await cluster.until(lambda: len(cluster.owners()) == 2000, within_s=10)
+
+
+async def test_lookups_use_the_routers_token_and_heartbeats_the_executors(tmp_path):
+    tokens = {}
+
+    class Recording:
+        async def request(self, method, url, *, headers, **options):
+            last_segment = url.partition("?")[0].rpartition("/")[2]
+            tokens[last_segment] = headers.get("Authorization")
+            return await inner.request(method, url, headers=headers, **options)
+
+        async def close(self):
+            await inner.close()
+
+    file = tmp_path / "token"
+    file.write_text("of-the-router")
+    async with LocalCluster() as cluster:
+        inner = cluster.transport()
+        options = {"token": "of-the-executor", "router_token_file": file, "transport": Recording()}
+        executor = Executor(cluster.endpoints, namespace="test", name="a", keys=["k"], **options)
+        executor.task(forever)
+        async with executor:
+            await cluster.until(executor.running)
+    assert tokens["owner"] == tokens["routing"] == "Bearer of-the-router"
+    assert tokens["heartbeat"] == "Bearer of-the-executor"
