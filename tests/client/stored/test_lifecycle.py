@@ -1,10 +1,14 @@
 """A stored key from its load to its deletion, on virtual time and without an executor."""
 
+import ast
 import asyncio
 import contextlib
 import gc
+import inspect
+import re
 import threading
 import weakref
+from pathlib import Path
 
 import pytest
 
@@ -518,3 +522,13 @@ async def test_an_entry_refuses_what_would_break_an_invariant(steps, illegal):
         (calls.get(step) or getattr(entry, step))()
     with pytest.raises(RuntimeError, match="key 'k' cannot"):
         (calls.get(illegal) or getattr(entry, illegal))()
+
+
+async def test_only_an_entry_changes_its_own_fields():
+    for file in Path(inspect.getfile(Entry)).parent.glob("*.py"):
+        assigned = {
+            ast.unparse(node)
+            for node in ast.walk(ast.parse(file.read_text()))
+            if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        }
+        assert not {name for name in assigned if re.fullmatch(r"(.*[._])?entry\.\w+", name)}, file
