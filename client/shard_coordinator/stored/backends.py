@@ -56,6 +56,7 @@ class Abilities:
     is_fenced: bool  # the store rejects a former owner, which makes writes after the lease safe
     deletes: bool
     has_default: bool  # a load of a missing key succeeds, and changes nothing
+    has_versions: bool  # it rejects a write if someone else has changed the key
 
 
 class Backend(Protocol):

@@ -5,6 +5,7 @@ import functools
 import inspect
 import logging
 import pickle
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -12,12 +13,12 @@ from typing import Any, Final
 import msgspec
 
 from shard_coordinator.stored import json_values
+from shard_coordinator.stored.differences import differences
 
 _log: Final = logging.getLogger("client.stored")
 
 _WARNINGS_MAX: Final = 20
 _BYTES_TAG: Final = "$base64"
-_MASKED_SECRET: Final = b'"**********"'  # what Pydantic writes for a `SecretStr`
 
 Converter = Callable[[Any], Any]
 
@@ -28,8 +29,8 @@ class Codec:
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
-    is_checked: bool = False
-    """Whether a snapshot must be decoded before it is written, to prove that it can be loaded."""
+    check: Callable[[Any, bytes], object] | None = None
+    """Gets a value and its snapshot before that is written. Raises if it could not be loaded."""
 
 
 def pickles(encode: Converter | None = None, decode: Converter | None = None) -> Codec:
@@ -77,41 +78,54 @@ def _typed_with_default(kind: Any, default: Any) -> tuple[Codec, Callable[[], An
     return codec, lambda: codec.decode(codec.encode(default()) if is_made else snapshot)
 
 
-def _plain_json() -> Codec:
-    """JSON of any value that has a JSON form. It warns of parts that come back as another type."""
+def _warner(event: str, hint: str) -> json_values.OnConversion:
+    """Return a function that logs one warning for each field."""
     warned: set[tuple[object, ...]] = set()
 
     def warn(path: json_values.Path, what: str) -> None:
         field = (what, *(step if isinstance(step, str) else None for step in path))
         if field not in warned and len(warned) < _WARNINGS_MAX:
             warned.add(field)
-            _log.warning(
-                "value_saved_in_json_form field=%s found=%r hint=%r",
-                json_values.path_text(path),
-                what,
-                "it will be loaded as plain JSON; pass `type=` to SqlStore to keep its type",
-            )
+            text = json_values.path_text(path)
+            _log.warning("%s field=%s found=%r hint=%r", event, text, what, hint)
 
+    return warn
+
+
+def _plain_json() -> Codec:
+    """JSON of any value that has a JSON form. It warns of parts that come back as another type."""
+    hint = "it will be loaded as plain JSON; pass `type=` to SqlStore to keep its type"
+    warn = _warner("value_saved_in_json_form", hint)
     return Codec(lambda value: json_values.encode(value, warn), json_values.decode)
 
 
 def _typed_json(kind: Any) -> Codec:
-    """JSON that is loaded as an instance of `kind`."""
+    """JSON that is loaded as an instance of `kind`. It warns of parts that do not come back."""
     try:
         msgspec.inspect.type_info(kind)
     except (TypeError, NameError) as error:
         raise TypeError(f"`type` cannot be loaded from JSON: {error}") from error
+    hint = "it will be missing or different after a load; declare its exact type, without `exclude`"
+    warn, decode = _warner("value_not_fully_saved", hint), _decoder(kind)
 
-    def encode(value: Any) -> bytes:
-        text = json_values.encode(json_values.to_builtins(value))
-        if _MASKED_SECRET in text and decode(text) != value:
-            raise TypeError("Pydantic hides the text of a secret field; give it a field_serializer")
-        return text
+    def check(value: Any, text: bytes) -> None:
+        for path, part in differences(value, decode(text), []):
+            if hasattr(part, "get_secret_value"):
+                field = json_values.path_text(path)
+                raise TypeError(f"{field}: Pydantic hides a secret's text; add a field_serializer")
+            warn(path, f"a {type(part).__name__}")
 
-    def decode(text: bytes) -> Any:
-        return msgspec.convert(json_values.decode(text), kind, str_keys=True, dec_hook=_load_other)
+    return Codec(lambda value: json_values.encode(json_values.to_builtins(value)), decode, check)
 
-    return Codec(encode, decode, is_checked=True)
+
+def _decoder(kind: Any) -> Callable[[bytes], Any]:
+    pydantic: Any = sys.modules.get("pydantic")
+    if pydantic is not None and pydantic.dataclasses.is_pydantic_dataclass(kind):
+        validate: Callable[[bytes], Any] = pydantic.TypeAdapter(kind).validate_json
+        return functools.partial(validate, by_name=True) if _accepts_names(validate) else validate
+    return lambda text: msgspec.convert(
+        json_values.decode(text), kind, str_keys=True, dec_hook=_load_other
+    )
 
 
 def _converted_json(encode: Converter | None, decode: Converter | None) -> Codec:
@@ -130,7 +144,7 @@ def _converted_json(encode: Converter | None, decode: Converter | None) -> Codec
             data = base64.b64decode(data[_BYTES_TAG])
         return load(data)
 
-    return Codec(to_text, from_text, is_checked=True)
+    return Codec(to_text, from_text, lambda _value, text: from_text(text))
 
 
 def _load_other(kind: Any, data: Any) -> Any:

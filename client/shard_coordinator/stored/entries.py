@@ -21,7 +21,6 @@ These always hold:
 import asyncio
 import enum
 import math
-import re
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -30,8 +29,6 @@ from typing import Any, Final, NamedTuple
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.uses import Uses
-
-_SEPARATOR: Final = re.compile("[/:]")
 
 DELETION: Final = b""
 """The snapshot that removes the key from the store. No value has an empty snapshot."""
@@ -213,18 +210,3 @@ class OpenShard:
     is_closing: bool = False
     reported_at: float = -math.inf
     end_timer: asyncio.TimerHandle | None = None
-
-    def owns(self, key: str) -> bool:
-        """Whether this shard may change the key.
-
-        Besides its own keys, it owns those made from one that it holds, such as `ann/profile`.
-        """
-        if self.shard_of is None or self._holds(key) or self.shard_of(key) == self.shard.key:
-            return True
-        return any(
-            self._holds(key[: separator.start()]) or self._holds(key[separator.end() :])
-            for separator in _SEPARATOR.finditer(key)
-        )
-
-    def _holds(self, key: str) -> bool:
-        return key == self.shard.key or key in self.entries or key in self.dropped

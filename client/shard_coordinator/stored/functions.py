@@ -52,6 +52,7 @@ class Functions:
             is_fenced=is_fenced,
             deletes=delete is not None,
             has_default=False,
+            has_versions=False,
         )
         self.codec: Final = codec
         self._load: Final = load

@@ -7,7 +7,7 @@ from typing import Any, Final
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.shard import Shard, on_job
 from shard_coordinator.stored.codecs import Codec
-from shard_coordinator.stored.entries import Entry, Phase
+from shard_coordinator.stored.entries import DELETION, Entry, Phase
 
 
 class KeyShard(Shard):
@@ -38,6 +38,11 @@ class KeyShard(Shard):
         """See `Shard.report_failure`."""
         self.shard.report_failure(error, cause=cause)
 
+    @property
+    def request_key(self) -> str:
+        """The key of the request that got this handle."""
+        return self._entry.key
+
     def keep_key(self, shard: Shard, block: object) -> None:
         """Keep the key in memory, and watch it for changes, while this `in_use` block is open."""
         if shard is self.shard:
@@ -55,8 +60,9 @@ class KeyShard(Shard):
                 on_job.reset(token)
             before = self._snapshot() if entry.phase is Phase.ENDED else None
             yield
-            is_lost = entry.phase is Phase.ENDED and not entry.is_deleted
-            if is_lost and self._snapshot() != (before or entry.saved):
+            # A deletion during the block includes the block's changes.
+            saved = before or entry.saved
+            if entry.phase is Phase.ENDED and saved != DELETION and self._snapshot() != saved:
                 text = f"this job's change to key {entry.key!r} is not saved: {entry.error}"
                 raise Misdirected(text) from entry.error
 

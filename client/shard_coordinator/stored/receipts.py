@@ -15,6 +15,11 @@ class Receipt:
     seen: Row | None
     epoch: int  # the shard's at the load; it goes into each new version of the row
     is_in_doubt: bool = False  # a write since `seen` may have taken effect
+    text_hash: int = 0  # of the value in `seen`, to notice an edit that kept the version
+
+    def confirm(self, row: Row | None, text: bytes | None) -> None:
+        """Record the row's present state."""
+        self.seen, self.is_in_doubt, self.text_hash = row, False, hash(text)
 
     @property
     def next_row(self) -> Row:

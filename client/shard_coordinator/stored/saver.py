@@ -82,7 +82,7 @@ class Saver:
         """Whether a write could change what a load of the key would read now."""
         name = entry.owner.shard.key, entry.key
         is_abandoned = any((e.owner.shard.key, e.key) == name for e in self._abandoned)
-        return is_abandoned or entry.pending is not None
+        return is_abandoned or (entry.pending is not None and entry.phase is not Phase.ENDED)
 
     def forget(self, entry: Entry) -> None:
         """Stop saving an entry that was dropped or has ended, and tell those who wait."""
@@ -191,8 +191,8 @@ class Saver:
             return DELETION
         codec = self._backend.codec
         snapshot = codec.encode(entry.value)
-        if codec.is_checked and snapshot not in (entry.saved, entry.pending):
-            codec.decode(snapshot)
+        if codec.check is not None and snapshot not in (entry.saved, entry.pending):
+            codec.check(entry.value, snapshot)
         return snapshot
 
     def _reject_value(self, entry: Entry, cause: Exception) -> None:

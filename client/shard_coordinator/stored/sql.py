@@ -49,6 +49,7 @@ class SqlBackend:
             is_fenced=True,
             deletes=True,
             has_default=True,
+            has_versions=True,
         )
         self.codec: Final = codec
         self._default: Final = default
@@ -99,7 +100,8 @@ class SqlBackend:
             raise fenced_out(read.token, found.fence)
         value = self._default() if found.text is None else self._decode(entry.key, found.text)
         snapshot = self.codec.encode(value)
-        return Loaded(value, snapshot, snapshot == found.text, Receipt(found.row, found.fence))
+        receipt = Receipt(found.row, found.fence, text_hash=hash(found.text))
+        return Loaded(value, snapshot, snapshot == found.text, receipt)
 
     def _decode(self, key: str, text: bytes) -> Any:
         try:
@@ -109,11 +111,8 @@ class SqlBackend:
 
     def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
         """Whether the row is as it was last seen. An edit need not have changed its version."""
-        if loaded.receipt.seen != entry.receipt.seen:
-            return False
-        if loaded.receipt.seen is None or loaded.snapshot == entry.saved:
-            return True
-        return self.codec.encode(self.codec.decode(entry.saved or b"")) == loaded.snapshot
+        new, old = loaded.receipt, entry.receipt
+        return bool(new.seen == old.seen and new.text_hash == old.text_hash)
 
     async def _read(self, reads: list[Read]) -> list[Found]:
         return await self._run(lambda table, _: table.read(reads))
@@ -165,11 +164,11 @@ class SqlBackend:
             found = None if rows is None else rows[place]
             match judge(write, found, receipt, any_written=count > 0):
                 case Verdict.WRITTEN:
-                    receipt.seen, receipt.is_in_doubt = write.new, False
+                    receipt.confirm(write.new, write.text)
                     if write.text == group[entry]:
                         outcomes[entry] = None
                 case Verdict.EARLIER_WRITE:
-                    receipt.seen, receipt.is_in_doubt = receipt.next_row, False
+                    receipt.confirm(receipt.next_row, found.text if found else None)
                 case Verdict.FENCE_TOO_LOW:
                     low_fences.append(write.token)
                 case Verdict.FENCED_OUT:

@@ -7,6 +7,7 @@ import contextlib
 import functools
 import logging
 import os
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack
@@ -19,6 +20,7 @@ from shard_coordinator.shard import Shard
 from shard_coordinator.stored import codecs
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.entries import OpenShard
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.jobs import KeyShard
 from shard_coordinator.stored.sql import SqlBackend
@@ -31,6 +33,7 @@ _log: Final = logging.getLogger("client.stored")
 T = TypeVar("T")
 
 _SHARED_KEYS_MAX: Final = 10_000  # remembered for each shard that two stores have on one table
+_PUNCTUATION: Final = re.compile(r"[\W_]")
 _OWN_TABLE: Final = "give each store its own `table`"
 
 
@@ -180,17 +183,25 @@ class Stored(Generic[T]):
         and `Unavailable` while saves fail. A key of another shard can only be read: the block gets
         its last saved value, and raises `Misdirected` if it changes that.
         """
+        parents = {shard.key, shard.request_key} if isinstance(shard, KeyShard) else {shard.key}
         shard = _real(shard)
         name = shard.key if key is None else key_text(key)
         with shard.in_use(STATE_USE):
             cache = self._open_cache(shard)
-            if not cache.admitting(shard).owns(name):
+            is_own = _is_own(cache.admitting(shard), name, parents)
+            # Another shard may hold such a key too, so the row's version must decide at once.
+            is_shared = not is_own and cache.backend.abilities.has_versions
+            is_shared = is_shared and _contains_word(name, parents)
+            if not (is_own or is_shared):
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
                 return
             async with self.borrow(shard, name) as value:
                 with keeping_for_jobs(cache, value):
                     yield value
+                entry = value._use.entry
+                if is_shared and not entry.is_deleted and cache.saver.differs(entry):
+                    await value.save()
 
     def borrow(self, shard: Shard, key: str) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
@@ -228,6 +239,24 @@ async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
     finally:
         cache.watchers -= 1
         stored._release(cache)
+
+
+def _is_own(owner: OpenShard, key: str, parents: set[str]) -> bool:
+    """Whether only this shard can change the key. `ann/cart` belongs to the shard of `ann`."""
+    if owner.shard_of is None or key in parents or owner.shard_of(key) == owner.shard.key:
+        return True
+    return any(key.startswith((f"{parent}/", f"{parent}:")) for parent in parents)
+
+
+def _contains_word(key: str, words: set[str]) -> bool:
+    """Whether the key has one of the words between punctuation, as `users-ann-cart` has `ann`."""
+    starts = [0, *(mark.end() for mark in _PUNCTUATION.finditer(key))]
+    ends = {len(key), *(start - 1 for start in starts)}
+    return any(
+        key.startswith(word, start) and start + len(word) in ends
+        for word in words
+        for start in starts
+    )
 
 
 def _real(shard: Shard) -> Shard:

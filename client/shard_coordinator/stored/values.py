@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 from collections.abc import Awaitable, Iterator
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
@@ -19,6 +20,7 @@ _ASSIGNED: Final = (
     "assigning to `shard_state` saves nothing; change its value in place, or assign to"
     " `request.state.stored.value`"
 )
+_of_request: Final = contextvars.ContextVar["StoredValue[Any] | None"]("stored", default=None)
 
 
 class StoredValue(Generic[T]):
@@ -93,13 +95,17 @@ class StoredValue(Generic[T]):
         handle = self._cache.memory.handle_of(entry)
         state["stored"], state["shard"], state["shard_state"] = self, handle, entry.value
         self._use.mirror = state
-        token = on_job.set(handle.keep_key)
+        job_token, request_token = on_job.set(handle.keep_key), _of_request.set(self)
         try:
             yield
         finally:
-            on_job.reset(token)
-        value = self._use.entry.value
-        if state.get("shard_state", value) is not value:
+            on_job.reset(job_token)
+            _of_request.reset(request_token)
+        self._require_unassigned()
+
+    def _require_unassigned(self) -> None:
+        state, value = self._use.mirror, self._use.entry.value
+        if state is not None and state.get("shard_state", value) is not value:
             raise TypeError(_ASSIGNED)
 
     async def save(self) -> None:
@@ -108,6 +114,7 @@ class StoredValue(Generic[T]):
         Raises `OutcomeUnknown` after `timeout_s`, `ValueError` if the value cannot be serialised,
         and `FencedOut`, `LeaseLost` or `Misdirected` if the change was discarded.
         """
+        self._require_unassigned()
         await self._call(self._cache.save(self._use))
 
     def save_blocking(self) -> None:
@@ -138,11 +145,12 @@ class StoredValue(Generic[T]):
         await self._call(self._cache.reload(self._use))
 
     async def _call(self, call: Awaitable[None]) -> None:
-        self._failure = None
+        request = _of_request.get() or self  # a handler may use further keys
+        request._failure = None  # noqa: SLF001 - the same class
         try:
             await call
         except Exception as error:
-            self._failure = error
+            self._failure = request._failure = error  # noqa: SLF001
             raise
 
 

@@ -359,13 +359,14 @@ async def test_a_stop_saves_what_a_job_changes_during_its_save(store):
 
 @pytest.mark.parametrize(
     ("key", "is_own"),
-    [("ann", True), ("bob", False), ("anna", False), ("ann/cart", True), ("cart:ann", True)],
+    [("ann", True), ("bob", False), ("ann-marie", False), ("ann/cart", True), ("bob:ann", False)],
 )
 async def test_only_a_keys_own_shard_can_change_it(store, key, is_own):
     store.values[key] = {"count": 3}
     keys = Keys(store)
     keys.state.key = shard_for("ann", 256)
-    async with keys.stored.open(keys.shard, shard_count=256), keys.use("ann"):
+    async with keys.stored.open(keys.shard, shard_count=256), keys.request("ann") as state:
+        keys.shard = state["shard"]
         async with keys.use(key) as counter:
             assert counter.value == {"count": 3}
         for waits in (False, True):

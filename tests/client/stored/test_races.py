@@ -8,6 +8,7 @@ import pytest
 from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, Unavailable
 from shard_coordinator.fencing import Token
 from shard_coordinator.stored.stores import watched_cache
+from shard_coordinator.stored.values import last_failure
 from tests.client.stored.test_lifecycle import DeletingStore, Keys, opened
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -116,7 +117,7 @@ async def test_a_stop_names_a_key_that_a_job_never_stops_changing(store):
                 state["shard_state"]["count"] += 1
                 await asyncio.sleep(0.1)
 
-    with pytest.raises(OutcomeUnknown, match="keeps changing"):
+    with pytest.raises(OutcomeUnknown, match="keeps changing"):  # noqa: PT012
         async with opened(store) as keys, keys.request() as state:
             store.delay_s, task = 1, asyncio.create_task(job())
             await asyncio.sleep(0.2)
@@ -252,6 +253,39 @@ async def test_a_write_that_the_shards_own_new_epoch_rejects_is_repeated(store):
     assert store.values == {"k": {"count": 1}}
 
 
+async def test_a_write_with_an_unknown_outcome_stays_pending_if_the_value_returns(store):
+    async def save(_shard, key, value):
+        store.values[key] = value
+        if store.is_down:
+            raise TimeoutError
+
+    store.save = save
+    async with opened(store, idle_s=1) as keys:
+        async with keys.use() as counter:
+            counter.value["count"], store.is_down = 1, True
+            await asyncio.sleep(2)
+            counter.value["count"] = 0
+        await asyncio.sleep(3)
+        store.is_down = False
+    assert store.values == {"k": {"count": 0}}
+
+
+@pytest.mark.parametrize("in_batches", [False, True])
+async def test_no_more_saves_run_or_share_a_call_than_promised(store, in_batches):
+    async def save_many(changes):
+        running.append(changes)
+        sizes.append((len(running), len(changes)))
+        await asyncio.sleep(1)
+        running.remove(changes)
+
+    running, sizes, store.save_many = [], [], save_many
+    async with opened(store, in_batches=in_batches, concurrency=2, timeout_s=60) as keys:
+        await asyncio.gather(*(keys.add(str(n)) for n in range(1200 if in_batches else 9)))
+        store.delay_s = 0
+    assert max(count for count, _ in sizes) == 2
+    assert max(size for _, size in sizes) <= (500 if in_batches else 1)
+
+
 async def test_a_snapshot_that_cannot_be_decoded_is_given_up(store):
     def decode(value):
         return {"count": 1 // (value["count"] - 1)}
@@ -337,6 +371,54 @@ async def test_a_deletion_during_a_reload_wins(store):
         await state["stored"].delete()
         assert "shard_state" not in state
         assert (await reloading, store.values) == (0, {})
+
+
+async def test_a_reload_goes_on_at_once_if_the_write_before_it_is_rejected(store):
+    async def save(shard, _key, _value):
+        await asyncio.sleep(1)
+        raise FencedOut("edited", epoch=shard.epoch, highest=shard.epoch)
+
+    store.save = save
+    async with opened(store) as keys, keys.use() as counter:
+        counter.value["count"] = 1
+        await asyncio.sleep(1)
+        async with asyncio.timeout(2):
+            await counter.reload()
+        assert counter.value == {"count": 0}
+
+
+async def test_a_job_may_delete_its_key_but_not_change_it_afterwards(store):
+    async with opened(store) as keys, keys.request() as state:
+        shard, value = state["shard"], state["shard_state"]
+        with shard.in_use():
+            await state["stored"].delete()
+        with pytest.raises(Misdirected, match="was deleted"), shard.in_use():
+            value["count"] = 1
+
+
+async def test_a_job_whose_key_is_lost_during_its_block_raises(store):
+    async with opened(store) as keys:
+        async with keys.request() as state:
+            pass
+        with pytest.raises(Misdirected, match="not saved"), state["shard"].in_use():  # noqa: PT012
+            store.values["k"] = {"count": 5}
+            await reload(keys)
+            state["shard_state"]["count"] = 1
+
+
+async def test_a_requests_save_refuses_an_assigned_state_and_its_failures_are_known(store):
+    async with opened(store) as keys, keys.request() as state:
+        state["shard_state"] = {"count": 1}
+        with pytest.raises(TypeError, match="saves nothing"):
+            await state["stored"].save()
+        state["stored"].value = {"count": 2}
+        store.is_down = True
+        with pytest.raises(OutcomeUnknown) as raised:
+            await keys.add("other", waits=True)
+        assert last_failure(state["stored"]) is raised.value
+        store.is_down = False
+        await state["stored"].save()
+        assert last_failure(state["stored"]) is None
 
 
 async def test_an_answer_of_load_ends_a_key_and_is_no_failure_of_the_store(store):

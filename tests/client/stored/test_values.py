@@ -15,7 +15,7 @@ import msgspec
 import pydantic
 import pytest
 
-from shard_coordinator import SqlStore
+from shard_coordinator import FencedOut, Misdirected, SqlStore
 from shard_coordinator.stored import json_values
 from tests.client.handles import running_shard
 
@@ -115,6 +115,67 @@ async def test_a_value_that_could_not_be_loaded_again_is_not_written(used, optio
             spoil(stored.value)
             await stored.save()
     assert used.sql("SELECT * FROM shard_state") == before
+
+
+class Account(pydantic.BaseModel):
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+    hidden: str = pydantic.Field("", exclude=True)
+    other: dict = {}
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    items: list[int] = pydantic.Field(default_factory=list)
+
+
+@pytest.mark.parametrize(
+    ("change", "path"),
+    [
+        ({"hidden": "x"}, "value['hidden']"),
+        ({"other": {"day": DAY}}, "value['other']['day']"),
+        ({"other": {7: 0}}, "value['other'][7]"),
+        ({"other": {"a": ("**********", 1.5)}}, None),
+    ],
+)
+async def test_a_typed_field_that_would_not_come_back_is_named(used, change, path, caplog):
+    async with used(type=Account) as stored:
+        stored.value = Account(**change)
+    assert f"value_not_fully_saved field={path} " in caplog.text if path else not caplog.text
+
+
+async def test_a_reload_does_not_take_a_new_fields_default_for_an_edit(used):
+    async with used() as stored:
+        await stored.save()
+    async with used(type=Checked) as stored:
+        assert stored.value.items == []
+    async with used(type=Account) as stored:
+        stored.value.other["a"] = 1
+        for _ in range(2):
+            await stored.reload()
+            assert stored.value.other == {"a": 1}
+            await stored.save()
+            stored.value.id = uuid.uuid4()
+
+
+async def test_a_key_that_two_shards_may_hold_is_saved_at_the_end_of_each_block(tmp_path):
+    async def add(shard, key):
+        async with store.use(shard, key) as counter:
+            counter.value += 1
+            return counter.value
+
+    store = SqlStore(tmp_path / "db", default=0, timeout_s=120, save_within_s=600)
+    ann, bob = running_shard(epoch=1), running_shard(epoch=2)
+    ann.state.key, bob.state.key = "ann", "bob"
+    async with store.open(ann.shard, shard_count=9), store.open(bob.shard, shard_count=9):
+        for key in ("ann-cart", "cart_ann", "users/ann/cart"):
+            assert await add(ann.shard, key) == 1
+        for key in ("anna", "hann-cart"):
+            with pytest.raises(Misdirected):
+                await add(ann.shard, key)
+        assert [await add(one.shard, "dm:ann:bob") for one in (ann, bob)] == [1, 2]
+        with pytest.raises(FencedOut):
+            await add(ann.shard, "dm:ann:bob")
+        assert await add(ann.shard, "dm:ann:bob") == 3
 
 
 async def test_a_row_that_does_not_fit_the_type_is_an_error_and_stays(used):
