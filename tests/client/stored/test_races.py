@@ -412,11 +412,11 @@ async def test_a_requests_save_refuses_an_assigned_state_and_its_failures_are_kn
         with pytest.raises(TypeError, match="saves nothing"):
             await state["stored"].save()
         state["stored"].value = {"count": 2}
-        store.is_down = True
+        store.refused = {"other"}
         with pytest.raises(OutcomeUnknown) as raised:
             await keys.add("other", waits=True)
         assert last_failure(state["stored"]) is raised.value
-        store.is_down = False
+        store.refused = set()
         await state["stored"].save()
         assert last_failure(state["stored"]) is None
 
