@@ -25,6 +25,7 @@ _log: Final = logging.getLogger("client.bodies")
 FINISH_TIMEOUT_S: Final = 300.0  # the default of `finish_timeout_s` for an executor with tasks
 # A task that outlasts both its lease and this time has probably swallowed its cancellation.
 _CANCEL_AGAIN_S: Final = 30.0
+_LEASE_MARGIN_S: Final = 0.1  # so that such a task ends before the next owner starts
 _POLL_S: Final = 1.0
 
 
@@ -69,8 +70,10 @@ class TaskRun:
         loop = asyncio.get_running_loop()
         cancel_again_at = loop.time() + _CANCEL_AGAIN_S
         while not self.task.done():
-            await asyncio.wait({self.task}, timeout=_POLL_S)
-            is_late = loop.time() >= cancel_again_at and not self._shard.lease_left_s
+            is_lease_ending = 0 < self._shard.lease_left_s <= 2 * _POLL_S
+            poll_s = _LEASE_MARGIN_S / 2 if is_lease_ending else _POLL_S
+            await asyncio.wait({self.task}, timeout=poll_s)
+            is_late = loop.time() >= cancel_again_at and self._shard.lease_left_s <= _LEASE_MARGIN_S
             if is_late and not (self._is_in_thread or self.task.done()):
                 _log.error("task_outlasted_lease shard=%r", self._shard.key)
                 cancel_again_at = loop.time() + _CANCEL_AGAIN_S
@@ -85,6 +88,8 @@ class TaskRun:
             return self._error
         if self.task.cancelled():
             return RuntimeError("the task was cancelled, but not by the executor")
+        if (error := self.task.exception()) is not None:  # a library's own `BaseException`
+            return error
         return RuntimeError("the task returned; call shard.finish() if its work is done")
 
     def abandon(self) -> bool:

@@ -75,6 +75,23 @@ def exit_in_a_thread(_shard):
     raise SystemExit(3)
 
 
+class UnprintableError(Exception):
+    def __str__(self):
+        return self.detail  # never set
+
+
+class Abort(BaseException):
+    pass
+
+
+async def raise_unprintable(_shard):
+    raise UnprintableError
+
+
+async def raise_base_exception(_shard):
+    raise Abort("too slow")
+
+
 @pytest.mark.parametrize(
     ("end", "error"),
     [
@@ -83,6 +100,8 @@ def exit_in_a_thread(_shard):
         (await_a_cancelled_task, "RuntimeError: the task was cancelled"),
         (exit_in_a_coroutine, "RuntimeError: SystemExit"),
         (exit_in_a_thread, "RuntimeError: SystemExit"),
+        (raise_unprintable, "UnprintableError: <exception str() failed>"),
+        (raise_base_exception, "Abort: too slow"),
     ],
 )
 async def test_a_task_that_ends_is_logged_reported_and_restarted(end, error, caplog):
@@ -249,6 +268,29 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again(caplog):
         await cluster.operator().drain_shard("test", "0", reason="test")
         await cluster.until(lambda: log)
     assert "task_outlasted_lease" in caplog.text
+
+
+@pytest.mark.parametrize("offset_s", [0.1, 0.4, 0.7])
+async def test_a_task_that_swallows_its_cancellation_ends_before_the_next_owner_starts(offset_s):
+    log = []
+
+    async def run(_shard):
+        log.append("started")
+        with contextlib.suppress(asyncio.CancelledError):
+            if len(log) == 1:
+                await forever()
+        try:
+            await forever()
+        finally:
+            log.append("ended")
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run):
+        await cluster.until(lambda: log)
+        async with task_executor(cluster, run, "b"):
+            await cluster.advance(offset_s)
+            await cluster.operator().drain_executor("test", "a", reason="test")
+            await cluster.until(lambda: len(log) == 3)
+            assert log == ["started", "ended", "started"]
 
 
 async def test_a_swallowed_cancellation_is_raised_again_by_the_next_job():
