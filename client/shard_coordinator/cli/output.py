@@ -75,8 +75,9 @@ def _count_column(field: str) -> Column:
 
 
 def _last_error(row: Row) -> object:
-    """The start of the error, unless the shard runs again. `shard show` prints all of it."""
-    if not row.get("last_error") or row.get("health") == "running":
+    """The start of the error, unless the shard may run again. `shard show` prints all of it."""
+    is_owner_silent = row.get("state") == "owned" and not row.get("health")
+    if not row.get("last_error") or row.get("health") == "running" or is_owner_silent:
         return None
     text: str = row["last_error"]["error"]
     return text if len(text) <= _ERROR_CHARS_MAX else text[: _ERROR_CHARS_MAX - 3] + "..."

@@ -11,6 +11,7 @@ import pytest
 
 from shard_coordinator import Executor
 from shard_coordinator.cli import errors as cli_errors
+from shard_coordinator.cli.output import SHARDS
 from tests.client.cli.running import shardctl_at
 from tests.waiting import until
 
@@ -58,6 +59,21 @@ async def test_starting_running_and_failing_shards_are_told_apart(
     assert len(shown.json["last_error"]["error"]) == 256
     assert "\x1b" not in shown.json["last_error"]["error"]
     assert [row[-2:] for row in executors.rows] == [["STARTING", "FAILING"], ["1", "1"]]
+
+
+@pytest.mark.parametrize(
+    ("state", "health", "shown"),
+    [
+        ("owned", "failing", "OSError"),
+        ("parked", None, "OSError"),
+        ("owned", "running", None),
+        ("owned", None, None),  # the owner is silent, which an old error does not explain
+    ],
+)
+async def test_a_list_shows_only_errors_that_still_apply(state, health, shown):
+    (column,) = (column for column in SHARDS.columns if column.title == "LAST-ERROR")
+    row = {"state": state, "health": health, "last_error": {"error": "OSError"}}
+    assert column.cell(row) == shown
 
 
 async def test_the_error_of_a_failed_start_is_shown(new_executor, operator, namespace):
