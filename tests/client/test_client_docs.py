@@ -13,6 +13,7 @@ serves a request locally or forwards it to the owner.
 
 import asyncio
 import contextlib
+import functools
 import os
 import re
 import shlex
@@ -25,7 +26,7 @@ from pathlib import Path
 import pytest
 
 import shard_coordinator
-from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router
+from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router, Stored
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
 from tests.client.callback_log import noop
@@ -46,6 +47,7 @@ def test_every_code_block_is_tested():
     assert set(PYTHON_BLOCKS) == {
         "task",
         "thread",
+        "cursor",
         "executor",
         "router",
         "switchboard",
@@ -115,6 +117,35 @@ async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
         os.kill(os.getpid(), signal.SIGTERM)
         await running
         assert cluster.owners() == {}
+
+
+async def test_the_cursor_example_continues_on_the_next_executor():
+    saved, done = {}, []
+
+    async def load(_shard, key):
+        return saved.get(key, 0)
+
+    async def save(_shard, key, value):
+        saved[key] = value
+
+    async def do(job_id):
+        done.append(job_id)
+        await asyncio.sleep(0.3)
+
+    async def jobs_of(_key, after):
+        for job_id in range(after + 1, 100):
+            yield types.SimpleNamespace(id=job_id, do=functools.partial(do, job_id))
+
+    async with LocalCluster(shard_count=1) as cluster:
+        for name, job_count in (("a", 10), ("b", 20)):
+            executor = Executor(cluster.endpoints, namespace="test", name=name)
+            store = Stored(load=load, save=save)
+            run_block(
+                "cursor", executor=executor, jobs_of=jobs_of, SqlStore=lambda *_, s=store, **_k: s
+            )
+            async with executor:
+                await cluster.until(lambda count=job_count: len(done) >= count)
+    assert done == list(range(1, saved["0"] + 1))
 
 
 @pytest.mark.long
