@@ -6,6 +6,7 @@ receives a request, and `workers.events` lists what the shards and handlers of a
 """
 
 import asyncio
+import enum
 
 import pytest
 
@@ -40,6 +41,12 @@ async def test_an_always_key_is_never_idle_and_moves_when_its_worker_stops(worke
     await until(lambda: workers["b"].executor.owned("cron"))
     workers.events.remove("app shut down")  # the end of the lifespan of worker a
     assert workers.events == ["shard stopped", "shard started"]
+
+
+@pytest.mark.long
+async def test_an_enum_class_is_a_list_of_keys_and_not_a_function(workers: WebWorkers):
+    await workers.start("a", always=enum.StrEnum("Jobs", ["cron"]))
+    await until(lambda: workers["a"].executor.owned("cron"))
 
 
 @pytest.mark.long

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable
+from enum import EnumType
 from typing import Final
 
 from shard_coordinator._support.keys import Key, is_valid_key, key_text
@@ -22,6 +23,8 @@ class Always:
 
     def __init__(self, source: KeySource, shard_count: int | None) -> None:
         """Raises TypeError or ValueError."""
+        if isinstance(source, EnumType):  # callable, but it lists its members
+            source = list(source)
         self._constant: Final = () if callable(source) else _read_constant(source)
         self._source: Final = source if callable(source) else self._constant
         self._followed: KeyList | None = None
