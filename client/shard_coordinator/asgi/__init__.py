@@ -6,6 +6,8 @@ It needs the `asgi` extra.
 
 A forwarded request passes through `middleware` (finds its key), `delivery` (finds the owner),
 `forwarding` and `link` (carry it), and in the owner through `incoming` and `local` (run it).
+If the `state` is a `Stored`, `local` calls the application through `stored`, which loads the key's
+value. The response goes back through `exchange`, which ends it if the shard stops first.
 """
 
 from importlib.util import find_spec

@@ -51,7 +51,12 @@ class Delivery:
     """Runs or forwards the keyed requests that this worker's server receives."""
 
     def __init__(self, app: App, timeout_s: float, *, check_order: bool) -> None:
-        """With `check_order`, warn if outer middleware sets values that are not forwarded."""
+        """With `check_order`, warn if outer middleware sets values that are not forwarded.
+
+        `app` is the application inside the middleware. It runs the requests that stay in this
+        worker, which have already passed the outer layers. Requests from other workers have not,
+        and enter at `Worker.app` instead.
+        """
         self._app: Final = app
         self._timeout_s: Final = timeout_s
         self._has_checked_order = not check_order
@@ -74,21 +79,21 @@ class Delivery:
             self._check_order(scope, portable, worker.lifespan)
         first = await receive() if has_small_body(scope) else None
 
-        def relay(link: Link, key: str) -> Awaitable[None]:
+        def forward_on_link(link: Link, key: str) -> Awaitable[None]:
             return forward(link, key, portable, receive, send, first=first, relays=worker.relays)
 
         try:
             # Most requests need none of the lookups, retries and deadlines of `_retry`.
             if isinstance(key, str) and (link := worker.link_to_owner(key)) is not None:
                 try:
-                    await relay(link, key)
+                    await forward_on_link(link, key)
                 except errors.Misdirected:
                     pass  # the application never saw it
                 else:
                     worker.counts.forwarded += 1
                     return
             _check_test_has_coordinator(worker, scope)
-            destination = await self._retry(worker, key, relay)
+            destination = await self._retry(worker, key, forward_on_link)
         except (OwnerError, OwnerLostError) as error:
             worker.counts.forwarded += 1
             await self._report_failed_owner(worker, scope, send, error)
@@ -140,28 +145,31 @@ class Delivery:
         await respond(self._app, scope, send, 502, text)
 
     async def _retry(
-        self, worker: Worker, key: str | SessionId, relay: Callable[[Link, str], Awaitable[None]]
+        self,
+        worker: Worker,
+        key: str | SessionId,
+        forward_on_link: Callable[[Link, str], Awaitable[None]],
     ) -> Shard | Destination:
         """Forward the request, or return its shard (for a session, `HERE`) once it can run here."""
         if isinstance(key, str) and not is_valid_key(key):
             raise errors.Invalid(INVALID_KEY)
-        began_at, relayed_s, delay_s = lease_now_s(), 0.0, _RETRY_S
+        began_at, forwarded_s, delay_s = lease_now_s(), 0.0, _RETRY_S
 
-        async def there(address: str, key: str) -> None:
-            nonlocal relayed_s
+        async def forward_to_address(address: str, key: str) -> None:
+            nonlocal forwarded_s
             link = await worker.peers.link(address, worker.name)
             sent_at = lease_now_s()
             try:
-                await relay(link, key)
+                await forward_on_link(link, key)
             finally:
-                relayed_s = lease_now_s() - sent_at
+                forwarded_s = lease_now_s() - sent_at
 
         try:
             while True:
                 try:
                     if isinstance(key, SessionId):
-                        return await worker.sessions.deliver(key, there)
-                    return await self._attempt(worker, key, there)
+                        return await worker.sessions.deliver(key, forward_to_address)
+                    return await self._attempt(worker, key, forward_to_address)
                 except (errors.Unavailable, errors.RateLimited) as error:
                     if isinstance(error, errors.RateLimited):
                         if not _expects_room(error):
@@ -173,7 +181,7 @@ class Delivery:
                 await self._wait(worker, key, delay_s)
                 delay_s = min(delay_s * 2, _RETRY_MAX_S)
         finally:
-            worker.counts.wait_s += max(0.0, lease_now_s() - began_at - relayed_s)
+            worker.counts.wait_s += max(0.0, lease_now_s() - began_at - forwarded_s)
 
     @property
     def _is_full(self) -> bool:
@@ -207,7 +215,13 @@ class Delivery:
             cause = "outage" if worker.is_in_outage else "timeout"
         return cause, 503, "The shard is unavailable."
 
-    async def _attempt(self, worker: Worker, key: str, there: Forward) -> Shard | Destination:
+    async def _attempt(
+        self, worker: Worker, key: str, forward_to_address: Forward
+    ) -> Shard | Destination:
+        """Return the shard if it runs here. Otherwise forward the request, and return `FORWARDED`.
+
+        Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
+        """
         if worker.router.is_parked(key):
             raise errors.ShardParked("the shard is parked")
         if worker.switchboard is None:
@@ -220,8 +234,13 @@ class Delivery:
             asyncio.get_running_loop().call_later(_RETRY_S, self._looked_up.discard, key)
         # Even during an outage one attempt is made: the owner may still have its lease.
         wait_s = 0.0 if worker.is_in_outage else min(_ATTEMPT_S, self._timeout_s)
+        # `call` finds the owner, and returns the result of one function: the shard from `here`, or
+        # None from `there` once another worker has sent the whole response.
         shard = await worker.switchboard.call(
-            key, _local, lambda owner: there(owner.address, key), timeout_s=wait_s
+            key,
+            here=_return_shard,
+            there=lambda owner: forward_to_address(owner.address, key),
+            timeout_s=wait_s,
         )
         if shard is None:
             return Destination.FORWARDED
@@ -255,7 +274,7 @@ def _check_test_has_coordinator(worker: Worker, scope: Scope) -> None:
         raise RuntimeError(f"{worker.router.last_error}. {TEST_ADVICE}")
 
 
-async def _local(shard: Shard) -> Shard:
+async def _return_shard(shard: Shard) -> Shard:
     """The application runs outside the retry loop, which must not catch its exceptions."""
     return shard
 

@@ -87,7 +87,12 @@ class Worker:
     def __init__(
         self, settings: WorkerSettings, shards: LocalShards, lifespan: Scope, app: App
     ) -> None:
-        """`app` receives the requests that other workers forward."""
+        """`app` receives the requests that other workers forward.
+
+        Where possible it is the whole application, so that the framework's outer layers, such as
+        its error handler, run here too (see `ShardMiddleware._entry`). Requests from this worker's
+        own server have passed those layers, so `Delivery` calls the inner application instead.
+        """
         self.app = app
         self._settings: Final = settings
         self.shards = shards
