@@ -6,7 +6,27 @@ This runs inside an unpacked release. `test_sticky.py` presents the ids to the c
 import msgspec
 
 from shard_coordinator.asgi import Sticky, sessions
-from shard_coordinator.asgi.sticky import SessionId, tag_of
+
+if hasattr(sessions, "__path__"):  # a package
+    from shard_coordinator.asgi.link.control import Control
+    from shard_coordinator.asgi.sessions.ids import SessionReader, tag_of
+    from shard_coordinator.asgi.sessions.placement import Load
+
+    LINK_KEYS = [Control.NEW_SESSION, Control.EXISTING_SESSION, Control.LOAD]
+
+    def _new_session(sticky):
+        # The namespace is part of a cookie's name, so `test_sticky.py` uses the same one.
+        return SessionReader(sticky, "shop").take_session({"headers": []})
+
+else:  # 0.3.0 and 0.4.0
+    from shard_coordinator.asgi.sessions import Load
+    from shard_coordinator.asgi.sticky import SessionId, tag_of
+
+    LINK_KEYS = [sessions.NEW, sessions.EXISTING, sessions.LOAD]
+
+    def _new_session(sticky):
+        return SessionId(sticky, {"headers": []})
+
 
 ADDRESS = "10.0.0.1:7000"
 # By name: the arguments of `Sticky`, and the headers of the application's response.
@@ -24,7 +44,7 @@ async def _sent_to_client(arguments, headers):
     async def send(message):
         sent.extend((name.decode(), value.decode()) for name, value in message["headers"])
 
-    session = SessionId(Sticky(**arguments), {"headers": []})
+    session = _new_session(Sticky(**arguments))
     session.worker = tag_of(ADDRESS)
     encoded = [(name.encode(), value.encode()) for name, value in headers]
     await session.tagging(send)({"type": "http.response.start", "headers": encoded})
@@ -43,6 +63,6 @@ async def record_sticky():
             }
             for name, (arguments, headers) in RESPONSES.items()
         },
-        "link_keys": [sessions.NEW, sessions.EXISTING, sessions.LOAD],
-        "load": msgspec.to_builtins(sessions.Load(sessions=2.0, cpu=0.5)),
+        "link_keys": LINK_KEYS,
+        "load": msgspec.to_builtins(Load(sessions=2.0, cpu=0.5)),
     }
