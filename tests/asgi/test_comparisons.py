@@ -5,6 +5,7 @@
 
 import asyncio
 import os
+import time
 from pathlib import Path
 
 import aiohttp
@@ -42,10 +43,16 @@ async def endless():
     await asyncio.Event().wait()
 
 
+async def sleep(seconds: float):
+    Path(f"{os.environ['NAME']} sleeps {seconds:g}").touch()  # noqa: ASYNC240
+    await asyncio.sleep(seconds)
+
+
 def create_app():
     name = os.environ["NAME"]
     app = build_app(name, events=[], slow_requests_may_end=asyncio.Event())
     app.get("/endless")(lambda: StreamingResponse(endless()))
+    app.get("/k/x/sleep/{seconds}")(sleep)
     worker._HANDOFF_S = 120.0
     if name != "bare":
         options = {"namespace": NAMESPACE, "name": name, "key": "/k/{key}", "state": save_slowly}
@@ -119,6 +126,29 @@ async def test_the_last_server_stops_accepting_at_once(workers: WebWorkers, serv
     await until(lambda: "Shutting down" in servers.read_log("last"), within_s=15)
     (servers.folder / "may-end").touch()
     await stopped
+
+
+async def test_a_get_of_8_s_is_answered_after_sigterm_and_a_long_poll_does_not_delay_the_save(
+    workers: WebWorkers, servers: Servers, http, record_property
+):
+    async def get(name, seconds):
+        async with http.get(f"{servers.urls[name]}/k/x/sleep/{seconds}") as response:
+            return response.status
+
+    servers.endpoints, names = workers.endpoints[0], ("bare", "owner")
+    (servers.folder / "may-end").touch()
+    for name in names:
+        await start(servers, name)
+        assert await get(name, 0) == 200
+    gets = asyncio.gather(get("bare", 8), get("owner", 8), get("owner", 600))
+    await until(lambda: len(list(servers.folder.glob("* sleeps [86]*"))) == 3)
+    signalled_at = time.time()
+    await asyncio.gather(*map(servers.stop, names))
+    assert await gets == [200, 200, 504]
+    saved_s = (servers.folder / "saving").stat().st_mtime - signalled_at
+    record_property("saved_s", round(saved_s, 1))
+    # `test_exits.py` checks the exact limit. Without that limit, the save would begin after 20 s.
+    assert saved_s < 15
 
 
 async def test_two_sticky_services_on_one_host_keep_their_browsers(workers: WebWorkers):

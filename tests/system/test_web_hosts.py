@@ -310,6 +310,7 @@ async def test_a_rolling_deploy_fails_no_request(site: Site, record, script, ser
 
 @slow
 async def test_a_host_is_restarted_only_after_the_requests_that_it_forwards(site: Site):
+    """This has no control without the middleware, where a host has no forwarding and no drain."""
     await site.arrange()
     async with running_traffic(site) as traffic:
         (key,) = (key for key, worker in traffic.owners.items() if worker == "web2-0")
@@ -420,6 +421,8 @@ async def test_routes_without_a_key_outlast_the_majority(site: Site, record):
 
 @slow
 async def test_hosts_that_start_during_an_outage_serve_routes_without_a_key(site: Site):
+    """This has no control without the middleware, where a host never contacts the nodes."""
+
     async def is_served_without_ready_hosts():
         async with site.http.get("https://lb.example/login", ssl=site.tls) as response:
             return response.status == 200 and not await site.balanced_hosts()
