@@ -121,7 +121,7 @@ def _typed_json(kind: Any) -> Codec:
 def _decoder(kind: Any) -> Callable[[bytes], Any]:
     pydantic: Any = sys.modules.get("pydantic")
     if pydantic is not None and pydantic.dataclasses.is_pydantic_dataclass(kind):
-        validate: Callable[[bytes], Any] = pydantic.TypeAdapter(kind).validate_json
+        validate: Callable[..., Any] = pydantic.TypeAdapter(kind).validate_json
         return functools.partial(validate, by_name=True) if _accepts_names(validate) else validate
     return lambda text: msgspec.convert(
         json_values.decode(text), kind, str_keys=True, dec_hook=_load_other
