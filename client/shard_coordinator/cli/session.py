@@ -116,10 +116,13 @@ class Session:
         """Fetch and print one item."""
         self.print_item(await self.fetch(call), name)
 
-    async def change(self, call: Call[T], name: str, message: str | Callable[[T], str]) -> T | None:
+    async def change(
+        self, call: Call[T], name: str, message: str | Callable[[T], str], *, unless: str = ""
+    ) -> T | None:
         """Apply a change and report it on stderr. A dry run previews it and returns None.
 
-        The response goes to stdout unless the output format is `table`.
+        The response goes to stdout unless the output format is `table`. A warning that contains
+        `unless` says that nothing changed, and replaces the message.
         """
         if self.is_dry_run:
             await self._preview(call)
@@ -130,7 +133,8 @@ class Session:
             print_status("the change may have been applied: check before you repeat it")
             raise
         result = decoded_answer(call, response)
-        print_status(message if isinstance(message, str) else message(result))
+        if not (unless and any(unless in warning for warning in response.warnings)):
+            print_status(message if isinstance(message, str) else message(result))
         self.warn(response.warnings)
         if response.body and self.settings.output != "table":
             self.print_item(response.body, name)

@@ -84,6 +84,20 @@ async def test_a_dry_run_and_its_real_run_give_the_same_warning(
     assert len(real_run.warnings) == case.warning_count
     assert case.warning in real_run.warnings[-1]
     assert dry_run.warnings == real_run.warnings
+    assert "no longer" not in real_run.err  # none of these commands ends anything
+
+
+@pytest.mark.parametrize(
+    ("begin", "end", "message"),
+    [
+        ("shard park a --reason r", "shard unpark a", "a is no longer parked"),
+        ("executor cordon --zone eu", "executor uncordon --zone eu", "eu is no longer cordoned"),
+    ],
+)
+async def test_a_command_that_ends_something_says_so(shardctl, begin, end, message):
+    await shardctl("shard declare a")
+    await shardctl(begin)
+    assert message in (await shardctl(end)).err
 
 
 @pytest.mark.long

@@ -171,7 +171,8 @@ async def undrain(
     target = _resolve_target(name, name_option, hostname, zone)
     call = _build_call(session, target, "undrain", reason)
     period = await failed_stops.from_now(session, wait=wait)
-    result = await session.change(call, target.kind, f"{target.name} is no longer drained")
+    message = f"{target.name} is no longer drained"
+    result = await session.change(call, target.kind, message, unless=" had no drain ")
     await warn_if_no_executors(session, target)
     if result is None or not wait:
         return 0
@@ -214,7 +215,8 @@ async def uncordon(
     """End a cordon, so that the target can receive shards again."""
     target = _resolve_target(name, name_option, hostname, zone)
     call = _build_call(session, target, "uncordon", reason)
-    await session.change(call, target.kind, f"{target.name} is no longer cordoned")
+    message = f"{target.name} is no longer cordoned"
+    await session.change(call, target.kind, message, unless=" had no cordon ")
     await warn_if_no_executors(session, target)
 
 

@@ -258,7 +258,7 @@ def _register_action(
     async def body(session: Session, key: str | None, key_option: str | None, reason: str) -> None:
         target = _resolve_key(key, key_option)
         call = calls.shard_verb(session.namespace, target, verb, {"reason": reason})
-        await session.change(call, "key", f"{target} {message}")
+        await session.change(call, "key", f"{target} {message}", unless=" was not ")
 
     body.__doc__ = help_text
     reason = click.option("--reason", default="", help="Reason to record in the event log.")
