@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.config.settings import StorageSettings
+from coordinator.core.queries.holds import HoldKind
 from shard_coordinator import Executor, Operator, errors
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.client.callback_log import noop
@@ -99,6 +100,33 @@ async def test_a_removed_member_that_a_cut_off_node_still_lists_is_not_reported(
 async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
     async with scripted_server(ok({"node": "a", "leader": "a", "nodes": [{"node": "b"}]})) as a:
         assert (await run_cluster_check(a.url)).out.startswith("WARNING: no status from b;")
+
+
+@pytest.mark.parametrize(
+    ("kinds", "is_node_down", "status"),
+    [
+        ([HoldKind.FAILING, HoldKind.SLOW_START, HoldKind.EXECUTOR_WARNING], False, 0),
+        ([HoldKind.STOP_FAILED, HoldKind.EXECUTORS_LOST, HoldKind.HANDOFF_STUCK], False, 0),
+        ([HoldKind.CAPACITY, HoldKind.UNASSIGNED, HoldKind.REQUESTS_FAILING], False, 0),
+        ([HoldKind.CAPACITY], True, 1),
+        ([HoldKind.CAPACITY, HoldKind.FAILOVER], False, 1),
+        ([HoldKind.STRAY], False, 1),
+        ([HoldKind.STORE_FAILING], False, 1),
+    ],
+)
+async def test_an_applications_lasting_fault_warns_but_blocks_no_restart_loop(
+    kinds, is_node_down, status
+):
+    nodes = [{"node": "a"}, *([{"node": "b", "is_reachable": False}] if is_node_down else [])]
+    cluster = ok({"node": "a", "leader": "a", "nodes": nodes})
+    holds = [{"namespace": "jobs", "kind": kind, "needs_attention": True} for kind in kinds]
+    for command, expected in (("cluster check", status), ("cluster check --strict", 1)):
+        async with scripted_server(cluster, ok({"holds": holds})) as a:
+            result = await shardctl_at(a.url, command)
+        assert result.status == expected
+        assert result.out.startswith("WARNING: ")
+        assert all(f"{kind} hold in jobs" in result.out for kind in kinds)
+        assert ("--strict" in result.err) == (expected == 0)
 
 
 async def test_check_is_critical_when_no_node_responds():

@@ -11,6 +11,22 @@ from shard_coordinator.cli.survey import Survey, lost_namespace_warnings
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2
 
+# Restart loops wait for exit status 0. These faults of an application can last, and they do not
+# make a node's restart unsafe, so they change the status only with `--strict`.
+_STRICT_ONLY = frozenset(
+    {
+        "capacity",
+        "executor_warning",
+        "executors_lost",
+        "failing",
+        "handoff_stuck",
+        "requests_failing",
+        "slow_start",
+        "stop_failed",
+        "unassigned",
+    }
+)
+
 
 @click.group()
 def cluster() -> None:
@@ -79,12 +95,14 @@ async def move_member(session: Session, node: str, api: str, raft: str | None) -
 
 
 @command(cluster, "check")
-async def check(session: Session) -> int:
-    """Check cluster health, for use by monitoring systems.
+@click.option("--strict", is_flag=True, help="Exit with 1 for every warning.")
+async def check(session: Session, *, strict: bool) -> int:
+    """Check cluster health. Monitoring systems should pass `--strict`.
 
     Asks every node. Exits with 0 if healthy, 1 if a node is unreachable or faulty or a namespace is
     missing or needs attention, and 2 if there is no quorum, no node responds or the nodes' states
-    differ.
+    differ. Some faults of an application, such as a failing task or too few executors, print a
+    warning but exit with 0 unless you pass `--strict`.
     """
     survey = Survey(session.operator.connection, session.settings.timeout_s)
     await survey.run()
@@ -113,12 +131,16 @@ async def check(session: Session) -> int:
     except errors.ShardCoordinatorError as error:
         holds = []
         warnings.append(f"cannot read holds: {error}")
+    has_failed = strict or bool(warnings) or any(hold.kind not in _STRICT_ONLY for hold in holds)
     warnings += [f"{hold.kind} hold in {hold.namespace}" for hold in holds]
     if warnings:
         print_data(printable(f"WARNING: {'; '.join(warnings)}; leader {view.leader}"))
         for hold in holds:
             print_data(printable(f"{hold.namespace}: {hold.message} {hold.remedy}"))
-        return _WARNING
+        if has_failed:
+            return _WARNING
+        print_status("note: these warnings exit with 1 only if you pass --strict")
+        return _OK
     print_data(f"OK: {len(view.nodes)} nodes, leader {view.leader}, term {view.term}")
     return _OK
 
