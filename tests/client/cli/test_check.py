@@ -120,13 +120,12 @@ async def test_an_applications_lasting_fault_warns_but_blocks_no_restart_loop(
     nodes = [{"node": "a"}, *([{"node": "b", "is_reachable": False}] if is_node_down else [])]
     cluster = ok({"node": "a", "leader": "a", "nodes": nodes})
     holds = [{"namespace": "jobs", "kind": kind, "needs_attention": True} for kind in kinds]
-    for command, expected in (("cluster check", status), ("cluster check --strict", 1)):
+    for command, expected in (("cluster check --for-restart", status), ("cluster check", 1)):
         async with scripted_server(cluster, ok({"holds": holds})) as a:
             result = await shardctl_at(a.url, command)
         assert result.status == expected
         assert result.out.startswith("WARNING: ")
         assert all(f"{kind} hold in jobs" in result.out for kind in kinds)
-        assert ("--strict" in result.err) == (expected == 0)
 
 
 async def test_check_is_critical_when_no_node_responds():

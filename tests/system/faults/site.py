@@ -113,7 +113,7 @@ class Site:
         await until(lambda: self.recording.has(pattern), WAIT_S)
 
     async def check(self) -> CommandResult:
-        """Run `shardctl cluster check --strict`."""
+        """Run `shardctl cluster check`."""
         options = ["--endpoints", ",".join(self.nodes.urls)]
         if self.nodes.ca_file:
             options += ["--ca-file", self.nodes.ca_file]
@@ -121,7 +121,7 @@ class Site:
             (self.folder / "token").touch(0o600)
             (self.folder / "token").write_text(self.nodes.token)
             options += ["--token-file", str(self.folder / "token")]
-        return await asyncio.to_thread(run_shardctl, *options, "cluster", "check", "--strict")
+        return await asyncio.to_thread(run_shardctl, *options, "cluster", "check")
 
     async def wait_for_check(self, words: str = "OK: ") -> CommandResult:
         """Repeat the check until its output has these words."""

@@ -11,9 +11,8 @@ from shard_coordinator.cli.survey import Survey, lost_namespace_warnings
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2
 
-# Restart loops wait for exit status 0. These faults of an application can last, and they do not
-# make a node's restart unsafe, so they change the status only with `--strict`.
-_STRICT_ONLY = frozenset(
+# These faults of an application can last, and they do not make a node's restart unsafe.
+_APPLICATION_FAULTS = frozenset(
     {
         "capacity",
         "executor_warning",
@@ -95,14 +94,17 @@ async def move_member(session: Session, node: str, api: str, raft: str | None) -
 
 
 @command(cluster, "check")
-@click.option("--strict", is_flag=True, help="Exit with 1 for every warning.")
-async def check(session: Session, *, strict: bool) -> int:
-    """Check cluster health. Monitoring systems should pass `--strict`.
+@click.option(
+    "--for-restart",
+    is_flag=True,
+    help="Exit with 0 if the only faults, such as failing tasks, need not delay a restart.",
+)
+async def check(session: Session, *, for_restart: bool) -> int:
+    """Check cluster health, for use by monitoring systems.
 
     Asks every node. Exits with 0 if healthy, 1 if a node is unreachable or faulty or a namespace is
     missing or needs attention, and 2 if there is no quorum, no node responds or the nodes' states
-    differ. Some faults of an application, such as a failing task or too few executors, print a
-    warning but exit with 0 unless you pass `--strict`.
+    differ.
     """
     survey = Survey(session.operator.connection, session.settings.timeout_s)
     await survey.run()
@@ -131,16 +133,13 @@ async def check(session: Session, *, strict: bool) -> int:
     except errors.ShardCoordinatorError as error:
         holds = []
         warnings.append(f"cannot read holds: {error}")
-    has_failed = strict or bool(warnings) or any(hold.kind not in _STRICT_ONLY for hold in holds)
+    may_restart = not warnings and all(hold.kind in _APPLICATION_FAULTS for hold in holds)
     warnings += [f"{hold.kind} hold in {hold.namespace}" for hold in holds]
     if warnings:
         print_data(printable(f"WARNING: {'; '.join(warnings)}; leader {view.leader}"))
         for hold in holds:
             print_data(printable(f"{hold.namespace}: {hold.message} {hold.remedy}"))
-        if has_failed:
-            return _WARNING
-        print_status("note: these warnings exit with 1 only if you pass --strict")
-        return _OK
+        return _OK if for_restart and may_restart else _WARNING
     print_data(f"OK: {len(view.nodes)} nodes, leader {view.leader}, term {view.term}")
     return _OK
 
