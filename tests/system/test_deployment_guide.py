@@ -102,7 +102,7 @@ async def test_documented_forced_cluster_keeps_the_survivors_namespaces(tmp_path
         for name in ("n2", "n3"):
             shutil.rmtree(nodes.journal_dir(name))
             await nodes.start(name)
-        wait = "until shardctl cluster check; do sleep 1; done"
+        wait = "until shardctl cluster check --for-restart; do sleep 1; done"
         await run_script(wait, tmp_path, SHARDCTL_ENDPOINTS=",".join(nodes.urls))
 
         # The guide ends with Ctrl-C, and a start without the option.

@@ -19,7 +19,6 @@ class ShardHold(StrEnum):
     IN_FLIGHT = "in_flight"
     UNMEASURED = "unmeasured"
     BUSY = "busy"
-    NOT_DISPLACED = "not_displaced"  # only in a refill after a restart
 
 
 class MoveReason(StrEnum):

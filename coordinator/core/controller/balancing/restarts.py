@@ -91,7 +91,7 @@ def refill_inputs(urgent: PlanInputs, restart: FleetRestart) -> Incremental[Plan
     }
     for owned in urgent.holdings.by_executor.values():
         stayed = filterfalse(restart.displaced.__contains__, owned.keys)
-        holds.update(dict.fromkeys(stayed, ShardHold.NOT_DISPLACED))
+        holds.update(dict.fromkeys(stayed, ShardHold.PINNED))  # for this plan only
         yield len(owned.keys)
     options = replace(urgent.options, start_gap=0.0, quiet_mark=None, marks=None)
     return PlanInputs(urgent.executors, replace(urgent.holdings, holds=holds), options)
