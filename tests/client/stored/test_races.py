@@ -110,6 +110,24 @@ async def test_a_fenced_stop_goes_on_retrying_after_the_lease(store):
     assert store.values == {"k": {"count": 1}}
 
 
+@pytest.mark.parametrize("is_during_stop", [False, True])
+async def test_a_stop_saves_a_jobs_change_to_a_dropped_key(store, is_during_stop):
+    def job():
+        with state["shard"].in_use():
+            state["shard_state"]["count"] = 1
+
+    async with opened(store, idle_s=1) as keys:
+        async with keys.request() as state:
+            pass
+        await asyncio.sleep(3)
+        if is_during_stop:
+            await keys.add("other")
+            asyncio.get_running_loop().call_later(store.delay_s / 2, job)
+        else:
+            job()
+    assert store.values["k"] == {"count": 1}
+
+
 async def test_a_stop_names_a_key_that_a_job_never_stops_changing(store):
     async def job():
         with contextlib.suppress(Misdirected), state["shard"].in_use():
