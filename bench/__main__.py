@@ -15,6 +15,7 @@ COMMANDS: Final = {
     "heartbeats": ("bench.heartbeats", "heartbeats per CPU second, compared with etcd and Redis"),
     "writes": ("bench.writes", "replicated writes, compared with etcd"),
     "routers": ("bench.routers", "how fast a change reaches all routers, compared with etcd"),
+    "fanout": ("bench.fanout", "the cost of a new key with many routers or executors"),
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
     "web": ("bench.web.command", "the ASGI middleware, compared with Redis, PostgreSQL and nginx"),

@@ -37,6 +37,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "heartbeats": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "writes": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),
+    "fanout": Arguments(full="", quick="--rounds 1 --routers 50 --executors 50"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),
     "capacity": Arguments(full="", quick="--quick"),
     **{

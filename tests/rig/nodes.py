@@ -139,10 +139,12 @@ class Nodes(LocalNodes):
 
 
 @contextlib.asynccontextmanager
-async def running_nodes(folder: Path, *, has_journal: bool = False) -> AsyncIterator[Nodes]:
-    """Run three nodes with default settings until the context exits."""
+async def running_nodes(
+    folder: Path, size: int = 3, *, has_journal: bool = False
+) -> AsyncIterator[Nodes]:
+    """Run nodes with default settings until the context exits."""
     async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes, has_journal=has_journal)
+        nodes = Nodes(folder, processes, size, has_journal=has_journal)
         try:
             await nodes.start_all()
             yield nodes
