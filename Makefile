@@ -10,7 +10,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --ed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster test test-long test-slow test-compat test-wheel test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
+.PHONY: help setup demo cluster test test-long test-slow test-data test-all test-compat test-wheel test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -38,6 +38,33 @@ test-long: setup ## run the long tests: clusters of real processes, simulations 
 
 test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="--part 3/8" runs an eighth)
 	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat client/fencing browser installed recipes) $(ARGS)
+
+test-data: setup ## run those slow tests that guard users' data
+	@$(PYTEST) -m "slow and data" --numprocesses 2 tests/asgi tests/system $(ARGS)
+
+# A part of `test-all` is a target, or the slow tests of one folder. It leaves a file when it passes.
+SLOW_FOLDERS := client core fleet planted system
+PARTS ?= lint types cover test test-long test-compat test-wheel test-python browser docs fuzz \
+  test-recipes test-installed $(addprefix slow-,$(SLOW_FOLDERS) rest)
+PASSED := build/passed/$(shell { git rev-parse HEAD && git diff HEAD; } 2>/dev/null | cksum | cut -d ' ' -f 1)
+
+test-all: setup ## run every check, except those that have passed on this source (PARTS="docs slow-fleet" selects some)
+	@$(INSTALL) '.[bench,fuzz]'
+	@FAIL_ON_SKIP=1 $(MAKE) --no-print-directory --keep-going $(addprefix $(PASSED)/,$(PARTS)); status=$$?; \
+	for part in $(PARTS); do test -e $(PASSED)/$$part && echo "passed  $$part" || echo "FAILED  $$part"; done; \
+	exit $$status
+
+$(PASSED)/slow-rest:
+	@$(MAKE) test-slow ARGS="$(addprefix --ignore=tests/,$(SLOW_FOLDERS)) $(ARGS)"
+	@mkdir -p $(@D) && touch $@
+
+$(PASSED)/slow-%:
+	@$(MAKE) test-slow ARGS="tests/$* $(ARGS)"
+	@mkdir -p $(@D) && touch $@
+
+$(PASSED)/%:
+	@$(MAKE) $*
+	@mkdir -p $(@D) && touch $@
 
 test-compat: setup ## test the rolling upgrade, fencing on SQL servers, and the API without its fast path
 	@$(PYTEST) -m slow tests/compat tests/client/fencing --numprocesses 2 --dist loadfile

@@ -2,11 +2,14 @@
 
 import gc
 import logging
+import os
 import signal
 from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import settings
+
+from tests.skips import fail_unless_expected
 
 # A fixed seed makes failures reproducible, if the same tests are selected: Hypothesis also draws
 # constants from the product modules that are loaded. Deadlines are off because they measure the
@@ -59,6 +62,22 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.config.getoption("--public-aiohttp") and item.get_closest_marker("fast_path"):
         pytest.skip("--public-aiohttp turns the fast path off")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if os.environ.get("FAIL_ON_SKIP"):
+        fail_unless_expected(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    report = yield
+    if os.environ.get("FAIL_ON_SKIP"):
+        fail_unless_expected(report)
+    return report
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -23,7 +23,12 @@ from tests.ports import free_port
 from tests.rig.web_servers import Servers
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300), run_on_databases("sqlite", "postgresql")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.data,
+    pytest.mark.timeout(300),
+    run_on_databases("sqlite", "postgresql"),
+]
 
 SHARED_TEMP = tempfile.gettempdir()  # the database server cannot enter that of a test
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "12"))  # above the store's `timeout_s`
