@@ -5,15 +5,18 @@ BIN    := $(VENV)/bin
 ARGS   ?=
 PYTEST := $(BIN)/python -m pytest
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
+# $(call environment,FOLDER) creates an environment apart from .venv, and installs the requirements that follow it.
+environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/python -m pip install --quiet --disable-pip-version-check uv; }; } \
+  && $(1)/bin/uv pip install --quiet --python $(1) --editable
 
 # Tests start hundreds of interpreters. Without cached bytecode each one compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster test test-long test-slow test-data test-all test-compat test-wheel test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
+.PHONY: help setup demo cluster test test-long test-slow test-data test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(VENV)/.done ## create .venv and install the development dependencies
 
@@ -73,9 +76,21 @@ test-compat: setup ## test the rolling upgrade, fencing on SQL servers, and the 
 test-wheel: setup ## install and run the wheel with the lowest and highest allowed dependency versions
 	@$(BIN)/python -m tests.wheel
 
-test-recipes: setup ## run docs/recipes.md with the real libraries and their clients (needs chromium)
-	@$(INSTALL) '.[recipes]'
-	@$(PYTEST) tests/recipes $(ARGS)
+test-python: FOLDER = build/python$(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())')
+test-python: ## run the kit's quick tests on another Python (PYTHON=python3.14; ARGS="-m 'not slow'" adds the long ones)
+	@$(call environment,$(FOLDER)) '.[server,cli,dev]'
+	@$(FOLDER)/bin/python -m pytest -o 'testpaths=tests/client tests/asgi' -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
+
+test-installed: setup ## test the systemd unit and the container image (needs root, debootstrap, systemd-container and buildah)
+	@$(PYTEST) tests/installed $(ARGS)
+
+# Chainlit needs an older mcp than the other recipes. Status 5 means that ARGS selected no test.
+CHAINLIT_TESTS := $(foreach name,keeps_its_count breaks_without_the_middleware,'tests/recipes/test_frameworks.py::test_a_session_$(name)[Chainlit]')
+test-recipes: ## run docs/recipes.md with the real libraries and their clients (needs chromium)
+	@$(call environment,build/recipes) '.[server,cli,dev,recipes]'
+	@$(call environment,build/chainlit) '.[server,cli,dev,browser]' chainlit
+	@build/recipes/bin/python -m pytest tests/recipes $(addprefix --deselect=,$(CHAINLIT_TESTS)) $(ARGS) || test $$? = 5
+	@build/chainlit/bin/python -m pytest $(CHAINLIT_TESTS) $(ARGS) || test $$? = 5
 
 lint: setup ## check lint rules and formatting with ruff
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check .
