@@ -1,0 +1,44 @@
+"""The manual gives the middleware's real options and default time limits."""
+
+import inspect
+import re
+
+import pytest
+
+from shard_coordinator import Executor
+from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi.limits import TimeLimits
+from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.executor.work import EXIT_SHARE
+from tests.docs.pages import ROOT
+
+
+def section(page, title):
+    """The text below a heading, on one line."""
+    rest = (ROOT / "docs" / page).read_text().partition(f"# {title}\n")[2]
+    return " ".join(rest.partition("\n#")[0].split())
+
+
+def test_the_reference_lists_the_executor_options_that_are_passed_and_refused():
+    text = section("reference/middleware.md", "Executor options")
+    passed = set(re.findall(r"`([a-z_]+)`", text.partition("Any other option")[0]))
+    assert passed == ExecutorOptions.__annotations__.keys()
+
+    first_cells = " ".join(re.findall(r"\| \| (`.*?) \|", text.replace("---|", " |")))
+    refused = set(re.findall(r"`(\w+)`", first_cells))
+    own = inspect.signature(ShardMiddleware).parameters.keys()
+    assert refused == inspect.signature(Executor).parameters.keys() - passed - own - {"access"}
+    for name in refused:
+        with pytest.raises(TypeError, match=f"no option {name}"):
+            ShardMiddleware(None, namespace="rooms", key="/{room}", **{name: None})
+
+
+def test_the_guides_give_the_default_time_limits():
+    limits = TimeLimits.of(None, None, has_state=True)
+    work_s = limits.leave_s * EXIT_SHARE
+    saved_state = section("guarantees.md", "Saved state")
+    assert f"`leave_timeout_s` ({limits.leave_s:g} s)" in saved_state
+    assert f"the last {limits.leave_s - work_s:g} s to save" in saved_state
+    running_work = section("web.md", "Running work")
+    assert f"{limits.finish_s / 60:g} minutes by default" in running_work
+    assert f"`state` | {work_s:g} s," in running_work
