@@ -68,7 +68,7 @@ class Router:
         on_change: Called on the event loop after the table changes.
         table_file: Saves the table, so that a router that starts during an outage can route.
         fallback_fleet: Executor addresses by name, identical for all routers. Keys missing from the
-            table are routed over this fleet by static hashing; see `hashing`.
+            table are routed over this fleet by static hashing; see `shard_for`.
         **access: `token`, `token_file` and `tls`; see `Access`.
 
     """

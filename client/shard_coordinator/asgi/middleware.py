@@ -108,7 +108,7 @@ class ShardMiddleware:
             background tasks or a `Shard.in_use` block before cancelling it. Defaults to 300.
         long_polls: A function from `Request` to whether the client would simply repeat it. A move
             does not wait for such a request, and ends it with 503.
-        **executor_options: Passed to `Executor`: `token_file`, `tls`, `version`, `lock_dir`, ...
+        **executor_options: Some options of `Executor`, such as `token_file`, `tls` and `lock_dir`.
 
     """
 
