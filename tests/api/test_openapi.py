@@ -6,8 +6,10 @@ The last test sends requests to a real node, whose errors must list the allowed 
 import json
 import re
 
+import msgspec
 import pytest
 
+from shard_coordinator import protocol
 from tests.api.client import ApiClient
 from tests.api.responses import OPENAPI_DOCUMENT
 
@@ -76,6 +78,47 @@ def test_request_fields_have_no_default_keyword():
     fields = properties_of(referenced_schemas(bodies))
     assert {"DrainRequest.force", "HeldShard.load"} <= fields.keys()
     assert [name for name, schema in fields.items() if '"default":' in json.dumps(schema)] == []
+
+
+def nested_objects(value):
+    """Yield every JSON object in a value."""
+    if isinstance(value, dict):
+        yield value
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            yield from nested_objects(item)
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("integer", "int64"), ("number", "double")])
+def test_every_number_has_64_bits(kind, expected):
+    """Without a format, a generated Go or Java client cannot read an epoch."""
+    schemas = [item for item in nested_objects(OPENAPI_DOCUMENT) if item.get("type") == kind]
+    assert {schema.get("format") for schema in schemas} == {expected}
+
+
+@pytest.mark.parametrize(
+    "record", [protocol.HeartbeatAnswer, protocol.AssignmentsAnswer, protocol.RoutingAnswer]
+)
+def test_an_absent_response_field_means_the_same_as_in_the_kit(record):
+    """An older node omits newer fields, and a generated client then uses the document's default."""
+    properties = SCHEMAS[record.__name__]["properties"]
+    fields = {field.name: field for field in msgspec.structs.fields(record)}
+    assert fields.keys() == properties.keys()
+    for name, schema in properties.items():
+        if "default" in schema:
+            field = fields[name]
+            default = field.default_factory() if callable(field.default_factory) else field.default
+            assert schema["default"] == default, name
+
+
+def test_lists_and_maps_in_requests_may_be_null():
+    requests = [operation.get("requestBody") for operation in OPERATIONS.values()]
+    fields = properties_of(referenced_schemas(requests))
+    assert {"type": "null"} in fields["AcksRequest.released"]["anyOf"]
+    assert [
+        name for name, field in fields.items() if field.get("type") in {"array", "object"}
+    ] == []
 
 
 @pytest.mark.asyncio(loop_scope="session")

@@ -5,12 +5,14 @@ import re
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
+from types import ModuleType
 from typing import Any, Final
 
 import msgpack
 import msgspec
 from aiohttp import hdrs
 
+from coordinator.api.http.null_collections import without_null_collections
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.config.loader import describe_choices
 
@@ -69,6 +71,7 @@ def _map_header(count: int) -> bytes:
 
 
 _ERROR_LOCATION: Final = re.compile(r"(.*?)(?: - at (?:key in )?`\$\.?(.*)`)?", re.DOTALL)
+_GOT_NULL: Final = re.compile(r"got `(null|None)`")  # in JSON and in msgpack
 _FromJson = msgspec.json.Decoder[Any]
 _FromMsgpack = msgspec.msgpack.Decoder[Any]
 
@@ -90,12 +93,18 @@ def make_decoder(
             media = headers.get(hdrs.CONTENT_TYPE, "")
         try:
             if media == JSON or _is_json(media):
-                body = from_json.decode(payload)
+                try:
+                    body = from_json.decode(payload)
+                except msgspec.ValidationError as error:
+                    body = _decode_with_nulls(payload, record, msgspec.json, error)
                 if unique_keys and payload.count(b":") > 1:  # a single key has no duplicate
                     json.loads(payload, object_pairs_hook=_reject_duplicate_keys)
                 return body
             if from_msgpack is not None and media == MSGPACK:
-                return from_msgpack.decode(payload)
+                try:
+                    return from_msgpack.decode(payload)
+                except msgspec.ValidationError as error:
+                    return _decode_with_nulls(payload, record, msgspec.msgpack, error)
         except msgspec.ValidationError as error:
             raise _field_error(record, str(error)) from None
         except (msgspec.DecodeError, RecursionError, ValueError) as error:
@@ -107,6 +116,15 @@ def make_decoder(
         )
 
     return decode
+
+
+def _decode_with_nulls(
+    payload: bytes, record: type, codec: ModuleType, error: msgspec.ValidationError
+) -> Any:
+    """Decode a body again if `error` is about a null. Otherwise raise `error`."""
+    if not _GOT_NULL.search(str(error)):
+        raise error
+    return codec.decode(without_null_collections(payload, record, codec), type=record)
 
 
 def _field_error(record: type, text: str) -> ApiError:

@@ -23,6 +23,15 @@ _PUBLISHED_NAMES: Final = {
 }
 """Schema names that differ from their class names. Generated clients name their types after the
 schemas, so a renamed class must be listed here."""
+_NUMBER_FORMATS: Final = {"integer": "int64", "number": "double"}
+"""Without a format, generators choose 32 bits, which cannot hold an epoch."""
+
+
+def typed_schema(kind: str) -> dict[str, Any]:
+    """Return the schema of a JSON type, with the format of a number."""
+    if kind in _NUMBER_FORMATS:
+        return {"type": kind, "format": _NUMBER_FORMATS[kind]}
+    return {"type": kind}
 
 
 def published_name(class_name: str) -> str:
@@ -42,6 +51,8 @@ def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
     for record in request_records.union(_nested_records(responses)):
         properties = schemas[record.__name__]["properties"]
         descriptions = _field_descriptions(record)
+        if record in request_records:
+            properties |= {name: _allow_null(schema) for name, schema in properties.items()}
         for name, schema in properties.items():
             if description := descriptions.get(name):
                 schema["description"] = description
@@ -51,9 +62,17 @@ def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
                 note = f"Default: `{msgspec.json.encode(default).decode()}`."
                 schema["description"] = f"{schema.get('description', '')} {note}".lstrip()
     return {
-        published_name(name): _publish_refs(schema) | {"title": published_name(name)}
+        published_name(name): _publish(schema) | {"title": published_name(name)}
         for name, schema in sorted(schemas.items())
     }
+
+
+def _allow_null(schema: dict[str, Any]) -> dict[str, Any]:
+    """Add null to the schema of a list or a map, as the request decoder does."""
+    if schema.get("type") not in {"array", "object"}:
+        return schema
+    schema.pop("default", None)
+    return {"anyOf": [schema, {"type": "null"}]}
 
 
 def _nested_records(annotations: Iterable[Any]) -> Iterator[type]:
@@ -94,12 +113,14 @@ def _read_field_docs(module: str) -> dict[str, dict[str, str]]:
     return docs
 
 
-def _publish_refs(value: Any) -> Any:
-    """Replace the class names that msgspec puts in references."""
+def _publish(value: Any) -> Any:
+    """Replace the class names that msgspec puts in references, and give each number its format."""
     if isinstance(value, list):
-        return [_publish_refs(item) for item in value]
+        return [_publish(item) for item in value]
     if not isinstance(value, dict):
         return value
     if "$ref" in value:
         return value | schema_ref(value["$ref"])
-    return {key: _publish_refs(item) for key, item in value.items()}
+    published = {key: _publish(item) for key, item in value.items()}
+    kind = value.get("type")
+    return published | typed_schema(kind) if isinstance(kind, str) else published

@@ -13,7 +13,8 @@ from coordinator.api.dispatch.route import LeaderForwarding, Parameter, Route
 from coordinator.api.http.encoding import JSON, MSGPACK
 from coordinator.api.http.problems import PROBLEM_TYPE, PROBLEMS, Problem
 from coordinator.api.http.query import EXECUTOR_ID, IDEMPOTENCY_KEY
-from coordinator.api.openapi.components import build_schemas, schema_ref
+from coordinator.api.openapi.components import build_schemas, schema_ref, typed_schema
+from coordinator.api.openapi.headers import HEADERS, error_headers, success_headers
 from coordinator.api.openapi.links import build_links
 from coordinator.api.schemas.actions import DryRunResponse
 from coordinator.config.settings import NAMESPACE_NAME
@@ -23,7 +24,9 @@ _INFO: Final = {
     "version": __version__,
     "description": "Assigns shards to executor processes. Any node accepts any request and forwards"
     " it to the leader if necessary. Times are RFC 3339 in UTC. Errors are RFC 9457 problem details"
-    " with a machine-readable `reason`.",
+    " with a machine-readable `reason`, and also have the headers `X-Request-Id`, `X-Cluster-Id`,"
+    " `X-Leader` and `X-Members`. In a request, null for a list or a map is the same as omitting"
+    " it. Responses can gain fields: ignore those you do not know.",
     "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
 }
 _SECURITY_SCHEMES: Final = {
@@ -80,7 +83,11 @@ def document(routes: Sequence[Route]) -> bytes:
         "openapi": "3.1.0",
         "info": _INFO,
         "paths": paths,
-        "components": {"schemas": schemas, "securitySchemes": _SECURITY_SCHEMES},
+        "components": {
+            "schemas": schemas,
+            "headers": HEADERS,
+            "securitySchemes": _SECURITY_SCHEMES,
+        },
         "security": [{"bearer": []}, {"certificate": []}],
     }
     return msgspec.json.format(msgspec.json.encode(openapi))
@@ -146,12 +153,17 @@ def _build_responses(route: Route, links: Mapping[str, Any]) -> dict[int, Any]:
             responses[status]["links"] = links
     if route.is_action and 200 not in responses:
         responses[200] = {"description": "Dry run result.", "content": _content(route, dry_run)}
+    for response in responses.values():
+        response["headers"] = success_headers(route)
     by_status: dict[int, list[str]] = {}
     for reason in error_reasons(route):
         by_status.setdefault(PROBLEMS[reason].status, []).append(reason)
     problem = {PROBLEM_TYPE: {"schema": schema_ref(Problem.__name__)}}
     for status, reasons in sorted(by_status.items()):
-        responses.setdefault(status, {"description": ", ".join(reasons), "content": problem})
+        error: dict[str, Any] = {"description": ", ".join(reasons), "content": problem}
+        if headers := error_headers(reasons):
+            error["headers"] = headers
+        responses.setdefault(status, error)
     return responses
 
 
@@ -172,7 +184,7 @@ def _path_parameter(name: str) -> dict[str, Any]:
 
 
 def _query_parameter(parameter: Parameter) -> dict[str, Any]:
-    schema: dict[str, Any] = {"type": parameter.kind}
+    schema = typed_schema(parameter.kind)
     if parameter.choices:
         schema["enum"] = list(parameter.choices)
     if parameter.kind == "integer":

@@ -100,11 +100,12 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     max_memory: Annotated[int, Meta(ge=1, le=MEMORY_MAX)] | None = None
     """Lowers `max_memory_per_executor` for this executor."""
     memory: dict[str, Annotated[int, Meta(ge=0, le=MEMORY_MAX)]] | None = None
-    """The memory of held shards, by key. An omitted shard keeps its last value."""
+    """The memory of held shards, by key. An omitted shard keeps its last value. It needs
+    `accepts_starting`."""
     process: ProcessSignals | None = None  #: Saturation signals.
     shards: dict[str, HeldShard] | None = None
-    """Every held shard, by key. Omitted means unchanged, but a recovering namespace returns 503
-    until the current leader has received the list."""
+    """Every held shard, by key. Omitted or null means unchanged, so send `{}` for none. A
+    recovering namespace returns 503 until the current leader has received the list."""
     starting: tuple[str, ...] = ()
     """Keys in `shards` whose start has not completed; other keys are ignored. Send it only after a
     response with `accepts_starting`: older nodes reject the field."""
@@ -154,24 +155,29 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """A renewed lease. A majority confirmed the leader after the heartbeat arrived."""
 
     lease_ttl_s: float  #: Length of the lease in seconds, counted from sending the heartbeat.
-    heartbeat_interval_s: float  #: Seconds until the next heartbeat.
+    heartbeat_interval_s: float  #: Seconds from sending this heartbeat to the next.
     status: SchedulingStatus  #: Only `active` executors receive new shards.
-    cursor: str  #: The leader's current revision.
+    cursor: str
+    """The leader's position. Refuse the renewal if its revision is below that of a set of
+    assignments that you had accepted from the same cluster when you sent the heartbeat."""
     term: int  #: The leader's Raft term.
     on_lease_loss: LeaseLoss = LeaseLoss.STOP
-    """What to do if the lease expires while no node is reachable."""
-    not_renewed: tuple[str, ...] = ()  #: Shards excluded from the renewal: release is overdue.
-    accepts_starting: bool = True  #: Heartbeats may include `starting`. Older nodes omit this.
-    accepts_waiting: bool = True
+    """What to do if the lease expires while no quorum responds. It is always safe to stop."""
+    not_renewed: tuple[str, ...] = ()
+    """Shards excluded from the renewal, because their release is overdue or they have another
+    owner. Stop them at once."""
+    accepts_starting: bool = False
+    """Heartbeats may include `starting` and `memory`. Older nodes omit this."""
+    accepts_waiting: bool = False
     """Heartbeats may include `busy`, `waiting`, `other_work` and `interrupted`. Older nodes omit
     this."""
-    accepts_traffic: bool = True  #: Heartbeats may include `traffic`. Older nodes omit this.
-    accepts_failing: bool = True
+    accepts_traffic: bool = False  #: Heartbeats may include `traffic`. Older nodes omit this.
+    accepts_failing: bool = False
     """Heartbeats may include `failing` and `warning`, and acknowledgements `fence_epoch`. Older
     nodes omit this."""
     give_up: list[ClaimRecord] | UnsetType = UNSET
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
-    accepts_store: bool = True  #: `traffic` may include `store_*`. Older nodes omit this.
+    accepts_store: bool = False  #: `traffic` may include `store_*`. Older nodes omit this.
     is_cut_off: bool | UnsetType = UNSET
     """True if the executor's shards move away, because it and other executors cannot reach each
     other, or because it cannot use its store while they can. It should then fail its readiness
@@ -196,7 +202,8 @@ class AssignmentRecord(Struct, frozen=True, gc=False):
     state: Literal["run", "prepare", "release"]  #: Run the shard, warm it up, or stop it.
     cause: Literal["balance", "end"] | UnsetType = UNSET
     """With `release`. `balance`: the move is optional, so never interrupt work for it. `end`: the
-    shard is being parked or deleted, so stop it at once. Omitted for a required move."""
+    shard is being parked or deleted, so admit no more work, and wait for running work as in a
+    required move. Omitted for a required move."""
 
 
 class AssignmentsResponse(Struct, frozen=True, kw_only=True):

@@ -86,6 +86,22 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     assert soft_state.loads.smoothed("7") == 0.5
 
 
+@pytest.mark.parametrize("codec", [msgspec.json, msgspec.msgpack], ids=["json", "msgpack"])
+async def test_both_paths_accept_null_for_a_list_or_a_map(
+    api: ApiClient, fast_path_counts: Counter[str], codec
+):
+    ns_path = await create_namespace_with_owned_shard(api)
+    path = f"{ns_path}/executors/e1/heartbeat"
+    headers = {"Content-Type": "application/" + codec.__name__.rpartition(".")[2]}
+    body = {"incarnation": "e1-a", "host": "h1", "address": "e1:1", "traffic": {"errors": None}}
+    body |= dict.fromkeys(["starting", "labels", "last_held"])
+    fast_path_counts.clear()
+    for sequence, url in [(2, path), (3, via_ordinary_path(path))]:
+        data = codec.encode(body | {"sequence": sequence})
+        assert (await api.request("POST", url, data=data, headers=headers)).status == 200
+    assert fast_path_counts == {"accepted": 1, "declined": 1}
+
+
 async def test_commits_and_errors_fall_back_with_their_body(
     api: ApiClient, fast_path_counts: Counter[str]
 ):
