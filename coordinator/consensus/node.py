@@ -387,6 +387,11 @@ class ConsensusNode:
             raise NotLeader(self._raft.leader)
         return self._confirmations.request(callback, timeout_s, patience_s)
 
+    @property
+    def confirmation_backlog_s(self) -> float:
+        """How long the oldest confirmed request has been waiting for this node's CPU."""
+        return self._confirmations.backlog_s
+
     async def confirm_leadership(self, *, timeout_s: float = TIMEOUT_S) -> int:
         """Wait until a majority confirms this node's leadership, and return the term.
 

@@ -41,6 +41,9 @@ VALIDATION_ATTEMPTS = 5
 LATE_S = 0.2
 """A heartbeat that has waited this long renews its lease, but its loads may be skipped."""
 
+OVERLOADED_S = 0.5
+"""While heartbeats wait this long, the leader does not even decode their shard lists."""
+
 ADDRESSES_COMPARED = 256
 """A join looks for a shared address among this many of the newest executors. Workers behind one
 port start together, and comparing all would take most of a join's time in a large fleet."""
@@ -84,6 +87,24 @@ class Heartbeats:
         self.total: dict[str, int] = {}
         """The number of heartbeats by outcome."""
 
+    def can_skip_list(self, namespace: str, received_at: float) -> bool:
+        """Whether the leader is overloaded, and can renew a lease without reading the shard list.
+
+        It cannot during a recovery, in which the lists decide who owns each shard.
+        """
+        if self._wait_s(received_at) < OVERLOADED_S:
+            return False
+        cluster, guard = self._store.state, self._loop.restart
+        if guard.holds_any(received_at) or guard.is_checking(cluster, received_at):
+            return False
+        state = cluster.namespaces.get(namespace)
+        return state is not None and state.info.window is None
+
+    def _wait_s(self, received_at: float) -> float:
+        """How long heartbeats wait. An overloaded leader serves the newest ones first."""
+        own_wait_s = self._clock.monotonic() - received_at
+        return max(own_wait_s, self._store.consensus.confirmation_backlog_s)
+
     def try_heartbeat(
         self, namespace: str, heartbeat: Heartbeat, confirmed: ConfirmedTerm
     ) -> HeartbeatResult | None:
@@ -92,7 +113,7 @@ class Heartbeats:
         Otherwise record nothing and return None; the caller then uses `heartbeat`.
         """
         controller, now = confirmed.controller, self._clock.monotonic()
-        self._loop.heartbeat_wait_s = now - heartbeat.received_at
+        self._loop.heartbeat_wait_s = self._wait_s(heartbeat.received_at)
         heartbeat.is_late = self._loop.heartbeat_wait_s >= LATE_S
         state = self._store.state.namespaces.get(namespace)
         if state is None or not self._loop.is_current(controller):

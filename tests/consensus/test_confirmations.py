@@ -99,6 +99,22 @@ async def test_no_callback_runs_in_a_turn_in_which_the_leader_applied_a_slow_ent
         assert len(apply_turns) == 5
 
 
+async def test_the_backlog_is_the_wait_of_the_oldest_undelivered_result():
+    async with running_cluster() as cluster:
+        leader = await cluster.wait_for_leader()
+        backlogs_s = []
+
+        def on_confirmed(_result):
+            time.sleep(0.01)
+            backlogs_s.append(leader.confirmation_backlog_s)
+
+        for _ in range(5):
+            leader.when_confirmed(on_confirmed, patience_s=0.05)
+        await until(lambda: len(backlogs_s) == 5)
+        assert backlogs_s[3] >= 0.04
+        assert leader.confirmation_backlog_s == 0.0
+
+
 async def test_a_completed_confirmation_does_not_time_out_in_the_queue():
     """Together, the 100 callbacks take twice the timeout."""
     async with running_cluster() as cluster:

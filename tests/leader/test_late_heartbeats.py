@@ -1,48 +1,114 @@
 """A leader whose heartbeats are all late keeps the leases, and balances by the true loads."""
 
 import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
 
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.reports import ExecutorReports
+from coordinator.leader.heartbeats import OVERLOADED_S, Heartbeats
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.testing.node import SingleNodeConsensus
 
+LOADS = {"heavy-1": 0.4, "heavy-2": 0.4, "light-1": 0.05, "light-2": 0.05}
 
-async def test_leases_last_and_the_heavy_shards_are_separated(monkeypatch):
-    skipped, stopped = [], []
-    real_confirm, real_skip = SingleNodeConsensus.confirm_leadership, LoadTracker.skip_report
 
-    async def confirm_slowly(self):
-        await asyncio.sleep(0.3)
-        return await real_confirm(self)
-
-    def record_skip(self, executor, now):
-        skipped.append(executor)
-        real_skip(self, executor, now)
+@asynccontextmanager
+async def uneven_cluster(stopped):
+    """Yield a cluster and its two executors, of which the first has both heavy shards."""
 
     async def on_start(shard):
-        shard.set_load(loads[shard.key])
+        shard.set_load(LOADS[shard.key])
 
     async def on_stop(shard):
         stopped.append(shard.key)
 
-    loads = {"heavy-1": 0.4, "heavy-2": 0.4, "light-1": 0.05, "light-2": 0.05}
     callbacks = {"on_start": on_start, "on_stop": on_stop}
-    monkeypatch.setattr(LoadTracker, "skip_report", record_skip)
-    # As during bulk work, the leader asks for every list.
-    monkeypatch.setattr(ExecutorReports, "interval_s", lambda *_: 0.0)
     async with (
         LocalCluster() as cluster,
         cluster.executor("a", **callbacks) as a,
         cluster.executor("b", **callbacks) as b,
-        cluster.operator() as operator,
     ):
         await cluster.place({"heavy-1": "a", "heavy-2": "a", "light-1": "b", "light-2": "b"})
         stopped.clear()
-        monkeypatch.setattr(SingleNodeConsensus, "confirm_leadership", confirm_slowly)
+        yield cluster, (a, b)
+
+
+async def turn_on_balancing(cluster):
+    async with cluster.operator() as operator:
         await operator.change_policy(cluster.namespace, {"balancer": {"mode": "on"}})
+
+
+def heavy_counts(executors):
+    return [sum(key.startswith("heavy") for key in executor.running()) for executor in executors]
+
+
+def delay_confirmations(patch, seconds):
+    real_confirm = SingleNodeConsensus.confirm_leadership
+
+    async def confirm_slowly(self):
+        await asyncio.sleep(seconds)
+        return await real_confirm(self)
+
+    patch.setattr(SingleNodeConsensus, "confirm_leadership", confirm_slowly)
+
+
+def count_calls(patch, owner, name):
+    """Return a list that gets the arguments of each call of this method."""
+    calls, method = [], getattr(owner, name)
+
+    def record(_self, *arguments):
+        calls.append(arguments)
+        return method(_self, *arguments)
+
+    patch.setattr(owner, name, record)
+    return calls
+
+
+async def test_leases_last_and_the_heavy_shards_are_separated(monkeypatch):
+    stopped, skipped = [], count_calls(monkeypatch, LoadTracker, "skip_report")
+    # As during bulk work, the leader asks for every list.
+    monkeypatch.setattr(ExecutorReports, "interval_s", lambda *_: 0.0)
+    async with uneven_cluster(stopped) as (cluster, executors):
+        delay_confirmations(monkeypatch, 0.3)
+        await turn_on_balancing(cluster)
         await cluster.advance(360)
         assert len(skipped) > 150
-        for executor in (a, b):
-            assert sum(key.startswith("heavy") for key in executor.running()) == 1
+        assert heavy_counts(executors) == [1, 1]
         assert len(stopped) == len(set(stopped)) <= 2  # no lease was lost, and nothing moved back
+
+
+@pytest.mark.parametrize("late", ["this heartbeat", "older heartbeats"])
+async def test_an_overloaded_leader_reads_no_list_and_catches_up_afterwards(monkeypatch, late):
+    stopped = []
+    async with uneven_cluster(stopped) as (cluster, executors):
+        with monkeypatch.context() as overload:
+            if late == "this heartbeat":
+                delay_confirmations(overload, OVERLOADED_S + 0.1)
+            else:
+                overload.setattr(SingleNodeConsensus, "confirmation_backlog_s", OVERLOADED_S)
+            await cluster.advance(5)
+            heartbeats = count_calls(overload, Heartbeats, "try_heartbeat")
+            await cluster.advance(60)
+        assert len(heartbeats) > 50
+        assert all(report.is_list_unread and not report.shards for _, report, _ in heartbeats)
+        assert stopped == []
+
+        await turn_on_balancing(cluster)
+        await cluster.advance(360)
+        assert heavy_counts(executors) == [1, 1]
+        assert len(stopped) == len(set(stopped)) <= 2
+
+
+async def test_an_overloaded_leader_reads_the_claims_of_a_recovery(monkeypatch):
+    stopped = []
+    async with uneven_cluster(stopped) as (cluster, executors):
+        monkeypatch.setattr(SingleNodeConsensus, "confirmation_backlog_s", OVERLOADED_S)
+        heartbeats = count_calls(monkeypatch, Heartbeats, "try_heartbeat")
+        await cluster.forget()
+        await cluster.advance(5)
+        assert heartbeats
+        assert not any(report.is_list_unread for _, report, _ in heartbeats)
+        await cluster.advance(60)
+        assert (heavy_counts(executors), stopped) == ([2, 0], [])

@@ -47,6 +47,8 @@ class LoopClock:
 class SingleNodeConsensus:
     """Replaces `ConsensusNode`. Commits entries in order, in the next event loop iteration."""
 
+    confirmation_backlog_s = 0.0
+
     def __init__(self, machine: StateMachine, api_url: str) -> None:
         self.on_applied: Callable[[int], None] = lambda _index: None
         self.on_leadership: Callable[[bool, int], None] = lambda _leads, _term: None

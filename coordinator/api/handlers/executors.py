@@ -7,12 +7,14 @@ from itertools import chain, islice, starmap
 from typing import Any, Final, cast
 
 from aiohttp import web
-from msgspec import UNSET
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
 
 from coordinator.api.auth.permissions import Caller
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
 from coordinator.api.dispatch.shared import Defer, Reply, Result, SharedHandler, Wait
 from coordinator.api.handlers.routing import catch_up
+from coordinator.api.http.encoding import make_decoder
 from coordinator.api.http.problems import ApiError, invalid, refused
 from coordinator.api.http.query import boolean
 from coordinator.api.schemas.data_plane import (
@@ -81,6 +83,10 @@ def heartbeat(ctx: BaseContext) -> Result:
     app, name, executor, confirmed = ctx.app, ctx.namespace_name, ctx.executor, ctx.confirmed
     if confirmed is None:
         raise TypeError("the heartbeat route must require the leader")
+    if app.leader.heartbeats.can_skip_list(name, ctx.received_at):
+        result = _renew_without_list(ctx, confirmed)
+        if result is not None:
+            return Reply(_heartbeat_response(app, result))
     body: HeartbeatRequest = ctx.decode_body()
     _check_token_limits(app, ctx.caller, name, executor, body)
     report = _to_heartbeat(app, executor, body, ctx.received_at)
@@ -91,6 +97,29 @@ def heartbeat(ctx: BaseContext) -> Result:
     if result is None:
         return Defer(partial(_commit_heartbeat, report, confirmed))
     return Reply(_heartbeat_response(app, result))
+
+
+class _UndecodedShards(HeartbeatRequest, frozen=True, kw_only=True):
+    """A heartbeat whose shard list, which takes most of the time to decode, stays encoded."""
+
+    shards: Raw = Raw(b"")  # type: ignore[assignment]
+
+
+_decode_without_list: Final = make_decoder(
+    _UndecodedShards, has_msgpack=True, is_optional=False, unique_keys=False
+)
+
+
+def _renew_without_list(ctx: BaseContext, confirmed: ConfirmedTerm) -> HeartbeatResult | None:
+    """Renew a lease cheaply. Return None if the heartbeat needs the usual handling."""
+    body: HeartbeatRequest = _decode_without_list(ctx.headers, ctx.payload)
+    if not body.shards or body.joining:
+        return None
+    body = replace(body, shards=None)
+    _check_token_limits(ctx.app, ctx.caller, ctx.namespace_name, ctx.executor, body)
+    report = _to_heartbeat(ctx.app, ctx.executor, body, ctx.received_at)
+    report.is_list_unread = True
+    return ctx.app.leader.heartbeats.try_heartbeat(ctx.namespace_name, report, confirmed)
 
 
 async def _commit_heartbeat(

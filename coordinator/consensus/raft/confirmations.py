@@ -99,6 +99,11 @@ class Confirmations:
         self._deferred: asyncio.Handle | None = None
         """Set while callbacks are deferred to the next loop iteration."""
 
+    @property
+    def backlog_s(self) -> float:
+        """How long the oldest result has been waiting for its delivery."""
+        return self._monotonic() - self._completed[0][2] if self._completed else 0.0
+
     def request(
         self, callback: ConfirmationCallback, timeout_s: float, patience_s: float
     ) -> Confirmation:

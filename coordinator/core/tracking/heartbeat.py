@@ -145,6 +145,8 @@ class Heartbeat:
     """The length of the executor's last lease; 0 if it never had one."""
     is_late: bool = False
     """Whether it has waited so long that the leader should spend little time on it."""
+    is_list_unread: bool = False
+    """Whether an overloaded leader has left out its shard list. `shards` is then None."""
     received_at: float
     """The leader's monotonic time at receipt. The lease starts here."""
     at_ms: int

@@ -68,8 +68,9 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     soft.arrival.observe(namespace, heartbeat.received_at)
     if namespace.info.window is not None:
         soft.claims.record_report(namespace, heartbeat)
-    _record_starts(namespace, soft, heartbeat)
-    _record_tasks(namespace, soft, heartbeat)
+    if not heartbeat.is_list_unread:
+        _record_starts(namespace, soft, heartbeat)
+        _record_tasks(namespace, soft, heartbeat)
     soft.reports.record(namespace, heartbeat)
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)

@@ -50,6 +50,8 @@ class ExecutorReports:
         self.unused: dict[str, UnusedShards] = {}
         self._recorded_at: dict[str, float] = {}
         """When the last report arrived that was not skipped, by executor."""
+        self._unread: set[str] = set()
+        """Executors whose latest shard list was left unread."""
         self.totals = ExecutorTotals(loads, self.steady)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
@@ -68,7 +70,11 @@ class ExecutorReports:
             self._loads.observe_process(heartbeat.executor, heartbeat.process)
         if heartbeat.declares_capacity:
             self.declared_capacity.add(heartbeat.executor)
-        if heartbeat.shards is None:
+        if heartbeat.is_list_unread:
+            self._unread.add(heartbeat.executor)
+            if heartbeat.executor in self._recorded_at:
+                self._loads.skip_report(heartbeat.executor, heartbeat.received_at)
+        elif heartbeat.shards is None:
             if heartbeat.joining:
                 self.keys.setdefault(heartbeat.executor, ())
             self._strays.repeat_report(heartbeat.executor, heartbeat.received_at)
@@ -79,6 +85,7 @@ class ExecutorReports:
                 self._loads.skip_report(heartbeat.executor, heartbeat.received_at)
             else:
                 self._recorded_at[heartbeat.executor] = heartbeat.received_at
+                self._unread.discard(heartbeat.executor)
                 self._record_shards(namespace, heartbeat)
 
     def _can_wait(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
@@ -111,6 +118,7 @@ class ExecutorReports:
         self.warnings.pop(executor, None)
         self.unused.pop(executor, None)
         self._recorded_at.pop(executor, None)
+        self._unread.discard(executor)
         self._strays.forget(executor)
 
     def interval_s(self, namespace: NamespaceState, executor: str) -> float:
@@ -122,6 +130,7 @@ class ExecutorReports:
         if (
             namespace.info.window is not None
             or executor in self._tasks.executors
+            or executor in self._unread
             or self.steady.get(executor) != namespace.assignments_revision(executor)
             or len(self.keys[executor]) != len(namespace.owned(executor))
         ):

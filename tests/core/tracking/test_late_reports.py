@@ -4,6 +4,8 @@ Each executor here owns a shard that it has not listed yet, as during bulk work.
 asks for the list in every heartbeat.
 """
 
+from unittest.mock import Mock
+
 import pytest
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
@@ -31,6 +33,14 @@ class Leader:
             shards=reported_loads(loads),
             received_at=self.now,
             is_late=is_late,
+        )
+        assert record_heartbeat(self.namespace, self.soft, heartbeat)
+
+    def receive_unread(self):
+        self.now += INTERVAL_S
+        self._sequence += 1
+        heartbeat = build_heartbeat(
+            sequence=self._sequence, shards=None, received_at=self.now, is_list_unread=True
         )
         assert record_heartbeat(self.namespace, self.soft, heartbeat)
 
@@ -74,3 +84,33 @@ def test_a_skipped_report_does_not_confirm_a_stray_that_has_stopped():
     for _ in range(6):
         leader.receive({"0": 1.0}, is_late=True)
         assert [*leader.soft.strays.confirmed(leader.namespace, leader.now)] == []
+
+
+def test_an_unread_list_renews_the_lease_and_is_requested_until_one_is_recorded():
+    leader = Leader()
+    leader.receive(dict.fromkeys("012", 1.0), is_late=False)
+    assert leader.soft.reports.interval_s(leader.namespace, "e1") > 0.0
+    for _ in range(10):
+        leader.receive_unread()
+        assert leader.soft.reports.interval_s(leader.namespace, "e1") == 0.0
+        assert not leader.soft.leases.is_silent("e1", ttl_s=INTERVAL_S, now=leader.now)
+    # The loads keep their values, and the balancer knows that they are old.
+    planned = run_to_completion(build_planner_input(leader.namespace, leader.soft, leader.now))
+    assert (leader.soft.loads.smoothed("0"), planned.stale_ratio) == (1.0, 1.0)
+    leader.receive(dict.fromkeys("012", 1.0), is_late=False)
+    assert leader.soft.reports.interval_s(leader.namespace, "e1") > 0.0
+
+
+def test_an_unread_list_does_not_confirm_a_stray():
+    leader = Leader()
+    leader.receive({"0": 1.0, "released": 1.0}, is_late=False)
+    for _ in range(4):
+        leader.receive_unread()
+        assert [*leader.soft.strays.confirmed(leader.namespace, leader.now)] == []
+
+
+def test_an_unread_list_does_not_complete_a_start_for_a_new_leader():
+    leader = Leader()
+    leader.soft.starts.confirm = Mock()
+    leader.receive_unread()
+    leader.soft.starts.confirm.assert_not_called()
