@@ -13,7 +13,7 @@ environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/pyth
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo cluster test test-long test-slow test-data test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
+.PHONY: help setup setup-extras demo cluster test test-long test-slow test-data test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -25,6 +25,9 @@ $(VENV)/.done: pyproject.toml
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@$(INSTALL) '.[server,cli,dev]'
 	@touch $@
+
+setup-extras: setup ## also install the solver and the fuzzers, whose tests are otherwise skipped
+	@$(INSTALL) '.[bench,fuzz]'
 
 demo: setup ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
 	@$(BIN)/shard-coordinator demo $(ARGS)
@@ -51,8 +54,7 @@ PARTS ?= lint types cover test test-long test-compat test-wheel test-python brow
   test-recipes test-installed $(addprefix slow-,$(SLOW_FOLDERS) rest)
 PASSED := build/passed/$(shell { git rev-parse HEAD && git diff HEAD; } 2>/dev/null | cksum | cut -d ' ' -f 1)
 
-test-all: setup ## run every check, except those that have passed on this source (PARTS="docs slow-fleet" selects some)
-	@$(INSTALL) '.[bench,fuzz]'
+test-all: setup-extras ## run every check, except those that have passed on this source (PARTS="docs slow-fleet" selects some)
 	@FAIL_ON_SKIP=1 $(MAKE) --no-print-directory --keep-going $(addprefix $(PASSED)/,$(PARTS)); status=$$?; \
 	for part in $(PARTS); do test -e $(PASSED)/$$part && echo "passed  $$part" || echo "FAILED  $$part"; done; \
 	exit $$status

@@ -1,5 +1,6 @@
-"""Checks that no file tracked by git contains an API token or a private key."""
+"""No tracked file contains an API token or a private key, and every check is scheduled."""
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -23,3 +24,13 @@ def test_no_secret_is_in_the_repository():
         pytest.skip("not a git checkout")
     paths = [ROOT / name for name in listing.split("\0")]
     assert [path for path in paths if path.is_file() and contains_a_secret(path)] == []
+
+
+def test_the_weekly_workflow_runs_every_part_of_the_full_run():
+    command = ["/usr/bin/env", "make", "--silent", "--eval=parts: ; @echo $(PARTS)", "parts"]
+    # An enclosing `make test-all` passes its own selection on in the environment.
+    parts = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    workflow = (ROOT / ".github/workflows/weekly.yml").read_text()
+    scheduled = " ".join(re.findall(r"^ {10}- (.+)", workflow, re.MULTILINE))
+    assert "slow-system" in parts.split()
+    assert sorted(scheduled.split()) == sorted(parts.split())

@@ -1,4 +1,4 @@
-# Runs all checks on GitHub Actions.
+# Runs the checks that every change must pass.
 name: CI
 
 on:
@@ -27,4 +27,5 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - name: Install npm, which fetches the accessibility checker and Mermaid
         run: apt-get -qq update && apt-get -qq install --yes --no-install-recommends npm
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
