@@ -7,6 +7,7 @@ import pytest
 
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.reports import ExecutorReports
+from coordinator.core.tracking.restart import RestartGuard
 from coordinator.leader.heartbeats import OVERLOADED_S, Heartbeats
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.testing.node import SingleNodeConsensus
@@ -112,3 +113,13 @@ async def test_an_overloaded_leader_reads_the_claims_of_a_recovery(monkeypatch):
         assert not any(report.is_list_unread for _, report, _ in heartbeats)
         await cluster.advance(60)
         assert (heavy_counts(executors), stopped) == ([2, 0], [])
+
+
+async def test_an_overloaded_leader_reads_the_lists_while_it_checks_its_journal(monkeypatch):
+    async with uneven_cluster([]) as (cluster, _):
+        monkeypatch.setattr(SingleNodeConsensus, "confirmation_backlog_s", OVERLOADED_S)
+        monkeypatch.setattr(RestartGuard, "is_checking", lambda *_: True)
+        heartbeats = count_calls(monkeypatch, Heartbeats, "try_heartbeat")
+        await cluster.advance(30)
+        assert any(report.shards for _, report, _ in heartbeats)
+        assert not any(report.is_list_unread for _, report, _ in heartbeats)

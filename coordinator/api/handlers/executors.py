@@ -80,7 +80,7 @@ def heartbeat(ctx: BaseContext) -> Result:
     The body is decoded only now, after the leadership confirmation. Bodies decoded before the wait
     would evict each other from the CPU cache.
     """
-    app, name, executor, confirmed = ctx.app, ctx.namespace_name, ctx.executor, ctx.confirmed
+    app, name, confirmed = ctx.app, ctx.namespace_name, ctx.confirmed
     if confirmed is None:
         raise TypeError("the heartbeat route must require the leader")
     if app.leader.heartbeats.can_skip_list(name, ctx.received_at):
@@ -88,8 +88,7 @@ def heartbeat(ctx: BaseContext) -> Result:
         if result is not None:
             return Reply(_heartbeat_response(app, result))
     body: HeartbeatRequest = ctx.decode_body()
-    _check_token_limits(app, ctx.caller, name, executor, body)
-    report = _to_heartbeat(app, executor, body, ctx.received_at)
+    report = _authorized_heartbeat(ctx, body)
     if body.failing:
         fences = ((key, f.fence_epoch, "") for key, f in body.failing.items() if f.fence_epoch)
         app.leader.shard_reports.record_fences(name, fences)
@@ -115,9 +114,7 @@ def _renew_without_list(ctx: BaseContext, confirmed: ConfirmedTerm) -> Heartbeat
     body: HeartbeatRequest = _decode_without_list(ctx.headers, ctx.payload)
     if not body.shards or body.joining:
         return None
-    body = replace(body, shards=None)
-    _check_token_limits(ctx.app, ctx.caller, ctx.namespace_name, ctx.executor, body)
-    report = _to_heartbeat(ctx.app, ctx.executor, body, ctx.received_at)
+    report = _authorized_heartbeat(ctx, replace(body, shards=None))
     report.is_list_unread = True
     return ctx.app.leader.heartbeats.try_heartbeat(ctx.namespace_name, report, confirmed)
 
@@ -147,9 +144,10 @@ def batch_delay_s(app: AppContext, path: Mapping[str, str]) -> float | None:
     return min(LARGE_BATCH_DELAY_RATIO * interval_s, LARGE_BATCH_DELAY_MAX_S)
 
 
-def _to_heartbeat(
-    app: AppContext, executor: str, body: HeartbeatRequest, received_at: float
-) -> Heartbeat:
+def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat:
+    """Check a body against the caller's token, and convert it."""
+    app, executor = ctx.app, ctx.executor
+    _check_token_limits(app, ctx.caller, ctx.namespace_name, executor, body)
     if body.shards:
         _check_keys("shards", body.shards)
     if body.last_held:
@@ -177,7 +175,7 @@ def _to_heartbeat(
         predecessor_dead=body.predecessor_dead,
         last_held=body.last_held,
         lease_s=body.lease_ttl_s or 0.0,
-        received_at=received_at,
+        received_at=ctx.received_at,
         at_ms=app.clock.wall_ms(),
     )
 
