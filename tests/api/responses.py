@@ -22,6 +22,9 @@ from coordinator.api.routes import ROUTES
 
 OPENAPI_DOCUMENT: dict[str, Any] = json.loads(document(ROUTES))
 _SCHEMAS = OPENAPI_DOCUMENT["components"]["schemas"]
+_BROWSER_HEADERS = {"x-content-type-options", "x-frame-options"}
+# The document's description names these once, for all errors.
+_ERROR_HEADERS = {"x-request-id", "x-cluster-id", "x-leader", "x-members"}
 
 
 @dataclass(slots=True)
@@ -73,14 +76,16 @@ def check_response(method: str, path: str, response: ApiResponse) -> None:
     if route is None:
         assert response.reason in {"route_not_found", "method_not_allowed"}
         return
+    responses = OPENAPI_DOCUMENT["paths"][route.path][route.method.lower()]["responses"]
     if response.reason is not None:
         assert response.reason in error_reasons(route), (method, path, response.raw)
         _assert_matches_schema(response, _problem_validator())
         assert response.body["status"] == response.status
         assert response.body["instance"] == response.headers["X-Request-Id"]
+        _assert_headers_are_declared(response, responses, _ERROR_HEADERS)
         return
-    responses = OPENAPI_DOCUMENT["paths"][route.path][route.method.lower()]["responses"]
     assert str(response.status) in responses, (method, path, response.status, response.raw)
+    _assert_headers_are_declared(response, responses, _BROWSER_HEADERS)
     content = responses[str(response.status)].get("content")
     if content is None or method == "HEAD":
         assert response.raw == b""
@@ -90,6 +95,15 @@ def check_response(method: str, path: str, response: ApiResponse) -> None:
         assert media in content, (method, path, media)
         validator = _response_validator(route.path, route.method, response.status, media)
         _assert_matches_schema(response, validator)
+
+
+def _assert_headers_are_declared(
+    response: ApiResponse, responses: Mapping[str, Any], exempt: set[str]
+) -> None:
+    declared = {name.lower() for name in responses[str(response.status)].get("headers", ())}
+    sent = {name.lower() for name in response.headers}
+    own = {name for name in sent if name.startswith("x-") or name in {"etag", "retry-after"}}
+    assert own - exempt <= declared, (response.status, response.raw[:200])
 
 
 def _assert_matches_schema(response: ApiResponse, validator: OAS31Validator) -> None:

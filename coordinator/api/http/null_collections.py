@@ -1,7 +1,7 @@
 """Rewrites a request body in which `null` stands for a list or a map, as Go encodes an empty one.
 
-Such a field counts as omitted, or as empty if it is required. Only a body that failed to decode is
-rewritten, so other requests cost nothing extra.
+Such a field counts as omitted. Only a body that failed to decode is rewritten, so other requests
+cost nothing extra.
 """
 
 from functools import cache
@@ -44,21 +44,18 @@ def _rewrite(value: Raw, expected: Type, codec: ModuleType) -> Raw:
     return value
 
 
-def _rewrite_fields(value: Raw, record: StructType, codec: ModuleType) -> dict[str, object]:
+def _rewrite_fields(value: Raw, record: StructType, codec: ModuleType) -> dict[str, Raw]:
     null = Raw(codec.encode(None))
-    given = codec.decode(value, type=dict[str, Raw])
-    rewritten: dict[str, object] = dict(given)
+    given: dict[str, Raw] = codec.decode(value, type=dict[str, Raw])
     for field in record.fields:
         name = field.encode_name
         if name not in given:
             continue
         if given[name] != null:
-            rewritten[name] = _rewrite(given[name], field.type, codec)
-        elif _is_collection(field.type) and field.required:
-            rewritten[name] = {} if isinstance(field.type, DictType) else []
+            given[name] = _rewrite(given[name], field.type, codec)
         elif _is_collection(field.type):
-            del rewritten[name]
-    return rewritten
+            del given[name]
+    return given
 
 
 def _is_collection(expected: Type) -> bool:

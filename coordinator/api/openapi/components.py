@@ -52,7 +52,8 @@ def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
         properties = schemas[record.__name__]["properties"]
         descriptions = _field_descriptions(record)
         if record in request_records:
-            properties |= {name: _allow_null(schema) for name, schema in properties.items()}
+            for name in properties.keys() - schemas[record.__name__].get("required", ()):
+                properties[name] = _allow_null(properties[name])
         for name, schema in properties.items():
             if description := descriptions.get(name):
                 schema["description"] = description
@@ -68,7 +69,7 @@ def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
 
 
 def _allow_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """Add null to the schema of a list or a map, as the request decoder does."""
+    """Add null to the schema of an optional list or map, as the request decoder does."""
     if schema.get("type") not in {"array", "object"}:
         return schema
     schema.pop("default", None)

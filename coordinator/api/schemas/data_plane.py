@@ -286,7 +286,7 @@ class OwnerResponse(Struct, frozen=True, kw_only=True):
 class OwnersRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Several shards to look up."""
 
-    keys: Annotated[list[ShardKey], Meta(max_length=128)]  #: Shard keys.
+    keys: Annotated[list[ShardKey], Meta(max_length=128)] = []  #: Shard keys.
 
 
 class OwnersResponse(Struct, frozen=True, kw_only=True):

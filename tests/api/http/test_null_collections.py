@@ -56,7 +56,7 @@ def nulls(*names):
         ),
     ],
 )
-def test_null_is_an_omitted_collection_or_an_empty_required_one(operation, with_nulls, equivalent):
+def test_null_is_an_omitted_list_or_map(operation, with_nulls, equivalent):
     assert decode(operation, with_nulls) == decode(operation, equivalent)
 
 
