@@ -1,6 +1,6 @@
-"""Runs the JavaScript example executor, docs/examples/executor.mjs, against three real nodes.
+"""Runs the JavaScript executor and router of docs/examples against three real nodes.
 
-The example speaks the HTTP protocol without the Python client. It prints one JSON line per event,
+The executor speaks the HTTP protocol without the Python client. It prints one JSON line per event,
 including a "work" event at intervals for each shard that it runs, and the tests check those lines.
 
 The `examples` fixture starts the nodes, and runs the example in the namespace
@@ -95,6 +95,15 @@ class ExampleExecutors:
         await self.operator.move_shard("jobs", key, to=to, reason="test")
         await self.wait_for_work(to, {key})
 
+    async def route(self, key):
+        """Send a request through the example router, and return the executor's response."""
+        router = self.processes.running.get("router")
+        if router is None:
+            argv = [NODE_JS, str(EXAMPLE.with_name("router.mjs")), "jobs", *self.nodes.urls]
+            router = await self.processes.start("router", argv, has_output=True)
+        router.stdin.write(f"{key}\n".encode())
+        return json.loads(await router.stdout.readline())["text"]
+
     def assert_single_owner(self):
         """Assert that a shard's epoch never falls over time, and each epoch has one process."""
         for key in KEYS:
@@ -134,12 +143,14 @@ async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_r
     )
     a = await examples.start("a")
     await examples.wait_for_work("a", KEYS)
+    assert await examples.route("1") == "a served 1"
     # Moves work before and after the leader is killed, and stop only the moved shards.
     b = await examples.start("b")
     await examples.move("0", to="b")
 
     await examples.nodes.kill(await examples.nodes.wait_for_leader())
     await examples.move("1", to="b")
+    assert await examples.route("1") == "b served 1"
     await examples.wait_for_work("a", {"2", "3"})
     assert [entry["key"] for entry in examples.events("a", "stop")] == ["0", "1"]
     assert examples.events("b", "stop") == []

@@ -15,12 +15,16 @@ from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentsResponse,
+    CursorResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     RoutingResponse,
+    RunningWork,
+    TaskFailures,
     TrafficReport,
 )
 from shard_coordinator import shard_for
+from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT
 
 PAGE = (ROOT / "docs" / "protocol.md").read_text()
@@ -65,6 +69,32 @@ def test_vectors_match_the_javascript_example():
 def test_every_heartbeat_field_is_described(heading, schema):
     described = {name for names, _ in table_rows(heading) for name in re.findall(r"\w+", names)}
     assert described == set(schema.__struct_fields__)
+
+
+def test_absent_response_fields_mean_what_openapi_says():
+    properties = OPENAPI_DOCUMENT["components"]["schemas"]["HeartbeatAnswer"]["properties"]
+    defaults = {name: schema.get("default") for name, schema in properties.items()}
+    rows = {name.strip("`"): text for name, text in table_rows("Response field")}
+    for name, default in defaults.items():
+        if isinstance(default, bool | float | str):
+            (stated,) = re.findall(r"Absent means `?(\w+)", rows[name])
+            assert default == (stated if isinstance(default, str) else json.loads(stated)), name
+
+
+@pytest.mark.parametrize("page", ["protocol.md", "api.md"])
+def test_openapi_has_every_header_on_the_page(page):
+    named = set(re.findall(r"`(X-[\w-]+)`", (ROOT / "docs" / page).read_text()))
+    assert "X-Members" in named
+    assert named <= OPENAPI_DOCUMENT["components"]["headers"].keys()
+
+
+@pytest.mark.parametrize(
+    "schema", [AcksRequest, CursorResponse, TaskFailures, RunningWork, TrafficReport]
+)
+def test_every_field_of_the_other_reports_is_named(schema):
+    assert [
+        name for name in schema.__struct_fields__ if not re.search(f'[`"]{name}[`"]', PAGE)
+    ] == []
 
 
 def test_json_examples_match_their_schemas():
