@@ -119,13 +119,16 @@ def _convert(kind: Any, value: Any, path: str, errors: ErrorCollector) -> Any:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         message = _format_message(str(error))
+    except UnicodeEncodeError:  # from an environment variable
+        errors.add(path, "is not UTF-8")
+        return INVALID
     if isinstance(value, str) and is_duration_field(path):
         if (seconds := parse_duration(value)) is not None:
             return _convert(kind, seconds, path, errors)
         if message.startswith("expected"):
             message = f"must be seconds or a duration such as 20s or 1h30m, not {value!r}"
     for reading in _readings(kind, value, path, errors.texts.get(path)):
-        with suppress(msgspec.ValidationError):
+        with suppress(msgspec.ValidationError, UnicodeEncodeError):
             return msgspec.convert(reading, kind)
     if message.startswith("invalid enum value"):
         message = f"must be {describe_choices(kind)}, not {value!r}"

@@ -39,7 +39,7 @@ def normalize_url(url: str) -> str:
         raise ValueError(f"invalid endpoint {url!r}: expected a URL like http://10.0.0.1:7070")
     if parts.query or parts.fragment or parts.username or parts.password:
         raise ValueError(f"invalid endpoint {url!r}: remove the credentials, query or fragment")
-    return url.strip().rstrip("/")
+    return url.strip().rstrip("/?#")
 
 
 def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) -> tuple[str, ...]:
@@ -50,7 +50,12 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
     if isinstance(endpoints, str):
         endpoints = endpoints.replace(",", " ").split()
     scheme = "https" if has_tls else "http"
-    urls = tuple(dict.fromkeys(_complete_url(address.strip(), scheme) for address in endpoints))
+    try:
+        urls = tuple(dict.fromkeys(_complete_url(address.strip(), scheme) for address in endpoints))
+    except ValueError:
+        if any("@" in address for address in endpoints):  # the error would show a password
+            raise ValueError("invalid endpoint: remove the user, password and `@`") from None
+        raise
     if not urls:
         raise ValueError("at least one endpoint is needed")
     if LOCAL in urls and len(urls) > 1:

@@ -5,7 +5,6 @@ import os
 import re
 import ssl
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -53,6 +52,8 @@ def find_database(url: str | os.PathLike[str]) -> Database:
     if not isinstance(url, str):
         raise TypeError(f"the URL must be a str, got {type(url).__name__}; {_FORMS}")
     text = url.strip()
+    if "\0" in text:  # libpq would ignore the rest
+        raise ValueError("the URL contains a NUL character; remove it")
     if (parts := _URL.fullmatch(text)) is None:
         return _sqlite(_bare_path(text))
     scheme, rest = parts["scheme"].lower(), parts["rest"]
@@ -88,7 +89,7 @@ def _sqlite(path: str) -> Database:
             "a SQLite database needs a file: sqlite:///relative.db or sqlite:////absolute.db"
         )
     # Release 0.4.0 took options for part of the file's name.
-    if "?" in path and not Path(path).exists():
+    if "?" in path and not os.path.exists(path):  # noqa: PTH110 - it never raises
         raise ValueError("a SQLite URL takes no options; remove the `?` and what follows it")
     return Database("sqlite", {"database": path})
 
@@ -114,6 +115,7 @@ def _mysql_options(rest: str) -> dict[str, Any]:
     try:
         url = urlsplit(f"//{rest}")
         port = None if "@" in url.path + url.fragment else url.port or 3306
+        password = unquote(url.password or "").encode()
     except ValueError:
         port = None
     if port is None or ("@" in url.query and not url.path):
@@ -122,7 +124,7 @@ def _mysql_options(rest: str) -> dict[str, Any]:
         "host": url.hostname,
         "port": port,
         "user": unquote(url.username or "") or None,
-        "password": unquote(url.password or "").encode(),
+        "password": password,
         "database": unquote(url.path[1:]),
     }
     if not options["database"]:
@@ -136,6 +138,8 @@ def _mysql_options(rest: str) -> dict[str, Any]:
             options[name] = text
         elif name in _MYSQL_FILES:
             raise ValueError(f"the URL's option {name} must be a file's path")
+        elif name != "charset" and "@" in url.query:  # the name may be a part of the password
+            raise ValueError(_MALFORMED)
         elif name != "charset":
             known = ", ".join(sorted(_MYSQL_FILES | _MYSQL_FLAGS))
             raise ValueError(f"the URL has the unknown option {name!r}; known are {known}")

@@ -64,7 +64,7 @@ def raw_segment(raw_path: str, position: int) -> str:
         raise invalid("key", "has invalid percent-encoding; write a literal % as %25")
     try:
         return unquote_to_bytes(segment).decode("utf-8")
-    except UnicodeDecodeError:
+    except UnicodeError:
         raise invalid("key", "is not UTF-8") from None
 
 

@@ -121,7 +121,7 @@ def read_notes(folder: str) -> dict[str, str]:
             return {}
         with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as db:
             rows = db.execute("select * from note").fetchall()
-    except (OSError, sqlite3.Error) as error:
+    except (OSError, sqlite3.Error, UnicodeDecodeError) as error:  # SQLite quotes a damaged schema
         raise JournalRefused(f"{path}: cannot be read ({error})") from error
     notes = {name: value for name, value, crc in rows if crc == _note_crc(name, value)}
     if len(notes) != len(rows):

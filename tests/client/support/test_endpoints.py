@@ -119,6 +119,7 @@ def test_invalid_endpoints_are_rejected(url):
         (f"{A}/, b:7070,c,", (A, B, C)),
         (["a", " b:7070 ", A], (A, B)),
         ("[::1] [::1]:80", ("http://[::1]:7070", "http://[::1]:80")),
+        ("a/? http://b:7070/#", (A, B)),
         ("a/shards/,https://b", (A + "/shards", "https://b")),
     ],
 )
@@ -130,6 +131,13 @@ def test_endpoints_may_be_one_string_and_omit_the_scheme(text, urls):
 def test_a_malformed_address_is_rejected(text):
     with pytest.raises(ValueError, match="invalid endpoint"):
         parse_endpoints(text)
+
+
+@pytest.mark.parametrize("text", ["http://u:secret@a", "u:secret@a:x", "http://u:secret,1@a"])
+def test_the_error_for_an_endpoint_does_not_show_its_password(text):
+    with pytest.raises(ValueError, match="remove the user, password") as raised:
+        parse_endpoints(text)
+    assert "secret" not in str(raised.value)
 
 
 def test_an_empty_endpoint_list_is_rejected():

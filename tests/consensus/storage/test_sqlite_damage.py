@@ -190,6 +190,16 @@ def test_a_changed_row_is_refused(tmp_path, statement, expected):
     assert expected in refusal_message(tmp_path)
 
 
+def test_a_schema_that_is_not_utf8_is_refused(tmp_path):
+    with opened_journal(tmp_path):
+        pass
+    path = tmp_path / FILE_NAME
+    path.write_bytes(path.read_bytes().replace(b"CREATE TABLE chunk", b"CREATE \xffABLE chunk"))
+    with pytest.raises(JournalRefused, match="cannot be read"):
+        sqlite.read_notes(str(tmp_path))
+    assert "is damaged" in refusal_message(tmp_path)
+
+
 def test_a_missing_wal_is_an_error_only_after_a_crash(tmp_path):
     crashed = journal_after_crash(tmp_path / "a")
     (crashed / f"{FILE_NAME}-wal").unlink()

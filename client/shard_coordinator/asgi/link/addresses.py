@@ -115,6 +115,8 @@ def _host(text: str, name: str, *, allows_any: bool) -> str | None:
         raise ValueError(
             f"{name} must be an IP address or a host name, without a port, got {text!r}"
         ) from None
+    if "%" in host and not _HOST_NAME.fullmatch(host.partition("%")[2]):
+        raise ValueError(f"{name} must have an interface such as eth0 after its `%`, got {text!r}")
     if is_any and not allows_any:
         raise ValueError(
             f"{name} must be an address that others can reach, not {text}; to listen on all"
