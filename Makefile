@@ -117,7 +117,7 @@ bench: setup ## run the benchmarks (about half an hour) and update docs/benchmar
 	@$(INSTALL) '.[bench]'
 	@$(BIN)/python -m bench all $(ARGS)
 
-fuzz: setup ## run coverage-guided fuzzing for one minute (ARGS="--seconds N --json")
+fuzz: setup ## run coverage-guided fuzzing for five minutes (ARGS="--seconds N --only NAME --json")
 	@$(INSTALL) '.[fuzz]'
 	@$(BIN)/python -m tests.fuzz $(ARGS)
 

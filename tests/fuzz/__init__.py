@@ -1,1 +1,1 @@
-"""Fuzzing of the decoders for peer traffic and stored data."""
+"""Fuzzing of the decoders for network traffic, addresses and files."""

@@ -1,6 +1,6 @@
-"""Fuzzes the decoders for peer traffic and stored data.
+"""Fuzzes the decoders that tests/hostile/README.md lists.
 
-`python -m tests.fuzz --seconds 60 [--json]`. Coverage-guided with atheris (`pip install
+`python -m tests.fuzz --seconds 300 [--json]`. Coverage-guided with atheris (`pip install
 'shard-coordinator[fuzz]'`). Targets run in turn, each in its own process. Exit status: 0 if
 nothing is found, 1 if an input fails (it is saved and printed), 2 if atheris is missing.
 
@@ -8,13 +8,17 @@ A *target* is one decoder, and `edges` counts the branches of the code that its 
 """
 
 import argparse
+import gc
 import importlib.util
 import json
+import logging
 import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
+from types import FunctionType
 
 INPUT_BYTES_MAX = 4096
 """Small inputs find the same decoding bugs as large ones. Tests cover the size-dependent cases."""
@@ -22,18 +26,32 @@ MEMORY_MB_MAX = 512
 INPUT_S_MAX = 5
 
 
+def instrument(modules: tuple[str, ...]) -> None:
+    """Make atheris count the branches of the functions in these modules and packages.
+
+    `atheris.instrument_imports` can only select top-level packages, which delays every start.
+    """
+    import atheris
+
+    for one in gc.get_objects():
+        if type(one) is FunctionType and (one.__module__ or "").startswith(modules):
+            atheris.instrument_func(one)
+
+
 def fuzz_in_this_process(target: str, arguments: list[str]) -> None:
     """Never returns: libFuzzer ends the process."""
     import atheris
 
-    with atheris.instrument_imports(include=["coordinator.consensus", "coordinator.store.codec"]):
-        from tests.fuzz.targets import TARGETS
-    atheris.Setup([sys.argv[0], *arguments], TARGETS[target])
+    from tests.fuzz.catalog import ALL_TARGETS
+
+    instrument(ALL_TARGETS[target].modules)
+    logging.disable()  # some decoders log each input that they refuse
+    atheris.Setup([sys.argv[0], *arguments], ALL_TARGETS[target].check)
     atheris.Fuzz()
 
 
 def fuzz_in_subprocess(
-    target: str, seeds: list[bytes], seconds: int, artifacts: Path
+    target: str, seeds: Sequence[bytes], seconds: int, artifacts: Path
 ) -> dict[str, object]:
     """Fuzz one target in a subprocess for the given time."""
     with tempfile.TemporaryDirectory() as corpus:
@@ -72,7 +90,7 @@ def fuzz_in_subprocess(
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
-    parser.add_argument("--seconds", type=int, default=60, help="total duration (60)")
+    parser.add_argument("--seconds", type=int, default=300, help="total duration (300)")
     parser.add_argument("--json", action="store_true", help="print one JSON object per target")
     parser.add_argument("--only", help="fuzz only this target")
     parser.add_argument(
@@ -86,14 +104,14 @@ def main() -> int:
         sys.stderr.write(
             "tests.fuzz needs atheris, which this Python does not have: pip install"
             " 'shard-coordinator[fuzz]' (Linux on x86-64). The tests fuzz the same targets"
-            " without it: pytest tests/consensus/test_fuzz.py\n"
+            " without it: pytest tests/consensus/test_fuzz.py tests/hostile/test_decoders.py\n"
         )
         return 2
     if arguments.target:
         fuzz_in_this_process(arguments.target, arguments.rest)
-    from tests.fuzz.corpus import seed_corpus
+    from tests.fuzz.catalog import ALL_TARGETS
 
-    corpus = seed_corpus()
+    corpus = {name: target.seeds for name, target in ALL_TARGETS.items()}
     if arguments.only is not None and arguments.only not in corpus:
         parser.error(f"--only must be one of {', '.join(corpus)}")
     chosen = [arguments.only] if arguments.only else list(corpus)
@@ -108,7 +126,7 @@ def main() -> int:
         else:
             verdict = "BROKEN by " + str(result.get("input_hex")) if result["is_broken"] else "ok"
             print(
-                f"{target:10} {result['runs']:>10} inputs in {seconds} s,"
+                f"{target:17} {result['runs']:>10} inputs in {seconds} s,"
                 f" {result['edges']} edges: {verdict}",
                 flush=True,
             )
