@@ -2,8 +2,8 @@
 
 On the coordinator, an operator requests the move, the executors use the kit, and the nodes keep a
 journal. On etcd, one transaction requests the move. The owner sees it in a watch and hands the
-shard over in a second transaction, which the new owner sees in its watch. That version does not
-handle slow or dead executors.
+shard over in a second transaction, which the new owner sees in its watch. That version uses
+etcd's JSON gateway, and does not handle slow or dead executors.
 
 The table shows the time from the request until the new owner starts the shard, and the part of it
 in which nobody runs the shard. Shards stop and start instantly; a real service adds its own time.
@@ -172,7 +172,7 @@ async def measure(root: Path, rounds: int, move_count: int) -> Result:
     etcd_note = ETCD.caption_note()
     systems = {"Coordinator": running_coordinator}
     if ETCD.is_installed:
-        systems["etcd"] = running_etcd
+        systems[etcd.COLUMN] = running_etcd
     samples, failures = Samples(), []
     for _ in range(rounds):
         for name, running_system in systems.items():

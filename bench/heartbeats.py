@@ -125,7 +125,7 @@ async def measure(root: Path, rounds: int, duration_s: float) -> Result:
     if find_spec("grpc") is None:
         etcd_note = "etcd is skipped: install grpcio (`pip install '.[bench]'`)."
     elif ETCD.is_installed:
-        systems["etcd"] = running_etcd
+        systems[etcd_grpc.COLUMN] = running_etcd
     notes = [etcd_note, REDIS.caption_note()]
     if REDIS.is_installed:
         systems["Redis"] = running_redis

@@ -203,7 +203,7 @@ async def measure(root: Path, rounds: int, router_counts: Sequence[int]) -> Resu
             samples.add(f"{row}, after the leader is killed", "Coordinator", after_kill_s, "s")
             if ETCD.is_installed:
                 etcd_change_s = await time_etcd(create_round_folder(root), router_count)
-                samples.add(row, "etcd", etcd_change_s, "s")
+                samples.add(row, etcd.COLUMN, etcd_change_s, "s")
     table = samples.to_table(heading="Time until every router has a change")
     return Result({"routers": table}, notes=[etcd_note])
 

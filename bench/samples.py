@@ -15,6 +15,8 @@ from tests.rig.results import Table
 class Samples:
     """The values of each table cell, one per round. Rows and columns appear in the order added."""
 
+    notes: list[str] = field(default_factory=list)
+    """Sentences for the table's caption."""
     _values: dict[tuple[str, str], list[float]] = field(default_factory=dict)
     _texts: dict[tuple[str, str], str] = field(default_factory=dict)
     _units: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -30,7 +32,8 @@ class Samples:
         self._texts[row, column] = text
 
     def update(self, other: "Samples") -> None:
-        """Take over the cells of `other`."""
+        """Take over the cells and notes of `other`."""
+        self.notes += other.notes
         self._values |= other._values
         self._texts |= other._texts
         self._units |= other._units

@@ -2,6 +2,7 @@
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.
+The run `balance-spread` needs `--data`, and is skipped without it.
 """
 
 import argparse
@@ -9,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
@@ -26,8 +28,14 @@ class Arguments(NamedTuple):
     quick: str
 
 
+DATA: Final = "DIR"
+"""Stands for the folder of `--data`, in the arguments and on the page."""
+
 ARGUMENTS_BY_BENCHMARK: Final = {
     "balance": Arguments(full="", quick="--solver-seconds 0"),
+    "balance-spread": Arguments(
+        full=f"--spread --data {DATA} --solver-seconds 1", quick="--spread --solver-seconds 1"
+    ),
     "fleet": Arguments(
         full="scale_out hot_shard rolling_restart half_killed database_down kills_and_pauses",
         quick="scale_out --size 4 --seeds 0",
@@ -58,11 +66,16 @@ def select_runs(names: Sequence[str]) -> list[str]:
     ]
 
 
-def run_and_update_page(name: str, *, is_quick: bool) -> bool:
+def run_and_update_page(name: str, *, is_quick: bool, data: Path | None) -> bool:
     """Run one benchmark in its own process, and return whether it succeeded."""
     variants = ARGUMENTS_BY_BENCHMARK[name]
     arguments = [name.partition("-")[0], *(variants.quick if is_quick else variants.full).split()]
     command = " ".join(["python -m bench", *arguments])
+    if DATA in arguments:
+        if data is None:
+            print_progress(f"== {name} is skipped: it needs --data")
+            return True
+        arguments[arguments.index(DATA)] = str(data)
     print_progress(f"== {command}")
     argv = [sys.executable, "-m", "bench", *arguments, "--json"]
     began_at = time.monotonic()
@@ -87,12 +100,15 @@ def main(argv: Sequence[str]) -> int:
     all_names = list(ARGUMENTS_BY_BENCHMARK)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(all_names)}")
     parser.add_argument("--quick", action="store_true", help="small sizes; keeps the page as it is")
+    parser.add_argument(
+        "--data", type=Path, metavar=DATA, help="the key,load CSV files for balance-spread"
+    )
     args = parser.parse_args(argv)
     if unknown := [name for name in args.names if not select_runs([name])]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
     failed = []
     for name in select_runs(args.names) or all_names:
-        has_succeeded = run_and_update_page(name, is_quick=args.quick)
+        has_succeeded = run_and_update_page(name, is_quick=args.quick, data=args.data)
         if not has_succeeded:
             failed.append(name)
     if failed:

@@ -4,8 +4,8 @@ The methods are static hashing, the rules that Uber and Mergify published, and o
 starts from a hashed placement and runs until it moves nothing.
 
 A cell of the table is the hottest executor's load divided by the mean load, so 1.0 is a perfect
-balance. The last column is the reference: a solver's placement, or a lower bound. The last rows say
-how far each method is above the reference, and how many moves it made.
+balance. The number of moves follows in parentheses. The last column is the reference: a solver's
+placement, or a lower bound. The last rows say how far each method is above the reference.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -41,8 +41,11 @@ class CaseResult:
 
     def table_row(self) -> list[str]:
         mean_load = self.placement_by_method["Hashing"].mean_load  # the same for every method
-        loads = [placement.hottest_load for placement in self.placement_by_method.values()]
-        return [self.label, *(f"{load / mean_load:.3f}" for load in [*loads, self.reference_load])]
+        cells = [
+            f"{placement.hottest_load / mean_load:.3f} ({placement.move_count:,})"
+            for placement in self.placement_by_method.values()
+        ]
+        return [self.label, *cells, f"{self.reference_load / mean_load:.3f}"]
 
     def excess(self, method: str) -> float:
         """The fraction by which a method's hottest executor is above the reference."""
@@ -69,7 +72,10 @@ def run_case(snapshot: Snapshot, executor_count: int, solver_s: float) -> CaseRe
 
 
 def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
-    """Return two rows per snapshot, for two numbers of executors, and three summary rows."""
+    """Return two rows per snapshot, for two numbers of executors, and two summary rows.
+
+    Moves are not added up, because one case can have nearly all of them.
+    """
     cases = [
         run_case(snapshot, executor_count, solver_s)
         for snapshot in snapshots
@@ -78,16 +84,13 @@ def compare(snapshots: Sequence[Snapshot], solver_s: float) -> Table:
     reference = "solver" if solver_s else "bound"
     mean_row = [f"Above the {reference}, mean"]
     worst_row = [f"Above the {reference}, worst"]
-    moves_row = ["Total moves"]
     for method in METHODS:
         excesses = [case.excess(method) for case in cases]
-        move_count = sum(case.placement_by_method[method].move_count for case in cases)
         mean_row.append(f"{100 * fmean(excesses):.1f} %")
         worst_row.append(f"{100 * max(excesses):.1f} %")
-        moves_row.append(f"{move_count:,}")
     # The summary rows have an empty cell in the reference's column.
-    summary_rows = [[*row, ""] for row in (mean_row, worst_row, moves_row)]
+    summary_rows = [[*row, ""] for row in (mean_row, worst_row)]
     return Table(
-        head=["Hottest ÷ mean", *METHODS, reference.capitalize()],
+        head=["Hottest ÷ mean (number of moves)", *METHODS, reference.capitalize()],
         lines=[case.table_row() for case in cases] + summary_rows,
     )

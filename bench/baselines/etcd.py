@@ -21,6 +21,7 @@ from bench.baselines.installed import ETCD
 from tests.rig.processes import Processes, free_ports
 
 START_TIMEOUT_S: Final = 60.0
+COLUMN: Final = "etcd, JSON gateway"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Sends etcd the equivalent of executor heartbeats, to compare its cost with the coordinator's.
+"""Sends etcd writes and the equivalent of executor heartbeats, to compare it with the coordinator.
 
 It uses gRPC, etcd's fastest interface. The requests (grant a lease, keep it alive, put a key) are
 encoded here, so that no generated protobuf code is needed.
@@ -7,6 +7,8 @@ encoded here, so that no generated protobuf code is needed.
 import json
 from typing import Any, Final
 
+COLUMN: Final = "etcd, gRPC"
+PUT_METHOD: Final = "/etcdserverpb.KV/Put"
 LEASE_S: Final = 600
 """Long enough that no lease expires during the benchmark."""
 
@@ -33,12 +35,9 @@ class Executor:
         self._grant_lease = channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
         open_keep_alive_stream = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")
         self._keep_alive_stream = open_keep_alive_stream()
-        self._put = channel.unary_unary("/etcdserverpb.KV/Put")
-        self._put_loads_request = (
-            encode_field(PUT_KEY, f"/executors/{lease_id}".encode())
-            + encode_field(PUT_VALUE, json.dumps(loads).encode())
-            + encode_field(PUT_LEASE_ID, lease_id)
-        )
+        self._put = channel.unary_unary(PUT_METHOD)
+        put_loads = encode_put(f"/executors/{lease_id}", loads)
+        self._put_loads_request = put_loads + encode_field(PUT_LEASE_ID, lease_id)
 
     async def join(self) -> None:
         """Create the lease."""
@@ -54,6 +53,11 @@ class Executor:
         if has_report:
             await self._put(self._put_loads_request)
         return is_renewed
+
+
+def encode_put(key: str, value: object) -> bytes:
+    """Encode a request for `PUT_METHOD` that stores the value as JSON."""
+    return encode_field(PUT_KEY, key.encode()) + encode_field(PUT_VALUE, json.dumps(value).encode())
 
 
 def encode_field(number: int, value: int | bytes) -> bytes:

@@ -8,13 +8,15 @@ tell which process served a request.
 annotations, so its responses are not validated either.
 """
 
+import asyncio
 import os
 import sqlite3
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
 
 from fastapi import FastAPI, Request
 
@@ -23,6 +25,8 @@ from shard_coordinator.asgi import ShardMiddleware
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
+
+SHARD_COUNT: Final = 256
 
 
 def _query_sqlite(query: str, *values: object) -> Any:
@@ -71,9 +75,9 @@ def sharded_counter() -> FastAPI:
     return with_probes(app)
 
 
-def stored_counter() -> FastAPI:
+def stored_counter(shard_count: int | None = SHARD_COUNT) -> FastAPI:
     """The web guide's counter, in a SQLite file of its own."""
-    app = stored_app(default={"count": 0})
+    app = stored_app(default={"count": 0}, shard_count=shard_count)
 
     @app.post("/count/{name}", response_model=None)
     async def count(name: str, request: Request) -> object:
@@ -82,6 +86,11 @@ def stored_counter() -> FastAPI:
         return {"name": name, "count": counter["count"], "worker": os.getpid()}
 
     return with_probes(app)
+
+
+def shard_per_key_counter() -> FastAPI:
+    """The same counter without `shard_count`, so that each new key starts a shard."""
+    return stored_counter(shard_count=None)
 
 
 def committed_counter() -> FastAPI:
@@ -140,6 +149,28 @@ def redis_counter() -> FastAPI:
     return with_probes(app)
 
 
+def shared_connection_counter() -> FastAPI:
+    """The same counter in Redis, through a minimal client with one connection per worker."""
+    from bench.web.shared_connection import SharedConnection
+
+    @asynccontextmanager
+    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+        address, loop = urlsplit(os.environ["STORE_URL"]), asyncio.get_running_loop()
+        transport, app.state.store = await loop.create_connection(
+            SharedConnection, str(address.hostname), address.port or 6379
+        )
+        with closing(transport):
+            yield
+
+    app = FastAPI(lifespan=lifespan)
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str) -> object:
+        return {"name": name, "count": await app.state.store.incr(name), "worker": os.getpid()}
+
+    return with_probes(app)
+
+
 def bare_counter() -> FastAPI:
     """The upper bound on speed: each worker counts separately, so the counts are wrong."""
     app, counts = FastAPI(), Counter[str]()
@@ -173,11 +204,15 @@ def sharded_tenants() -> FastAPI:
     return app
 
 
-def stored_app(default: object) -> FastAPI:
+def stored_app(default: object, shard_count: int | None = SHARD_COUNT) -> FastAPI:
     """Return an application without routes, whose state is set up as in the README."""
     app, store = FastAPI(), SqlStore(os.environ["STORE_URL"], default=default)
     app.add_middleware(
-        ShardMiddleware, namespace="counts", key="/count/{name}", shard_count=256, state=store
+        ShardMiddleware,
+        namespace="counts",
+        key="/count/{name}",
+        shard_count=shard_count,
+        state=store,
     )
     return app
 

@@ -69,6 +69,12 @@ class CounterClient:
         """Increment a key's counter."""
         return await self._post(f"/count/{key}")
 
+    async def call(self, method: str, path: str) -> bytes:
+        """Send a request without a body, and return the body of its response."""
+        head = await self._request(f"{method} {path}", "Content-Length: 0\r\n", b"200")
+        (length,) = _CONTENT_LENGTH.findall(head)
+        return await self._reader.readexactly(int(length))
+
     async def open_websocket(self, path: str) -> None:
         """Turn the connection into a WebSocket, for messages of up to 125 bytes."""
         await self._request(f"GET {path}", _UPGRADE, b"101")
@@ -94,9 +100,7 @@ class CounterClient:
         self._writer.close()
 
     async def _post(self, path: str) -> CounterResponse:
-        head = await self._request(f"POST {path}", "Content-Length: 0\r\n", b"200")
-        (length,) = _CONTENT_LENGTH.findall(head)
-        return _decode(await self._reader.readexactly(int(length)))
+        return _decode(await self.call("POST", path))
 
     async def _request(self, line: str, headers: str, status: bytes) -> bytes:
         """Send a request without a body, and return the head of its response."""

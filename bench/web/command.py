@@ -4,15 +4,19 @@ Each part is one experiment. Compared applications are measured in turn, in seve
 fails on a wrong or lost count, and the other parts still run.
 
 - warm, warm8: a counter per key with 2 and with 8 workers, compared with counts in Redis
-- proxy8: the same with 8 servers behind HAProxy, which learns each key's owner
+- fast-client: the same with 2 workers, compared with a minimal Redis client
+- proxy8: the counter with 8 servers behind HAProxy, which learns each key's owner
 - hot: all requests are for one key
 - document20, document200: changes to a JSON document of 20 or 200 KB, compared with Redis
+- rates: CPU and latency for 200 KB documents, from rare to frequent changes per key
 - commit, commit-hot: writes that PostgreSQL commits before the response, compared with a row update
 - rooms, rooms-proxy: messages to WebSocket rooms, compared with Redis's pub/sub
 - crash: how long keys are unavailable after their worker is killed
-- first: the latency of the first request for a key
-- new: throughput when every request is for a new key
 - handoff: how long requests wait while their key moves to another worker
+- first: the latency of the first request for a key, with and without `shard_count`
+- new: throughput when every request is for a new key
+- large: what reads and changes of a 20 MB value cost a worker
+- memory: a worker's memory and garbage collection pauses with 10,000 keys
 - skew: the balance of unequal, CPU-bound tenants, compared with nginx's consistent hash
 """
 
@@ -35,7 +39,7 @@ from bench.cli import (
     run_benchmark,
 )
 from bench.samples import Samples
-from bench.web import crash, handoff, keys, skew, workloads
+from bench.web import crash, handoff, keys, rates, skew, values, workloads
 from bench.web.sizes import QUICK, Sizes
 from tests.rig.owner_proxy import HAPROXY
 from tests.rig.results import print_progress
@@ -47,17 +51,13 @@ Part = Callable[[Servers, Sizes, Samples], Awaitable[None]]
 TABLES: Final[dict[str, tuple[str, Mapping[str, Part]]]] = {
     "counter": ("Requests to a counter", workloads.COUNTER),
     "documents": ("Changes to a document", workloads.DOCUMENTS),
+    "rates": ("Changes per key and second", {"rates": rates.measure}),
     "commits": ("Committed writes", workloads.COMMITS),
     "rooms": ("Messages to a room", workloads.ROOMS),
-    "keys": (
-        "A counter in a generator",
-        {
-            "crash": crash.measure,
-            "first": keys.measure_first_requests,
-            "new": keys.measure_new_keys,
-            "handoff": handoff.measure,
-        },
-    ),
+    "outages": ("A counter in a generator", {"crash": crash.measure, "handoff": handoff.measure}),
+    "keys": ("A counter", {"first": keys.measure_first_requests, "new": keys.measure_new_keys}),
+    "large": ("One value in a `SqlStore`", {"large": values.measure_large_value}),
+    "memory": ("Keys in one worker", {"memory": values.measure_memory}),
     "skew": ("Skewed tenants", {"skew": skew.measure}),
 }
 """The heading and the parts of each table."""
@@ -66,7 +66,7 @@ _PROXY_BY_PART: Final = {"proxy8": HAPROXY, "rooms-proxy": HAPROXY, "skew": skew
 
 async def measure(folder: Path, names: Sequence[str], sizes: Sizes) -> Result:
     """Run the named parts in turn. One that fails adds nothing to its table."""
-    tables, failures = {}, []
+    tables, failures, notes = {}, [], []
     for table_name, (heading, parts) in TABLES.items():
         samples = Samples()
         for name in filter(names.__contains__, parts):
@@ -81,7 +81,8 @@ async def measure(folder: Path, names: Sequence[str], sizes: Sizes) -> Result:
             print_progress(f"{name} took {time.monotonic() - began_at:.0f} s")
         if (table := samples.to_table(heading)).lines:
             tables[f"web-{table_name}"] = table
-    return Result(tables, failures)
+            notes += samples.notes
+    return Result(tables, failures, notes)
 
 
 async def _run_part(part: Part, name: str, folder: Path, sizes: Sizes) -> Samples:

@@ -1,8 +1,8 @@
-"""Times requests for keys that are new, whose shards must first start.
+"""Times requests for keys that are new. Without `shard_count`, each must first start its shard.
 
-Each measurement takes turns on three applications that count the requests for each key: one behind
-the middleware, one that counts in Redis, and a bare one with neither. Throughput is also given
-relative to Redis in the same round, since the machine's speed varies.
+Each measurement takes turns on applications that count the requests for each key: three behind the
+middleware, one that counts in Redis, and a bare one with neither. Throughput is also given relative
+to Redis in the same round, since the machine's speed varies.
 
 `launcher` starts the servers, and `samples` collects one value per round for each table cell.
 
@@ -22,14 +22,23 @@ from bench.web.client import CounterClient, CounterResponse, require_consecutive
 from bench.web.servers import (
     BARE_COUNTER,
     REDIS_COUNTER,
+    SHARDED_COUNTER,
+    STORED_COUNTER,
     App,
     AppServer,
-    running_counters,
+    running_apps,
 )
 from bench.web.sizes import Sizes
 from tests.rig.web_servers import Servers
 
 CLIENT_COUNT: Final = 32
+ROW_BY_APP: Final = {
+    STORED_COUNTER: STORED_COUNTER.column,
+    App("apps:shard_per_key_counter", key_prefix="/count/"): "`SqlStore`, one shard per key",
+    SHARDED_COUNTER: "Generator, one shard per key",
+    REDIS_COUNTER: REDIS_COUNTER.column,
+    BARE_COUNTER: BARE_COUNTER.column,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +51,7 @@ class Batch:
 
 async def measure_first_requests(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
     """Record the median latency for new keys, sent one at a time to the two workers in turn."""
-    async with running_counters(launcher) as servers:
+    async with running_apps(launcher, ROW_BY_APP) as servers:
         for round_number in range(sizes.rounds):
             keys = [f"first-{round_number}-{index}" for index in range(sizes.first_request_count)]
             for server in servers:
@@ -54,12 +63,13 @@ async def measure_first_requests(launcher: Servers, sizes: Sizes, samples: Sampl
                         latencies_s.append(time.monotonic() - began_at)
                 _check_counts_unless_bare(server, responses)
                 median_s = statistics.median(latencies_s)
-                samples.add("First request for a new key", server.app.column, median_s, "s")
+                samples.add(ROW_BY_APP[server.app], "First request", median_s, "s")
+                await _wait_for_saves(server, sizes)
 
 
 async def measure_new_keys(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
     """Record the throughput of concurrent clients that use a new key for every request."""
-    async with running_counters(launcher) as servers:
+    async with running_apps(launcher, ROW_BY_APP) as servers:
         for round_number in range(sizes.rounds):
             keys = [f"new-{round_number}-{index}" for index in range(sizes.new_key_count)]
             batch_by_app = {}
@@ -70,7 +80,19 @@ async def measure_new_keys(launcher: Servers, sizes: Sizes, samples: Samples) ->
                     repetition = await send_batch(clients, keys)
                 _check_counts_unless_bare(server, batch.responses + repetition.responses)
                 batch_by_app[server.app] = batch
-            record_throughput(samples, "New keys", batch_by_app)
+                await _wait_for_saves(server, sizes)
+            redis_per_s = batch_by_app[REDIS_COUNTER].requests_per_s
+            for app, batch in batch_by_app.items():
+                samples.add(ROW_BY_APP[app], "New keys", batch.requests_per_s, "/s")
+                if app is not REDIS_COUNTER:
+                    ratio = batch.requests_per_s / redis_per_s
+                    samples.add(ROW_BY_APP[app], "Relative to Redis", ratio)
+
+
+async def _wait_for_saves(server: AppServer, sizes: Sizes) -> None:
+    """Keep one application's deferred work out of the next one's turn."""
+    if server.app.key_prefix is not None:
+        await asyncio.sleep(sizes.saves_s)
 
 
 async def send_batch(clients: list[CounterClient], keys: Iterable[str]) -> Batch:
@@ -85,15 +107,6 @@ async def send_batch(clients: list[CounterClient], keys: Iterable[str]) -> Batch
     began_at = time.monotonic()
     await asyncio.gather(*(send_requests(client) for client in clients))
     return Batch(responses, requests_per_s=len(responses) / (time.monotonic() - began_at))
-
-
-def record_throughput(samples: Samples, row: str, batch_by_app: dict[App, Batch]) -> None:
-    redis_requests_per_s = batch_by_app[REDIS_COUNTER].requests_per_s
-    for app, batch in batch_by_app.items():
-        samples.add(row, app.column, batch.requests_per_s, "/s")
-        if app is not REDIS_COUNTER:
-            ratio = batch.requests_per_s / redis_requests_per_s
-            samples.add(f"{row}, relative to Redis", app.column, ratio)
 
 
 def _check_counts_unless_bare(server: AppServer, responses: list[CounterResponse]) -> None:

@@ -8,7 +8,7 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -37,8 +37,10 @@ class App(NamedTuple):
 
 
 SHARDED_COUNTER: Final = App("apps:sharded_counter", "Middleware", key_prefix="/count/")
-STORED_COUNTER: Final = App("apps:stored_counter", "`SqlStore`", key_prefix="/count/")
-REDIS_COUNTER: Final = App("apps:redis_counter", "Counts in Redis", Store.REDIS)
+STORED_COUNTER: Final = App(
+    "apps:stored_counter", "`SqlStore`, `shard_count=256`", key_prefix="/count/"
+)
+REDIS_COUNTER: Final = App("apps:redis_counter", "Counts in Redis (redis-py)", Store.REDIS)
 BARE_COUNTER: Final = App("apps:bare_counter", "Bare application")
 """Counts separately in each worker, and so shows the speed of the web framework alone."""
 
@@ -133,11 +135,14 @@ async def _kill_with_workers(launcher: Servers, name: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def running_counters(launcher: Servers) -> AsyncIterator[list[AppServer]]:
-    """Run the generator, Redis and bare counters, so that their rounds can alternate."""
+async def running_apps(
+    launcher: Servers, apps: Iterable[App], workers: int = 2
+) -> AsyncIterator[list[AppServer]]:
+    """Serve several applications, so that their rounds can alternate."""
     async with contextlib.AsyncExitStack() as stack:
-        starts = [
-            stack.enter_async_context(running_app(launcher, app))
-            for app in (SHARDED_COUNTER, REDIS_COUNTER, BARE_COUNTER)
-        ]
-        yield await asyncio.gather(*starts)
+        yield [await stack.enter_async_context(running_app(launcher, app, workers)) for app in apps]
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the memory that a process has in RAM."""
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -26,6 +26,16 @@ class Sizes:
     """Unmeasured traffic before the first round of a comparison."""
     turn_s: float = 2.0
     """How long each side of a comparison is measured in a round."""
+    saves_s: float = 1.5
+    """Long enough for a `SqlStore` to save a change, and to look for a further one."""
+    rate_key_counts: tuple[int, ...] = (500, 100, 25, 5)
+    """The keys that share the requests of `rates`. The most still fit the workers' `max_bytes`."""
+    paced_turn_s: float = 4.0
+    """How long each side of `rates` and each case of `large` is measured in a round."""
+    large_value_bytes: int = 20_000_000
+    """The size of the value in `large`."""
+    kept_key_count: int = 10_000
+    """The keys that the worker of `memory` holds. This is the default `max_keys`."""
     move_count: int = 100
     """Moves per round of `handoff`, which moves a busy key between two workers."""
     skew_round_s: float = 8.0
@@ -45,6 +55,11 @@ QUICK: Final = Sizes(
     room_count=2,
     warm_up_s=0.1,
     turn_s=0.3,
+    saves_s=0.2,
+    rate_key_counts=(20, 5),
+    paced_turn_s=1.0,
+    large_value_bytes=1_000_000,
+    kept_key_count=200,
     move_count=10,
     skew_round_s=1.0,
     skew_warm_up_s=1.0,

@@ -12,8 +12,6 @@ The run fails if a count is wrong, or if the exit leaves a key unsaved.
 
 import asyncio
 import contextlib
-import os
-import sqlite3
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,12 +20,12 @@ from typing import Final
 from bench.cli import Result, add_rounds_option, make_parser, positive_int, run_benchmark
 from bench.samples import Samples
 from bench.web.client import CounterClient, require_consecutive_counts
-from bench.web.keys import CLIENT_COUNT, record_throughput, send_batch
-from bench.web.servers import REDIS_COUNTER, STORED_COUNTER, AppServer, running_app
-from bench.web.stores import SQLITE_URL
+from bench.web.keys import CLIENT_COUNT, send_batch
+from bench.web.servers import REDIS_COUNTER, STORED_COUNTER, resident_bytes, running_app
+from bench.web.stores import count_saved, wait_until_saved
 from tests.rig.cpu import cpu_s
 from tests.rig.results import print_progress
-from tests.rig.web_servers import WAIT_S, Servers, run_servers
+from tests.rig.web_servers import Servers, run_servers
 
 COLUMN: Final = STORED_COUNTER.column
 _CHECKED_KEYS: Final = 200  # per round; they are requested again
@@ -47,13 +45,17 @@ async def measure_new_keys(launcher: Servers, rounds: int, count: int, samples: 
                     cpu_before_s = cpu_s(pids)
                     batch = batch_by_app[server.app] = await send_batch(clients, keys)
                     if server is stored:
-                        await _wait_until_saved(stored, count * (round_number + 1))
+                        await wait_until_saved(stored.store, count * (round_number + 1))
                     cost_s = (cpu_s(pids) - cpu_before_s) / count
                     again = await send_batch(clients, keys[:_CHECKED_KEYS])
                 require_consecutive_counts(batch.responses + again.responses)
                 samples.add("New keys: worker CPU per request", server.app.column, cost_s, "s")
                 await asyncio.sleep(1)  # for the saves of the second requests
-            record_throughput(samples, "New keys", batch_by_app)
+            for app, batch in batch_by_app.items():
+                samples.add("New keys", app.column, batch.requests_per_s, "/s")
+            ours, theirs = batch_by_app[stored.app], batch_by_app[redis.app]
+            ratio = ours.requests_per_s / theirs.requests_per_s
+            samples.add("New keys, relative to Redis", COLUMN, ratio)
 
 
 async def measure_many_keys(launcher: Servers, count: int, samples: Samples) -> None:
@@ -64,11 +66,11 @@ async def measure_many_keys(launcher: Servers, count: int, samples: Samples) -> 
                 batch = await send_batch(clients, (f"key-{n}" for n in range(first, last)))
                 require_consecutive_counts(batch.responses)
                 row = f"Memory of both workers after {last:,} keys"
-                samples.add(row, COLUMN, sum(map(_resident_bytes, pids)) / 1e6, "MB")
+                samples.add(row, COLUMN, sum(map(resident_bytes, pids)) / 1e6, "MB")
         began_at = time.monotonic()
         await launcher.stop(server.name)
         samples.add("Exit that saves the remaining keys", COLUMN, time.monotonic() - began_at, "s")
-        if (saved := _count_saved(server)) != count:
+        if (saved := count_saved(server.store)) != count:
             raise RuntimeError(f"only {saved} of {count} keys are saved after the exit")
         await server.start(launcher)
         began_at = time.monotonic()
@@ -77,21 +79,6 @@ async def measure_many_keys(launcher: Servers, count: int, samples: Samples) -> 
         samples.add("First request after the restart", COLUMN, time.monotonic() - began_at, "s")
         if response.count != 2:
             raise RuntimeError(f"the last key has count {response.count} after the restart")
-
-
-def _resident_bytes(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-def _count_saved(server: AppServer) -> int:
-    with contextlib.closing(sqlite3.connect(server.store.url.removeprefix(SQLITE_URL))) as database:
-        return int(database.execute("SELECT COUNT(*) FROM shard_state").fetchone()[0])
-
-
-async def _wait_until_saved(server: AppServer, count: int) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while _count_saved(server) < count:  # noqa: ASYNC110 - another process writes them
-            await asyncio.sleep(0.2)
 
 
 async def measure(folder: Path, rounds: int, new_keys: int, many_keys: int) -> Result:

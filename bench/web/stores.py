@@ -1,5 +1,6 @@
 """Starts the database of one application, and reads what a `SqlStore` has saved there."""
 
+import asyncio
 import contextlib
 import enum
 import json
@@ -12,6 +13,7 @@ from typing import Final, NamedTuple
 from bench.baselines import redis
 from bench.baselines.installed import REDIS
 from bench.cli import create_round_folder
+from tests.rig.web_servers import WAIT_S
 
 SQLITE_URL: Final = "sqlite:///"
 
@@ -66,6 +68,18 @@ def read_saved_counts(store: RunningStore) -> dict[str, int]:
     """Return the count of each key in the table of a `SqlStore`."""
     rows = _query(store.url, "SELECT state_key, value FROM shard_state")
     return {key: json.loads(value)["count"] for key, value in rows}
+
+
+def count_saved(store: RunningStore) -> int:
+    """Return the number of keys in the table of a `SqlStore`."""
+    return int(_query(store.url, "SELECT COUNT(*) FROM shard_state")[0][0])
+
+
+async def wait_until_saved(store: RunningStore, count: int) -> None:
+    """Wait until the table of a `SqlStore` has this many keys."""
+    async with asyncio.timeout(WAIT_S):
+        while count_saved(store) < count:  # noqa: ASYNC110 - another process writes them
+            await asyncio.sleep(0.2)
 
 
 def _query(url: str, query: str) -> list[tuple[str, ...]]:

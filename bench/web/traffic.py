@@ -57,14 +57,16 @@ class Increments:
         self._responses: Final[list[CounterResponse]] = []
 
     @contextlib.asynccontextmanager
-    async def callers(self) -> AsyncIterator[Sequence[Caller]]:
+    async def callers(self, key_count: int | None = None) -> AsyncIterator[Sequence[Caller]]:
+        """With `key_count`, the callers use only that many of the keys."""
+        keys = self._keys[:key_count]
         async with self._server.connect_clients(CLIENT_COUNT) as clients:
             if not self._responses:  # starts every key
                 self._responses.extend([await clients[0].increment(key) for key in self._keys])
-            yield [functools.partial(self._increment, client) for client in clients]
+            yield [functools.partial(self._increment, client, keys) for client in clients]
 
-    async def _increment(self, client: CounterClient) -> float:
-        response = await client.increment(self._random.choice(self._keys))
+    async def _increment(self, client: CounterClient, keys: Sequence[str]) -> float:
+        response = await client.increment(self._random.choice(keys))
         self._responses.append(response)
         return response.worker_pid != client.worker_pid
 

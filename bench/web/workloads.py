@@ -17,10 +17,14 @@ _GENERATOR: Final = Side(
     SHARDED_COUNTER, "generator", "The worker's changes since each key's start"
 )
 _STORED: Final = Side(STORED_COUNTER, "`SqlStore`", _STORED_LOSES)
-_INCR: Final = Side(REDIS_COUNTER, "Redis", _REDIS_LOSES)
+_INCR: Final = Side(REDIS_COUNTER, "Redis (redis-py)", _REDIS_LOSES)
+_FAST_INCR: Final = Side(
+    App("apps:shared_connection_counter", store=Store.REDIS), "Redis (minimal client)", _REDIS_LOSES
+)
 
 COUNTER: Final = {
     "warm": Comparison("2 workers", _GENERATOR, _INCR, Increments),
+    "fast-client": Comparison("2 workers, faster client", _GENERATOR, _FAST_INCR, Increments),
     "warm8": Comparison("8 workers", _GENERATOR, _INCR, Increments, workers=8),
     "proxy8": Comparison(
         "8 servers behind HAProxy", _GENERATOR, _INCR, Increments, workers=8, has_proxy=True
@@ -34,14 +38,20 @@ COUNTER: Final = {
 }
 
 
-def _compare_documents(size_kb: int) -> Comparison:
+def document_apps(size_kb: int) -> tuple[App, App]:
+    """Return the applications that keep documents of this size in SQLite and in Redis."""
     size = (("DOCUMENT_BYTES", str(1000 * size_kb)),)
     stored = App("document_apps:stored_documents", key_prefix="/count/", variables=size)
     redis = App("document_apps:redis_documents", store=Store.REDIS, variables=size)
+    return stored, redis
+
+
+def _compare_documents(size_kb: int) -> Comparison:
+    stored, redis = document_apps(size_kb)
     return Comparison(
         f"{size_kb} KB",
         Side(stored, "`SqlStore`", _STORED_LOSES),
-        Side(redis, "Redis", _REDIS_LOSES),
+        Side(redis, "Redis (redis-py)", _REDIS_LOSES),
         partial(Increments, saved_within_s=WAIT_S),
         lead_in_s=_SAVE_DELAY_S,
     )
@@ -72,7 +82,7 @@ _OWNED_ROOMS: Final = Side(
 )
 _PUBSUB: Final = Side(
     App("room_apps:redis_rooms", store=Store.REDIS),
-    "Redis",
+    "Redis (redis-py)",
     "Of a worker: its connections. Of Redis: all messages until it is back",
 )
 

@@ -87,7 +87,12 @@ def test_the_command_compares_the_methods_on_a_users_own_files(tmp_path, capsys)
     row = dict(zip(table["head"], table["lines"][0], strict=True))
     # Each cell is the hottest executor's load divided by the mean, so 1 is a perfect balance.
     assert float(row["Bound"]) == 1.0
-    assert float(row["Hashing"]) > float(row["Ours, tight"]) >= 1.0
+    hashed_ratio, hashed_moves = row["Hashing"].split()
+    our_ratio, our_moves = row["Ours, tight"].split()
+    assert float(hashed_ratio) > float(our_ratio) >= 1.0
+    placement = Placement.by_hash({f"s{n}": float(n) for n in range(40)}, 6)
+    move_count = run_until_stable(OurPlanner.tight(), placement).move_count
+    assert (hashed_moves, our_moves) == ("(0)", f"({move_count})")
 
 
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")

@@ -5,9 +5,12 @@ between that benchmark's markers in docs/benchmarks.md.
 """
 
 import re
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
+from bench import suite
 from bench.__main__ import COMMANDS, main
 from bench.cli import Result
 from bench.page import BEGIN_MARKER, END_MARKER, PAGE_PATH, insert_tables
@@ -91,3 +94,21 @@ def test_the_manual_quotes_only_existing_commands():
     quoted = set(re.findall(r"python\s-m\sbench\s?(\.?[a-z]+)", text))
     assert "all" in quoted
     assert quoted <= COMMANDS.keys()
+
+
+def test_the_spread_table_needs_data_whose_path_stays_off_the_page(tmp_path, monkeypatch):
+    commands, page = [], tmp_path / "page.md"
+
+    def run(argv, **_):
+        commands.append(argv)
+        result = Result({"spread": Table(head=["spread"], lines=[])})
+        return SimpleNamespace(returncode=0, stdout=msgspec.json.encode(result))
+
+    page.write_text(f"{BEGIN_MARKER.format('spread')}\n{END_MARKER}\n")
+    monkeypatch.setattr(suite, "PAGE_PATH", page)
+    monkeypatch.setattr(suite, "subprocess", SimpleNamespace(run=run, PIPE=None))
+    assert main(["all", "balance-spread"]) == 0
+    assert commands == []
+    assert main(["all", "balance-spread", "--data", "/private/loads"]) == 0
+    assert "/private/loads" in commands[0]
+    assert "--data DIR" in page.read_text().replace("\n", " ")

@@ -4,22 +4,27 @@ A part fails unless each key's counter returned 1, 2, 3 and so on, in any order.
 A repeated, skipped or reset count would mean two owners, a request that ran twice, or lost state.
 """
 
+import asyncio
 import contextlib
+import dataclasses
 import json
+import os
 import sqlite3
 from types import SimpleNamespace
 
 import pytest
 
 from bench.samples import Samples
-from bench.web import command
+from bench.web import command, rates, value_app
 from bench.web.client import CounterResponse, require_consecutive_counts
 from bench.web.comparison import Turn
 from bench.web.document_apps import new_document
 from bench.web.servers import STORED_COUNTER
+from bench.web.shared_connection import SharedConnection
 from bench.web.sizes import QUICK
 from bench.web.stores import RunningStore
 from bench.web.traffic import Increments
+from bench.web.value_app import new_value
 from bench.web.workloads import COUNTER
 
 
@@ -84,3 +89,63 @@ async def test_a_failed_part_discards_only_its_own_results(tmp_path, monkeypatch
     result = await command.measure(tmp_path, ["fail", "succeed"], QUICK)
     assert result.tables["web-table"].lines == [["right", "2"]]
     assert result.failures == ["fail: RuntimeError('lost a count')"]
+
+
+@pytest.mark.parametrize(
+    ("ratio_by_rate", "text"),
+    [
+        ({0.1: 0.5, 10: 1.5}, "breaks even at about 1 changes"),
+        (
+            {0.1: 1.1, 1: 0.9, 16: 1.3},
+            "about 2 changes per key and second (interpolated between 1 ",
+        ),
+        ({0.1: 1.0, 10: 4}, "less CPU at every measured rate"),
+        ({0.1: 1.1, 10: 0.9}, "more CPU even at the highest"),
+    ],
+    ids=["one crossing", "the last crossing counts", "always ahead", "behind at the end"],
+)
+def test_the_break_even_rate_is_interpolated(ratio_by_rate, text):
+    assert text in rates.describe_break_even(ratio_by_rate)
+
+
+async def test_an_open_loop_sends_while_earlier_requests_are_unanswered():
+    sizes = dataclasses.replace(QUICK, saves_s=0, paced_turn_s=3 / rates.REQUESTS_PER_S)
+    all_sent = asyncio.Barrier(3)
+    turn = await rates.run_turn([all_sent.wait] * 3, [os.getpid()], sizes, seed=0)
+    assert len(turn.latencies_s) == 3
+
+
+@pytest.mark.parametrize("size_bytes", [5_000, 1_000_000])
+def test_a_value_has_the_stated_size_and_at_most_one_nan(size_bytes):
+    for has_nan in (False, True):
+        text = json.dumps(new_value(size_bytes, has_nan=has_nan), separators=(",", ":"))
+        assert len(text) == pytest.approx(size_bytes, rel=0.01)
+        assert text.count("NaN") == has_nan
+
+
+async def test_a_blocked_event_loop_and_a_collection_are_reported(monkeypatch):
+    monkeypatch.setattr(value_app, "gc", SimpleNamespace(callbacks=[]))
+    monkeypatch.setattr(value_app, "time", clock := SimpleNamespace(monotonic=lambda: 0.0))
+    watch = value_app.PauseWatch()
+    watch.report()
+    (on_collection,) = value_app.gc.callbacks
+    on_collection("start", {})
+    clock.monotonic = lambda: 0.25
+    on_collection("stop", {})
+    clock.monotonic = lambda: 1.0
+    assert watch.report() == value_app.Pauses(event_loop_s=1.0, collection_s=0.25)
+    assert watch.report() == value_app.Pauses()
+
+
+async def test_the_minimal_redis_client_matches_replies_to_requests():
+    client, written = SharedConnection(), asyncio.Queue()
+    client.connection_made(SimpleNamespace(is_closing=lambda: False, write=written.put_nowait))
+    results = asyncio.gather(*map(client.incr, "abcd"), return_exceptions=True)
+    assert (await written.get()).count(b"INCR") == 4
+    for chunk in (b":7\r\n:1", b"2\r", b"\n-ERR wrong type\r\n"):
+        client.data_received(chunk)
+    client.connection_lost(None)
+    first, second, refused, unanswered = await results
+    assert (first, second) == (7, 12)
+    assert "wrong type" in str(refused)
+    assert "connection was lost" in str(unanswered)
