@@ -256,7 +256,8 @@ async def executor_ignores_its_assignments(site):
 
 @fault("StopFailed", warning="state may be lost")
 async def stop_cannot_save(site):
-    await site.start_fleet(2, Behaviour(has_failing_stops=True))
+    await site.start_fleet(2)
+    site.set_behaviour("e1", Behaviour(has_failing_stops=True))
     await site.operator.drain_executor(NAMESPACE, "e1", reason="test")
     await site.wait_for_owners(["e2"])
 
