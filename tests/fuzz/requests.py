@@ -280,6 +280,13 @@ TARGETS: Final = {
     "api_parameter": Target(
         fuzz_api_parameter,
         ("coordinator.api.http.query", "coordinator.api.http.cursor"),
-        [b"name-1", b"a%2F%C3%A4", b"1.5ms", b"9999-12-31T23:59:59.999999999Z", b"cluster:17"],
+        [
+            b"name-1",
+            "ä/%".encode(),
+            b"a%2F%C3%A4",
+            b"1.5ms",
+            b"9999-12-31T23:59:59.999999999Z",
+            b"cluster:17",
+        ],
     ),
 }

@@ -201,9 +201,9 @@ class Worker:
 
     async def app(self, _scope: object, receive: Any, send: Any) -> None:
         self.calls += 1
-        while (await receive()).get("more_body"):
-            pass
         await send(dict(START))
+        while (await receive()).get("more_body"):
+            await send({**BODY, "more_body": True})
         await send(BODY)
 
 
