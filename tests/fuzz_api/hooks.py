@@ -20,6 +20,7 @@ import msgspec
 import schemathesis
 
 # Failure codes of schemathesis.
+ACCEPTED_THOUGH_INVALID: Final = "ST201"
 REFUSED_THOUGH_VALID: Final = "ST202"
 AUTHENTICATION_IGNORED: Final = "ST401"
 LONG_POLL_WAIT: Final = "0.05"
@@ -28,6 +29,7 @@ UNEXPRESSIBLE_REJECTIONS: Final = (
     r"^key: must be 1 to 256 bytes",  # a schema counts characters
     r"^keys(\[\d+\])?: ",
     r"^(shards|last_held|released|prepared|failed)(\.|\[|: )",  # shard keys again
+    r"^shard: requires `-` as the key",  # depends on the path
     r"^labels(\.|: )",
     r"^confirm: must repeat",  # must match the path
     r"^idempotency key .* was already used",  # depends on earlier requests
@@ -95,6 +97,8 @@ def filter_failure(_context: Any, failure: Any, case: Any, response: Any) -> boo
     if failure.code == AUTHENTICATION_IGNORED and "got `429" in failure.message:
         counts["too_many_failures"] += 1  # repeated bad tokens are throttled before authentication
         return False
+    if failure.code == ACCEPTED_THOUGH_INVALID and response.status_code == 412:
+        return False  # it was rejected, for its `If-Match`
     is_refused = failure.code == REFUSED_THOUGH_VALID and response.status_code in {412, 422}
     if is_refused and any(re.search(pattern, detail) for pattern in UNEXPRESSIBLE_REJECTIONS):
         counts["rejected_by_rules_outside_the_schema"] += 1
