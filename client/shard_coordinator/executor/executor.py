@@ -49,6 +49,10 @@ CONCURRENT_CALLBACKS_MAX: Final = 16
 JOIN_TIMEOUT_S: Final = 30.0
 # Default time limit for leaving. It fits within the usual grace period of process supervisors.
 LEAVE_TIMEOUT_S: Final = 25.0
+_START_NODES: Final = (
+    "check `endpoints` or SHARDCTL_ENDPOINTS, and that the nodes are running"
+    " (`shard-coordinator dev` starts one for development)"
+)
 
 LeaseCallback = Callable[[LeaseState], object]
 TaskT = TypeVar("TaskT", bound=ShardTask)
@@ -99,8 +103,6 @@ class Executor:
             defaults to 300.
         idle_timeout_s: Ends the shards that are unused for this many seconds, in place of the
             namespace's `idle_shard_ttl_s`.
-        other_work: Work without a shard, for which a drain waits too. The ASGI middleware passes
-            the requests of `Sticky` sessions.
         traffic: Returns the figures of the requests that this process runs and forwards, for each
             heartbeat. Must not block. The ASGI middleware passes it.
         leave_timeout_s: The time for all stops on exit. The most recently used shards go first, and
@@ -153,7 +155,7 @@ class Executor:
         leave_timeout_s: float = LEAVE_TIMEOUT_S,
         finish_timeout_s: float | None = None,
         idle_timeout_s: float | None = None,
-        other_work: Activity | None = None,
+        other_work: Activity | None = None,  # the middleware's requests of `Sticky` sessions
         traffic: Callable[[], Traffic] | None = None,
         back_within_s: float | None = None,
         lock_dir: str | os.PathLike[str] | None = None,
@@ -214,9 +216,7 @@ class Executor:
             self._router = Router(
                 endpoints, namespace=namespace, transport=transport, rng=rng, clock=clock, **access
             )
-            shards = self._components.runner.granted
-            key_list = self._key_list = KeyList(keys, self._router, shards, is_complete=True)
-            self._components.heartbeats.warning = lambda: key_list.problem
+            self._key_list = self._create_key_list(keys)
         self._on_lease: Final = _require_sync(on_lease)
         self._tasks: list[asyncio.Task[None]] = []
         self._has_failed, self._has_left = asyncio.Event(), asyncio.Event()
@@ -227,6 +227,11 @@ class Executor:
             timeout_s=leave_timeout_s,
             has_failed=self._has_failed,
         )
+
+    def _create_key_list(self, keys: KeySource) -> KeyList:
+        key_list = KeyList(keys, self._router, self._components.runner.granted, is_complete=True)
+        self._components.heartbeats.warning = lambda: key_list.problem
+        return key_list
 
     @property
     def name(self) -> str:
@@ -448,10 +453,11 @@ class Executor:
         if self._failure is not None:
             raise self._failure
         if not self._components.heartbeats.joined.is_set():
+            error = self._components.heartbeats.last_error
+            advice = f"; {_START_NODES}" if isinstance(error, errors.Unreachable) else ""
             raise errors.TimedOut(
                 f"no coordinator acknowledged a heartbeat of {self.name!r} within"
-                f" {self._join_timeout_s:g} s:"
-                f" {self._components.heartbeats.last_error or 'no response'}"
+                f" {self._join_timeout_s:g} s: {error or 'no response'}{advice}"
             )
 
     def _notify_lease_state(self, state: LeaseState) -> None:

@@ -348,7 +348,8 @@ class HeartbeatSender:
         is_final = isinstance(error, errors.Refused) and error.reason != "stale_sequence"
         if is_final and not isinstance(error, errors.RateLimited):
             if not self.joined.is_set():
-                raise error  # retrying cannot fix a wrong name, token or namespace
+                # Retrying cannot fix a wrong name, token or namespace.
+                raise _with_advice(error, self._profile.namespace) from None
             if is_rejected and not (
                 isinstance(error, errors.NotFound) and self._is_other_cluster()
             ):
@@ -412,6 +413,21 @@ def retry_delay_s(
     wait_s = full_jitter_s(failures, rng, base_s=interval_s / 8, cap_s=interval_s)
     requested_s = min(error.retry_after_s or 0.0, interval_s / 2)
     return max(wait_s, rng.uniform(requested_s / 2, requested_s))
+
+
+def _with_advice(
+    refusal: errors.ShardCoordinatorError, namespace: str
+) -> errors.ShardCoordinatorError:
+    """Return the refusal of a first heartbeat, with what to do if the namespace is missing."""
+    if refusal.reason != "namespace_not_found":
+        return refusal
+    command = f"shardctl namespace create {namespace}"
+    return errors.NotFound(
+        f"{refusal.detail}; check the name, or create it with `{command}`",
+        reason=refusal.reason,
+        status=refusal.status,
+        request_id=refusal.request_id,
+    )
 
 
 def _checked_cursor(renewal: HeartbeatAnswer, status: int, seen: Cursor | None) -> Cursor:

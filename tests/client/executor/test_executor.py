@@ -115,12 +115,13 @@ async def test_an_unknown_namespace_raises_immediately(cluster, callback_log):
     with pytest.raises(NotFound) as missing:
         async with callback_log.new_executor(cluster.endpoints, "nowhere", "e1"):
             pytest.fail("entered")
-    assert missing.value.reason == "namespace_not_found"
+    assert (missing.value.reason, missing.value.status) == ("namespace_not_found", 404)
+    assert str(missing.value).endswith("create it with `shardctl namespace create nowhere`")
 
 
 async def test_joining_times_out_with_a_reason(callback_log):
     dead_endpoints = [url_without_server()]
-    with idle_time(), pytest.raises(TimedOut, match=r"127\.0\.0\.1"):
+    with idle_time(), pytest.raises(TimedOut, match=r"127\.0\.0\.1.*the nodes are running"):
         async with callback_log.new_executor(dead_endpoints, "jobs", "e1", join_timeout_s=0.3):
             pytest.fail("entered")
 
