@@ -42,6 +42,7 @@ plugins:
           paths: [../../client]
           options:
             docstring_options: { warn_unknown_params: false, warn_missing_types: false } # `**options`
+            extensions: [internal_names.py]
             filters: ["!^_"]
             heading_level: 1
             inherited_members: true
