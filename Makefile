@@ -20,19 +20,26 @@ help: ## show this help
 
 setup: $(VENV)/.done ## create .venv and install the development dependencies
 
-$(VENV)/.done: pyproject.toml
+$(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0])'
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(VENV)
+
+$(VENV)/.done: pyproject.toml | $(BIN)/python
+	@echo "Installing the development packages into $(VENV)" >&2
 	@$(INSTALL) '.[server,cli,dev]'
 	@touch $@
 
 setup-extras: setup ## also install the solver and the fuzzers, whose tests are otherwise skipped
 	@$(INSTALL) '.[bench,fuzz]'
 
+$(BIN)/shard-coordinator: | $(BIN)/python
+	@echo "Installing the server and shardctl into $(VENV)" >&2
+	@$(INSTALL) '.[server,cli]'
+
 demo: setup ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
 	@$(BIN)/shard-coordinator demo $(ARGS)
 
-cluster: setup ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C
+cluster: $(BIN)/shard-coordinator ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C
 	@for n in 1 2 3; do $(BIN)/shard-coordinator --config configs/node-$$n.toml & pids="$$pids $$!"; done; \
 	trap "kill $$pids" INT TERM HUP; wait; wait
 
