@@ -7,9 +7,12 @@ The last two tests check the make targets and the Python version that the README
 """
 
 import asyncio
+import contextlib
 import json
 import os
 import re
+import shutil
+import signal
 import sys
 import tomllib
 from pathlib import Path
@@ -17,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from tests.asgi.examples import write_examples
-from tests.docs.shell import open_shell, transcripts
+from tests.docs.shell import WAIT_S, open_shell, transcripts, write_node_configs
 from tests.rig.nodes import running_nodes
 from tests.wheel.readme import check_example
 
@@ -80,12 +83,42 @@ def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
 
 
 @pytest.mark.long
-async def test_the_executor_example_is_looked_up_and_drained_over_http(cluster, tmp_path):
+@pytest.mark.timeout(300)
+async def test_the_executor_example_runs_word_for_word_and_ctrl_c_frees_the_ports(tmp_path):
+    """The folder has no pyproject.toml, so `make cluster` fails if it tries to install anything."""
+    on_free_ports = write_node_configs(tmp_path)
     write_examples("README.md", tmp_path)
-    page = README.replace("http://127.0.0.1:7070", cluster.urls[0])
-    async with open_shell(tmp_path, SHARDCTL_ENDPOINTS=cluster.urls[0]) as shell:
-        for command, output in transcripts(page):
-            await shell.run(command, output)
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    for program in ("python", "shard-coordinator"):
+        (tmp_path / ".venv/bin" / program).symlink_to(Path(sys.executable).with_name(program))
+    section = on_free_ports(README.partition("## Shard any program")[2])
+    start_nodes = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
+    nodes = await asyncio.create_subprocess_exec(
+        *start_nodes.split(), cwd=tmp_path, start_new_session=True
+    )
+    try:
+        # Nothing here waits for the nodes or repeats a command. The README's lines must do that.
+        endpoint = on_free_ports("127.0.0.1:7070")
+        async with open_shell(tmp_path, SHARDCTL_ENDPOINTS=endpoint) as shell:
+            for command, output in transcripts(section):
+                await shell.run(command, output)
+            assert "Traceback" not in "".join(shell.lines())
+        os.killpg(nodes.pid, signal.SIGINT)  # Ctrl-C
+        await asyncio.wait_for(nodes.wait(), WAIT_S)
+        for address in on_free_ports(":7070 :7170 :7270").split():
+            with pytest.raises(ConnectionRefusedError):
+                await asyncio.open_connection("127.0.0.1", int(address[1:]))
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(nodes.pid, signal.SIGKILL)
+        await nodes.wait()
+
+
+def test_no_curl_command_hides_its_errors():
+    flags = re.findall(r"\bcurl (-\w+)", README)
+    assert flags
+    assert [flag for flag in flags if "s" in flag and "S" not in flag] == []
 
 
 def test_every_make_target_that_the_readme_names_exists():

@@ -13,6 +13,8 @@ from collections import Counter
 from pathlib import Path
 
 from tests.client.cli.test_operations_page import ANY_LINES, parse_transcript
+from tests.docs.pages import ROOT
+from tests.ports import free_port_pair
 from tests.waiting import until
 
 WAIT_S = 60
@@ -32,6 +34,22 @@ VOLATILE = (
 def transcripts(text):
     """Return each command of the page with its output."""
     return parse_transcript("".join(re.findall(r"```console\n(.*?)```", text, re.DOTALL)))
+
+
+def write_node_configs(folder):
+    """Copy the three nodes' settings, with free ports. Return a function that maps a text's too."""
+    ports = {}
+    for api in (7070, 7170, 7270):
+        ports[api] = free_port_pair()
+        ports[api + 1] = ports[api] + 1
+
+    def on_free_ports(text):
+        return re.sub(r"(?<=:)7[012]7[01]\b", lambda match: str(ports[int(match[0])]), text)
+
+    (folder / "configs").mkdir()
+    for path in (ROOT / "configs").glob("node-?.toml"):
+        (folder / "configs" / path.name).write_text(on_free_ports(path.read_text()))
+    return on_free_ports
 
 
 def masked(lines):

@@ -7,7 +7,7 @@ import pytest
 from tests.asgi.examples import write_examples
 from tests.client.fencing.servers import redis_server
 from tests.docs.pages import ROOT
-from tests.docs.shell import WAIT_S, open_shell, transcripts
+from tests.docs.shell import WAIT_S, open_shell, transcripts, write_node_configs
 from tests.ports import free_port_pair
 from tests.waiting import until
 
@@ -18,29 +18,19 @@ SLOW_WORK = "\n    await asyncio.sleep(0 if os.path.exists('fast') else 0.5)"
 
 
 async def test_the_tutorial_prints_what_it_shows(tmp_path):
-    ports = {}
-    for api in (7070, 7170, 7270):
-        ports[api] = free_port_pair()
-        ports[api + 1] = ports[api] + 1
-
-    def on_free_ports(path):
-        return re.sub(r"(?<=:)7[012]7[01]\b", lambda m: str(ports[int(m[0])]), path.read_text())
-
-    folder, configs = tmp_path / "tutorial", tmp_path / "configs"
+    on_free_ports = write_node_configs(tmp_path)
+    folder = tmp_path / "tutorial"
     folder.mkdir()
-    configs.mkdir()
-    for path in (ROOT / "configs").glob("node-?.toml"):
-        (configs / path.name).write_text(on_free_ports(path))
     write_examples("docs/tutorial.md", folder)
     # Python writes whole lines to a terminal, but buffers what it writes to a file.
     executor = folder / "executor.py"
     executor.write_text(
         f"import sys; sys.stdout.reconfigure(line_buffering=True)\n{executor.read_text()}"
     )
-    page = on_free_ports(ROOT / "docs/tutorial.md").replace(
-        " dev &", f" dev --port {ports[7070]} &"
-    )
-    variables = {"SHARDCTL_ENDPOINTS": f"127.0.0.1:{ports[7070]}", "XDG_STATE_HOME": str(tmp_path)}
+    endpoint = on_free_ports("127.0.0.1:7070")
+    page = on_free_ports((ROOT / "docs/tutorial.md").read_text())
+    page = page.replace(" dev &", f" dev --port {endpoint.partition(':')[2]} &")
+    variables = {"SHARDCTL_ENDPOINTS": endpoint, "XDG_STATE_HOME": str(tmp_path)}
     async with open_shell(folder, **variables) as shell:
         for command, output in transcripts(page):
             await shell.run(command, output)

@@ -16,7 +16,6 @@ import signal
 import sqlite3
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 WAIT_S = 90
+PLAN_SHARD = "13"  # shard_for("plan", 256)
 _EXAMPLE = (ROOT / "README.md").read_text().partition("## Shard a web service")[2]
 INSTALL_COMMAND, APP_SOURCE, SERVER_COMMAND, TRY_COMMANDS = re.findall(
     r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL
@@ -69,7 +69,7 @@ class Terminal:
 
     @contextlib.contextmanager
     def running_server(self) -> Iterator[subprocess.Popen[bytes]]:
-        """Yield the server once it responds. Its log is attached to any exception."""
+        """Yield the server at once: the README's commands wait. Its log is added to any error."""
         with tempfile.TemporaryFile("w+") as log:
             server = subprocess.Popen(
                 ["/usr/bin/env", *shlex.split(SERVER_COMMAND)],
@@ -80,11 +80,6 @@ class Terminal:
                 start_new_session=True,
             )
             try:
-                deadline = time.monotonic() + WAIT_S
-                while self.run("curl -sf 127.0.0.1:8000/docs").returncode != 0:
-                    assert server.poll() is None
-                    assert time.monotonic() < deadline
-                    time.sleep(0.2)
                 yield server
             except Exception as error:
                 log.seek(0)
@@ -96,9 +91,16 @@ class Terminal:
                 server.wait()
 
 
+def write_activate_script(folder: Path, bin_dir: Path) -> None:
+    """Make `source .venv/bin/activate` select `bin_dir`."""
+    (folder / ".venv/bin").mkdir(parents=True)
+    (folder / ".venv/bin/activate").write_text(f"PATH={shlex.quote(str(bin_dir))}:$PATH\n")
+
+
 def check_example(bin_dir: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "boards.py").write_text(APP_SOURCE)
+        write_activate_script(Path(folder), bin_dir)
         terminal = Terminal(folder, bin_dir)
         _check_one_worker_answers_and_ctrl_c_saves(terminal)
         _check_the_manuals_test_passes(terminal)
@@ -113,7 +115,7 @@ def _check_one_worker_answers_and_ctrl_c_saves(terminal: Terminal) -> None:
         assert first["shapes"] == 1
         assert second == first | {"shapes": 2}  # the same worker
         _, _, shardctl_output = result.stdout.rpartition("}")
-        assert "\nplan " in shardctl_output
+        assert re.search(rf"\n{PLAN_SHARD} +owned ", shardctl_output), shardctl_output
         os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
         assert server.wait(WAIT_S) == 0
     with contextlib.closing(sqlite3.connect(terminal.folder / "boards.db")) as database:
