@@ -46,6 +46,8 @@ def build_debian(folder: Path) -> Path:
     """Build a fresh system with a clone of this repository in /src."""
     system = folder / "debian"
     run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, system)
+    # Debian's installer writes this file, but debootstrap does not.
+    (system / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
     local_cas = Path("/usr/local/share/ca-certificates")  # the mirror may use a locally trusted CA
     shutil.copytree(local_cas, system / local_cas.relative_to("/"), dirs_exist_ok=True)
     run("chroot", system, "update-ca-certificates")
@@ -144,3 +146,5 @@ def _process_name(pid: str) -> str:
 needs_root_and_tools = pytest.mark.skipif(
     bool(missing_prerequisites()), reason=missing_prerequisites()
 )
+# The limit leaves out the fixtures, in which each installation step has its own.
+time_limit = pytest.mark.timeout(INSTALL_WITHIN_S, func_only=True)

@@ -13,16 +13,16 @@ from pathlib import Path
 import pytest
 
 from tests.installed.debian import (
-    INSTALL_WITHIN_S,
     ROOT,
     guide_commands,
     needs_root_and_tools,
     run,
+    time_limit,
     wait_for,
 )
 from tests.rig.processes import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needs_root_and_tools]
+pytestmark = [pytest.mark.slow, time_limit, needs_root_and_tools]
 
 BASE_IMAGE = "docker.io/library/python:3.13-slim"
 SETTINGS = "/etc/shard-coordinator/node.toml"

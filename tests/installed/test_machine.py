@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from tests.installed.debian import (
-    INSTALL_WITHIN_S,
     BootedDebian,
     booted,
     guide_commands,
     needs_root_and_tools,
     run,
+    time_limit,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(INSTALL_WITHIN_S), needs_root_and_tools]
+pytestmark = [pytest.mark.slow, time_limit, needs_root_and_tools]
 
 SETTINGS = "/etc/shard-coordinator/node.toml"
 STATE_DIR = "/var/lib/shard-coordinator"
