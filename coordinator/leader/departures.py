@@ -142,7 +142,7 @@ class Departures:
     def _find(self, namespace: str, executor: str) -> tuple[NamespaceState, SoftState] | Refused:
         view = self._loop.view(namespace)
         if view is None:
-            return Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {namespace!r}")
+            return self._loop.refuse_missing(namespace)
         if executor not in view[0].executors:
             return Refused(Reason.EXECUTOR_NOT_FOUND, f"no executor {executor!r}")
         return view

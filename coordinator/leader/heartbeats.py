@@ -172,7 +172,7 @@ class Heartbeats:
             self._require_current(controller)
             state = self._store.state.namespaces.get(namespace)
             if state is None:
-                return Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {namespace!r}")
+                return self._loop.refuse_missing(namespace)
             if not self._fits_journal(state, heartbeat):
                 return Refused(
                     Reason.RECOVERING,

@@ -39,7 +39,7 @@ class Lookups:
         while True:
             state = self._store.state.namespaces.get(namespace)
             if state is None:
-                return Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {namespace!r}")
+                return self._loop.refuse_missing(namespace)
             shard = state.shards.get(key)
             if shard is None:
                 if not create:

@@ -25,8 +25,10 @@ from coordinator.core.commands import (
     FinishOverdue,
     Outcome,
     RaiseMassFailure,
+    Reason,
     RecordLoads,
     RecoverCluster,
+    Refused,
 )
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.restart import plan_ignored_assignments
@@ -105,6 +107,8 @@ class LeaderLoop:
         self._ticked_at = clock.monotonic()
         self._is_founding = False
         """Whether this node founded the cluster, and has not seen all of its members yet."""
+        self._is_bootstrapping = False
+        """Whether the cluster's ID or a configured namespace may still have to be created."""
         self.term = 0
         self.admission = Admission()
         self.heartbeat_wait_s = 0.0
@@ -138,6 +142,7 @@ class LeaderLoop:
                 self._store.state, now, self.timers, self.restart.hold_ends
             )
             self._ticked_at = now
+            self._is_bootstrapping = True
             # A new context keeps the ID of a request that caused the election out of the term's
             # logs.
             self._task = asyncio.get_running_loop().create_task(
@@ -185,6 +190,7 @@ class LeaderLoop:
         try:
             configured = ConfiguredNamespaces(self._namespace_settings, self._store.state)
             await self._bootstrap(configured)
+            self._is_bootstrapping = False
             await self._run(controller, configured)
         except NotLeader:
             log.info("leader_stopped term=%d", self.term)
@@ -372,6 +378,16 @@ class LeaderLoop:
         if state is None:
             return None
         return state, controller.soft_state(state, self._clock.monotonic())
+
+    def refuse_missing(self, namespace: str) -> Refused:
+        """Return the refusal for a namespace that does not exist.
+
+        "Not found" ends an executor's lease or its join, so it must not be said too early.
+        """
+        is_expected = namespace in self._namespace_settings or self._store.state.cluster_id is None
+        if self._is_bootstrapping and is_expected:
+            return Refused(Reason.RECOVERING, "the new leader is still creating namespaces; retry")
+        return Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {namespace!r}")
 
 
 def is_background(commands: Sequence[Command]) -> bool:

@@ -15,6 +15,7 @@ import pytest
 
 from coordinator.config.policy import PolicyFields
 from coordinator.config.settings import ApiSettings, NamespaceSettings, NodeSettings, Settings
+from coordinator.leader.loop import LeaderLoop
 from coordinator.node import Node
 from shard_coordinator import LeaseState, Operator
 from shard_coordinator.errors import ShardCoordinatorError
@@ -111,7 +112,33 @@ async def test_total_loss_moves_no_shard(
         assert len(callbacks.stopped_keys()) - stops_before == expected_stops
 
 
+@pytest.fixture
+def _slow_bootstrap(monkeypatch):
+    """Let heartbeats reach a new leader before the cluster's ID and its namespaces exist."""
+    execute = LeaderLoop._execute_until_known
+
+    async def execute_late(self, command):
+        await asyncio.sleep(0.6)
+        return await execute(self, command)
+
+    monkeypatch.setattr(LeaderLoop, "_execute_until_known", execute_late)
+
+
+@pytest.mark.usefixtures("_slow_bootstrap")
+async def test_an_executor_that_starts_with_the_cluster_joins_a_configured_namespace():
+    policy = msgspec.convert(SHORT_LEASE_POLICY, PolicyFields)
+    jobs = NamespaceSettings(kind="fixed", shard_count=2, policy=policy)
+    cluster = RestartableCluster(namespaces={"jobs": jobs})
+    await cluster.start_empty()
+    try:
+        async with CallbackLog().new_executor(cluster.endpoints, "jobs", "e1") as e1:
+            await until(lambda: len(e1.running()) == 2)
+    finally:
+        await cluster.close()
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("_slow_bootstrap")
 async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_nodes():
     callbacks = CallbackLog()
     lease_s = 0.8
@@ -120,6 +147,7 @@ async def test_continue_policy_keeps_shards_running_through_the_loss_of_all_node
     jobs = NamespaceSettings(kind="open", policy=msgspec.convert(policy, PolicyFields))
     cluster = RestartableCluster(namespaces={"jobs": jobs})
     await cluster.start_empty()
+    await until(lambda: "jobs" in cluster.node.store.state.namespaces)
     await close_claim_window([cluster.node], "jobs")
     async with callbacks.new_executor(cluster.endpoints, "jobs", "e1") as e1:
         await cluster.operator.declare_shards("jobs", KEYS)
