@@ -135,10 +135,14 @@ async def test_a_process_that_took_the_name_of_a_unix_socket_gets_no_link(
     )
     if not is_same_user:
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    with pytest.raises(Misdirected, match="worker's socket" if is_same_user else "Refused"):
-        await PeerClient(Credentials()).link(address, "b-0")
-    await until(lambda: tasks and tasks[0].done())
-    server.close()
+    client = PeerClient(Credentials())
+    try:
+        with pytest.raises(Misdirected, match="worker's socket" if is_same_user else "Refused"):
+            await client.link(address, "b-0")
+    finally:
+        await client.close()
+        server.close()
+        await until(lambda: tasks and tasks[0].done())
     assert len(proofs) == is_same_user
 
 

@@ -147,5 +147,5 @@ async def test_the_minimal_redis_client_matches_replies_to_requests():
     client.connection_lost(None)
     first, second, refused, unanswered = await results
     assert (first, second) == (7, 12)
-    assert "wrong type" in str(refused)
+    assert str(refused) == "INCR c: b'-ERR wrong type'"
     assert "connection was lost" in str(unanswered)

@@ -47,7 +47,8 @@ async def shell(tmp_path):
 
 
 async def test_the_api_example_creates_a_namespace_and_previews_a_drain(shell):
-    for command in commands("api.md"):
+    create, drain, _generate_client = commands("api.md")
+    for command in (create, drain):
         await shell.run(f"{command} --silent --fail")
     await wait_for_output(shell, '"shard_count":16')
     await wait_for_output(shell, "drain host host-3")
@@ -84,10 +85,12 @@ async def test_the_first_commands_of_the_runbook_show_the_cluster_and_its_events
 
 
 @pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js (the node command)")
-async def test_the_protocol_example_runs_the_javascript_executor(shell):
-    create, start = commands("protocol.md")
-    await shell.run(f"{create}\n(cd {ROOT}; {start}) &")
-    await wait_for_output(shell, '"event":"work"')
+async def test_the_protocol_example_runs_the_javascript_executor_and_router(shell):
+    create, start, route, stop = commands("protocol.md")
+    await shell.run(f"{create}\ncd {ROOT}\n{start}")
+    await shell.run(route)
+    await wait_for_output(shell, '{"key":"3","status":200')
+    await shell.run(stop)
 
 
 async def test_the_routing_guide_starts_a_server_that_names_itself(shell, tmp_path):

@@ -78,7 +78,8 @@ def plant_and_find_failing_test(tree: Path, bug: Bug) -> str | None:
         report = _run_checks(tree, [bug.check])
     finally:
         _write_source(path, source)
-    if path.resolve() not in report["imported"]:
+    # A check can also run the file in a child process. It has passed there without the bug.
+    if not report["failed"] and path.resolve() not in report["imported"]:
         raise InconclusiveError(f"{bug.check} does not import {bug.file}")
     return next(iter(report["failed"]), None)
 

@@ -12,7 +12,6 @@ says whether the *move budget*, which limits how much the balancer moves in a pe
 urgent moves ("all") or not ("tuning").
 """
 
-import contextlib
 from unittest.mock import ANY, Mock
 
 import pytest
@@ -70,10 +69,7 @@ async def test_after_the_upgrade_only_a_patch_to_the_default_budget_stores_a_sco
 async def test_a_connected_old_member_holds_back_a_new_field(cluster: UpgradingCluster):
     await cluster.start_with_old_n3_stopped()
     await cluster.start_node("n3", OLD_VERSION)
-    with contextlib.suppress(TimeoutError):  # a wrongly raised format keeps n3 out
-        await cluster.wait_until_ready("n3")
-    assert cluster.state.format == 1
-    await cluster.wait_until_ready("n3")
+    await cluster.wait_until_ready_at_the_old_format()
     assert (await cluster.patch_jobs_policy(balancer={"budget_scope": "all"})).status == 409
     assert cluster.state.format == 1
 

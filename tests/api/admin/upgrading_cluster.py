@@ -27,10 +27,16 @@ class UpgradingCluster(MixedVersionCluster):
             await self.start_node(name, FORMATS)
         await self.start_node("n3", OLD_VERSION)  # a new cluster needs every member once
         await until(lambda: "jobs" in self.state.namespaces)
-        for name in self.nodes:
-            await self.wait_until_ready(name)
+        await self.wait_until_ready_at_the_old_format()
         await self.transfer_leadership_to("n1")
         await self.stop_node("n3")
+
+    async def wait_until_ready_at_the_old_format(self):
+        try:
+            for name in self.nodes:
+                await self.wait_until_ready(name)
+        finally:  # a wrongly raised format keeps n3 out, so report it instead of the timeout
+            assert self.state.format == OLD_VERSION.newest
 
     async def upgrade_n3(self):
         """Start n3 on the current version, and wait until the newest format may be written."""
