@@ -39,6 +39,7 @@ async def test_a_leadership_is_not_confirmed_without_a_majority():
             await leader.confirm_leadership(timeout_s=5.0)
         assert leader.status().role != "leader"
         assert not leader.status().has_quorum
+        assert leader.status().leader_contact_age_s > 0  # lets NodeBehind fire for it
 
 
 async def test_many_callers_share_few_probes_and_all_get_the_term():

@@ -209,6 +209,8 @@ class RaftMember:
             message = rewritten
         if kind == "append_entries" and message["term"] >= self.engine.term:
             self._heard_at_s = self.now
+        elif kind == "next_node_idx" and self.engine.is_leader:
+            self._heard_at_s = self.now  # if it is deposed, its state is current up to here
         if kind in LIBRARY_MESSAGES:
             self._transport.deliver(self.members[peer], message)
             for observe in self._delivered.get(kind, ()):
@@ -450,7 +452,10 @@ class RaftMember:
 
     @property
     def leader_contact_age_s(self) -> float | None:
-        """Time since the leader's last append or, on the leader, since a majority responded."""
+        """Time since the leader's last append or, on the leader, since a majority responded.
+
+        On a deposed leader, it is the time since the last response in its term.
+        """
         if not self.engine.is_leader:
             return None if self._heard_at_s is None else max(0.0, self.now - self._heard_at_s)
         return max(0.0, self.now - self.quorum.responded_at_s)

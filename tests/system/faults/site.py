@@ -169,7 +169,9 @@ class Site:
     async def _start(self, name: str, program: str, arguments: list[str], options: dict) -> None:
         options |= {"endpoints": self.nodes.urls, "namespace": NAMESPACE}
         options |= {"name": name, "host": name}
-        command = [sys.executable, "-m", f"tests.system.faults.{program}", *arguments]
+        # Workers number themselves by lock files in TMPDIR, which tests must not share.
+        python = ["/usr/bin/env", f"TMPDIR={self.folder}", sys.executable]
+        command = [*python, "-m", f"tests.system.faults.{program}", *arguments]
         await self.processes.start(name, [*command, json.dumps(options)])
 
     async def owners(self) -> dict[str, str | None]:
