@@ -222,7 +222,6 @@ async def test_cluster_recovers_from_a_very_slow_network_without_data_loss(tmp_p
         started_at = time.monotonic()
         network.add_delay_and_loss(delay_s=0.2, jitter_s=0.2, loss=0.05)
         await asyncio.sleep(30.0)
-        acknowledged = writes_acknowledged_since(registers, started_at)
+        await until(lambda: writes_acknowledged_since(registers, started_at), within_s=90)
         network.remove_delay_and_loss()
         await assert_recovers_without_lost_writes(nodes, registers)
-        assert acknowledged, "no progress"

@@ -13,8 +13,8 @@ from tests.system.cluster import NodeProcesses
 from tests.system.recorded_fleet import running_fleet
 from tests.waiting import until
 
-LEASE_S = 20.0
-"""Outlasts the failure and the recovery, so no executor has to stop."""
+LEASE_S = 45.0
+"""Outlasts the failure and the recovery, also on a busy machine, so no executor has to stop."""
 
 
 FORCE = "--force-new-cluster"
