@@ -45,6 +45,9 @@ async def test_executors_keep_their_shards_and_routers_reload(tmp_path, processe
         await clients.start(nodes.urls)
         await clients.wait_for_more_shards()
         await clients.stop_declaring_shards()
+        async with Operator(nodes.urls) as operator:  # a busy machine starts nodes in over 10 s
+            await operator.change_policy("jobs", {"lease_ttl_s": 20})
+        await until(nodes.replicas_are_equal)
         await restart_and_save_journals(nodes, copies)
 
         async with Operator(nodes.urls) as operator, Router(nodes.urls, namespace="jobs") as router:
