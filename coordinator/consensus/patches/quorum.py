@@ -13,6 +13,7 @@ from coordinator.consensus.base.adapter import CANDIDATE, CallbackTransport, Mem
 from coordinator.consensus.base.codec import Message
 from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.engine import Engine
+from coordinator.consensus.patches.patience import Patience
 
 MAJORITY: Final = Member("")
 
@@ -31,11 +32,17 @@ class Quorum:
     """One node's member lists, and its count of votes and acknowledgements."""
 
     def __init__(
-        self, name: str, engine: Engine, transport: CallbackTransport, initial: Membership
+        self,
+        name: str,
+        engine: Engine,
+        transport: CallbackTransport,
+        initial: Membership,
+        patience: Patience,
     ) -> None:
         self._name = name
         self._engine = engine
         self._transport = transport
+        self.patience = patience
         self.members = MemberCache()
         self.peers: tuple[str, ...] = ()
         """The other members of the latest list. A leader replicates to these."""
@@ -110,7 +117,7 @@ class Quorum:
 
     # Replication. A leader is always a voter.
 
-    def report_progress(self) -> None:
+    def report_progress(self, now: float) -> None:
         """Commit what a majority has, and tell a leader when a majority last responded."""
         engine = self._engine
         if engine.is_leader:
@@ -119,7 +126,9 @@ class Quorum:
             # An entry of an earlier term is committed only together with one of this term.
             if reached > engine.commit_index and engine.entry_term(reached) == engine.term:
                 engine.advance_commit(reached)
-            engine.response_times[MAJORITY] = self.responded_at_s
+            responded_at_s = self.responded_at_s
+            self.patience.record_contact(engine.term, min(responded_at_s, now))
+            engine.response_times[MAJORITY] = responded_at_s + self.patience.extra_s(now)
 
     @property
     def responded_at_s(self) -> float:

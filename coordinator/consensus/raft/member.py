@@ -24,6 +24,7 @@ from coordinator.consensus.base.membership import Membership
 from coordinator.consensus.patches.base import MemberOptions, RaftPatch, group_hooks, overrides
 from coordinator.consensus.patches.engine import Engine
 from coordinator.consensus.patches.membership import MembershipChanges
+from coordinator.consensus.patches.patience import Patience
 from coordinator.consensus.patches.quorum import MAJORITY, Quorum
 from coordinator.consensus.raft.probe import LeadershipProbe, ProbeCallback
 from coordinator.consensus.storage.disk import DiskFailed, DiskUnwritable
@@ -110,7 +111,11 @@ class RaftMember:
             may_campaign=self._may_campaign,
         )
         self.quorum = Quorum(
-            self.name, self.engine, self._transport, Membership(0, dict(config.peers))
+            self.name,
+            self.engine,
+            self._transport,
+            Membership(0, dict(config.peers)),
+            Patience(config.fallback_timeout_s),
         )
         self.members: dict[str, Member] = self.quorum.members
         self.probe = LeadershipProbe(self)
@@ -340,7 +345,7 @@ class RaftMember:
             and not self.snapshots.is_creating
         ):
             engine.forceLogCompaction()
-        self.quorum.report_progress()
+        self.quorum.report_progress(self.now)
         engine.doTick(0.0)
         engine.append_proposals()
         self.quorum.report_votes()

@@ -211,3 +211,55 @@ def test_a_follower_refuses_to_propose_at_once():
     harness.receive_append(term=1)
     with pytest.raises(ConsensusError, match="not the leader \\(leader: n2\\)"):
         harness.propose()
+
+
+# patience: both timeouts are longer after slow contacts.
+
+SLOW_CONTACTS = pytest.mark.parametrize(
+    ("gaps_s", "silence_s", "keeps_leader"),
+    [
+        ([0.13] * 5, 0.6, False),  # pings, with the timer's resolution
+        ([0.4], 1.0, True),
+        ([0.4], 1.4, False),
+        ([0.4, 1.0], 1.8, True),
+        ([0.4, 1.0], 2.1, False),  # the limit
+        ([0.4, *[0.1] * 400], 0.6, False),  # the slow contact is forgotten
+    ],
+)
+
+
+@SLOW_CONTACTS
+def test_a_follower_waits_longer_for_a_leader_that_was_slow(gaps_s, silence_s, keeps_leader):
+    harness = Harness()
+    harness.receive_append(term=1)
+    for gap_s in gaps_s:
+        harness.now += gap_s
+        harness.receive_append(term=1)
+    harness.discard_sent()
+    harness.now += silence_s
+    receive_pre_vote_request(harness, term=2)
+    assert take_replies_to_n3(harness) == ([] if keeps_leader else [("pre_vote_ok", 2)])
+
+
+@SLOW_CONTACTS
+def test_a_leader_waits_longer_for_followers_that_were_slow(gaps_s, silence_s, keeps_leader):
+    harness = Harness()
+    harness.become_leader()
+    for gap_s in [0.0, *gaps_s]:
+        harness.now += gap_s
+        harness.receive_ack("n2")
+        harness.step()
+    harness.advance(silence_s)
+    assert harness.engine.is_leader is keeps_leader
+
+
+@pytest.mark.parametrize(("gap_s", "term"), [(0.9, 2), (5.0, 1)], ids=["election", "partition"])
+def test_a_failure_does_not_make_a_follower_wait_longer(gap_s, term):
+    harness = Harness()
+    harness.receive_append(term=1)
+    harness.now += gap_s
+    harness.receive_append(term=term)
+    harness.discard_sent()
+    harness.now += LEADER_SILENT_AFTER_S
+    receive_pre_vote_request(harness, term=3)
+    assert take_replies_to_n3(harness) == [("pre_vote_ok", 3)]
