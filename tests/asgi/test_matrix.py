@@ -222,6 +222,11 @@ class Service:
     async def stop(self):
         await asyncio.gather(*map(self.servers.stop, list(self.servers.processes.running)))
 
+    async def stop_in_turn(self):
+        """The first server has to wait for the streams that it forwards to the second."""
+        for name in list(self.servers.processes.running):
+            await self.servers.stop(name)
+
     async def interrupt(self):
         """Press Ctrl-C, which signals the workers too."""
         processes = self.servers.processes.running.values()
@@ -286,9 +291,9 @@ def list_cases():
     for name, server in SERVERS.items():
         yield pytest.param(server, "", EVICT, id=f"{name}-evict")
         if name == "daphne":  # has no supervisor, so it can neither reload nor recycle
-            yield pytest.param(
-                server, "", [Step(Service.stop, has_open_work=True)], id="daphne-stop"
-            )
+            for stop in (Service.stop, Service.stop_in_turn):
+                steps = [Step(stop, has_open_work=True)]
+                yield pytest.param(server, "", steps, id=f"daphne-{stop.__name__}")
             yield pytest.param(server, "", [Step(Service.interrupt)], id="daphne-interrupt")
         else:
             yield pytest.param(server, server.reloading_options, RELOAD, id=f"{name}-reload")

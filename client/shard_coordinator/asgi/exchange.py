@@ -216,5 +216,11 @@ class OpenRequests:
                     exchange.interrupt()
             await self.activity.wait_until_unused(_POLL_S)
 
+    async def wait_for_current(self, ends_at: float) -> None:
+        """Wait until `ends_at` for the requests that are open now, but not for later ones."""
+        current = set(self._exchanges())
+        while lease_now_s() < ends_at and not current.isdisjoint(self._exchanges()):
+            await self.activity.wait_until_unused(_POLL_S)
+
     def _exchanges(self) -> list[Exchange]:
         return [use for use in self.activity.requests() if isinstance(use, Exchange)]

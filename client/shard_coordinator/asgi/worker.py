@@ -127,7 +127,7 @@ class Worker:
         self._signals: Final = ExitSignals(self._on_signal, has_lifespan="type" in lifespan)
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
-        self._task.add_done_callback(self._release_signals)
+        self._task.add_done_callback(self._on_left)
 
     @property
     def name(self) -> str:
@@ -294,7 +294,20 @@ class Worker:
             if not self._is_member:
                 self._task.cancel()
 
-    def _release_signals(self, _task: object) -> None:
+    def _on_left(self, task: asyncio.Task[None]) -> None:
+        if len(self.relays) and not (task.cancelled() or self._is_stopped.is_set()):
+            self._signals.stop_server()
+            self._spawn(self._release_signals_after_relays())
+        else:
+            self._release_signals()
+
+    async def _release_signals_after_relays(self) -> None:
+        # A delayed signal ends the server at once, which would cut the forwarded responses.
+        ends_at = min(self._left_at, lease_now_s()) + self._settings.limits.leave_s
+        await self.relays.wait_for_current(ends_at)
+        self._release_signals()
+
+    def _release_signals(self) -> None:
         if not self._is_stopped.is_set():
             self._signals.release()
 
