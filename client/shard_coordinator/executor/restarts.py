@@ -195,6 +195,11 @@ class Supervisor:
         if error is None and self._shard.is_finished and not self._shard.activity.was_unlisted:
             self._failures.forget(self._shard)
             return
+        if self._is_leaving and error is not None and not self._may_lose_state:
+            # The signal that ends this process may have ended the task's child processes too.
+            key, text = self._shard.key, error_text(error)
+            _log.warning("task_ended_during_exit shard=%r error=%r", key, text)
+            return
         delay_s = _POLL_S
         if error is not None:
             delay_s = self._record(error, ran_s=self._failures.clock() - self._started_at)

@@ -216,6 +216,22 @@ async def test_a_task_that_saw_the_stop_coming_is_not_cancelled_while_it_saves(w
     assert "shard_body_failed" not in caplog.text
 
 
+async def test_a_task_that_ends_while_its_executor_leaves_is_no_failure(caplog):
+    is_leaving = asyncio.Event()
+
+    async def run(_shard):
+        await is_leaving.wait()
+        raise ChildProcessError("got SIGTERM too")
+
+    async with LocalCluster(shard_count=1) as cluster:
+        async with task_executor(cluster, run) as a:
+            await cluster.until(a.running)
+            is_leaving.set()
+        assert await failed_stops(cluster) == []
+    assert "task_ended_during_exit shard='0'" in caplog.text
+    assert "shard_body_failed" not in caplog.text
+
+
 async def test_an_error_in_the_clean_up_is_a_failed_stop():
     async def run(_shard):
         try:
