@@ -31,8 +31,8 @@ def encode(value: Any, on_conversion: OnConversion = lambda _path, _what: None) 
         if b"null" not in text or not _NON_FINITE.search(msgspec.msgpack.encode(value)):
             return bytes(memoryview(text))  # the original keeps a buffer of at least 4 KB
     except (TypeError, OverflowError):
-        pass
-    return json.dumps(_json_form(value, [], on_conversion), separators=(",", ":")).encode()
+        value = _json_form(value, [], on_conversion)  # slow, so not for a mere NaN
+    return json.dumps(value, separators=(",", ":"), default=to_builtins).encode()
 
 
 def decode(text: str | bytes) -> Any:

@@ -214,6 +214,10 @@ async def test_without_a_type_a_value_is_saved_in_its_json_form(used, value, loa
 def test_nan_null_and_subclasses_are_kept():
     assert json_values.encode([None, math.nan]) == b"[null,NaN]"
     assert json_values.encode([None, collections.Counter("aa")]) == b'[null,{"a":2}]'
+    mixed = [math.inf, (Size.SMALL,), uuid.UUID(int=0), collections.Counter("aa")]
+    assert (
+        json_values.encode(mixed) == b'[Infinity,["small"],"%s",{"a":2}]' % str(mixed[2]).encode()
+    )
 
 
 @pytest.mark.parametrize(
