@@ -1,4 +1,4 @@
-"""Times requests for keys that are new. Without `shard_count`, each must first start its shard.
+"""Times requests for keys that are new. Each must first start its shard, unless that already runs.
 
 Each measurement takes turns on applications that count the requests for each key: three behind the
 middleware, one that counts in Redis, and a bare one with neither. Throughput is also given relative
@@ -50,21 +50,33 @@ class Batch:
 
 
 async def measure_first_requests(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
-    """Record the median latency for new keys, sent one at a time to the two workers in turn."""
+    """Record the latency for new keys, before and after other keys have started the shards."""
     async with running_apps(launcher, ROW_BY_APP) as servers:
-        for round_number in range(sizes.rounds):
-            keys = [f"first-{round_number}-{index}" for index in range(sizes.first_request_count)]
-            for server in servers:
-                responses, latencies_s = [], []
-                async with server.connect_clients(count=2) as clients:
-                    for index, key in enumerate(keys):
-                        began_at = time.monotonic()
-                        responses.append(await clients[index % 2].increment(key))
-                        latencies_s.append(time.monotonic() - began_at)
-                _check_counts_unless_bare(server, responses)
-                median_s = statistics.median(latencies_s)
-                samples.add(ROW_BY_APP[server.app], "First request", median_s, "s")
-                await _wait_for_saves(server, sizes)
+        await _time_first_requests(servers, sizes, samples, "First request, new service", "early")
+        keys = [f"other-{index}" for index in range(sizes.new_key_count)]
+        for server in servers:
+            async with server.connect_clients(CLIENT_COUNT) as clients:
+                _check_counts_unless_bare(server, (await send_batch(clients, keys)).responses)
+            await _wait_for_saves(server, sizes)
+        await _time_first_requests(servers, sizes, samples, "First request, later", "late")
+
+
+async def _time_first_requests(
+    servers: list[AppServer], sizes: Sizes, samples: Samples, column: str, prefix: str
+) -> None:
+    """Record the median of requests that are sent one at a time to the two workers in turn."""
+    for round_number in range(sizes.rounds):
+        keys = [f"{prefix}-{round_number}-{index}" for index in range(sizes.first_request_count)]
+        for server in servers:
+            responses, latencies_s = [], []
+            async with server.connect_clients(count=2) as clients:
+                for index, key in enumerate(keys):
+                    began_at = time.monotonic()
+                    responses.append(await clients[index % 2].increment(key))
+                    latencies_s.append(time.monotonic() - began_at)
+            _check_counts_unless_bare(server, responses)
+            samples.add(ROW_BY_APP[server.app], column, statistics.median(latencies_s), "s")
+            await _wait_for_saves(server, sizes)
 
 
 async def measure_new_keys(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
