@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
+from coordinator.consensus.patches import patience
 from coordinator.consensus.storage.snapshots import SnapshotStore
 from tests.sim import consensus, network
 from tests.sim.consensus import run_seed
@@ -42,6 +43,12 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 # Regression seeds, with the parameter overrides that reproduce each failure.
 
 
+@pytest.fixture
+def constant_timeouts(monkeypatch):
+    """Some seeds reach their case only if delays do not lengthen the timeouts of leadership."""
+    monkeypatch.setattr(patience, "EXTRA_MAX_S", 0.0)
+
+
 @pytest.mark.parametrize(
     ("without", "expected"),
     [((), None), (("ack-term",), "two leaders in term")],
@@ -63,6 +70,7 @@ def test_duplicate_vote_does_not_elect_a_second_leader(monkeypatch, without, exp
         assert expected in violation
 
 
+@pytest.mark.usefixtures("constant_timeouts")
 def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
     assert run_seed(seed=7244).violation is None  # a seed that duplicates snapshot chunks
 
@@ -72,6 +80,7 @@ def test_a_seed_repeats_exactly_in_another_process(seed):
     assert outcome_in_another_process("consensus", seed) == asdict(run_seed(seed))
 
 
+@pytest.mark.usefixtures("constant_timeouts")
 def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(monkeypatch):
     assert run_seed(seed=1202).violation is None
     # Show that the seed still reaches this case: it fails if nodes keep the received snapshot.
