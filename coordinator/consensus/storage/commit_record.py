@@ -96,7 +96,9 @@ def store_next_record(
 
 def read_stored_record(db: sqlite3.Connection) -> CommitRecord | None:
     """Return the table's record, or None if the journal is new or an earlier release used it."""
-    if not db.execute("select 1 from sqlite_master where name = 'commit_record'").fetchone():
+    # SQLite accepts a name whose case has been changed by a flipped bit.
+    query = "select 1 from sqlite_master where name = 'commit_record' collate nocase"
+    if not db.execute(query).fetchone():
         return None
     row = db.execute("select * from commit_record").fetchone()
     return None if row is None else CommitRecord(*row[1:])
