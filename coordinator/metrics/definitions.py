@@ -35,7 +35,7 @@ NODE_GAUGES: Final[Definitions] = {
     "raft_members": ("Cluster members, including this node", ()),
     "raft_peers_connected": ("Other members connected to this node", ()),
     "raft_leader_contact_seconds": (
-        "Time since contact with the leader (on the leader: a majority), once there was any",
+        "Time since contact with the leader (on the leader: a majority); absent if never",
         (),
     ),
     "raft_commit_index": ("Index of the last entry known to be committed", ()),

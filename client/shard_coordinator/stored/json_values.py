@@ -31,7 +31,8 @@ def encode(value: Any, on_conversion: OnConversion = lambda _path, _what: None) 
         if b"null" not in text or not _NON_FINITE.search(msgspec.msgpack.encode(value)):
             return bytes(memoryview(text))  # the original keeps a buffer of at least 4 KB
     except (TypeError, OverflowError):
-        value = _json_form(value, [], on_conversion)  # slow, so not for a mere NaN
+        # This conversion is slow. A value that orjson accepts does not need it, even with a NaN.
+        value = _json_form(value, [], on_conversion)
     return json.dumps(value, separators=(",", ":"), default=to_builtins).encode()
 
 

@@ -32,7 +32,7 @@ def unreported_stops(ctx: RequestContext[Any]) -> list[str]:
     """Warn if the cluster could not record that a stop failed."""
     consensus = ctx.app.store.consensus
     if consensus.format_for_all >= action_warnings.FAILED_STOPS_FORMAT:
-        return []  # most calls end here, because building the status is slow
+        return []  # the usual case, which does not need the slow `status()`
     status = consensus.status()
     peers = ((peer.name, peer.connected, peer.formats) for peer in status.peers)
     return action_warnings.unreported_stops(status.format_in_force, peers)
