@@ -486,13 +486,13 @@ class ConsensusNode:
     @property
     def format_for_all(self) -> int:
         """The newest entry format that every member reads, and that may thus be proposed."""
-        ranges = [self.config.formats]
+        readable = self.config.formats[1]
         for peer in self._raft.peers:
             hello = self._links.hello_of(peer) if self._links is not None else None
             if hello is None:  # a disconnected peer may come back with any version
                 return max(self._format_in_force, self.config.formats[0])
-            ranges.append(hello.formats)
-        return max(self._format_in_force, min(newest for _, newest in ranges))
+            readable = min(readable, hello.formats[1])
+        return max(self._format_in_force, readable)
 
     @property
     def applied_term(self) -> int | None:

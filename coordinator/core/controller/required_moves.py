@@ -281,11 +281,8 @@ def _shards_to_move(
             # A pin to a drained executor wins, and the drain shows as blocked.
             if shard.state is ShardState.OWNED and (ignores_pins or shard.pin != record.id):
                 yield shard, Cause.LEAVING if is_leaving else Cause.DRAIN
-    # Filter before sorting: this runs after every change, and few pinned shards are misplaced.
-    shards = namespace.shards
-    misplaced = [key for key in namespace.pinned if (pinned := shards[key]).pin != pinned.executor]
-    for key in sorted(misplaced):
-        shard = shards[key]
+    for key in sorted(namespace.misplaced):
+        shard = namespace.shards[key]
         if shard.state is not ShardState.OWNED:
             continue
         target = namespace.executors.get(shard.pin or "")

@@ -92,6 +92,7 @@ class NamespaceState:
         "info",
         "key_order",
         "memory",
+        "misplaced",
         "pinned",
         "placeable",
         "pools",
@@ -122,6 +123,8 @@ class NamespaceState:
         """Keys of the vacant shards with an imported owner, by preferred executor."""
         self.in_flight: dict[str, None] = {}
         self.pinned: dict[str, None] = {}
+        self.misplaced: dict[str, None] = {}
+        """Keys of the pinned shards that their pin's executor does not own."""
         self.expiring: dict[str, None] = {}
         """Keys of the shards whose pin has an expiry time."""
         self.temporary: dict[str, None] = {}
@@ -298,7 +301,7 @@ class NamespaceState:
 
     def tables(self) -> list[Mapping[str, object]]:
         """Return the potentially large tables, so that they can be freed incrementally."""
-        flat = (self.in_flight, self.pinned, self.expiring, self.temporary)
+        flat = (self.in_flight, self.pinned, self.misplaced, self.expiring, self.temporary)
         nested = (self._owned, self._incoming, self._reserved, self.imported)
         per_executor = (keys for by_executor in nested for keys in by_executor.values())
         strikes = self.strikes.tables()
@@ -437,6 +440,8 @@ class NamespaceState:
                 index_add(self._reserved, marks.reserved, key)
             if marks.pin is not None:
                 self.pinned[key] = None
+                if marks.pin != shard.executor:
+                    self.misplaced[key] = None
             if marks.pin_until_ms is not None:
                 self.expiring[key] = None
         self.strikes.update(shards, 1)
@@ -462,6 +467,7 @@ class NamespaceState:
             if marks.reserved is not None:
                 index_remove(self._reserved, marks.reserved, key)
             self.pinned.pop(key, None)
+            self.misplaced.pop(key, None)
             self.expiring.pop(key, None)
         self.strikes.update(shards, -1)
 

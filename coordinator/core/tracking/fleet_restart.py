@@ -56,7 +56,7 @@ class FleetRestart:
         """Note joins and departures, and schedule a refill if an executor was replaced."""
         former = self.displaced.former_owners()
         if members == self._members and self._changed_at > -inf:
-            is_owed = self.gives_back and any(name in former for name in members)
+            is_owed = self.gives_back and not members.keys().isdisjoint(former)
             is_complete = len(members) >= self._size and not is_owed
             wait_s = COMPLETE_AFTER_S if is_complete else ABANDONED_AFTER_S
             if self.refill_at == inf and now - self._changed_at >= wait_s:
