@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from coordinator.consensus.patches import patience
+from coordinator.consensus.patches import adaptive_timeout
 from coordinator.consensus.storage.snapshots import SnapshotStore
 from tests.sim import consensus, network
 from tests.sim.consensus import run_seed
@@ -46,7 +46,7 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 @pytest.fixture
 def constant_timeouts(monkeypatch):
     """Some seeds reach their case only if delays do not lengthen the timeouts of leadership."""
-    monkeypatch.setattr(patience, "EXTRA_MAX_S", 0.0)
+    monkeypatch.setattr(adaptive_timeout, "EXTRA_MAX_S", 0.0)
 
 
 @pytest.mark.parametrize(

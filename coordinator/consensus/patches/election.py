@@ -86,14 +86,15 @@ class PreVote(RaftPatch):
     def _record_leader_contact(self, _peer: str, message: Message) -> Message:
         if message["term"] >= self.raft.engine.term:
             self._heard_at_s = self.raft.now
-            self.raft.quorum.patience.record_contact(message["term"], self.raft.now)
+            self.raft.quorum.adaptive_timeout.record_contact(message["term"], self.raft.now)
         return message
 
     def _has_live_leader(self) -> bool:
         if self.raft.engine.is_leader:
             return True
         raft = self.raft
-        timeout_s = raft.config.election_timeout_s[0] + raft.quorum.patience.extra_s(raft.now)
+        extra_s = raft.quorum.adaptive_timeout.extra_s(raft.now)
+        timeout_s = raft.config.election_timeout_s[0] + extra_s
         return self._heard_at_s is not None and raft.now - self._heard_at_s < timeout_s
 
     def _filter_vote_request(self, _peer: str, message: Message) -> Message | None:

@@ -12,8 +12,8 @@ from typing import Final, TypeVar
 from coordinator.consensus.base.adapter import CANDIDATE, CallbackTransport, Member
 from coordinator.consensus.base.codec import Message
 from coordinator.consensus.base.membership import Membership
+from coordinator.consensus.patches.adaptive_timeout import AdaptiveTimeout
 from coordinator.consensus.patches.engine import Engine
-from coordinator.consensus.patches.patience import Patience
 
 MAJORITY: Final = Member("")
 
@@ -37,12 +37,12 @@ class Quorum:
         engine: Engine,
         transport: CallbackTransport,
         initial: Membership,
-        patience: Patience,
+        adaptive_timeout: AdaptiveTimeout,
     ) -> None:
         self._name = name
         self._engine = engine
         self._transport = transport
-        self.patience = patience
+        self.adaptive_timeout = adaptive_timeout
         self.members = MemberCache()
         self.peers: tuple[str, ...] = ()
         """The other members of the latest list. A leader replicates to these."""
@@ -127,8 +127,8 @@ class Quorum:
             if reached > engine.commit_index and engine.entry_term(reached) == engine.term:
                 engine.advance_commit(reached)
             responded_at_s = self.responded_at_s
-            self.patience.record_contact(engine.term, min(responded_at_s, now))
-            engine.response_times[MAJORITY] = responded_at_s + self.patience.extra_s(now)
+            self.adaptive_timeout.record_contact(engine.term, min(responded_at_s, now))
+            engine.response_times[MAJORITY] = responded_at_s + self.adaptive_timeout.extra_s(now)
 
     @property
     def responded_at_s(self) -> float:

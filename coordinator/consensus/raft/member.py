@@ -21,10 +21,10 @@ from coordinator.consensus.base.interface import (
     TooLarge,
 )
 from coordinator.consensus.base.membership import Membership
+from coordinator.consensus.patches.adaptive_timeout import AdaptiveTimeout
 from coordinator.consensus.patches.base import MemberOptions, RaftPatch, group_hooks, overrides
 from coordinator.consensus.patches.engine import Engine
 from coordinator.consensus.patches.membership import MembershipChanges
-from coordinator.consensus.patches.patience import Patience
 from coordinator.consensus.patches.quorum import MAJORITY, Quorum
 from coordinator.consensus.raft.probe import LeadershipProbe, ProbeCallback
 from coordinator.consensus.storage.disk import DiskFailed, DiskUnwritable
@@ -115,7 +115,7 @@ class RaftMember:
             self.engine,
             self._transport,
             Membership(0, dict(config.peers)),
-            Patience(config.fallback_timeout_s),
+            AdaptiveTimeout(config.fallback_timeout_s),
         )
         self.members: dict[str, Member] = self.quorum.members
         self.probe = LeadershipProbe(self)

@@ -213,7 +213,7 @@ def test_a_follower_refuses_to_propose_at_once():
         harness.propose()
 
 
-# patience: both timeouts are longer after slow contacts.
+# adaptive_timeout: both timeouts are longer after slow contacts.
 
 SLOW_CONTACTS = pytest.mark.parametrize(
     ("gaps_s", "silence_s", "keeps_leader"),

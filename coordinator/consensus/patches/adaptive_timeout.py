@@ -12,7 +12,7 @@ EXTRA_MAX_S: Final = 1.5
 HALF_LIFE_S: Final = 20.0
 
 
-class Patience:
+class AdaptiveTimeout:
     """The gaps between a node's contacts with its leader, or as the leader with a majority."""
 
     def __init__(self, timeout_s: float) -> None:
