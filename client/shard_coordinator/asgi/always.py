@@ -31,7 +31,7 @@ class Always:
         self.is_used: Final = callable(source) or bool(self._constant)
         if self.is_used and shard_count is not None:
             raise ValueError(
-                "always cannot be combined with shard_count, whose shards all run anyway"
+                "always cannot be combined with shard_count, because it needs one shard per key"
             )
 
     def __contains__(self, key: object) -> bool:

@@ -198,7 +198,7 @@ class Supervisor:
         if self._is_leaving and error is not None and not self._may_lose_state:
             # The signal that ends this process may have ended the task's child processes too.
             key, text = self._shard.key, error_text(error)
-            _log.warning("task_ended_during_exit shard=%r error=%r", key, text)
+            _log.warning("task_ended_during_exit shard=%r error=%r", key, text, exc_info=error)
             return
         delay_s = _POLL_S
         if error is not None:

@@ -229,6 +229,7 @@ async def test_a_task_that_ends_while_its_executor_leaves_is_no_failure(caplog):
             is_leaving.set()
         assert await failed_stops(cluster) == []
     assert "task_ended_during_exit shard='0'" in caplog.text
+    assert "raise ChildProcessError" in caplog.text  # the traceback
     assert "shard_body_failed" not in caplog.text
 
 
