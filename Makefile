@@ -36,7 +36,7 @@ $(BIN)/shard-coordinator: | $(BIN)/python
 	@echo "Installing the server and shardctl into $(VENV)" >&2
 	@$(INSTALL) '.[server,cli]'
 
-demo: setup ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
+demo: $(BIN)/shard-coordinator ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
 	@$(BIN)/shard-coordinator demo $(ARGS)
 
 cluster: $(BIN)/shard-coordinator ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C

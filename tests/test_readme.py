@@ -3,7 +3,7 @@
 The tour walks through the HTTP API with curl: two executors join, a shard moves from e1 to e2, and
 the host of e2 is drained.
 
-The last two tests check the make targets and the Python version that the README names.
+The last tests check the make targets, and the Python version that the README names.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -119,6 +120,16 @@ def test_no_curl_command_hides_its_errors():
     flags = re.findall(r"\bcurl (-\w+)", README)
     assert flags
     assert [flag for flag in flags if "s" in flag and "S" not in flag] == []
+
+
+@pytest.mark.parametrize("target", ["cluster", "demo"])
+def test_a_first_run_installs_no_development_packages(tmp_path, target):
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    commands = subprocess.check_output(
+        ["/usr/bin/env", "make", "--dry-run", target], cwd=tmp_path, text=True
+    )
+    assert re.findall(r"pip install .* '(.*)'", commands) == [".[server,cli]"]
 
 
 def test_every_make_target_that_the_readme_names_exists():
