@@ -32,5 +32,11 @@ def max_connections(connections: int) -> int:
     # Under a low limit, connections get half of the descriptors.
     allowed = min(connections, max(soft - RESERVED, soft // 2))
     if allowed < connections:
-        log.warning("connections_bounded connections=%d files=%d", allowed, soft)
+        log.warning(
+            "connections_bounded connections=%d files=%d advice=%s",
+            allowed,
+            soft,
+            f"if this node needs more than {allowed} connections, raise the open file limit to"
+            f" {connections + RESERVED} (ulimit -n, or LimitNOFILE under systemd)",
+        )
     return allowed

@@ -4,6 +4,7 @@
 low, half of the limit is kept instead. `RawClients` opens plain TCP connections to a node.
 """
 
+import re
 import resource
 from pathlib import Path
 
@@ -41,6 +42,17 @@ def test_descriptors_are_reserved_for_the_node(
 ):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
     assert max_connections(CONFIGURED_CONNECTIONS) == expected_connections
+
+
+@pytest.mark.parametrize("files", [200, 1_024, 10_000])
+def test_the_warning_advises_a_file_limit_that_ends_it(monkeypatch, caplog, files):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
+    max_connections(CONFIGURED_CONNECTIONS)
+    (warning,) = caplog.messages
+    advised = int(re.search(r"raise the open file limit to (\d+)", warning)[1])
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (advised, advised))
+    assert max_connections(CONFIGURED_CONNECTIONS) == CONFIGURED_CONNECTIONS
+    assert caplog.messages == [warning]
 
 
 @pytest.mark.parametrize(
