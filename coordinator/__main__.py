@@ -25,7 +25,7 @@ from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
 from coordinator.validation import validate
 from shard_coordinator._support.extras import install_advice
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     normalize_choice,
 )
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from shard_coordinator._support.task_scope import TaskScope, current_scope
+from shard_coordinator._support.user_code.task_scope import TaskScope, current_scope
 from shard_coordinator.errors import LeaseLost
 
 _log: Final = logging.getLogger("client.keeper")

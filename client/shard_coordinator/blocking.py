@@ -30,11 +30,11 @@ import shard_coordinator
 from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.activity import Block
 from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
 from shard_coordinator.executor.executor import TaskT
-from shard_coordinator.executor.generators import ShardGenerator
+from shard_coordinator.executor.shards.generators import ShardGenerator
 from shard_coordinator.protocol import RoutedExecutor
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import CALL_TIMEOUT_S, Attempts

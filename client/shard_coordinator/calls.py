@@ -9,8 +9,8 @@ from typing import Generic, Literal, TypedDict, TypeVar, Unpack
 from urllib.parse import quote, urlencode
 
 from shard_coordinator import errors, protocol, views
-from shard_coordinator._support.keys import Key, as_list, key_text, optional_key_text
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.keys import Key, as_list, key_text, optional_key_text
+from shard_coordinator._support.parsing.values import (
     normalize_choice,
 )
 

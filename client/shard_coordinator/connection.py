@@ -14,10 +14,10 @@ import msgspec
 
 from shard_coordinator import errors, protocol
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.endpoints import LOCAL, Endpoints, parse_endpoints
-from shard_coordinator._support.environment import read_endpoints, read_tls, read_token
-from shard_coordinator._support.retry import RetryBudget, full_jitter_s, spread_s
-from shard_coordinator._support.token_file import TokenFile
+from shard_coordinator._support.connection.endpoints import LOCAL, Endpoints, parse_endpoints
+from shard_coordinator._support.connection.environment import read_endpoints, read_tls, read_token
+from shard_coordinator._support.connection.retry import RetryBudget, full_jitter_s, spread_s
+from shard_coordinator._support.connection.token_file import TokenFile
 from shard_coordinator.calls import Call
 from shard_coordinator.discovery import Discovery
 from shard_coordinator.transport import Response, Transport, TransportFailed, transport_to

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator import errors
-from shard_coordinator._support.endpoints import Endpoints
+from shard_coordinator._support.connection.endpoints import Endpoints
 from shard_coordinator.transport import Response, Transport, TransportFailed
 
 OTHER_CLUSTER: Final = "other_cluster"

@@ -12,7 +12,7 @@ A fleet of more than ten processes that uses the hash as a process number must p
 from collections.abc import Sequence
 from hashlib import blake2s
 
-from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator._support.parsing.keys import Key, key_text
 
 
 def place_of(key: Key, count: int) -> int:

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
 
-from shard_coordinator._support.callbacks import is_async
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.keys import Key, key_text
-from shard_coordinator._support.thread_cpu import Measured, ShardName, ThreadCpu
+from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator._support.user_code.thread_cpu import Measured, ShardName, ThreadCpu
 from shard_coordinator.shard import Shard
 
 # Limit on cached `Busy` objects, and on the shards tracked between two reports.

@@ -16,12 +16,12 @@ from typing import BinaryIO, Final
 from urllib.parse import unquote
 
 from shard_coordinator import errors
-from shard_coordinator._support import local_folder
-from shard_coordinator._support.endpoints import LOCAL
+from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.local_choice import FolderChoice
-from shard_coordinator._support.local_marks import Mark, mark_client
+from shard_coordinator._support.local import local_folder
+from shard_coordinator._support.local.local_choice import FolderChoice
+from shard_coordinator._support.local.local_marks import Mark, mark_client
 from shard_coordinator.transport import AiohttpTransport, Response, TransportFailed
 
 _NAMESPACE: Final = re.compile(rf"{LOCAL}/v1/namespaces/([^/?]+)")

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.callbacks import cancel_tasks
+from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.protocol import OwnerAnswer
 

@@ -12,9 +12,9 @@ import msgspec
 
 from shard_coordinator import calls, errors, members, views
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import Key, as_list
-from shard_coordinator._support.retry import full_jitter_s, poll_wait_s
-from shard_coordinator._support.values import expand_home
+from shard_coordinator._support.connection.retry import full_jitter_s, poll_wait_s
+from shard_coordinator._support.parsing.keys import Key, as_list
+from shard_coordinator._support.parsing.values import expand_home
 from shard_coordinator.calls import Call, EventFilters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.transfer import backup_file, operations

@@ -12,10 +12,8 @@ from types import TracebackType
 from typing import Final, Self, Unpack
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.callbacks import is_cancelling
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import Key, key_text
-from shard_coordinator._support.retry import (
+from shard_coordinator._support.connection.retry import (
     CAP_S,
     DEFAULT_LEASE_S,
     PollLimiter,
@@ -24,7 +22,9 @@ from shard_coordinator._support.retry import (
     poll_wait_s,
     spread_s,
 )
+from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.timeouts import timeout
+from shard_coordinator._support.user_code.callbacks import is_cancelling
 from shard_coordinator._support.waiters import Waiters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.lookups import LookupBatcher

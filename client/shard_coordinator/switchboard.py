@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.waiters import wait_for_change
 from shard_coordinator.activity import Block
 from shard_coordinator.executor.executor import Executor

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from shard_coordinator._support.keys import Key, optional_key_text
+from shard_coordinator._support.parsing.keys import Key, optional_key_text
 from shard_coordinator.hashing import hashed
 from shard_coordinator.protocol import Cursor, RoutedExecutor, RoutingAnswer
 

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from shard_coordinator._support.atomic_file import replace_file
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     expand_home,
 )
 from shard_coordinator.protocol import RoutingAnswer

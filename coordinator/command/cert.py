@@ -15,7 +15,7 @@ from coordinator.provision import kubernetes, machines
 from coordinator.provision.authority import CA_DAYS, CERTIFICATE_DAYS, ProvisionError
 from coordinator.provision.folder import staged, write_certificate
 from coordinator.provision.hosts import add_name_option, parse_host
-from shard_coordinator._support.values import expand_home
+from shard_coordinator._support.parsing.values import expand_home
 
 _RESERVED: Final = frozenset({"api", "api-ca", "ca", "clients"})
 """Names of other files and subfolders in the cluster's folder."""

@@ -37,7 +37,7 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.node import Node
 from coordinator.process import StartOptions, run
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     normalize_choice,
 )
 

@@ -13,7 +13,7 @@ from coordinator.provision import kubernetes, machines
 from coordinator.provision.authority import CERTIFICATE_DAYS, ProvisionError
 from coordinator.provision.folder import staged
 from coordinator.provision.hosts import Host, add_name_option, parse_hosts
-from shard_coordinator._support.values import expand_home
+from shard_coordinator._support.parsing.values import expand_home
 
 _CONFIG_DIR: Final = Path("/etc/shard-coordinator")
 _DATA_DIR: Final = Path("/var/lib/shard-coordinator/journal")

@@ -14,7 +14,7 @@ from typing import Any
 
 from coordinator.api.auth.permissions import Role
 from coordinator.api.auth.tokens import TokenFileError, generate_token, hash_token, parse_tokens
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     expand_home,
     normalize_choice,
 )

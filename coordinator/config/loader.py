@@ -14,7 +14,7 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 from msgspec import Struct, inspect
 
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     is_duration_field,
     normalize_choice,
     parse_boolean,

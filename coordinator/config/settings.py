@@ -20,8 +20,8 @@ from coordinator.config.policy import PolicyFields, ShardCount, contradictions, 
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind, kind_error
 from coordinator.runtime.addresses import is_loopback, split_address
-from shard_coordinator._support.toml import parse_toml
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.toml import parse_toml
+from shard_coordinator._support.parsing.values import (
     expand_home,
 )
 

@@ -31,7 +31,7 @@ from coordinator.demo.summary import Summary, show, summarise
 from coordinator.demo.workload import Workload, read_series
 from shard_coordinator import ShardCoordinatorError
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.values import expand_home, parse_duration
+from shard_coordinator._support.parsing.values import expand_home, parse_duration
 
 INTERRUPTED = 130
 """The conventional exit status after Ctrl-C."""

@@ -17,7 +17,7 @@ from coordinator.provision.folder import (
     write_shared_files,
 )
 from coordinator.provision.hosts import Host
-from shard_coordinator._support.toml import parse_toml
+from shard_coordinator._support.parsing.toml import parse_toml
 
 
 def write_cluster(

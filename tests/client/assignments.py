@@ -6,7 +6,7 @@ Tests of the kit's executor script its assignments with these, as in
 
 from typing import NamedTuple
 
-from shard_coordinator.executor.events import DesiredState
+from shard_coordinator.executor.shards.events import DesiredState
 
 
 class Assignment(NamedTuple):

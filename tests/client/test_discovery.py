@@ -9,7 +9,7 @@ import random
 import pytest
 
 from shard_coordinator import errors
-from shard_coordinator._support.endpoints import Endpoints
+from shard_coordinator._support.connection.endpoints import Endpoints
 from shard_coordinator.discovery import OTHER_CLUSTER, Discovery, cluster_hash
 from shard_coordinator.transport import Response
 

@@ -28,7 +28,7 @@ SMALL_HISTORY_LIMITS = {
     "coordinator.core.state.namespace.CLOSED_MAX": 16,
     "coordinator.core.tracking.admission.MEMORY_S": 5,
     "coordinator.core.tracking.failures.crashes.CRASHES_MAX": 4,
-    "shard_coordinator.executor.local_shard.RELEASED_MAX": 4,
+    "shard_coordinator.executor.shards.local_shard.RELEASED_MAX": 4,
     "shard_coordinator.table.DEPARTED_MAX": 2,
 }
 # Idle shards and leases end quickly, and failover pauses only if every executor is silent.

@@ -21,7 +21,7 @@ import random
 import pytest
 
 from shard_coordinator import Misdirected, Operator, RateLimited, blocking
-from shard_coordinator.executor.retirement import FINISH_GRACE_S
+from shard_coordinator.executor.session.retirement import FINISH_GRACE_S
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transfer.records import ShardRecord
 from tests.client.sample_service import SampleService

@@ -41,8 +41,8 @@ def test_released_names_are_the_current_objects():
 
 def test_aliases_do_not_change_the_current_modules():
     # `ShardKeeper` was renamed to `ShardRunner`. Only the old module has the old name.
-    assert client.keeper.ShardKeeper is shard_coordinator.executor.runner.ShardRunner
-    assert not hasattr(shard_coordinator.executor.runner, "ShardKeeper")
+    assert client.keeper.ShardKeeper is shard_coordinator.executor.shards.runner.ShardRunner
+    assert not hasattr(shard_coordinator.executor.shards.runner, "ShardKeeper")
     # A module without renames is shared, and keeps its current name.
     assert client.errors is shard_coordinator.errors
     assert shard_coordinator.errors.__spec__.name == "shard_coordinator.errors"

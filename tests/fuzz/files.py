@@ -139,7 +139,7 @@ TARGETS: Final = {
     "table_file": Target(fuzz_table_file, ("shard_coordinator.table",), [TABLE]),
     "settings": Target(
         fuzz_settings,
-        ("coordinator.config", "shard_coordinator._support.toml", "tomllib"),
+        ("coordinator.config", "shard_coordinator._support.parsing.toml", "tomllib"),
         [
             b"LOG__LEVEL=debug\n" + without_comments("node-1.toml"),
             b"LIMITS__BODY_TIMEOUT_S=1m30s\n" + without_comments("production.toml"),

@@ -15,7 +15,7 @@ from coordinator.api.http.encoding import JSON, MSGPACK
 from coordinator.api.http.problems import ApiError
 from coordinator.api.routes import ROUTES
 from coordinator.core.model.shard import key_error
-from shard_coordinator._support.keys import is_valid_key
+from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.asgi.keys import (
     BodyTooLargeError,
     Request,

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from coordinator.config.settings import url_error
 from coordinator.runtime.addresses import split_address, split_address_lenient
-from shard_coordinator._support.endpoints import normalize_url, parse_endpoints
+from shard_coordinator._support.connection.endpoints import normalize_url, parse_endpoints
 from shard_coordinator.asgi.link.addresses import (
     PeerAddress,
     WorkerAddress,
@@ -112,7 +112,11 @@ TARGETS: Final = {
     ),
     "endpoints": Target(
         fuzz_endpoints,
-        ("shard_coordinator._support.endpoints", "coordinator.runtime.addresses", "urllib.parse"),
+        (
+            "shard_coordinator._support.connection.endpoints",
+            "coordinator.runtime.addresses",
+            "urllib.parse",
+        ),
         [
             b"http://10.0.0.1:7070/, https://node/prefix",
             b"a b:1 [::1]:7070",

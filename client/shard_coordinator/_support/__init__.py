@@ -1,1 +1,1 @@
-"""Internal utilities: clocks, retries, endpoints, tokens, callbacks and fork handling."""
+"""Internal utilities. The packages hold one topic each, and the modules serve all of them."""

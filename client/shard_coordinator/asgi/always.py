@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from enum import EnumType
 from typing import Final
 
-from shard_coordinator._support.keys import Key, is_valid_key, key_text
+from shard_coordinator._support.parsing.keys import Key, is_valid_key, key_text
 from shard_coordinator.executor.key_list import KeyList, KeySource
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard

@@ -14,8 +14,8 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import is_valid_key
 from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,

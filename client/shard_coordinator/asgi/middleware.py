@@ -8,8 +8,8 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Unpack
 
-from shard_coordinator._support.callbacks import is_async
-from shard_coordinator._support.keys import is_valid_key
+from shard_coordinator._support.parsing.keys import is_valid_key
+from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.asgi.always import Always
 from shard_coordinator.asgi.cors import is_preflight
 from shard_coordinator.asgi.delivery import INVALID_KEY, TEST_ADVICE, Delivery, is_test_client

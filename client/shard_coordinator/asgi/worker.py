@@ -17,10 +17,10 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from shard_coordinator import errors
-from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.endpoints import LOCAL, parse_endpoints
-from shard_coordinator._support.environment import read_endpoints
+from shard_coordinator._support.connection.endpoints import LOCAL, parse_endpoints
+from shard_coordinator._support.connection.environment import read_endpoints
+from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.always import Always, start_all
 from shard_coordinator.asgi.exchange import OpenRequests
 from shard_coordinator.asgi.incoming import serve_forwarded

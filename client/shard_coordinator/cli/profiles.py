@@ -13,8 +13,8 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from shard_coordinator._support.toml import parse_toml
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.toml import parse_toml
+from shard_coordinator._support.parsing.values import (
     expand_home,
 )
 from shard_coordinator.cli.output import align_columns

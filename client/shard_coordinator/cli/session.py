@@ -13,8 +13,8 @@ from typing import Any, Final, TypeVar
 import click
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.environment import load_tls
-from shard_coordinator._support.token_file import TokenFile, TokenFileError
+from shard_coordinator._support.connection.environment import load_tls
+from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
 from shard_coordinator.calls import Call
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     parse_duration,
 )
 

@@ -6,15 +6,15 @@ from dataclasses import dataclass
 
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection
-from shard_coordinator.executor.assignments import AckSender, AssignmentPoller
-from shard_coordinator.executor.heartbeats import HeartbeatSender
-from shard_coordinator.executor.name_lock import MachineLock, NameLock
-from shard_coordinator.executor.process_monitor import BacklogCallback, ProcessMonitor
-from shard_coordinator.executor.profile import ExecutorProfile
-from shard_coordinator.executor.retirement import RetirementReporter
-from shard_coordinator.executor.runner import ShardCallbacks, ShardRunner
-from shard_coordinator.executor.sampling import LoadSampler, LoadsCallback
-from shard_coordinator.executor.siblings import SiblingWatcher
+from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
+from shard_coordinator.executor.session.heartbeats import HeartbeatSender
+from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.session.process_monitor import BacklogCallback, ProcessMonitor
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.session.retirement import RetirementReporter
+from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
+from shard_coordinator.executor.session.siblings import SiblingWatcher
+from shard_coordinator.executor.shards.runner import ShardCallbacks, ShardRunner
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.traffic import Traffic

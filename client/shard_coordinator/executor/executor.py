@@ -15,22 +15,22 @@ from typing import Final, Self, TypeVar, Unpack
 
 from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
-from shard_coordinator._support.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import Key, optional_key_text
+from shard_coordinator._support.parsing.keys import Key, optional_key_text
+from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
-from shard_coordinator.executor.generators import GeneratorCallbacks, ShardGenerator
 from shard_coordinator.executor.key_list import KeyList, KeySource, router_access
-from shard_coordinator.executor.name_lock import MachineLock, NameLock
-from shard_coordinator.executor.process_monitor import BacklogCallback
-from shard_coordinator.executor.profile import ExecutorProfile
-from shard_coordinator.executor.restarts import FailureLog
-from shard_coordinator.executor.runner import ShardCallback
-from shard_coordinator.executor.sampling import LoadsCallback
+from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.session.process_monitor import BacklogCallback
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.session.sampling import LoadsCallback
+from shard_coordinator.executor.shards.failures import FailureLog
+from shard_coordinator.executor.shards.generators import GeneratorCallbacks, ShardGenerator
+from shard_coordinator.executor.shards.runner import ShardCallback
+from shard_coordinator.executor.shards.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
-from shard_coordinator.executor.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY

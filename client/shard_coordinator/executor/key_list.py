@@ -16,8 +16,13 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from shard_coordinator import errors
-from shard_coordinator._support.callbacks import error_text, is_async, is_cancelling, run_callback
-from shard_coordinator._support.keys import Key, as_list, is_valid_key, key_text
+from shard_coordinator._support.parsing.keys import Key, as_list, is_valid_key, key_text
+from shard_coordinator._support.user_code.callbacks import (
+    error_text,
+    is_async,
+    is_cancelling,
+    run_callback,
+)
 from shard_coordinator.connection import Access
 from shard_coordinator.lookups import KEYS_MAX
 from shard_coordinator.router import Router

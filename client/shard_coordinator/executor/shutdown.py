@@ -9,9 +9,9 @@ from typing import Final
 from shard_coordinator import calls, errors
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.executor.components import Components
-from shard_coordinator.executor.events import Leaving
-from shard_coordinator.executor.name_lock import MachineLock
-from shard_coordinator.executor.profile import ExecutorProfile
+from shard_coordinator.executor.session.name_lock import MachineLock
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.shards.events import Leaving
 from shard_coordinator.lease import LeaseState
 
 _log: Final = logging.getLogger("client.leaving")

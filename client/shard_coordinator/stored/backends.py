@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
-from shard_coordinator._support.callbacks import error_text
+from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.stored.codecs import Codec
 from shard_coordinator.stored.entries import Entry, Loaded

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator._support.callbacks import CallbackThread, is_async
+from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored.backends import BATCH_MAX, Abilities, UnsavableError

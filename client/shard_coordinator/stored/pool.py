@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from shard_coordinator._support.callbacks import CallbackThread
+from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator.stored.databases import Connection, LockedError, TooLargeError, connect
 from shard_coordinator.stored.table import Table
 from shard_coordinator.stored.urls import Database

@@ -11,8 +11,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from shard_coordinator._support.callbacks import error_text, is_cancelling
 from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
 from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
 from shard_coordinator.stored.entries import DELETION, Entry, Phase

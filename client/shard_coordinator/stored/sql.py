@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
-from shard_coordinator._support.keys import is_valid_key
+from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from shard_coordinator.stored.backends import (
     BATCH_MAX,

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack
 
-from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.activity import STATE_USE
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.hashing import shard_for

@@ -6,7 +6,7 @@ from typing import Final, NoReturn, Self
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.keys import Key, key_text
+from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.lease import Lease
 from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
 from shard_coordinator.router import LOOKUP_TIMEOUT_S, Router

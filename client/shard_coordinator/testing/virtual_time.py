@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextvars import Context
 from typing import Any, Final
 
-from shard_coordinator._support.callbacks import THREAD_NAME
+from shard_coordinator._support.user_code.callbacks import THREAD_NAME
 
 # A thread still running after this much real time is assumed to be waiting for virtual time.
 THREAD_PATIENCE_S: Final = 0.5

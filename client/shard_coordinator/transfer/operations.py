@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from shard_coordinator import calls, errors, views
-from shard_coordinator._support.keys import key_text
+from shard_coordinator._support.parsing.keys import key_text
 from shard_coordinator.calls import Call
 from shard_coordinator.protocol import decoded, encoded
 from shard_coordinator.transfer.differences import Contents, Removals, differences, removals

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct, field
 from coordinator.api.auth.permissions import Caller, Role, Scope
 from coordinator.config.loader import ErrorCollector, build
 from coordinator.runtime.secure_files import WRITABLE_BY_OTHERS, SecureFileError, read_secure_file
-from shard_coordinator._support.toml import parse_toml
+from shard_coordinator._support.parsing.toml import parse_toml
 
 PREFIX: Final = "shc_"
 """The start of every generated token, by which secret scanners recognize it."""

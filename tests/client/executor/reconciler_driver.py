@@ -8,7 +8,7 @@ is the position in the namespace's history that a response reflects.
 from collections.abc import Iterable
 from typing import Any
 
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards.events import (
     Acknowledge,
     Action,
     AssignmentSet,
@@ -18,7 +18,7 @@ from shard_coordinator.executor.events import (
     Renewed,
     SetArrived,
 )
-from shard_coordinator.executor.reconciler import Reconciler
+from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.protocol import Cursor
 from tests.client.assignments import Assignment, to_run
 

@@ -12,7 +12,7 @@ import time
 import pytest
 
 from shard_coordinator import Executor, LeaseState, Operator
-from shard_coordinator._support import pacing
+from shard_coordinator._support.user_code import pacing
 from shard_coordinator.testing import LocalCluster
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes

@@ -18,7 +18,7 @@ import threading
 import pytest
 
 from shard_coordinator import IncarnationClosed, LeaseState, NotFound, TimedOut
-from shard_coordinator.executor.local_shard import START_TRIES_MAX
+from shard_coordinator.executor.shards.local_shard import START_TRIES_MAX
 from shard_coordinator.testing import LocalCluster
 from tests.client.cluster import SHORT_LEASE_POLICY
 from tests.client.transports import url_without_server

@@ -16,7 +16,7 @@ import threading
 import pytest
 
 from shard_coordinator import Executor
-from shard_coordinator.executor.generators import GeneratorCallbacks
+from shard_coordinator.executor.shards.generators import GeneratorCallbacks
 from shard_coordinator.testing import LocalCluster, LoneShard
 
 

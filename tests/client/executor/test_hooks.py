@@ -15,8 +15,8 @@ import asyncio
 import pytest
 
 from shard_coordinator import LeaseState
-from shard_coordinator.executor.assignments import AssignmentPoller
-from shard_coordinator.executor.events import CallbackEnded
+from shard_coordinator.executor.session.assignments import AssignmentPoller
+from shard_coordinator.executor.shards.events import CallbackEnded
 from tests.client.assignments import to_release, to_run
 from tests.client.fake_coordinator import FakeCoordinator
 from tests.waiting import until

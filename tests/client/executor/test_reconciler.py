@@ -16,8 +16,8 @@ import threading
 
 import pytest
 
-from shard_coordinator.executor import local_shard
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards import local_shard
+from shard_coordinator.executor.shards.events import (
     Adopt,
     CallbackEnded,
     Closed,
@@ -28,7 +28,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX, START_TRIES_MAX
+from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX, START_TRIES_MAX
 from tests.client.assignments import to_release, to_run
 from tests.client.executor.reconciler_driver import (
     Driver,

@@ -14,7 +14,7 @@ state.
 
 import pytest
 
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards.events import (
     Adopt,
     CallbackEnded,
     Closed,
@@ -25,7 +25,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import HUNG_STOP
+from shard_coordinator.executor.shards.local_shard import HUNG_STOP
 from shard_coordinator.protocol import Cursor
 from tests.client.assignments import to_prepare, to_release, to_run
 from tests.client.executor.reconciler_driver import (

@@ -9,7 +9,7 @@ it was skipped while still queued. `held()` has the shards that are starting or 
 `wake_at()` is the time of the reconciler's next timer.
 """
 
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards.events import (
     CallbackEnded,
     Leaving,
     Lost,
@@ -19,7 +19,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import PREPARED_LINGER_S
+from shard_coordinator.executor.shards.local_shard import PREPARED_LINGER_S
 from tests.client.assignments import to_prepare, to_run
 from tests.client.executor.reconciler_driver import (
     ack_failed,

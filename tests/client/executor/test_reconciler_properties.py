@@ -19,7 +19,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards.events import (
     Acknowledge,
     Adopt,
     AssignmentSet,
@@ -38,7 +38,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.reconciler import Reconciler
+from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.protocol import Cursor
 from tests.client.assignments import Assignment, to_run
 

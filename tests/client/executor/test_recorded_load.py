@@ -12,7 +12,7 @@ import asyncio
 import pytest
 
 from shard_coordinator import LoadRecorder
-from shard_coordinator.executor.process_monitor import ProcessMonitor
+from shard_coordinator.executor.session.process_monitor import ProcessMonitor
 from tests.client.assignments import to_run
 from tests.client.fake_coordinator import FakeCoordinator
 from tests.waiting import until

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from shard_coordinator import Executor, FencedOut, LoadRecorder, Misdirected, Stored
-from shard_coordinator.executor.restarts import RECOVERED_S, FailureLog, fence_epoch
+from shard_coordinator.executor.shards.failures import RECOVERED_S, FailureLog, fence_epoch
 from shard_coordinator.protocol import EpochRef
 from shard_coordinator.testing import LocalCluster, LoneShard
 

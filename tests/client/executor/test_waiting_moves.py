@@ -11,7 +11,7 @@ import threading
 import pytest
 
 from shard_coordinator import LeaseLost, Misdirected, Switchboard
-from shard_coordinator.executor.events import AssignmentSet, SetArrived
+from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
 from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shard_coordinator.activity import Use
-from shard_coordinator.executor.work import CLEANUP_S, Step, WorkWaits
+from shard_coordinator.executor.shards.work import CLEANUP_S, Step, WorkWaits
 from shard_coordinator.lease import Lease
 from shard_coordinator.shard import HandleState, Shard
 from tests.client.handles import running_shard

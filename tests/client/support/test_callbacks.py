@@ -11,8 +11,8 @@ import threading
 
 import pytest
 
-from shard_coordinator._support import callbacks
-from shard_coordinator._support.callbacks import run_callback, try_callback
+from shard_coordinator._support.user_code import callbacks
+from shard_coordinator._support.user_code.callbacks import run_callback, try_callback
 from tests.waiting import until
 
 

@@ -10,7 +10,7 @@ import random
 
 import pytest
 
-from shard_coordinator._support.endpoints import (
+from shard_coordinator._support.connection.endpoints import (
     AVOID_S,
     AVOIDED_MAX,
     Endpoints,

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from shard_coordinator._support import local_marks
-from shard_coordinator._support.local_marks import mark_client, may_have_clients
+from shard_coordinator._support.local import local_marks
+from shard_coordinator._support.local.local_marks import mark_client, may_have_clients
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs abstract sockets")
 

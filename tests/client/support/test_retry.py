@@ -7,7 +7,7 @@ must wait. `now` is the time in seconds.
 
 import random
 
-from shard_coordinator._support.retry import (
+from shard_coordinator._support.connection.retry import (
     CAP_S,
     PollLimiter,
     RetryBudget,

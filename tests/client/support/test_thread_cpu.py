@@ -16,7 +16,7 @@ import pytest
 import uvloop
 
 from shard_coordinator import LoadRecorder
-from shard_coordinator._support.thread_cpu import ThreadCpu
+from shard_coordinator._support.user_code.thread_cpu import ThreadCpu
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 

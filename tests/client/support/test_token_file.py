@@ -6,7 +6,7 @@ used for `RETRY_REJECTED_S`.
 
 import pytest
 
-from shard_coordinator._support.token_file import (
+from shard_coordinator._support.connection.token_file import (
     CHECK_INTERVAL_S,
     RETRY_REJECTED_S,
     TokenFile,

@@ -23,7 +23,7 @@ import pytest
 from shard_coordinator import IncarnationClosed, LeaseState, NoLeader, Operator, Router
 from shard_coordinator.errors import Invalid, Unreachable
 from shard_coordinator.executor import executor as executor_module
-from shard_coordinator.executor.local_shard import START_RETRY_S
+from shard_coordinator.executor.shards.local_shard import START_RETRY_S
 from shard_coordinator.testing import LocalCluster, TimeLimitReached
 from shard_coordinator.testing.cluster import SETTLE_S
 from tests.client.callback_log import CallbackLog

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from shard_coordinator._support.callbacks import run_callback
+from shard_coordinator._support.user_code.callbacks import run_callback
 from shard_coordinator.testing.virtual_time import TimeLimitReached, VirtualTime
 
 

@@ -22,8 +22,8 @@ from coordinator.core.tracking.restart import RestartGuard
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import heartbeats
 from shard_coordinator import lease
-from shard_coordinator.executor.name_lock import MachineLock, NameLock
-from shard_coordinator.executor.reconciler import Reconciler
+from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.shards.reconciler import Reconciler
 from tests.sim.system import unsafe
 
 

@@ -21,7 +21,8 @@ from unittest.mock import patch
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures import tasks as task_tracking
 from shard_coordinator import Executor, Shard
-from shard_coordinator.executor import key_list, restarts, slow_starts
+from shard_coordinator.executor import key_list
+from shard_coordinator.executor.shards import failures, slow_starts
 from tests.sim.faults import Event
 from tests.sim.system import rules
 from tests.sim.system.config import BOOT_S, SimConfig, draw_config
@@ -47,7 +48,7 @@ STEP_S: Final = 0.2
 # The product's waits, shortened so that each passes several times in a run.
 SHORT_WAITS: Final = {
     task_tracking: {"FAILING_MIN_S": 2.0, "RECOVERED_S": 1.0},
-    restarts: {"FIRST_DELAY_S": 0.2, "DELAY_MAX_S": 0.8, "RECOVERED_S": 4.0},
+    failures: {"FIRST_DELAY_S": 0.2, "DELAY_MAX_S": 0.8, "RECOVERED_S": 4.0},
     slow_starts: {"SLOW_START_S": 1.0},
     key_list: {"READ_EVERY_S": 0.5, "READ_TIMEOUT_S": 2.0, "_FINISH_AGAIN_S": 2.0},
 }

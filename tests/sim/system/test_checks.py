@@ -16,7 +16,7 @@ from operator import methodcaller
 import pytest
 
 from coordinator.consensus import ConsensusNode
-from shard_coordinator.executor.runner import ShardRunner
+from shard_coordinator.executor.shards.runner import ShardRunner
 from tests.sim.system import lines
 from tests.sim.system.programs import NAMESPACE
 from tests.sim.system.replicas import ReplicaChecker

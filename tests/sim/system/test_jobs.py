@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.core.model.events import EventKind
 from shard_coordinator.activity import Block
-from shard_coordinator.executor.reconciler import Reconciler
+from shard_coordinator.executor.shards.reconciler import Reconciler
 from tests.sim.system import lines
 from tests.sim.system.scripted import logged_event_kinds, run_without_violation, scripted_scenario
 
@@ -48,7 +48,7 @@ def test_a_drain_interrupts_jobs_at_the_limit_unless_it_is_undone(undrain_at_s, 
 
 def unreported_work():
     """Hide `busy` from the leader, as if all work had begun since the last heartbeat."""
-    return patch("shard_coordinator.executor.work.WorkWaits.busy", return_value=[])
+    return patch("shard_coordinator.executor.shards.work.WorkWaits.busy", return_value=[])
 
 
 def test_balancing_withdraws_its_moves_and_restarts_no_shard():

@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core.model.events import EventKind
-from shard_coordinator.executor import key_list, restarts, slow_starts
+from shard_coordinator.executor import key_list
+from shard_coordinator.executor.shards import restarts, slow_starts
 from tests.sim.faults import Event
 from tests.sim.system.scripted import BASE_CONFIG, logged_event_kinds
 from tests.sim.system.tasks import SHORT_WAITS, TaskScenario

@@ -23,7 +23,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from shard_coordinator._support.endpoints import LOCAL
+from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator.asgi.link.addresses import WorkerAddress
 from shard_coordinator.transport import is_in_process

@@ -14,8 +14,8 @@ import ssl
 from collections.abc import Collection
 from typing import Any, Final
 
-from shard_coordinator._support.callbacks import cancel_tasks
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress
 from shard_coordinator.asgi.link.channels import Kind, Link

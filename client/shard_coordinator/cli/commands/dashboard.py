@@ -12,7 +12,7 @@ import click
 from aiohttp import web
 
 from shard_coordinator import calls
-from shard_coordinator._support.endpoints import LOCAL
+from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator.cli.session import Session, print_data, print_status
 from shard_coordinator.connection import default_transport
 from shard_coordinator.transport import TransportFailed

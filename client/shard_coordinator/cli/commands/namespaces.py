@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from shard_coordinator import calls, views
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     is_duration_field,
     normalize_choice,
     parse_boolean,

@@ -5,8 +5,8 @@ from typing import cast
 
 import click
 
-from shard_coordinator._support.endpoints import parse_endpoints
-from shard_coordinator._support.environment import DEFAULT_ENDPOINT
+from shard_coordinator._support.connection.endpoints import parse_endpoints
+from shard_coordinator._support.connection.environment import DEFAULT_ENDPOINT
 from shard_coordinator.cli import profiles
 from shard_coordinator.cli.commands import (
     balance,

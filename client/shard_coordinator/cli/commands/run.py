@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import click
 
-from shard_coordinator._support.keys import is_valid_key
+from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.session import Settings, credentials, print_status
 from shard_coordinator.cli.times import DURATION

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.values import expand_home
+from shard_coordinator._support.parsing.values import expand_home
 
 try:
     import fcntl

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.retry import (
+from shard_coordinator._support.connection.retry import (
     CAP_S,
     DEFAULT_LEASE_S,
     PollLimiter,
@@ -23,9 +23,15 @@ from shard_coordinator._support.retry import (
     spread_s,
 )
 from shard_coordinator.connection import NOT_MODIFIED, Connection, decoded_answer
-from shard_coordinator.executor.events import Acknowledge, AssignmentSet, Delta, Outcome, SetArrived
-from shard_coordinator.executor.profile import ExecutorProfile
-from shard_coordinator.executor.runner import ShardRunner
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.shards.events import (
+    Acknowledge,
+    AssignmentSet,
+    Delta,
+    Outcome,
+    SetArrived,
+)
+from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.protocol import (
     Acks,
     AssignmentsAnswer,

@@ -9,7 +9,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any, Final, TypeVar
 
-from shard_coordinator._support.callbacks import CallbackThread, run_callback
+from shard_coordinator._support.user_code.callbacks import CallbackThread, run_callback
 from shard_coordinator.shard import Shard
 
 T = TypeVar("T")

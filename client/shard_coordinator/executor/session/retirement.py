@@ -14,8 +14,8 @@ from typing import Final
 
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import Connection, decoded_answer
-from shard_coordinator.executor.profile import ExecutorProfile
-from shard_coordinator.executor.runner import ShardRunner
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.protocol import Acks, EpochRef
 from shard_coordinator.shard import Shard

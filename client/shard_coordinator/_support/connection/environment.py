@@ -7,8 +7,8 @@ import ssl
 from collections.abc import Mapping
 from typing import Final
 
-from shard_coordinator._support.endpoints import DEFAULT_PORT, parse_endpoints
-from shard_coordinator._support.values import (
+from shard_coordinator._support.connection.endpoints import DEFAULT_PORT, parse_endpoints
+from shard_coordinator._support.parsing.values import (
     expand_home,
 )
 

@@ -19,8 +19,8 @@ invariants hold for any order of events:
 from collections.abc import Collection, Container
 from typing import Final, assert_never
 
-from shard_coordinator.executor import local_shard
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards import local_shard
+from shard_coordinator.executor.shards.events import (
     Acknowledge,
     Action,
     Adopt,
@@ -44,7 +44,7 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import (
+from shard_coordinator.executor.shards.local_shard import (
     IN_CALLBACK,
     LIVE,
     LocalShard,

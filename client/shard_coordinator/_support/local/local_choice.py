@@ -12,10 +12,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from shard_coordinator._support import local_folder
-from shard_coordinator._support.local_folder import FOLDER_VARIABLE
-from shard_coordinator._support.local_marks import Mark, Record, Records, digest, lock_records
-from shard_coordinator._support.values import expand_home
+from shard_coordinator._support.local import local_folder
+from shard_coordinator._support.local.local_folder import FOLDER_VARIABLE
+from shard_coordinator._support.local.local_marks import Mark, Record, Records, digest, lock_records
+from shard_coordinator._support.parsing.values import expand_home
 
 _log: Final = logging.getLogger("client.local")
 

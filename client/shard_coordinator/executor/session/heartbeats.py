@@ -10,17 +10,17 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.retry import full_jitter_s, spread_s
+from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
-from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX
-from shard_coordinator.executor.name_lock import NameLock
-from shard_coordinator.executor.process_monitor import ProcessMonitor
-from shard_coordinator.executor.profile import ExecutorProfile
-from shard_coordinator.executor.report_schedule import Report, ReportSchedule
-from shard_coordinator.executor.runner import ShardRunner
-from shard_coordinator.executor.sampling import LoadSampler
-from shard_coordinator.executor.stop_queue import RELEASE_TIMEOUT_S
+from shard_coordinator.executor.session.name_lock import NameLock
+from shard_coordinator.executor.session.process_monitor import ProcessMonitor
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.session.report_schedule import Report, ReportSchedule
+from shard_coordinator.executor.session.sampling import LoadSampler
+from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
 from shard_coordinator.traffic import Traffic, bounded, without_store
 

@@ -12,17 +12,18 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from functools import partial
 from typing import Any, Final
 
-from shard_coordinator._support.callbacks import (
+from shard_coordinator._support.user_code.callbacks import (
     CANCEL_TIMEOUT_S,
     cancel_tasks,
     is_async,
     is_cancelling,
 )
-from shard_coordinator._support.pacing import paced
-from shard_coordinator.executor.restarts import FailureLog, Run, Supervisor
-from shard_coordinator.executor.runner import ShardCallback, ShardCallbacks
-from shard_coordinator.executor.tasks import ShardTask, TaskRun, require_task_function
-from shard_coordinator.executor.threads import in_one_thread
+from shard_coordinator._support.user_code.pacing import paced
+from shard_coordinator.executor.shards.failures import FailureLog
+from shard_coordinator.executor.shards.restarts import Run, Supervisor
+from shard_coordinator.executor.shards.runner import ShardCallback, ShardCallbacks
+from shard_coordinator.executor.shards.tasks import ShardTask, TaskRun, require_task_function
+from shard_coordinator.executor.shards.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 

@@ -8,13 +8,13 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support import pacing
-from shard_coordinator._support.callbacks import CallbackThread, error_text, is_async
-from shard_coordinator._support.task_scope import TaskScope, current_scope
-from shard_coordinator._support.thread_cpu import install_task_factory
+from shard_coordinator._support.user_code import pacing
+from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
+from shard_coordinator._support.user_code.task_scope import TaskScope, current_scope
+from shard_coordinator._support.user_code.thread_cpu import install_task_factory
 from shard_coordinator.activity import Block
 from shard_coordinator.errors import LeaseLost, Misdirected
-from shard_coordinator.executor.restarts import should_run
+from shard_coordinator.executor.shards.restarts import should_run
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.local_folder import open_folder
+from shard_coordinator._support.local.local_folder import open_folder
 
 # No variable changes this path. `open_folder` checks its owner.
 _RECORDS: Final = "/tmp/shard-coordinator-clients-{user}"  # noqa: S108

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.values import (
+from shard_coordinator._support.parsing.values import (
     expand_home,
 )
 

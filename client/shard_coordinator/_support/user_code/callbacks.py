@@ -10,7 +10,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, ParamSpec, TypeVar
 
-from shard_coordinator._support import pacing
+from shard_coordinator._support.user_code import pacing
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -10,11 +10,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, assert_never
 
-from shard_coordinator._support.callbacks import cancel_tasks, catch_callback, error_text, is_async
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.pacing import Pacer
+from shard_coordinator._support.user_code.callbacks import (
+    cancel_tasks,
+    catch_callback,
+    error_text,
+    is_async,
+)
+from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator._support.waiters import Waiters
-from shard_coordinator.executor.events import (
+from shard_coordinator.executor.shards.events import (
     Acknowledge,
     Action,
     Adopt,
@@ -34,13 +39,13 @@ from shard_coordinator.executor.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.local_shard import ERROR_TEXT_MAX, HUNG_STOP
-from shard_coordinator.executor.reconciler import Reconciler
-from shard_coordinator.executor.restarts import FailureLog, fence_epoch
-from shard_coordinator.executor.slow_starts import watch_start
-from shard_coordinator.executor.start_queue import StartQueue
-from shard_coordinator.executor.stop_queue import StopQueue
-from shard_coordinator.executor.work import Step, WorkWaits
+from shard_coordinator.executor.shards.failures import FailureLog, fence_epoch
+from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX, HUNG_STOP
+from shard_coordinator.executor.shards.reconciler import Reconciler
+from shard_coordinator.executor.shards.slow_starts import watch_start
+from shard_coordinator.executor.shards.start_queue import StartQueue
+from shard_coordinator.executor.shards.stop_queue import StopQueue
+from shard_coordinator.executor.shards.work import Step, WorkWaits
 from shard_coordinator.lease import Lease, LeaseState
 from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, HeldShard, StopFailure
 from shard_coordinator.shard import HandleState, Shard

@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from shard_coordinator.executor.threads import thread_of
+from shard_coordinator.executor.shards.threads import thread_of
 from shard_coordinator.shard import Shard
 
 RELEASE_TIMEOUT_S: Final = 30.0  # the policy's default, for nodes that do not report theirs

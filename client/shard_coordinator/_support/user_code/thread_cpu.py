@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.task_scope import current_scope
+from shard_coordinator._support.user_code.task_scope import current_scope
 
 T = TypeVar("T")
 

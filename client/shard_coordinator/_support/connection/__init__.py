@@ -1,0 +1,1 @@
+"""What every connection to the nodes needs: endpoints, tokens and retries."""

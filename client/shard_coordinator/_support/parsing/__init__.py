@@ -1,0 +1,1 @@
+"""Parses what people write: keys, durations and settings files. The server shares it."""

@@ -1,0 +1,1 @@
+"""Runs, paces, measures and cancels the user's functions."""

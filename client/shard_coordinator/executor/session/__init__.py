@@ -1,0 +1,1 @@
+"""An executor's exchange with the coordinator: heartbeats, assignments and reports."""

@@ -1,0 +1,1 @@
+"""Starts, runs and stops the shards that an executor owns."""
