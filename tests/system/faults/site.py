@@ -17,6 +17,7 @@ from shard_coordinator.hashing import shard_for
 from tests.client.cli_run import CommandResult, run_shardctl
 from tests.client.fencing.servers import postgresql
 from tests.ports import free_port
+from tests.rig.link import Link
 from tests.rig.processes import Processes
 from tests.system.cluster import NodeProcesses
 from tests.system.faults.executor import Behaviour
@@ -31,44 +32,6 @@ BALANCER = {"interval_s": 1}
 WAIT_S = 120
 
 
-class DatabaseLink:
-    """One worker's connections to the database, which a test can break."""
-
-    def __init__(self, database_port: int) -> None:
-        self.is_refusing = False
-        self.is_passing = asyncio.Event()
-        """While it is clear, bytes wait, as behind a firewall that drops packets."""
-        self.is_passing.set()
-        self._database_port = database_port
-        self._writers: set[asyncio.StreamWriter] = set()
-
-    def refuse(self) -> None:
-        """Close all connections and refuse new ones, as a database does that shuts down."""
-        self.is_refusing = True
-        self.is_passing.set()
-        for writer in self._writers:
-            writer.close()
-
-    def repair(self) -> None:
-        self.is_refusing = False
-        self.is_passing.set()
-
-    async def relay(self, reader, writer) -> None:
-        if self.is_refusing:
-            writer.close()
-            return
-        from_database, to_database = await asyncio.open_connection("127.0.0.1", self._database_port)
-        await asyncio.gather(self._copy(reader, to_database), self._copy(from_database, writer))
-
-    async def _copy(self, reader, writer) -> None:
-        self._writers.add(writer)
-        with contextlib.suppress(OSError), contextlib.closing(writer):
-            while data := await reader.read(65536):
-                await self.is_passing.wait()
-                writer.write(data)
-        self._writers.discard(writer)
-
-
 class Site:
     """One cluster with the namespace `orders`. Executors are e1, e2 and so on, and workers w1."""
 
@@ -76,7 +39,7 @@ class Site:
         self.folder, self.processes, self.nodes = folder, processes, nodes
         self.recording = Recording()
         self.operator = Operator(nodes.urls, token=nodes.token, tls=nodes.tls)
-        self.links: dict[str, DatabaseLink] = {}
+        self.links: dict[str, Link] = {}
         self.ports: dict[str, int] = {}
         self._stack: contextlib.AsyncExitStack = stack
         self._database: dict | None = None
@@ -223,7 +186,7 @@ class Site:
 
     async def start_worker(self, name: str, *, password: str = "", **options) -> None:
         login = self._database
-        link = self.links[name] = DatabaseLink(login["port"])
+        link = self.links[name] = Link(login["port"])
         server = await asyncio.start_server(link.relay, "127.0.0.1", 0)
         self._stack.push_async_callback(_close_relay, server, link)
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -243,7 +206,7 @@ class Site:
         return {await self.call(name, "GET", "/ready") for name in self.ports} == {200}
 
 
-async def _close_relay(server: asyncio.Server, link: DatabaseLink) -> None:
+async def _close_relay(server: asyncio.Server, link: Link) -> None:
     server.close()
     link.refuse()
     await asyncio.sleep(0.05)  # lets the relay's tasks see that their sockets have closed
